@@ -11,6 +11,7 @@ from pathlib import Path
 
 # Left out of `make test`. The values are estimated seconds on two cores, which balance the shards.
 EXTENDED = {
+    "test_engine_options.py::test_sglang_resolves_the_options_as_the_estimates_assume": 20,
     # Optional libraries, each in its own interpreter.
     "test_text_adapters.py": 60,
     "test_openenv_adapter.py": 60,

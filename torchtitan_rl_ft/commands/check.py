@@ -15,10 +15,11 @@ from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus, visible_gpus
 from torchtitan_rl_ft.models.hub import is_hub_name
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.planning.disk import disk_uses
+from torchtitan_rl_ft.planning.engine_options import FILL
 from torchtitan_rl_ft.planning.fit import UNKNOWN_MEMORY, shortfalls
-from torchtitan_rl_ft.planning.job_plan import JobPlan
+from torchtitan_rl_ft.planning.job_plan import JobPlan, Nodes
 from torchtitan_rl_ft.planning.memory import GIB
-from torchtitan_rl_ft.planning.step_time import FILL, step_time
+from torchtitan_rl_ft.planning.step_time import allows_rdma, step_time
 from torchtitan_rl_ft.planning.text import itemized, render
 from torchtitan_rl_ft.preflight import host_check
 from torchtitan_rl_ft.preflight.checks import check_trainer_host
@@ -67,23 +68,31 @@ def show_plan(
         warnings.append(UNKNOWN_MEMORY)
     for warning in warnings:
         say(f"warning: {warning}")
-    for line in costs(job, model, gpus) if model else ():
+    for line in costs(job, model, gpus, {}) if model else ():
         say(line)
 
 
-def costs(job: Resolved, model: ModelSize, gpus: Sequence[Gpu]) -> Iterator[str]:
+def costs(job: Resolved, model: ModelSize, gpus: Sequence[Gpu], nodes: Nodes) -> Iterator[str]:
     """Lines about the job's disk space, and about the time of a step on such `gpus`."""
     if sizes := {use.name: use.most for use in disk_uses(job, model) if use.most}:
         yield f"disk: up to {itemized(sizes)}"
     gpu_bytes = min((gpu.memory_bytes or 0 for gpu in gpus), default=0)
-    if not (job.sections.job.use_gpus and gpu_bytes and (time := step_time(job, model, gpu_bytes))):
+    known = job.sections.job.use_gpus and gpu_bytes
+    if not (known and (time := step_time(job, model, gpu_bytes, nodes))):
         return
     yield (
         f"on H100s, with samples of {FILL:.0%} of their limit, a batch takes roughly "
         f"{time.generation_s:.0f} s to generate and {time.training_s:.0f} s to train on"
     )
+    if time.transfer_s:
+        link = "RDMA at 200" if allows_rdma(job) else "TCP at 25"
+        yield (
+            f"a version takes roughly {time.transfer_s:.0f} s to reach the engines' nodes, by "
+            f"{link} Gbit/s (weights.ucx_devices)"
+        )
+    shorter, longer = sorted((time.generation_s, time.training_s))
     shared = job.sections.rollout.placement == "colocated"
-    if not shared and max(time) > max(IMBALANCE * min(time), SHORT_STEP_S):
+    if not shared and longer > max(IMBALANCE * shorter, SHORT_STEP_S):
         idle, key = "trainers", "rollout.engines"
         if time.training_s > time.generation_s:
             idle, key = "engines", "fault_tolerance.ranks_per_group or replica_groups"

@@ -84,7 +84,7 @@ def show_plan(found: Survey, model: ModelSize | None, say: Callable[[str], None]
     say("\n    ".join([title, *render(job, plan, model, layout.resource)]))
     for warning in dict.fromkeys([*found.warnings, *warnings, *checks.check_trainer_host(job)]):
         say(f"warning: {warning}")
-    for line in costs(job, model, gpus) if model else ():
+    for line in costs(job, model, gpus, plan.nodes) if model else ():
         say(line)
 
 

@@ -51,6 +51,9 @@ class EngineHost:
     programs: Path
     """Its `PROGRAMS`, the folder of the engines' entry points."""
 
+    gpu_bytes: int = 0
+    """The memory of its smallest GPU, or 0 if that is unknown."""
+
 
 async def hosts_of(
     places: Sequence[Place], folder: RunFolder, slot: int, python: str, colocated: bool = False
@@ -74,7 +77,8 @@ def prepare_host(address: str, scratch: Path | None, python: str, colocated: boo
     scratch = make_scratch(scratch)
     variables["TMPDIR"] = str(scratch)
     interface = os.environ.get("GLOO_SOCKET_IFNAME") or interface_of(address) or "lo"
-    return EngineHost(variables, scratch, interface, PROGRAMS)
+    gpu_bytes = min((gpu.memory_bytes or 0 for gpu in visible_gpus()), default=0)
+    return EngineHost(variables, scratch, interface, PROGRAMS, gpu_bytes)
 
 
 def _variables(address: str, python: str) -> dict[str, str]:

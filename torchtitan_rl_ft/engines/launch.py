@@ -18,6 +18,8 @@ from torchtitan_rl_ft.engines.environment import PROGRAMS, EngineHost, host_prob
 from torchtitan_rl_ft.engines.groups import SlotPlan, slot_plan
 from torchtitan_rl_ft.host.gpus import expects_gpus
 from torchtitan_rl_ft.host.ports import HOST
+from torchtitan_rl_ft.models.size import read_dimensions
+from torchtitan_rl_ft.planning.engine_options import EngineOptions
 from torchtitan_rl_ft.planning.placement import engine_ranks
 from torchtitan_rl_ft.platform import (
     sglang_cpu,
@@ -85,10 +87,12 @@ class SGLangCommands:
         *,
         on_cpu: bool,
         forked: bool = False,
+        load: int = 0,
     ) -> None:
-        """`forked` starts engines from a fork server where that is possible."""
+        """`forked` starts engines from a fork server where that is possible. `load` is the most
+        samples that the job sends at a time."""
         self._rollout, self._model_path, self._folder = rollout, model_path, folder
-        self.on_cpu = on_cpu
+        self.on_cpu, self._load = on_cpu, load
         self._forked = forked and on_cpu and not rollout.engine_python
 
     def layout(self, group: EngineGroup) -> EngineLayout:
@@ -114,10 +118,6 @@ class SGLangCommands:
         plan, first = slot_plan(self._rollout, slot), places[0]
         torch_port, nodes_port, bootstrap, *ports = await first.free_ports(3 + len(places))
         shared = [f"--nccl-port={torch_port}"]
-        if not self.on_cpu:
-            # As in the trainer. The fingerprint leaves it out: an engine that was started without
-            # it holds the same weights and reports log-probs that are only noisier.
-            shared.append("--enable-fp32-lm-head")
         if len(places) > 1:
             shared.append(f"--dist-init-addr={first.address}:{nodes_port}")
         bootstrap_port = bootstrap if plan.group.role == "prefill" else None
@@ -126,10 +126,13 @@ class SGLangCommands:
         model = self.model_path(plan.group)
         wider, variables = widened_context(self._rollout, self._fixed(plan.group), model)
         shared += wider
-        if not self.on_cpu:
-            shared += layout_arguments(model, self._fixed(plan.group))
         colocated = self._rollout.placement == "colocated"
         hosts = await hosts_of(places, self._folder, slot, self._rollout.engine_python, colocated)
+        if not self.on_cpu:
+            derived = EngineOptions(self._rollout, plan.group, read_dimensions(model), self._load)
+            shared += derived.arguments(min(host.gpu_bytes for host in hosts.values()))
+            shared += layout_arguments(model, self._fixed(plan.group))
+            variables |= derived.variables()
         if len(hosts) > 1:
             variables[sglang_stages.FOLDER_ENV] = str(self._folder.path)
         elif first.node and len(places) == 1:  # keeps the store on loopback

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from pathlib import Path
 
 from torchtitan_rl_ft.models.architecture import Architecture, Experts
+from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.families.wrapped import WrappedArchitecture
+from torchtitan_rl_ft.models.hf_config import ModelConfigError
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -15,16 +18,18 @@ class Recurrence:
 
     layers: int = 0
     heads: int = 0
+    key_heads: int = 0
     key_dim: int = 0
     value_dim: int = 0
 
     @classmethod
     def of(cls, arch: Architecture) -> Recurrence:
-        if not isinstance(arch, WrappedArchitecture) or arch.attention_layers == arch.layers:
+        if not isinstance(arch, WrappedArchitecture) or arch.text["model_type"] != "qwen3_5_text":
             return cls()
         return cls(
-            layers=arch.layers - arch.attention_layers,
+            layers=arch.layers - arch.layers // arch.text["full_attention_interval"],
             heads=arch.text["linear_num_value_heads"],
+            key_heads=arch.text.get("linear_num_key_heads", 16),
             key_dim=arch.text["linear_key_head_dim"],
             value_dim=arch.text["linear_value_head_dim"],
         )
@@ -41,9 +46,8 @@ class Recurrence:
 
 
 @dataclass(frozen=True, kw_only=True)
-class ModelSize:
-    parameters: int
-    """Those of the trainer's model, without an adapter."""
+class Dimensions:
+    """What config.json alone gives. Counting the parameters may have to wait for transformers."""
 
     layers: int
     vocab_size: int
@@ -54,8 +58,49 @@ class ModelSize:
 
     kv_dim: int
     tied_embeddings: bool
+    heads: int = 1
+    kv_heads: int = 1
     experts: Experts | None = None
     recurrence: Recurrence = Recurrence()
+    copies_kv_heads: bool = True
+    """Whether an engine can have more ranks than KV heads. OLMo 2 normalizes across its heads."""
+
+    splits_embedding: bool = True
+    """Whether an engine's ranks share the embedding. With Gemma 3, each holds all of it."""
+
+    @classmethod
+    def of(cls, arch: Architecture) -> Dimensions:
+        family = arch.text["model_type"] if isinstance(arch, WrappedArchitecture) else ""
+        return Dimensions(
+            layers=arch.layers,
+            vocab_size=arch.vocab_size,
+            dim=arch.dim,
+            hidden_dim=arch.hidden_dim,
+            q_dim=arch.heads * arch.head_dim,
+            kv_dim=arch.kv_heads * arch.head_dim,
+            tied_embeddings=arch.tied_embeddings,
+            heads=arch.heads,
+            kv_heads=arch.kv_heads,
+            experts=arch.experts,
+            recurrence=Recurrence.of(arch),
+            copies_kv_heads=family != "olmo2",
+            splits_embedding=family != "gemma3_text",
+        )
+
+
+def read_dimensions(folder: Path) -> Dimensions | None:
+    """None unless the folder holds a model of a known family. SGLang serves more."""
+    try:
+        return Dimensions.of(read_architecture(folder))
+    except (ModelConfigError, OSError):
+        return None
+
+
+@dataclass(frozen=True, kw_only=True)
+class ModelSize(Dimensions):
+    parameters: int
+    """Those of the trainer's model, without an adapter."""
+
     carried: int = 0
     """Parameters that are published and exported, but that trainers do not compute with."""
 
@@ -65,16 +110,8 @@ class ModelSize:
     @classmethod
     def of(cls, arch: Architecture, *, carried: int = 0, adapter: int = 0) -> ModelSize:
         return cls(
+            **vars(Dimensions.of(arch)),
             parameters=sum(map(math.prod, arch.tensor_shapes().values())),
-            layers=arch.layers,
-            vocab_size=arch.vocab_size,
-            dim=arch.dim,
-            hidden_dim=arch.hidden_dim,
-            q_dim=arch.heads * arch.head_dim,
-            kv_dim=arch.kv_heads * arch.head_dim,
-            tied_embeddings=arch.tied_embeddings,
-            experts=arch.experts,
-            recurrence=Recurrence.of(arch),
             carried=carried,
             adapter=adapter,
         )

@@ -33,10 +33,7 @@ def misfit(needs: Memory, gpu_bytes: int, *, colocated: bool) -> Misfit | None:
     needed = needs.device_bytes + GPU_CONTEXT * colocated
     if needed > gpu_bytes:
         return Misfit("gpu", needed)
-    if (
-        isinstance(needs, EngineMemory)
-        and needs.cache_tokens(gpu_bytes) * needs.token_bytes < needs.device["KV cache"]
-    ):
+    if isinstance(needs, EngineMemory) and not needs.holds_a_sample(gpu_bytes):
         return Misfit("static fraction", needed)
     return None
 
@@ -64,8 +61,9 @@ def _gpu_shortfall(load: Load, colocated: bool) -> str | None:
     if isinstance(needs, EngineMemory):
         remedy = "raise --tp-size in rollout.engine_args"
         if found.limit == "static fraction":
+            fraction = needs.static_fraction(size)
             return (
-                f"{load.name} does not fit: {needs.static_fraction:.0%} of {gib(size)} cannot "
+                f"{load.name} does not fit: {fraction:.0%} of {gib(size)} cannot "
                 "hold the weights and the KV cache of one sample; raise --mem-fraction-static or "
                 "--tp-size in rollout.engine_args"
             )

@@ -6,19 +6,25 @@ GPUs are allowances, not measurements.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field, replace
 from typing import Self
 
 from torchtitan_rl_ft.config.derived.experts import DEGREE as EXPERT_DEGREE
-from torchtitan_rl_ft.config.derived.sglang_arguments import option
+from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.derived.windows import in_windows
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import EngineGroup
 from torchtitan_rl_ft.models.size import ModelSize
-from torchtitan_rl_ft.planning.placement import engine_arguments, engine_ranks
+from torchtitan_rl_ft.planning.engine_options import (
+    GIB,
+    GPU_CONTEXT,
+    GPU_WORKSPACE,
+    EngineOptions,
+    item_bytes,
+    peak_load,
+)
 from torchtitan_rl_ft.platform import sglang_cpu
-
-GIB = 1 << 30
 
 CPU_TRAINER_PROCESS = GIB // 2
 CPU_ENGINE_PROCESS = 5 * GIB // 4
@@ -27,15 +33,7 @@ CPU_ENGINE_PROCESS = 5 * GIB // 4
 GPU_PROCESS = 3 * GIB
 """The host memory of a process that has loaded CUDA's libraries."""
 
-GPU_CONTEXT = GIB
-"""What a process keeps on its GPU even after it has released its tensors."""
-
-GPU_WORKSPACE = 2 * GIB
-"""NCCL's buffers, kernels' workspaces and an engine's CUDA graphs."""
-
 FRAGMENTATION = 0.1
-STATIC_FRACTION = 0.8
-"""Assumed without `--mem-fraction-static`, which SGLang then derives from the GPU."""
 
 CPU_LOSS_CHUNK, GPU_LOSS_CHUNK = 256, 1024
 """The tokens whose logits exist at a time (trainer/losses/packed_loss.py)."""
@@ -54,9 +52,6 @@ RECURRENT_ROWS = 2
 
 CPU_STATES = 64
 """The recurrent states of an engine on a CPU (platform/sglang_cpu_qwen3_5.py)."""
-
-STATE_RATIO = 0.9
-"""SGLang's default for `--mamba-full-memory-ratio`."""
 
 
 @dataclass(frozen=True)
@@ -110,6 +105,9 @@ def trainer_rank(job: Resolved, model: ModelSize, *, on_gpu: bool) -> Memory:
         copies["offloaded state"] = sum(state.values()) - state["gradients"]
     tensors = state | step
     runtime = GPU_CONTEXT + GPU_WORKSPACE + int(FRAGMENTATION * sum(tensors.values()))
+    if rollout.placement == "colocated":
+        engines = (engine(job, group, model, on_gpu=True) for group in engine_groups(rollout))
+        runtime += max(each.options.idle_graph_bytes for each in engines)
     return Memory(tensors | {"runtime": runtime}, {"process": GPU_PROCESS} | copies)
 
 
@@ -156,62 +154,63 @@ def _activations(job: Resolved, model: ModelSize, size: int) -> int:
     return model.layers * kept + 2 * layer  # one layer is recomputed, and has gradients
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class EngineMemory(Memory):
-    """`device` is the least that works: the KV cache holds one sample of the greatest length. An
+    """`device` is the least that works: the cache holds one sample of the greatest length. An
     engine enlarges the cache until it and the weights fill `static_fraction` of the GPU."""
 
-    token_bytes: int = 0
-    """The KV cache of one token, on each GPU."""
+    options: EngineOptions = field(compare=False)
 
-    static_fraction: float = STATIC_FRACTION
-    state_ratio: float = 0.0
-    """The room for the states of recurrent layers, relative to the KV cache."""
+    @property
+    def token_bytes(self) -> int:
+        return self.options.token_bytes
+
+    def static_fraction(self, gpu_bytes: int) -> float:
+        return self.options.static_fraction(gpu_bytes)
 
     def cache_tokens(self, gpu_bytes: int) -> int:
-        room = self.static_fraction * (gpu_bytes - GPU_CONTEXT) - self.device["weights"]
-        return max(0, int(room / (1 + self.state_ratio)) // self.token_bytes)
+        room = self._room(gpu_bytes) - self._state_room(gpu_bytes)
+        limit = self.options.number("--max-total-tokens", math.inf)
+        return int(min(limit, max(0, room / self.token_bytes)))
+
+    def most_requests(self, gpu_bytes: int) -> float:
+        """How many requests can run at a time, however short they are."""
+        options = self.options
+        limit = options.number("--max-running-requests", math.inf)
+        if not options.state_bytes:
+            return limit
+        states = self._state_room(gpu_bytes) // options.state_bytes - 1  # one is for padding
+        return min(limit, max(0, states // options.states_per_request))
+
+    def holds_a_sample(self, gpu_bytes: int) -> bool:
+        room = self._room(gpu_bytes) - self._state_room(gpu_bytes)
+        return room >= self.device["KV cache"] and self.most_requests(gpu_bytes) >= 1
+
+    def _room(self, gpu_bytes: int) -> float:
+        return self.static_fraction(gpu_bytes) * (gpu_bytes - GPU_CONTEXT) - self.device["weights"]
+
+    def _state_room(self, gpu_bytes: int) -> float:
+        if states := self.options.number("--max-mamba-cache-size", 0):
+            return (states + 1) * self.options.state_bytes
+        ratio = self.options.state_ratio
+        return self._room(gpu_bytes) * ratio / (1 + ratio)
 
 
 def engine(job: Resolved, group: EngineGroup, model: ModelSize, *, on_gpu: bool) -> EngineMemory:
     """One engine with all its processes."""
-    rollout = job.sections.rollout
-    arguments = _engine_arguments(job, group, on_gpu)
-    size = item_bytes(option(arguments, ("--dtype",)))
-    ranks = engine_ranks(arguments)
-    shards = engine_ranks([*arguments, "--dp-size=1"])
-    weights = model.published * size // shards
-    token = 2 * max(1, model.layers - model.recurrence.layers) * model.kv_dim * size // shards
-    state = model.recurrence.state_bytes // shards
+    rollout, base = job.sections.rollout, () if on_gpu else sglang_cpu.ARGUMENTS
+    options = EngineOptions(rollout, group, model, peak_load(job.sections), base)
+    ranks = options.sharding.shards * options.sharding.copies
+    weights = options.sharding.parameters(model) * options.item_bytes
     if not on_gpu:
-        cache = token * _number(arguments, "--max-total-tokens", 0)
-        cache += state * _number(arguments, "--max-mamba-cache-size", CPU_STATES)
+        cache = options.token_bytes * options.number("--max-total-tokens", 0)
+        cache += options.state_bytes * options.number("--max-mamba-cache-size", CPU_STATES)
         each = {"process": CPU_ENGINE_PROCESS, "weights": weights, "KV cache": int(cache)}
-        return EngineMemory(host={name: ranks * n for name, n in each.items()})
-    cache = token * rollout.longest_sample + state
+        return EngineMemory(host={name: ranks * n for name, n in each.items()}, options=options)
+    device = {"weights": weights, "KV cache": options.token_bytes * rollout.longest_sample}
+    if options.state_bytes:
+        device["recurrent states"] = options.states_per_request * options.state_bytes
     host = {"processes": (1 + ranks) * GPU_PROCESS}
     if rollout.placement == "colocated" and group.role == "frozen":
         host["offloaded weights"] = ranks * weights
-    return EngineMemory(
-        {"weights": weights, "KV cache": cache, "runtime": GPU_CONTEXT + GPU_WORKSPACE},
-        host,
-        token,
-        _number(arguments, "--mem-fraction-static", STATIC_FRACTION),
-        max(0, _number(arguments, "--mamba-full-memory-ratio", STATE_RATIO)) if state else 0.0,
-    )
-
-
-def _engine_arguments(job: Resolved, group: EngineGroup, on_gpu: bool) -> list[str]:
-    own = engine_arguments(job.sections.rollout, group)
-    return own if on_gpu else [*sglang_cpu.ARGUMENTS, *own]
-
-
-def _number(arguments: list[str], name: str, default: float) -> float:
-    try:
-        return float(option(arguments, (name,)) or default)
-    except ValueError:  # SGLang reports it
-        return default
-
-
-def item_bytes(dtype: str | None) -> int:
-    return 4 if dtype in ("float32", "float") else 2
+    return EngineMemory(device | {"runtime": GPU_CONTEXT + GPU_WORKSPACE}, host, options=options)

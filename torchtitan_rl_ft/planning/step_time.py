@@ -1,56 +1,108 @@
-"""Estimates how long GPUs take to generate a batch and to train on it.
+"""Estimates how long GPUs take to generate a batch, to train on it, and to serve the new weights.
 
 Decoding is bound by memory bandwidth, and training by arithmetic. The rates are allowances for an
-H100, not measurements, so the two times are good only for comparing them with each other.
+H100, not measurements, so the times are good only for comparing them with each other.
 """
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple
 
-from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.groups import engine_groups
+from torchtitan_rl_ft.config.derived.published import ITEM_BYTES, published_dtype
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.planning import memory
-from torchtitan_rl_ft.planning.placement import engine_arguments, engine_ranks
+from torchtitan_rl_ft.planning.engine_options import FILL, mean_context, training_load
+from torchtitan_rl_ft.planning.job_plan import JobPlan, Nodes
 
 BYTES_PER_S = 2.5e12
 FLOPS = 4e14
-FILL = 0.6
-"""The assumed length of prompts and responses, as a share of their limits."""
+INSTALL_BYTES_PER_S = 4e9
+"""To load weights from host memory into one GPU, and to hash them."""
+
+TCP_BYTES_PER_S, RDMA_BYTES_PER_S = 25e9 / 8, 200e9 / 8
 
 
 class StepTime(NamedTuple):
     generation_s: float
+    """With the wait for the longest response, and the engines' pause for an install."""
+
     training_s: float
+    transfer_s: float = 0.0
+    """To bring a version to the engines' nodes."""
 
 
-def step_time(job: Resolved, model: ModelSize, gpu_bytes: int) -> StepTime | None:
-    """None unless the job has trainers, and starts all its engines itself."""
+def step_time(
+    job: Resolved, model: ModelSize, gpu_bytes: int, nodes: Nodes | None = None
+) -> StepTime | None:
+    """None unless the job has trainers, and starts all its engines itself. On a cluster, `nodes`
+    has those of each role."""
     rl, rollout, ft = job.sections.rl, job.sections.rollout, job.sections.fault_tolerance
     engines = []
     for group in engine_groups(rollout):
         if group.role in ("regular", "decode"):
-            arguments = engine_arguments(rollout, group)
-            copies = engine_ranks(arguments) // engine_ranks([*arguments, "--dp-size=1"])
-            engines += [memory.engine(job, group, model, on_gpu=True)] * copies * group.engines
-    if not engines or rollout.external_urls or debug_mode(rollout) is not DebugMode.NONE:
+            engine = memory.engine(job, group, model, on_gpu=True)
+            engines += [engine] * engine.options.sharding.copies * group.engines
+    if not engines or rollout.external_urls or not JobPlan.of(job.sections).publishes:
         return None
     samples = rl.groups_per_step * rl.samples_per_prompt
     prompt, response = FILL * rollout.max_prompt_tokens, FILL * rollout.max_response_tokens
-    context = prompt + response / 2
-    offered = min(samples, rollout.max_concurrent_groups * rl.samples_per_prompt) / len(engines)
-    tokens_per_s = 0.0
-    for engine in engines:
-        running = min(offered, max(1, engine.cache_tokens(gpu_bytes) / context))
-        weights = engine.device["weights"] * model.used_by(running) / model.published
-        read = weights / running + context * engine.token_bytes
-        tokens_per_s += BYTES_PER_S / read
+    # The router gives faster engines more than an even share.
+    speeds = [1 / _generation_s(job, model, e, gpu_bytes, len(engines)) for e in engines]
     # The backward pass costs as much as two forward passes, or one if the weights are frozen.
     passes = 2 if model.adapter else 3
     passes += (job.get("activation_checkpoint.mode") == "full") + (rl.kl_coef > 0)
     passes += 1 - 1 / rl.updates_per_batch  # the old log-probs of the later updates
     flops = 2 * model.used_by(1) * passes * samples * (prompt + response)
     ranks = ft.replica_groups * ft.ranks_per_group
-    return StepTime(samples * response / tokens_per_s, flops / (ranks * FLOPS))
+    transfer_s = _transfer_s(job, model, nodes or {})
+    return StepTime(len(speeds) / sum(speeds), flops / (ranks * FLOPS), transfer_s)
+
+
+def _generation_s(
+    job: Resolved, model: ModelSize, engine: memory.EngineMemory, gpu_bytes: int, engines: int
+) -> float:
+    """One engine's time for an even share of a batch."""
+    rl, rollout = job.sections.rl, job.sections.rollout
+    samples, context = rl.groups_per_step * rl.samples_per_prompt / engines, mean_context(rollout)
+    longest, weights = rollout.max_response_tokens, engine.device["weights"]
+    room = min(engine.cache_tokens(gpu_bytes) / context, engine.most_requests(gpu_bytes))
+    running = max(1, min(samples, training_load(job.sections) / engines, room))
+    tokens = samples * FILL * longest
+    passes, prefilled = tokens / running, FILL * rollout.max_prompt_tokens * rl.groups_per_step
+    prefilled /= engines
+    if rl.mode == "async":  # the longest response runs beside later batches, and through installs
+        passes = max(passes, longest / max(1, rl.max_policy_age))
+        prefilled += 0 if rollout.pause_mode == "in_place" else running * context
+    else:
+        passes += (1 - FILL) * longest
+    read = passes * weights * model.used_by(tokens / passes) / model.published
+    read += tokens * (context * engine.token_bytes + 2 * engine.options.state_bytes)
+    prefill = 2 * model.used_by(1) * prefilled / engine.options.sharding.shards
+    return read / BYTES_PER_S + prefill / FLOPS + weights / INSTALL_BYTES_PER_S
+
+
+def transfer_rounds(nodes: Nodes) -> int:
+    """How many transfers in a row bring a version from one replica group to every engine. Each
+    node that has received it sends it on."""
+    served = {node for role, own in nodes.items() if role.startswith("engine-") for node in own}
+    rounds = 0
+    for writers in (set(own) for role, own in nodes.items() if role.startswith("trainer-") and own):
+        receivers = served - writers if len(writers) == 1 else served
+        rounds = max(rounds, math.ceil(math.log2(1 + len(receivers) / len(writers))))
+    return rounds
+
+
+def allows_rdma(job: Resolved) -> bool:
+    """Whether versions may travel by RDMA. UCX names such a device with a port, as in mlx5_0:1."""
+    weights = job.sections.weights
+    named = weights.ucx_devices == "all" or ":" in weights.ucx_devices
+    return named and weights.ucx_tls != "tcp" and job.sections.rollout.weight_transport != "disk"
+
+
+def _transfer_s(job: Resolved, model: ModelSize, nodes: Nodes) -> float:
+    version = model.published * ITEM_BYTES[published_dtype(job, on_cpu=False)]
+    rate = RDMA_BYTES_PER_S if allows_rdma(job) else TCP_BYTES_PER_S
+    return transfer_rounds(nodes) * version / rate

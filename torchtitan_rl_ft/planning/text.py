@@ -34,8 +34,10 @@ def render(
 def _sizes(load: Load) -> tuple[str, ...]:
     needs, details = load.memory, ""
     if isinstance(needs, EngineMemory) and load.gpu_bytes:
-        tokens = needs.cache_tokens(load.gpu_bytes)
-        details = f"grows to {needs.static_fraction:.0%} of the GPU, to cache {tokens:,} tokens"
+        fraction, tokens = needs.static_fraction(load.gpu_bytes), needs.cache_tokens(load.gpu_bytes)
+        details = f"grows to {fraction:.0%} of the GPU, to cache {tokens:,} tokens"
+        if needs.options.state_bytes:
+            details += f" of {needs.most_requests(load.gpu_bytes):,.0f} requests"
     on_gpu = needs.device_bytes if needs else 0
     return gib(on_gpu), gib(load.host_bytes), gib(load.shared_bytes), details
 

@@ -38,6 +38,7 @@ from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.job.session import claim_of, kept_after
 from torchtitan_rl_ft.liveness.loop_beats import beating
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
+from torchtitan_rl_ft.planning.engine_options import peak_load
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.preflight.devices import record_gpus
 from torchtitan_rl_ft.reports.otel import export_events
@@ -98,6 +99,7 @@ def main(resolved: Resolved) -> int:
         folder,
         on_cpu=not on_gpus,
         forked=sections.recovery.fork_server,
+        load=peak_load(sections),
     )
     problem = _problem(sections, commands)
     if problem is not None:

@@ -1,0 +1,244 @@
+"""The options that engines on GPUs get from the job, and the estimates that rest on them."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from engine_commands import prepared
+
+from torchtitan_rl_ft.config.derived.groups import engine_groups
+from torchtitan_rl_ft.config.derived.sglang_arguments import option
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.engines import environment
+from torchtitan_rl_ft.engines.launch import SGLangCommands
+from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
+from torchtitan_rl_ft.models.size import ModelSize, read_dimensions
+from torchtitan_rl_ft.planning import memory
+from torchtitan_rl_ft.planning.engine_options import (
+    GIB,
+    GRAPH_BATCH,
+    MIB,
+    RELEASE_GRAPHS_ENV,
+    STATE_RATIO,
+    STATIC_FRACTION,
+    mean_context,
+    peak_load,
+)
+from torchtitan_rl_ft.planning.engine_sharding import tensor_parallel_sizes
+from torchtitan_rl_ft.planning.step_time import BYTES_PER_S, step_time
+from torchtitan_rl_ft.preflight.rules import engine_arguments
+from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
+
+DENSE = dict(
+    architectures=["Qwen3ForCausalLM"],
+    model_type="qwen3",
+    vocab_size=151936,
+    hidden_size=2560,
+    intermediate_size=9728,
+    num_hidden_layers=36,
+    num_attention_heads=32,
+    num_key_value_heads=8,
+    head_dim=128,
+    max_position_embeddings=40960,
+    rope_theta=1e6,
+)
+MOE = DENSE | dict(
+    architectures=["Qwen3MoeForCausalLM"],
+    model_type="qwen3_moe",
+    num_experts=8,
+    num_experts_per_tok=2,
+    moe_intermediate_size=768,
+)
+RECURRENT = DENSE | dict(
+    architectures=["Qwen3_5ForCausalLM"],
+    model_type="qwen3_5_text",
+    num_hidden_layers=32,
+    full_attention_interval=4,
+    linear_key_head_dim=128,
+    linear_value_head_dim=128,
+    linear_num_key_heads=16,
+    linear_num_value_heads=32,
+)
+COLOCATED = "--rollout.placement=colocated"
+
+
+class Engine:
+    """The first engine of a job that sends 256 samples to a model of 4 billion parameters."""
+
+    def __init__(self, *keys, given=(), model=DENSE, gib=24):
+        folder = Path(model["model_type"]).absolute()
+        folder.mkdir(exist_ok=True)
+        (folder / "config.json").write_text(json.dumps(model))
+        usual = "--rl.groups_per_step=32 --rl.samples_per_prompt=8 --rl.eval_prompts=8"
+        usual += " --model.flavor=hf --rollout.engines=1 --rollout.max_prompt_tokens=512"
+        own = [f"--model.hf_assets_path={folder}", f"--rollout.engine_args={json.dumps(given)}"]
+        self.job = job = resolve([*usual.split(), "--rollout.max_response_tokens=512", *own, *keys])
+        rollout, load, self.gpu = job.sections.rollout, peak_load(job.sections), gib * GIB
+        self.size = ModelSize(**vars(read_dimensions(folder)), parameters=4 * 10**9)
+        self.memory = memory.engine(job, engine_groups(rollout)[0], self.size, on_gpu=True)
+        commands = SGLangCommands(rollout, folder, job.run_folder, on_cpu=False, load=load)
+        with assume_gpus([Gpu("0", self.gpu)]):
+            command, self.fingerprint = prepared(commands), commands.fingerprint(0)
+            self.problems = list(engine_arguments.problems(CheckedJob(job, Machine())))
+        command.scratch[""].rmdir()
+        self.argv, self.env = command.nodes[0][3:], command.envs[0]
+
+    def __getitem__(self, name):
+        return option(self.argv, (name,))
+
+    def time(self, nodes=None):
+        return step_time(self.job, self.size, self.gpu, nodes)
+
+
+@pytest.fixture(autouse=True)
+def host(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv(RELEASE_GRAPHS_ENV, raising=False)
+    monkeypatch.setattr(environment, "host_problem", lambda python: None)
+
+
+@pytest.mark.parametrize(
+    ("keys", "given", "gib", "batch"),
+    [
+        ([], [], 24, "256"),
+        (["--rollout.engines=2"], [], 24, "256"),  # the survivor gets all
+        (["--rollout.engines=3"], [], 24, "128"),
+        (["--rollout.engines=3"], [], 80, "256"),
+        ([], ["--dp-size=2"], 24, "128"),
+        (["--rollout.max_concurrent_groups=8"], [], 24, "64"),
+        (["--rl.mode=async", "--rl.max_policy_age=4"], [], 24, "512"),
+        (["--rl.eval_prompts=100", "--rl.eval_samples_per_prompt=16"], [], 24, "512"),
+        ([], ["--max-running-requests=32"], 24, "32"),
+        ([], ["--mem-fraction-static=0.9"], 24, "72"),
+        ([], ["--mem-fraction-static=0.95"], 24, None),
+        ([], ["--cuda-graph-bs-decode", "1", "2"], 24, None),
+        ([], ["--disable-cuda-graph"], 24, None),
+        ([], [], 0, None),
+    ],
+)
+def test_graphs_cover_the_load_as_far_as_memory_allows(keys, given, gib, batch):
+    assert Engine(*keys, given=given, gib=gib)[GRAPH_BATCH] == batch
+
+
+@pytest.mark.parametrize("name", [GRAPH_BATCH, STATE_RATIO, STATIC_FRACTION])
+def test_the_users_value_wins_however_it_is_given(name):
+    Path("own.yaml").write_text(f"{name[2:]}: 1")
+    assert Engine(model=RECURRENT)[name] not in (None, "1")
+    assert Engine(model=RECURRENT, given=["--config", "own.yaml"])[name] is None
+    assert Engine(model=RECURRENT, given=[name[:-2], "1"])[name] == "1"
+    assert Engine(model=RECURRENT, given=[f"{name}=nan"])[name] == "nan"
+
+
+def test_colocated_engines_release_their_graphs_unless_the_user_objects(monkeypatch):
+    engine = Engine(COLOCATED)
+    assert engine.env[RELEASE_GRAPHS_ENV] == "1"
+    assert (idle := engine.memory.options.idle_graph_bytes) == 256 * 151936 * 4
+    others = [Engine(), Engine(COLOCATED, given=["--cuda-graph-backend-prefill=breakable"])]
+    monkeypatch.setenv(RELEASE_GRAPHS_ENV, "0")
+    for other in (*others, Engine(COLOCATED)):
+        assert other.env.get(RELEASE_GRAPHS_ENV) != "1"
+        assert "--disable-prefill-cuda-graph" not in other.argv
+        assert other.memory.options.idle_graph_bytes == idle + 512 * MIB
+    alone, beside = (memory.trainer_rank(e.job, e.size, on_gpu=True) for e in others)
+    assert beside.device_bytes - alone.device_bytes == idle + 512 * MIB
+
+
+def test_derived_options_do_not_keep_an_engine_from_being_adopted():
+    one = Engine(model=RECURRENT, gib=80)
+    other = Engine("--rl.groups_per_step=2", "--rollout.max_response_tokens=4096", model=RECURRENT)
+    assert all(one[name] != other[name] for name in (GRAPH_BATCH, STATE_RATIO, STATIC_FRACTION))
+    assert one.fingerprint == other.fingerprint
+
+
+@pytest.mark.parametrize("tokens", [512, 8192, 32768])
+def test_recurrent_states_and_the_kv_cache_fill_up_together(tokens):
+    engine = Engine(f"--rollout.max_response_tokens={tokens}", model=RECURRENT, gib=80)
+    cached = engine.memory.cache_tokens(engine.gpu) / mean_context(engine.job.sections.rollout)
+    assert engine.memory.most_requests(engine.gpu) == pytest.approx(cached, rel=0.02)
+
+
+def test_states_leave_room_for_a_long_evaluation_and_limit_the_speed():
+    engine = Engine("--rollout.eval_max_response_tokens=32768", model=RECURRENT)
+    assert engine.memory.holds_a_sample(engine.gpu)
+    starved = Engine(model=RECURRENT, given=["--max-mamba-cache-size=4"])
+    assert not starved.memory.holds_a_sample(starved.gpu)
+    default = Engine(model=RECURRENT, given=[f"{STATE_RATIO}=0.9"])
+    assert default.time().generation_s > 1.4 * Engine(model=RECURRENT).time().generation_s
+
+
+def test_sglang_resolves_the_options_as_the_estimates_assume():
+    engines = {
+        "colocated": Engine(COLOCATED),
+        "seeded": Engine(given=["--enable-deterministic-inference"]),
+        "experts": Engine(model=MOE, given=["--tp-size=4"], gib=80),
+        "recurrent": Engine(model=RECURRENT, gib=80),
+        "in place": Engine("--rollout.pause_mode=in_place", model=RECURRENT),
+        "no overlap": Engine(model=RECURRENT, given=["--disable-overlap-schedule"]),
+    }
+    cases = [(e.argv, e.gpu, e.memory._room(e.gpu)) for e in engines.values()]
+    sizes = [Engine(gib=gib) for gib in (16, 24, 48, 80, 180)]
+    cases += [(e.argv[:1], e.gpu, 0) for e in sizes]
+    program = [sys.executable, Path(__file__).parents[1] / "support" / "sglang_on_gpu.py"]
+    done = subprocess.run(
+        program, input=json.dumps(cases), capture_output=True, text=True, env=sizes[0].env
+    )
+    assert done.returncode == 0, done.stderr[-3000:]
+    answers = json.loads(done.stdout.splitlines()[-1])
+    for (name, engine), found in zip(engines.items(), answers, strict=False):
+        assert (found["graph_batch"], found["decode_graphs"]) == (256, "full"), name
+        assert found["fraction"] == engine.memory.static_fraction(engine.gpu)
+        assert found["fp32_head"] == (name != "seeded")
+        if engine.size.recurrence.layers:
+            expected = engine.memory.most_requests(engine.gpu)
+            assert found["requests"] == pytest.approx(expected, rel=0.04), name
+    assert (answers[0]["prefill_graphs"], answers[-1]["prefill_graphs"]) == (
+        "disabled",
+        "breakable",
+    )
+    for engine, default in zip(sizes, answers[len(engines) :], strict=True):
+        assert 0 <= float(engine[STATIC_FRACTION]) - default["fraction"] < 0.015
+
+
+@pytest.mark.parametrize(
+    ("model", "sizes"),
+    [
+        (DENSE, [1, 2, 4, 8, 16, 32]),
+        (DENSE | {"num_attention_heads": 14, "num_key_value_heads": 2}, [1, 2]),
+        (DENSE | {"num_attention_heads": 40, "num_key_value_heads": 10}, [1, 2]),
+        (DENSE | {"architectures": ["Olmo2ForCausalLM"], "model_type": "olmo2"}, [1, 2, 4, 8]),
+        (MOE, [1, 2, 4, 8]),
+        (RECURRENT | {"linear_num_key_heads": 4}, [1, 2, 4]),
+    ],
+)
+def test_tensor_parallel_sizes(model, sizes):
+    engine = Engine(model=model, given=[f"--tp={sizes[-1]}"])
+    assert tensor_parallel_sizes(engine.size) == sizes and not engine.problems
+    given = [f"--tp-size={2 * sizes[-1]}"]
+    (problem,) = Engine(model=model, given=given).problems
+    assert f"use one of {str(sizes)[1:-1]} (" in problem
+    assert not Engine("--job.use_gpus=false", model=model, given=given).problems
+
+
+def test_other_kinds_of_parallelism_allow_more_ranks():
+    given = ["--tp-size=64", "--ep-size=8", "--dp-size=2", "--enable-dp-attention"]
+    assert not Engine(model=MOE, given=given).problems
+
+
+def test_ranks_beyond_the_kv_heads_hold_copies():
+    sizes = [Engine(given=[f"--tp-size={n}"]).memory.token_bytes for n in (1, 8, 16)]
+    assert sizes == [heads * 2 * 36 * 128 * 2 for heads in (8, 1, 1)]
+
+
+def test_no_number_of_engines_beats_the_longest_response_and_the_install():
+    engine = Engine("--rollout.engines=256", "--rollout.max_response_tokens=2048", gib=80)
+    assert engine.time().generation_s == pytest.approx(2048 * 8e9 / BYTES_PER_S + 2, rel=0.02)
+
+
+def test_transfers_count_between_nodes():
+    nodes = {"trainer-0": ["a", "b"]} | {f"engine-{i}": [str(i // 2)] for i in range(8)}
+    tcp, rdma = Engine(), Engine("--weights.ucx_devices=mlx5_0:1")
+    assert tcp.time(nodes).transfer_s == pytest.approx(2 * 8e9 * 8 / 25e9)
+    assert rdma.time(nodes).transfer_s == pytest.approx(tcp.time(nodes).transfer_s / 8)
+    assert tcp.time({"trainer-0": ["a"], "engine-0": ["a"]}).transfer_s == 0

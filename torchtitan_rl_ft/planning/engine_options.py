@@ -1,0 +1,224 @@
+"""The SGLang options that follow from the job, for the launch and for the estimates.
+
+SGLang's defaults suit a chat server of unknown load, while a job knows how many samples it sends
+and how long they get. Nothing is derived where the user has chosen. These options change neither
+the weights nor their layout, so an engine that was started with others can still be adopted.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Sequence
+
+from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
+from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
+from torchtitan_rl_ft.config.derived.windows import groups_per_batch
+from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection, Sections
+from torchtitan_rl_ft.models.size import Dimensions
+from torchtitan_rl_ft.planning.engine_sharding import Sharding
+
+MIB, GIB = 1 << 20, 1 << 30
+
+GPU_CONTEXT = GIB
+"""What a process keeps on its GPU even after it has released its tensors."""
+
+GPU_WORKSPACE = 2 * GIB
+"""NCCL's buffers, kernels' workspaces and an engine's activations."""
+
+FILL = 0.6
+"""The assumed length of prompts and responses, as a share of their limits."""
+
+GRAPH_BATCHES = (64, 128, 256, 512)
+"""The choices for the largest decode batch with a CUDA graph. SGLang's defaults end at 512 too."""
+
+GRAPH_BYTES = 2 * MIB
+"""What SGLang reserves for each sequence of that batch."""
+
+SMALL_GPU, LARGE_GPU, HUGE_GPU = 20 * GIB, 60 * GIB, 160 * GIB
+"""The sizes at which SGLang doubles its prefill chunk (srt/arg_groups/memory_hook.py)."""
+
+RELEASE_GRAPHS_ENV = "SGLANG_MEMORY_SAVER_CUDA_GRAPH"
+STATIC_FRACTION = "--mem-fraction-static"
+GRAPH_BATCH = "--cuda-graph-max-bs-decode"
+STATE_RATIO = "--mamba-full-memory-ratio"
+
+_DECODE_GRAPHS = (
+    GRAPH_BATCH,
+    "--cuda-graph-bs-decode",
+    "--cuda-graph-config",
+    "--disable-cuda-graph-padding",  # a graph for every size
+    "--speculative-algorithm",  # several tokens for each sequence
+    "--enable-dp-attention",
+)
+_PREFILL_GRAPHS = (
+    "--cuda-graph-max-bs-prefill",
+    "--cuda-graph-bs-prefill",
+    "--cuda-graph-max-seq-len-prefill",
+    "--cuda-graph-prefill-max-context",
+    "--cuda-graph-config",
+    "--debug-cuda-graph",
+)
+_RESERVES = (STATIC_FRACTION, "--chunked-prefill-size", "--moe-a2a-backend")
+
+
+def training_load(sections: Sections) -> int:
+    """The most training samples that are generated at a time."""
+    rl = sections.rl
+    batches = 1 if rl.mode == "sync" else 1 + rl.max_policy_age
+    groups = batches * groups_per_batch(rl, sections.fault_tolerance)
+    return min(groups, sections.rollout.max_concurrent_groups) * rl.samples_per_prompt
+
+
+def peak_load(sections: Sections) -> int:
+    """The same for training and for an evaluation."""
+    rl = sections.rl
+    group = min(rl.eval_samples_per_prompt, rl.samples_per_prompt)
+    answers = rl.eval_prompts * rl.eval_samples_per_prompt
+    evaluation = min(answers, sections.rollout.max_concurrent_groups * group)
+    return max(training_load(sections), evaluation)
+
+
+def mean_context(rollout: RolloutSection) -> float:
+    """The tokens of a sample that is half generated."""
+    return FILL * (rollout.max_prompt_tokens + rollout.max_response_tokens / 2)
+
+
+def item_bytes(dtype: str | None) -> int:
+    return 4 if dtype in ("float32", "float") else 2
+
+
+class EngineOptions:
+    """How the engines of `group` use each of their GPUs.
+
+    `load` is the job's `peak_load`. `model` is None if it is of no known family, and `gpu_bytes` is
+    0 if it is unknown. SGLang's defaults then stay. `base` precedes the user's arguments.
+    """
+
+    def __init__(
+        self,
+        rollout: RolloutSection,
+        group: EngineGroup,
+        model: Dimensions | None,
+        load: int,
+        base: Sequence[str] = (),
+    ) -> None:
+        words = [*base, *rollout.engine_args, *group.engine_args]
+        self._rollout, self._group, self._model, self._load = rollout, group, model, load
+        self._given = SGLangArguments.if_readable(words) or SGLangArguments([])
+        self._colocated = rollout.placement == "colocated"
+        self.sharding = Sharding.of(words)
+        self.item_bytes = item_bytes(self._given.value("--dtype"))
+        self.token_bytes = self.sharding.token_values(model) * self.item_bytes if model else 0
+        """The KV cache of one token."""
+        self.state_bytes = model.recurrence.state_bytes // self.sharding.shards if model else 0
+
+    def arguments(self, gpu_bytes: int) -> list[str]:
+        found = []
+        # The trainer's head is in float32 too, but SGLang has no batch-invariant kernel for it.
+        if not self._has("--enable-deterministic-inference", "--rl-on-policy-target"):
+            found.append("--enable-fp32-lm-head")
+        if self.releases_graphs and not self._has(*_PREFILL_GRAPHS):
+            found.append("--disable-prefill-cuda-graph")  # these cannot be released
+        if self.state_bytes and not self._has(STATE_RATIO, "--max-mamba-cache-size"):
+            found.append(f"{STATE_RATIO}={self.state_ratio}")
+        if self._model and gpu_bytes and not self._has(*_DECODE_GRAPHS):
+            if batch := self.graph_batch(gpu_bytes):
+                found.append(f"{GRAPH_BATCH}={batch}")
+            if not self._has(*_RESERVES, *_PREFILL_GRAPHS):
+                found.append(f"{STATIC_FRACTION}={self.static_fraction(gpu_bytes)}")
+        return found
+
+    def variables(self) -> dict[str, str]:
+        derived = self.releases_graphs and RELEASE_GRAPHS_ENV not in os.environ
+        return {RELEASE_GRAPHS_ENV: "1"} if derived else {}
+
+    def number(self, name: str, default: float) -> float:
+        """The option's value, if it is given and positive. SGLang reports an invalid one."""
+        try:
+            value = float(self._given.value(name) or default)
+        except ValueError:
+            return default
+        return value if 0 < value < math.inf else default
+
+    def _has(self, *names: str) -> bool:
+        return any(self._given.value(name) is not None for name in names)
+
+    # The cache ----------------------------------------------------------------------------
+
+    def static_fraction(self, gpu_bytes: int) -> float:
+        """The share of the GPU for weights and cache.
+
+        The rest is about what SGLang reserves by itself, and has room for our graphs. Left alone,
+        SGLang would take them out of the cache, of which a large model on a small GPU has little.
+        """
+        chunk = 2048 << sum(gpu_bytes >= size for size in (SMALL_GPU, LARGE_GPU, HUGE_GPU))
+        chunk = 0 if self._group.role == "decode" else self.number("--chunked-prefill-size", chunk)
+        reserve = (768 + 1.5 * max(chunk, 2048) + 128 * self.sharding.shards) * MIB
+        if gpu_bytes >= LARGE_GPU:
+            reserve = max(reserve, 10 * GIB)
+        elif gpu_bytes < SMALL_GPU and self._colocated:  # larger reserves cover the idle trainer
+            reserve += GPU_CONTEXT
+        return self.number(STATIC_FRACTION, max(0.1, round(1 - reserve / gpu_bytes, 3)))
+
+    @property
+    def states_per_request(self) -> int:
+        """SGLang sets aside further recurrent states for its prefix cache and overlap schedule."""
+        in_place = self._rollout.pause_mode == "in_place" and takes_versions(self._group)
+        if in_place or self._has("--disable-radix-cache"):
+            return 1
+        return 3 if self._has("--disable-overlap-schedule") else 5
+
+    @property
+    def state_ratio(self) -> float:
+        """The room for recurrent states relative to the KV cache, so that both fill up together."""
+        if not self.state_bytes:
+            return 0.0
+        # A cache for a few requests must still hold the longest sample, or SGLang's warm-up.
+        tokens = max(mean_context(self._rollout), self._rollout.longest_sample / 4, 256)
+        ratio = self.states_per_request * self.state_bytes / (tokens * self.token_bytes)
+        return self.number(STATE_RATIO, float(f"{ratio:.3g}"))
+
+    # CUDA graphs --------------------------------------------------------------------------
+
+    def graph_batch(self, gpu_bytes: int) -> int:
+        """The largest decode batch with a graph. It covers the engine's share of the load after
+        another engine is lost, as far as half of the spare memory allows."""
+        role = self._group.role
+        disabled = self._given.value("--cuda-graph-backend-decode") == "disabled"
+        if disabled or self._has("--disable-cuda-graph", "--disable-decode-cuda-graph"):
+            return 0
+        if role == "prefill":
+            return 0
+        peers = engine_groups(self._rollout) if takes_versions(self._group) else [self._group]
+        survivors = max(1, sum(group.engines for group in peers if group.role == role) - 1)
+        share = self._load / (survivors * self.sharding.copies)
+        if gpu_bytes >= LARGE_GPU:  # SGLang's default there, which a later job may need
+            share = max(share, 256)
+        batch = next((size for size in GRAPH_BATCHES if size >= share), GRAPH_BATCHES[-1])
+        spare = (1 - self.static_fraction(gpu_bytes)) * gpu_bytes - GPU_WORKSPACE
+        spare -= self._colocated * GPU_CONTEXT
+        fitting = max(0, spare / 2 / (GRAPH_BYTES + self._logit_bytes)) // 8 * 8
+        running = self.number("--max-running-requests", batch)
+        return int(self.number(GRAPH_BATCH, min(batch, fitting, running)))
+
+    @property
+    def releases_graphs(self) -> bool:
+        """Whether a colocated engine frees its graphs for the trainer's turn."""
+        if not self._colocated:
+            return False
+        if (chosen := os.environ.get(RELEASE_GRAPHS_ENV)) is not None:
+            return chosen.lower() in ("true", "1")
+        backends = {self._given.value(f"--cuda-graph-backend-{x}") for x in ("decode", "prefill")}
+        return backends <= {None, "full", "disabled"} and not self._has(*_PREFILL_GRAPHS)
+
+    @property
+    def idle_graph_bytes(self) -> int:
+        """The most that a colocated engine keeps for its graphs during the trainer's turn, on any
+        GPU. Their buffer of logits is never released."""
+        each = self._logit_bytes + (0 if self.releases_graphs else GRAPH_BYTES)
+        return self.graph_batch(HUGE_GPU) * each
+
+    @property
+    def _logit_bytes(self) -> int:
+        return 4 * self._model.vocab_size if self._model else 0
