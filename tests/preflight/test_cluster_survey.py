@@ -11,6 +11,7 @@ from inprocess_places import PretendRay
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
+from torchtitan_rl_ft.host import network
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
@@ -286,3 +287,24 @@ async def test_a_port_must_be_open_and_answer_as_its_node():
         assert errors == [None] * len(listeners) + [os.strerror(111), "another program answered"]
         problem = await reachability.listen("a", "127.0.0.1", range(shut.port, shut.port + 1))
     assert f"nothing can listen at 127.0.0.1 on ports {shut.port}-{shut.port}" in problem
+
+
+def test_rdma_ports_that_weights_would_not_use_get_a_warning(tmp_path, monkeypatch):
+    for device, state in (("mlx5_0", "4: ACTIVE\n"), ("mlx5_1", "1: DOWN\n")):
+        (port := tmp_path / device / "ports" / "1").mkdir(parents=True)
+        (port / "state").write_text(state)
+    monkeypatch.setattr(network, "INFINIBAND", tmp_path)
+    found = SurveyedNode.here(member("a").node).rdma_ports
+
+    def warned(*keys, ports=(found, found)):
+        nodes = [member(f"n{i}", 4 // len(ports), rdma_ports=own) for i, own in enumerate(ports)]
+        resolved = job("--rollout.weight_transport=auto", *keys)
+        layout = ClusterLayout.of(resolved, [member("head"), *nodes], {})
+        assert layout.room_problem() is None
+        return "".join(text for text in layout.warnings() if "RDMA" in text)
+
+    assert 'ucx_devices = "mlx5_0:1"' in warned()
+    assert 'ucx_devices = "all"' in warned(ports=(found, ("mlx5_2:1",)))
+    assert not warned(ports=(found,)) and not warned(ports=(found, ()))
+    assert not warned("--weights.ucx_devices=mlx5_0:1") and not warned("--weights.ucx_tls=tcp")
+    assert not warned("--rollout.weight_transport=disk")

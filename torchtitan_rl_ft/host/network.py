@@ -1,13 +1,17 @@
-"""The address at which other hosts reach this process."""
+"""The address at which other hosts reach this process, and this host's network devices."""
 
 from __future__ import annotations
 
+import contextlib
 import os
+from pathlib import Path
 
 from torchtitan_rl_ft.host.ports import HOST
 
 ADDRESS_ENV = "TORCHTITAN_RL_FT_NODE_ADDRESS"
 """Set in every process of a job that runs on a cluster."""
+
+INFINIBAND = Path("/sys/class/infiniband")
 
 
 def own_address() -> str:
@@ -21,3 +25,13 @@ def interface_of(address: str) -> str | None:
 
     interfaces = psutil.net_if_addrs().items()
     return next((name for name, own in interfaces if any(a.address == address for a in own)), None)
+
+
+def rdma_ports() -> tuple[str, ...]:
+    """The RDMA ports whose link is up, as UCX names them: "mlx5_0:1"."""
+    found = []
+    for port in sorted(INFINIBAND.glob("*/ports/*")):
+        with contextlib.suppress(OSError):
+            if b"ACTIVE" in (port / "state").read_bytes():
+                found.append(f"{port.parents[1].name}:{port.name}")
+    return tuple(found)

@@ -12,6 +12,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.planning import cluster_placement
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.planning.job_plan import Host, JobPlan, Nodes
+from torchtitan_rl_ft.planning.step_time import allows_rdma, transfer_rounds
 from torchtitan_rl_ft.preflight.node_facts import SurveyedNode
 from torchtitan_rl_ft.preflight.rules.cluster import spanning_problem
 
@@ -79,6 +80,20 @@ class ClusterLayout:
         if self.shortage is not None:
             yield f"{self.shortage}: {listed(self.plan.left_out)} will start when a node joins"
         yield from cluster_placement.single_points_of_failure(self.plan)
+        yield from self._unused_rdma(self.plan)
+
+    def _unused_rdma(self, plan: JobPlan) -> Iterator[str]:
+        job, used = self.resolved, {node for nodes in plan.nodes.values() for node in nodes}
+        ports = [set(member.rdma_ports) for member in self.members if member.node.name in used]
+        crossing = plan.publishes_to_memory and transfer_rounds(plan.nodes)
+        chosen = allows_rdma(job) or job.sections.weights.ucx_tls == "tcp"
+        if crossing and ports and all(ports) and not chosen:
+            devices = ",".join(sorted(set.intersection(*ports))) or "all"
+            yield (
+                "weights cross nodes by TCP, although the nodes have RDMA devices: set "
+                f'weights.ucx_devices = "{devices}" if that network is private, or '
+                'weights.ucx_tls = "tcp" to keep TCP'
+            )
 
 
 def _needs_gpus(resolved: Resolved) -> bool:
