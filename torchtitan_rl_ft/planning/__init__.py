@@ -1,1 +1,21 @@
-"""Which roles a job has, where they run, and what they are estimated to need."""
+"""Which roles a job has, where they run, and what they are estimated to need.
+
+    configuration --JobPlan.of--> roles and ranks --on_host, or spread--> devices and nodes
+                                                                                |
+                                       table, shortfalls <--estimates.loads-----+
+
+Ask the plan whether a role exists or where it runs, instead of testing the keys that decide it.
+
+role_types.py         one entry for each type of role
+job_plan.py           a job's roles, ranks and minimums, and their GPUs on one host
+placement.py          the ranks and positions that an engine's arguments give it
+cluster_placement.py  their nodes on a cluster, solved with integer_program.py
+cluster_plan.py       cluster.json, from which other processes read those nodes
+cluster_demand.py     what the job asks of Ray's autoscaler
+threads.py            each rank's share of the cores
+
+model_sizes.py        the models' dimensions, from which the estimates start
+memory.py             one trainer rank and one engine; also shared_memory.py, disk.py, step_time.py
+estimates.py          what each role takes of each host
+fit.py, text.py       what does not fit; the plan as a table
+"""
