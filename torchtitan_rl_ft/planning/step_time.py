@@ -10,12 +10,13 @@ import math
 from typing import NamedTuple
 
 from torchtitan_rl_ft.config.derived.groups import engine_groups
-from torchtitan_rl_ft.config.derived.published import ITEM_BYTES, published_dtype
+from torchtitan_rl_ft.config.derived.published import ITEM_BYTES
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.planning import memory
 from torchtitan_rl_ft.planning.engine_options import FILL, mean_context, training_load
 from torchtitan_rl_ft.planning.job_plan import JobPlan, Nodes
+from torchtitan_rl_ft.planning.shared_memory import published_dtype
 
 BYTES_PER_S = 2.5e12
 FLOPS = 4e14
