@@ -74,7 +74,7 @@ async def test_only_the_last_box_after_thinking_counts(tmp_path):
 async def test_workers_end_with_the_reward(tmp_path):
     reward = MathReward(context(tmp_path, workers="1"))
     await scores(reward, ("1", "\\boxed{1}"))
-    (pid,) = [w.pid for w in reward._math.pool._idle]
+    (pid,) = [w.id.pid for w in reward._math.pool._idle]
     await reward.close()
     assert not psutil.pid_exists(pid)
 
@@ -94,7 +94,7 @@ async def test_late_worker_is_killed_and_replaced():
     pool = WorkerPool([sys.executable, "-c", ECHO], size=1, timeout_s=0.5)
     try:
         assert await pool.ask("a") == {"echo": "a"}
-        pid = pool._idle[0].pid
+        pid = pool._idle[0].id.pid
         with pytest.raises(WorkerTimeout, match="0.5 s"):
             await pool.ask("hang")
         assert not psutil.pid_exists(pid)

@@ -17,8 +17,9 @@ from torchtitan_rl_ft.environments.adapters.trl import ToolEnvironment, has_snap
 from torchtitan_rl_ft.environments.protocol import Message
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.awaiting import awaited
+from torchtitan_rl_ft.plugins.workers.child import failure
 from torchtitan_rl_ft.rewards.conventions import TRL, detect, uses_environments
-from torchtitan_rl_ft.rewards.worker import RewardWorker, failure
+from torchtitan_rl_ft.rewards.worker import RewardWorker
 
 Answer = dict[str, Any]
 

@@ -21,13 +21,14 @@ from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments import handover
 from torchtitan_rl_ft.environments.hosting import Answer, Setup
-from torchtitan_rl_ft.environments.processes import Disconnected, Template, Worker, accepted, kill
+from torchtitan_rl_ft.environments.processes import Disconnected, Template, accepted, call
 from torchtitan_rl_ft.environments.protocol import Message, Tool
 from torchtitan_rl_ft.environments.worker import OVERTIME_S
 from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
-from torchtitan_rl_ft.rewards.pool import WorkerDied, WorkerRefused, WorkerTimeout
+from torchtitan_rl_ft.plugins.workers.channel import WorkerTimeout
+from torchtitan_rl_ft.plugins.workers.process import Worker, WorkerDied, WorkerRefused, kill
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.run_folder import ProcessId, is_supervised, start_count
 
@@ -109,7 +110,7 @@ class Instance:
         """`episode` is a unique id, and `turn` counts from 1. Adds the ids of the calls."""
         pool, answer = self._pool, None
         if calls := message.get("tool_calls"):
-            calls = [{**call, "id": f"{episode}-{turn}-{i}"} for i, call in enumerate(calls)]
+            calls = [{**each, "id": f"{episode}-{turn}-{i}"} for i, each in enumerate(calls)]
             message = {**message, "tool_calls": calls}
         request: dict[str, Any] = {"message": message, "turn": turn, "file": None}
         if pool._job:
@@ -180,7 +181,9 @@ class Instance:
 
     async def _ask(self, method: str, limit_s: float = 0.0, **arguments: Any) -> Answer:
         try:
-            return accepted(await self._worker.ask(method, limit_s or self._timeout_s, **arguments))
+            return accepted(
+                await call(self._worker, method, limit_s or self._timeout_s, **arguments)
+            )
         except WorkerTimeout as e:
             raise CallTimeout(f"{method}: {e} (environment.timeout_s)") from e
         except WorkerDied as e:
@@ -310,7 +313,7 @@ class EnvironmentPool:
 
     async def _describe(self, rewards: list[str]) -> tuple[Worker, Answer]:
         worker = await self._fork()
-        answer = await worker.ask("describe", self._start_timeout_s, rewards=rewards)
+        answer = await call(worker, "describe", self._start_timeout_s, rewards=rewards)
         return worker, accepted(answer)
 
     async def _fork(self) -> Worker:
@@ -321,14 +324,14 @@ class EnvironmentPool:
     async def _hand_out(self, worker: Worker, timeout_s: float) -> Instance:
         """A worker that has its instance already only proves that it lives."""
         try:
-            accepted(await worker.ask("construct", timeout_s))
+            accepted(await call(worker, "construct", timeout_s))
         except BaseException:
             await self._retire([worker])
             raise
         return Instance(self, worker)
 
     async def _retire(self, workers: list[Worker]) -> None:
-        quitting = [w.ask("quit", self._start_timeout_s) for w in workers if w.ready]
+        quitting = [call(w, "quit", self._start_timeout_s) for w in workers if w.ready]
         await wait_up_to(asyncio.gather(*quitting, return_exceptions=True), self._grace_s)
         await kill(workers)
         self._workers.difference_update(workers)

@@ -1,11 +1,10 @@
-"""The pool's end of the template and of each worker: start, ask and kill them."""
+"""Starts the template, has it fork workers, and calls their environments."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import functools
-import json
 import logging
 import os
 import shutil
@@ -13,9 +12,7 @@ import signal
 import site
 import socket
 import sys
-import time
-from array import array
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -24,15 +21,16 @@ from torchtitan_rl_ft.concurrency.tasks import in_background
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments import boot, template
 from torchtitan_rl_ft.environments.hosting import Answer, Setup
-from torchtitan_rl_ft.environments.worker import MAX_ANSWER_BYTES
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.plugins.stacks import DUMP_SIGNAL
-from torchtitan_rl_ft.rewards.pool import (
+from torchtitan_rl_ft.plugins.workers.channel import Channel, WorkerTimeout
+from torchtitan_rl_ft.plugins.workers.process import (
     EXIT_GRACE_S,
     StackLog,
+    Worker,
     WorkerDied,
     WorkerRefused,
-    WorkerTimeout,
+    kill,
 )
 from torchtitan_rl_ft.run_folder import ProcessId
 
@@ -40,77 +38,22 @@ logger = logging.getLogger(__name__)
 
 FORK_TIMEOUT_S = 30.0
 LARGE_IMPORT_BYTES = 200 << 20
-_WAITS = 10
 
 
 class Disconnected(WorkerRefused):
     """The environment raised because a connection failed."""
 
 
-class Channel:
-    def __init__(
-        self,
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
-        warn: Callable[[str], None],
-    ) -> None:
-        self._reader, self._writer, self._warn = reader, writer, warn
-
-    async def ask(self, request: dict[str, Any] | None, timeout_s: float) -> Answer:
-        """Send the request, if any, and read one line. Raises WorkerTimeout, EOFError, OSError."""
-        if request is not None:
-            self._writer.write(json.dumps(request, default=array.tolist).encode() + b"\n")
-        for _ in range(_WAITS):  # a stall of this process uses up only one
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s / _WAITS):
-                    answer = json.loads(await self._reader.readuntil())
-                for text in answer.pop("warnings", ()):
-                    self._warn(text)
-                return answer
-        raise WorkerTimeout(f"no answer within {timeout_s:g} s")
-
-    def close(self) -> None:
-        self._writer.transport.abort()
-
-
-class Worker:
-    def __init__(self, channel: Channel, pid: int, stacks: StackLog) -> None:
-        self._channel, self.id, self._stacks = channel, ProcessId.of(pid), stacks
-        self.ready = True
-        """False while a request has no answer, also if the caller has stopped waiting."""
-        self._exit = in_background(process.wait_gone(self.id))
-        self._exit.add_done_callback(lambda _: channel.close())  # a tool's fork may hold it open
-
-    async def ask(
-        self, method: str, timeout_s: float, job: ProcessId | None = None, **arguments: Any
-    ) -> Answer:
-        """Call a method of `Host`. With `job`, the call goes on if this process dies, as long as
-        that one lives. Raises WorkerTimeout, WorkerDied."""
-        request = {"method": method, "arguments": arguments, "timeout_s": timeout_s}
-        self.ready = False
-        try:
-            answer = await self._channel.ask({**request, "job": job and asdict(job)}, timeout_s)
-        except WorkerTimeout:
-            children = await asyncio.to_thread(process.descendants, self.id)
-            try:
-                await self._stacks.dump(self.id)
-            finally:
-                await kill([self], children)
-            raise
-        except (EOFError, OSError) as e:
-            await kill([self])  # its subprocesses must not run beside a recovery
-            code = self._exit.result() if self._exit.done() else None
-            how = f" ({process.describe(code)})" if code else ""
-            raise WorkerDied(f"its process ended{how}") from e
-        self.ready = True
-        if "traceback" in answer:
-            logger.info("%s failed in the environment:\n%s", method, answer["traceback"])
-        return answer
-
-
-async def kill(workers: Collection[Worker], others: Collection[ProcessId] = ()) -> None:
-    """Kill workers with their subprocesses."""
-    await process.kill_sessions([w.id for w in workers], time.monotonic() + EXIT_GRACE_S, others)
+async def call(
+    worker: Worker, method: str, timeout_s: float, job: ProcessId | None = None, **arguments: Any
+) -> Answer:
+    """Call a method of the worker's `EnvironmentHost`. With `job`, the call goes on if this process
+    dies, as long as that one lives. Raises WorkerTimeout, WorkerDied."""
+    request = {"method": method, "arguments": arguments, "timeout_s": timeout_s}
+    answer = await worker.ask({**request, "job": job and asdict(job)}, timeout_s)
+    if "traceback" in answer:
+        logger.info("%s failed in the environment:\n%s", method, answer["traceback"])
+    return answer
 
 
 class Template:
@@ -144,7 +87,7 @@ class Template:
         if not self._shares_import:
             try:
                 async with self._importing:
-                    accepted(await worker.ask("load", self._timeout_s, **asdict(self._setup)))
+                    accepted(await call(worker, "load", self._timeout_s, **asdict(self._setup)))
             except BaseException:
                 await kill([worker])
                 raise
@@ -204,8 +147,7 @@ class Template:
         ours, theirs = socket.socketpair()
         with ours, theirs:
             socket.send_fds(self._running[1], [kind], [theirs.fileno()])
-            streams = await asyncio.open_connection(sock=ours.dup(), limit=MAX_ANSWER_BYTES)
-        return Channel(*streams, self._warn)
+            return await Channel.open(ours, self._warn)
 
     async def _start(self) -> tuple[asyncio.subprocess.Process, socket.socket]:
         ours, theirs = socket.socketpair()

@@ -7,10 +7,8 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import faulthandler
 import fcntl
 import gc
-import json
 import os
 import socket
 import stat
@@ -21,15 +19,15 @@ from typing import Any, NoReturn
 from torchtitan_rl_ft.environments import names, worker
 from torchtitan_rl_ft.environments.hosting import EnvironmentHost
 from torchtitan_rl_ft.host.forking.safety import fork_hazard
-from torchtitan_rl_ft.plugins.stacks import DUMP_SIGNAL
+from torchtitan_rl_ft.plugins.stacks import log_stack_on_signals
+from torchtitan_rl_ft.plugins.workers.child import ParentChannel
 
 LOAD, FORK, DETACH = b"l", b"f", b"d"
 """DETACH forks twice. The supervisor adopts that worker, and so does not kill it with rollout."""
 
 
 def serve(control_fd: int) -> None:
-    faulthandler.enable()
-    faulthandler.register(DUMP_SIGNAL, file=2, chain=True)
+    log_stack_on_signals()
     names.take(names.TEMPLATE)
     os.set_inheritable(control_fd, False)
     control, host = socket.socket(fileno=control_fd), EnvironmentHost()
@@ -45,9 +43,9 @@ def serve(control_fd: int) -> None:
         with socket.socket(fileno=fds[0]) as channel:
             channel.setblocking(True)  # the user's code may have set a default timeout
             if request == LOAD:
-                with channel.makefile("rb") as lines:
-                    answer = worker.call(host, json.loads(lines.readline()))
-                channel.sendall(worker.encode(answer | _after_import({control_fd, *fds})))
+                pool = ParentChannel(fds[0], fds[0])
+                if load := pool.receive():
+                    pool.send(worker.call(host, load) | _after_import({control_fd, *fds}))
             elif os.fork() == 0:
                 control.close()
                 _become_worker(host, channel, detach=request == DETACH)

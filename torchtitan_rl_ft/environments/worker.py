@@ -7,7 +7,6 @@ import asyncio
 import contextlib
 import errno
 import faulthandler
-import json
 import os
 import select
 import signal
@@ -16,6 +15,7 @@ import sys
 import threading
 import time
 import traceback
+from collections.abc import Iterator
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -25,11 +25,10 @@ from torchtitan_rl_ft.environments.protocol import Busy, unsent_warnings
 from torchtitan_rl_ft.environments.results import BadResult
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.plugins.awaiting import awaited, event_loop
-from torchtitan_rl_ft.plugins.stacks import intercept_exit
-from torchtitan_rl_ft.rewards.worker import failure
+from torchtitan_rl_ft.plugins.stacks import logging_stack_on_exit
+from torchtitan_rl_ft.plugins.workers.child import ParentChannel, failure
 from torchtitan_rl_ft.run_folder import ProcessId
 
-MAX_ANSWER_BYTES = 64 << 20
 DUMP_AT = 0.9
 """Share of its time limit after which a call's coroutines are logged."""
 
@@ -40,6 +39,14 @@ _NO_ROUTE = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ENETD
 
 
 def call(host: EnvironmentHost, request: dict[str, Any]) -> dict[str, Any]:
+    """Answer a request, and add the warnings that the pool has not seen."""
+    answer = _call(host, request)
+    if warnings := [unsent_warnings.popleft() for _ in range(len(unsent_warnings))]:
+        return {**answer, "warnings": warnings}
+    return answer
+
+
+def _call(host: EnvironmentHost, request: dict[str, Any]) -> dict[str, Any]:
     try:
         return getattr(host, request["method"])(**request["arguments"]) or {}
     except (ConfigError, BadResult) as e:
@@ -66,48 +73,39 @@ def _disconnected(error: BaseException | None) -> bool:
     return False
 
 
-def encode(answer: dict[str, Any]) -> bytes:
-    """A lone surrogate, which no tokenizer accepts, becomes a question mark."""
-    if warnings := [unsent_warnings.popleft() for _ in range(len(unsent_warnings))]:
-        answer = {**answer, "warnings": warnings}
-    line = json.dumps(answer, ensure_ascii=False).encode(errors="replace") + b"\n"
-    if len(line) > MAX_ANSWER_BYTES:
-        return encode({"error": f"its result or snapshot exceeds {MAX_ANSWER_BYTES >> 20} MiB"})
-    return line
-
-
 def serve(host: EnvironmentHost, channel: socket.socket) -> None:
     names.take(names.IDLE)
-    pid, lines = os.getpid(), channel.makefile("rb")
+    fd = channel.fileno()
     running: dict[str, Any] = {}
     threading.Thread(target=_watch, args=(channel, running), daemon=True).start()
-    with (
-        intercept_exit(lambda status: faulthandler.dump_traceback(2)),
-        contextlib.suppress(ConnectionError),
-    ):
-        channel.sendall(encode({"pid": pid}))
-        while _readable(channel) and (line := lines.readline()).endswith(b"\n"):
-            request = json.loads(line)
-            limit_s = min(request["timeout_s"], threading.TIMEOUT_MAX / 2)
-            running.update(job=request.get("job"), deadline_s=time.monotonic() + limit_s)
-            faulthandler.dump_traceback_later(limit_s + OVERTIME_S, exit=True, file=2)
-            dump = event_loop().call_later(DUMP_AT * limit_s, _dump_tasks)
-            answer = call(host, request)
-            if os.getpid() != pid:  # a tool's fork has returned
-                os._exit(0)
-            dump.cancel()
-            faulthandler.cancel_dump_traceback_later()
-            running["job"] = None
-            channel.sendall(encode(answer))
+    with logging_stack_on_exit():
+        ParentChannel(fd, fd, idle=lambda: _wait_readable(fd)).serve(
+            {"pid": os.getpid()},
+            lambda request: call(host, request),
+            during=lambda request: _limited(request, running),
+        )
     _end()
 
 
-def _readable(channel: socket.socket) -> bool:
+@contextlib.contextmanager
+def _limited(request: dict[str, Any], running: dict[str, Any]) -> Iterator[None]:
+    """Enforce the time limit of a call, which may outlive the pool."""
+    limit_s = min(request["timeout_s"], threading.TIMEOUT_MAX / 2)
+    running.update(job=request.get("job"), deadline_s=time.monotonic() + limit_s)
+    faulthandler.dump_traceback_later(limit_s + OVERTIME_S, exit=True, file=2)
+    dump = event_loop().call_later(DUMP_AT * limit_s, _dump_tasks)
+    yield
+    dump.cancel()
+    faulthandler.cancel_dump_traceback_later()
+    running["job"] = None
+
+
+def _wait_readable(fd: int) -> None:
     """Waits on the event loop, so that the environment's tasks go on between calls."""
     ready = asyncio.Event()
-    event_loop().add_reader(channel.fileno(), ready.set)
+    event_loop().add_reader(fd, ready.set)
     awaited(ready.wait())
-    return event_loop().remove_reader(channel.fileno())
+    event_loop().remove_reader(fd)
 
 
 def _watch(channel: socket.socket, running: dict[str, Any]) -> None:

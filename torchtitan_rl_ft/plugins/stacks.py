@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import faulthandler
 import itertools
 import os
 import re
@@ -45,6 +46,17 @@ def intercept_exit(before: Callable[[int], None]) -> Iterator[None]:
         yield
     finally:
         _exit_hooks.pop(os.getpid(), None)
+
+
+def log_stack_on_signals() -> None:
+    """Have this process and its forks log their stacks on a crash and on DUMP_SIGNAL."""
+    faulthandler.enable()
+    faulthandler.register(DUMP_SIGNAL, file=2, chain=True)
+
+
+def logging_stack_on_exit() -> contextlib.AbstractContextManager[None]:
+    """Have this process log its stack if it calls `os._exit`."""
+    return intercept_exit(lambda status: faulthandler.dump_traceback(2))
 
 
 def summarize(dump: str) -> str:

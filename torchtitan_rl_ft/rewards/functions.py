@@ -16,8 +16,10 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.plugins.guard import Launch
 from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response, Reward
+from torchtitan_rl_ft.plugins.workers.channel import WorkerTimeout
+from torchtitan_rl_ft.plugins.workers.process import WorkerDied, WorkerRefused
 from torchtitan_rl_ft.rewards.conventions import NATIVE, native_caller
-from torchtitan_rl_ft.rewards.pool import WorkerDied, WorkerPool, WorkerRefused, WorkerTimeout
+from torchtitan_rl_ft.rewards.pool import WorkerPool
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rewards.threads import DaemonThreads
 
@@ -173,7 +175,7 @@ class PluginWorkers:
             return {"error": f"timed out after {limit_s:g} s (rl.reward_timeout_s)"}
         except WorkerDied as e:
             return {"error": str(e)}
-        if "error" in answer:
+        if "traceback" in answer:
             logger.info("%s:\n%s", self._name, answer["traceback"])
         return answer
 

@@ -1,14 +1,11 @@
-"""The process that calls one reward or filter, in its main thread. It speaks the JSON lines of
-`pool.py`; `functions.py` is the other end."""
+"""The process that calls one reward or filter, in its main thread. `functions.py` asks it."""
 
 from __future__ import annotations
 
-import faulthandler
 import inspect
 import json
 import os
 import sys
-import traceback
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -18,11 +15,10 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.awaiting import awaited, event_loop
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response
-from torchtitan_rl_ft.plugins.stacks import DUMP_SIGNAL, intercept_exit
+from torchtitan_rl_ft.plugins.stacks import log_stack_on_signals, logging_stack_on_exit
+from torchtitan_rl_ft.plugins.workers.child import ParentChannel, failure
 from torchtitan_rl_ft.rewards.conventions import NATIVE, SIGNATURES, RewardCall, detect
 from torchtitan_rl_ft.rewards.scores import Score
-
-MAX_ERROR_CHARS = 500
 
 
 class RewardWorker:
@@ -79,42 +75,31 @@ def _context(seed: int, model_path: str) -> PluginContext:
     return PluginContext(seed, load_tokenizer(Path(model_path)), Path(model_path))
 
 
-def _answer(worker: RewardWorker | FilterWorker, line: str) -> dict[str, Any]:
+def _answer(worker: RewardWorker | FilterWorker, request: dict[str, Any]) -> dict[str, Any]:
     try:
-        return worker.answer(json.loads(line))
+        return worker.answer(request)
     except Exception as e:  # the user's code
         return failure(e)
 
 
-def failure(error: BaseException) -> dict[str, Any]:
-    """The answer to a call that raised."""
-    return {
-        "error": f"raised {loading.describe_error(error)}"[:MAX_ERROR_CHARS],
-        "traceback": "".join(traceback.format_exception(error))[-20 * MAX_ERROR_CHARS :],
-    }
-
-
 def serve(key: str, args: dict[str, Any], **plugin: Any) -> None:
     # The function and its subprocesses must neither read requests nor print into the answers.
-    requests, answers = os.fdopen(os.dup(0)), os.fdopen(os.dup(1), "w", buffering=1)
+    channel = ParentChannel(os.dup(0), os.dup(1))
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)
     try:
         worker = FilterWorker(**plugin) if key == "rl.filter" else RewardWorker(**plugin, args=args)
     except ConfigError as e:
-        print(json.dumps({"error": str(e)}), file=answers)
+        channel.send({"error": str(e)})
         return
-    print(json.dumps(worker.greeting), file=answers)
-    for line in requests:
-        print(json.dumps(_answer(worker, line)), file=answers)
+    channel.serve(worker.greeting, lambda request: _answer(worker, request))
     if isinstance(worker, RewardWorker):
         worker.close()
 
 
 def main() -> None:
-    faulthandler.enable()
-    faulthandler.register(DUMP_SIGNAL, file=2, chain=True)
-    with intercept_exit(lambda status: faulthandler.dump_traceback(2)):
+    log_stack_on_signals()
+    with logging_stack_on_exit():
         serve(**json.loads(sys.argv.pop()))
 
 

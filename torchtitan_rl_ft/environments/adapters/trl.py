@@ -14,7 +14,7 @@ from torchtitan_rl_ft.environments.protocol import Environment, Message, Tool
 from torchtitan_rl_ft.environments.schemas import CALL_ID, json_schema
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.awaiting import awaited
-from torchtitan_rl_ft.rewards.worker import failure
+from torchtitan_rl_ft.plugins.workers.child import failure
 
 SNAPSHOT_METHODS = ("state_dict", "load_state_dict")
 NOT_TOOLS = ("reset", "get_reward", *SNAPSHOT_METHODS)

@@ -1,0 +1,109 @@
+"""Both ends of the channel between a pool and a worker."""
+
+import asyncio
+import socket
+import sys
+import time
+
+import psutil
+import pytest
+
+from torchtitan_rl_ft.liveness import stall_limit
+from torchtitan_rl_ft.plugins.workers import child
+from torchtitan_rl_ft.plugins.workers.channel import Channel, WorkerTimeout
+from torchtitan_rl_ft.plugins.workers.process import WorkerDied
+from torchtitan_rl_ft.rewards.pool import WorkerPool
+
+WORKER = """
+import os, time
+from torchtitan_rl_ft.plugins.workers.child import ParentChannel
+
+def call(request):
+    exec(request["code"])
+    return {"pid": os.getpid()}
+
+ParentChannel(0, 1).serve({}, call)
+"""
+
+
+@pytest.fixture
+async def ends():
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        channel = await Channel.open(ours)
+        yield channel, child.ParentChannel(theirs.fileno(), theirs.fileno())
+        channel.close()
+
+
+@pytest.fixture
+async def pool():
+    pool = WorkerPool([sys.executable, "-c", WORKER], size=1, timeout_s=30)
+    yield pool
+    await pool.close()
+
+
+async def sent(channel, *limits_s):
+    calls = [asyncio.create_task(channel.ask({"n": n}, s)) for n, s in enumerate(limits_s)]
+    await asyncio.sleep(0)
+    return calls
+
+
+async def test_a_call_never_gets_the_answer_of_one_that_gave_up(ends):
+    channel, worker = ends
+    late, cancelled, patient = await sent(channel, 0.01, 30, 30)
+    cancelled.cancel()
+    with pytest.raises(WorkerTimeout):
+        await late
+    for _ in range(3):
+        worker.send(worker.receive())
+    assert await patient == {"n": 2}
+
+
+async def test_an_answer_counts_after_a_stall_at_the_end_of_the_limit(ends, monkeypatch):
+    monkeypatch.setattr(stall_limit, "TICKS", 1)
+    channel, worker = ends
+    (call,) = await sent(channel, 0.01)
+    worker.send(worker.receive())
+    time.sleep(0.1)  # noqa: ASYNC251
+    assert await call == {"n": 0}
+
+
+async def test_closing_delivers_what_was_sent(ends):
+    channel, worker = ends
+    answered, unanswered = await sent(channel, 30, 30)
+    worker.send(worker.receive())
+    channel.close()
+    assert await answered == {"n": 0}
+    with pytest.raises(EOFError):
+        await unanswered
+
+
+async def test_a_worker_that_does_not_read_is_late(ends):
+    with pytest.raises(WorkerTimeout):
+        await ends[0].ask({"text": "x" * (4 << 20)}, 0.01)
+
+
+async def test_an_answer_that_is_too_large_becomes_an_error(ends, monkeypatch):
+    monkeypatch.setattr(child, "MAX_ANSWER_BYTES", 1 << 20)
+    channel, worker = ends
+    worker.send({"text": "x" * (1 << 20)})
+    assert "exceeds 1 MiB" in (await channel.ask(None, 30))["error"]
+
+
+async def test_a_fork_that_returns_does_not_answer(pool):
+    first = await pool.ask({"code": ""})
+    assert await pool.ask({"code": "os.fork() and os.wait()"}) == first
+
+
+async def test_a_death_is_seen_although_a_fork_holds_the_channel(pool):
+    with pytest.raises(WorkerDied, match="exit code 3"):
+        await pool.ask({"code": "os._exit(3) if os.fork() else time.sleep(60)"})
+
+
+async def test_a_cancelled_call_leaves_no_process_and_no_descriptor(pool):
+    before = psutil.Process().num_fds()
+    pid = (await pool.ask({"code": ""}))["pid"]
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(pool.ask({"code": "time.sleep(60)"}), 0.05)
+    await asyncio.sleep(0)
+    assert not psutil.pid_exists(pid) and psutil.Process().num_fds() <= before

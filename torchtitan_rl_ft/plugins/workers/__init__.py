@@ -1,0 +1,7 @@
+"""Runs users' code in worker processes, which answer each JSON line with one of their own.
+
+    pool -> Worker (process.py) -> Channel (channel.py) <- socket -> ParentChannel (child.py)
+
+The pools, `rewards/pool.py` and `environments/pool.py`, decide how workers start, which one gets a
+call, and what a failure means.
+"""

@@ -1,0 +1,104 @@
+"""The parent's end of the channel: sends requests, and hands each answer to its caller."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import socket
+from array import array
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from torchtitan_rl_ft.concurrency.tasks import in_background
+from torchtitan_rl_ft.liveness.stall_limit import stall_limit
+from torchtitan_rl_ft.plugins.workers.child import MAX_ANSWER_BYTES
+
+LAST_LOOK_S = 0.05
+"""Time to read an answer that arrived while this process was stalled at the end of its limit."""
+
+
+class WorkerTimeout(Exception):
+    """No answer in time."""
+
+
+class Channel:
+    """Several calls may wait at once, each with its own time limit. Answers belong to requests in
+    their order, also to those whose callers have given up."""
+
+    def __init__(
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        warn: Callable[[str], None] | None,
+    ) -> None:
+        self._reader, self._writer, self._warn = reader, writer, warn
+        self._waiting: deque[asyncio.Future[Any]] = deque()
+        self._delivery: asyncio.Task[None] | None = None
+
+    @classmethod
+    async def open(cls, end: socket.socket, warn: Callable[[str], None] | None = None) -> Channel:
+        """Use a copy of one `end` of a socket pair. `warn` gets the "warnings" of each answer."""
+        return cls(*await asyncio.open_connection(sock=end.dup(), limit=MAX_ANSWER_BYTES), warn)
+
+    async def ask(self, request: Any, timeout_s: float) -> Any:
+        """Send `request` and return its answer, or with None, the worker's greeting.
+
+        A stall of this process uses up only a small part of `timeout_s`, however long it lasts.
+        Raises WorkerTimeout, EOFError, OSError.
+        """
+        if request is not None:
+            self._writer.write(json.dumps(request, default=array.tolist).encode() + b"\n")
+        answer, unsent = self._expect(), self._writer.transport.get_write_buffer_size
+        try:
+            with contextlib.suppress(TimeoutError):
+                if unsent():
+                    async with stall_limit(timeout_s, unsent):
+                        await self._writer.drain()
+                async with stall_limit(timeout_s, lambda: None):
+                    await asyncio.wait([answer])
+            if not answer.done():
+                await asyncio.wait([answer], timeout=LAST_LOOK_S)
+            if not answer.done():
+                raise WorkerTimeout(f"no answer within {timeout_s:g} s")
+            return answer.result()
+        finally:
+            answer.cancel()  # also keeps asyncio from logging an error that nobody has read
+
+    def end_requests(self) -> None:
+        """Tell the worker that no more requests follow. It can still answer."""
+        self._shut_down(socket.SHUT_WR)
+
+    def close(self) -> None:
+        """Hang up. Waiting calls get the answers that were already sent, or else an error."""
+        transport = self._writer.transport
+        if self._delivery is None or self._delivery.done():
+            transport.abort()
+            return
+        self._shut_down(socket.SHUT_RDWR)
+        self._delivery.add_done_callback(lambda _: transport.abort())
+
+    def _shut_down(self, how: int) -> None:
+        with contextlib.suppress(OSError):  # it is closed already
+            self._writer.get_extra_info("socket").shutdown(how)
+
+    def _expect(self) -> asyncio.Future[Any]:
+        if not self._waiting:
+            self._delivery = in_background(self._deliver())
+        self._waiting.append(asyncio.get_running_loop().create_future())
+        return self._waiting[-1]
+
+    async def _deliver(self) -> None:
+        try:
+            while self._waiting:
+                answer = json.loads(await self._reader.readuntil())
+                if self._warn is not None:
+                    for text in answer.pop("warnings", ()):
+                        self._warn(text)
+                if not (caller := self._waiting.popleft()).done():
+                    caller.set_result(answer)
+        except Exception as e:  # raised in the callers
+            while self._waiting:
+                if not (caller := self._waiting.popleft()).done():
+                    caller.set_exception(e)

@@ -1,0 +1,79 @@
+"""The worker's end of the channel.
+
+An environment's interpreter imports this module, so it must work on Python 3.10 without libraries.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import traceback
+from collections.abc import Callable
+from typing import Any
+
+from torchtitan_rl_ft.plugins.loading import describe_error
+
+MAX_ANSWER_BYTES = 64 << 20
+MAX_ERROR_CHARS = 500
+_READ_BYTES = 1 << 16
+
+Json = dict[str, Any]
+
+
+class ParentChannel:
+    """Reads requests from one blocking descriptor and writes answers to another, or the same.
+    `idle` is called before each read, and may do other work until there is data."""
+
+    def __init__(
+        self, requests: int, answers: int, idle: Callable[[], None] = lambda: None
+    ) -> None:
+        self._requests, self._answers, self._idle = requests, answers, idle
+        self._unread = bytearray()
+
+    def serve(
+        self,
+        greeting: Json,
+        call: Callable[[Json], Json],
+        during: Callable[[Json], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext,
+    ) -> None:
+        """Send `greeting`, then answer requests until the parent hangs up. Each `call` runs inside
+        `during(request)`."""
+        pid = os.getpid()
+        with contextlib.suppress(ConnectionError):
+            self.send(greeting)
+            while (request := self.receive()) is not None:
+                with during(request):
+                    answer = call(request)
+                    if os.getpid() != pid:  # the user's code has forked, and both have returned
+                        os._exit(0)
+                self.send(answer)
+
+    def receive(self) -> Json | None:
+        """The next request, or None if the parent has hung up."""
+        searched = 0
+        while (end := self._unread.find(b"\n", searched)) < 0:
+            searched = len(self._unread)
+            self._idle()
+            if not (data := os.read(self._requests, _READ_BYTES)):
+                return None
+            self._unread += data
+        line, self._unread = self._unread[:end], self._unread[end + 1 :]
+        return json.loads(line)
+
+    def send(self, answer: Json) -> None:
+        """Write one answer. A lone surrogate, which no tokenizer accepts, becomes "?"."""
+        line = memoryview(json.dumps(answer, ensure_ascii=False).encode(errors="replace") + b"\n")
+        if len(line) > MAX_ANSWER_BYTES:
+            self.send({"error": f"its result or snapshot exceeds {MAX_ANSWER_BYTES >> 20} MiB"})
+            return
+        while line:
+            line = line[os.write(self._answers, line) :]
+
+
+def failure(error: BaseException) -> Json:
+    """The answer to a call that raised."""
+    return {
+        "error": f"raised {describe_error(error)}"[:MAX_ERROR_CHARS],
+        "traceback": "".join(traceback.format_exception(error))[-20 * MAX_ERROR_CHARS :],
+    }

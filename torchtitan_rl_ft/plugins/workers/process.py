@@ -1,0 +1,106 @@
+"""A worker as its pool sees it: a process that answers in time, or is killed."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Collection
+from typing import Any
+
+from torchtitan_rl_ft.concurrency.tasks import in_background
+from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.plugins.stacks import DUMP_SIGNAL
+from torchtitan_rl_ft.plugins.workers.channel import Channel, WorkerTimeout
+from torchtitan_rl_ft.run_folder import ProcessId
+
+EXIT_GRACE_S = 2.0
+"""How long a worker may take to exit after either side has hung up."""
+
+
+class WorkerDied(Exception):
+    """The worker ended instead of answering."""
+
+
+class WorkerRefused(WorkerDied):
+    """The worker cannot work, and said why."""
+
+
+class StackLog:
+    """Has late workers log their stacks one at a time. faulthandler writes a word at a time, so
+    the stacks of workers that hang together would be mixed."""
+
+    def __init__(self) -> None:
+        self._turn = asyncio.Lock()
+
+    async def dump(self, worker: ProcessId) -> None:
+        """Have `worker` log its stack within EXIT_GRACE_S. The caller must still kill it."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(EXIT_GRACE_S), self._turn:
+                await process.stop_alone(worker, EXIT_GRACE_S / 4, DUMP_SIGNAL)
+
+
+class Worker:
+    """The process `pid`, which leads a Unix session. If asyncio reaps it, pass it as `child`."""
+
+    def __init__(
+        self,
+        channel: Channel,
+        pid: int,
+        stacks: StackLog,
+        child: asyncio.subprocess.Process | None = None,
+    ) -> None:
+        """Raises ProcessLookupError."""
+        self._channel, self.id, self._stacks = channel, ProcessId.of(pid), stacks
+        self._unanswered = 0
+        self._exit = in_background(child.wait() if child else process.wait_gone(self.id))
+        self._exit.add_done_callback(lambda _: channel.close())  # a fork may hold it open
+
+    @property
+    def ready(self) -> bool:
+        """Whether every call has returned an answer. One that was cancelled has not."""
+        return not self._unanswered
+
+    @property
+    def ended(self) -> bool:
+        return self._exit.done()
+
+    async def ask(self, request: Any, timeout_s: float) -> Any:
+        """`Channel.ask`, which kills the worker with its subprocesses if it is late or hangs up.
+        Raises WorkerTimeout, WorkerDied."""
+        self._unanswered += 1
+        try:
+            answer = await self._channel.ask(request, timeout_s)
+        except WorkerTimeout:
+            children = await asyncio.to_thread(process.descendants, self.id)
+            try:
+                await self._stacks.dump(self.id)
+            finally:
+                await kill([self], children)
+            raise
+        except (EOFError, OSError) as e:
+            await self.stop()  # its subprocesses must not run beside a recovery
+            raise died(self._exit.result() if self.ended else None) from e
+        self._unanswered -= 1
+        return answer
+
+    async def stop(self) -> None:
+        """Give the worker EXIT_GRACE_S to exit, then kill what is left of it."""
+        self._channel.end_requests()
+        try:
+            await asyncio.wait([self._exit], timeout=EXIT_GRACE_S)
+        finally:
+            await kill([self])
+
+
+def died(returncode: int | None) -> WorkerDied:
+    how = "" if returncode is None else f" ({process.describe(returncode)})"
+    return WorkerDied(f"its process ended{how}")
+
+
+async def kill(workers: Collection[Worker], others: Collection[ProcessId] = ()) -> None:
+    """Kill workers with their subprocesses, even if the caller is cancelled meanwhile."""
+    leaders, deadline_s = [w.id for w in workers], time.monotonic() + EXIT_GRACE_S
+    await asyncio.shield(in_background(process.kill_sessions(leaders, deadline_s, others)))
+    if exits := [w._exit for w in workers if not w.ended]:
+        await asyncio.wait(exits, timeout=deadline_s - time.monotonic())
