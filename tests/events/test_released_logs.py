@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from released_figures import CASES, figures, read_lines, recorded, unpack, write_lines
 
+from torchtitan_rl_ft.compat.released_logs import upgrade
 from torchtitan_rl_ft.events.log import read_events
-from torchtitan_rl_ft.events.released_logs import upgrade
 
 TEXT = {"cause", "reason", "outcome", "phase", "notes"}
 """Keys whose values are sentences. Their wording may change."""

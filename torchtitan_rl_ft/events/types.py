@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeAlias, TypeVar
 
 import msgspec
 
+from torchtitan_rl_ft.compat.released_logs import upgrade
 from torchtitan_rl_ft.events.episodes import EpisodeSums
 from torchtitan_rl_ft.events.log import Event, EventSink, Kind, parse_event
-from torchtitan_rl_ft.events.released_logs import upgrade
 from torchtitan_rl_ft.exit_codes import ExitCode
 
 P = ParamSpec("P")

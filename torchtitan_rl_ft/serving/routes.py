@@ -10,6 +10,9 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from torchtitan_rl_ft.compat.holders.directory import HolderDirectory
+from torchtitan_rl_ft.compat.holders.messages import LeaseRequest, Report, Returned
+from torchtitan_rl_ft.compat.holders.offered import with_manifest
 from torchtitan_rl_ft.rpc.server import RequestError, read_body, read_query
 from torchtitan_rl_ft.rpc.serving import (
     STATUS_ROUTE,
@@ -21,8 +24,6 @@ from torchtitan_rl_ft.rpc.serving import (
     VersionQuery,
 )
 from torchtitan_rl_ft.samples import GenerateRequest
-from torchtitan_rl_ft.serving.policy.holder_directory import HolderDirectory
-from torchtitan_rl_ft.serving.policy.offered import with_manifest
 from torchtitan_rl_ft.serving.sampling.route import GenerateRoute
 from torchtitan_rl_ft.serving.service import ServingService
 from torchtitan_rl_ft.serving.session.ownership import Ownership
@@ -34,7 +35,6 @@ from torchtitan_rl_ft.weights.messages import (
     ReserveRequest,
 )
 from torchtitan_rl_ft.weights.server.client import ServerError
-from torchtitan_rl_ft.weights.server.holder_messages import LeaseRequest, Report, Returned
 from torchtitan_rl_ft.weights.transports.base import WeightsLost
 
 MAX_LONG_POLL_S = 30.0

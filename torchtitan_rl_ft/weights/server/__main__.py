@@ -10,11 +10,11 @@ import sys
 import aiohttp
 import msgspec
 
+from torchtitan_rl_ft.compat.holders.app import HolderApp
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.run_folder import SECRET_ENV
 from torchtitan_rl_ft.weights.server.agent import NixlError, NixlUnavailable
-from torchtitan_rl_ft.weights.server.holder_app import HolderApp
 from torchtitan_rl_ft.weights.server.launch import ServerSettings
 
 

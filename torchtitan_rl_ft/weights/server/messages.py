@@ -6,9 +6,9 @@ from typing import ClassVar
 
 import msgspec
 
+from torchtitan_rl_ft.compat.holders.messages import ListPieces, Push
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import Manifest
-from torchtitan_rl_ft.weights.server.holder_messages import ListPieces, Push
 
 MISMATCH = "differs from its checksum"
 """Part of a `Copy.problem` that is about damaged bytes."""

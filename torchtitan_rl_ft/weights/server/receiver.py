@@ -10,12 +10,12 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 
+from torchtitan_rl_ft.compat.holders.messages import Push
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.weights.image import merge
 from torchtitan_rl_ft.weights.manifest import HASH_THREADS, Chunk
 from torchtitan_rl_ft.weights.server.agent import Agent, NixlError, NixlUnavailable
 from torchtitan_rl_ft.weights.server.client import ServerClient, ServerError
-from torchtitan_rl_ft.weights.server.holder_messages import Push
 from torchtitan_rl_ft.weights.server.memory import MappedFile
 from torchtitan_rl_ft.weights.server.messages import MISMATCH, Receive, Send
 from torchtitan_rl_ft.weights.server.pace import Pace

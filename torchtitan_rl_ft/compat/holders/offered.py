@@ -11,7 +11,8 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from torchtitan_rl_ft.serving.policy.holder_directory import HolderDirectory
+from torchtitan_rl_ft.compat.holders.directory import HolderDirectory
+from torchtitan_rl_ft.compat.holders.messages import ListPieces, Pieces
 from torchtitan_rl_ft.serving.policy.incoming import PublishLate, PublishRefused
 from torchtitan_rl_ft.serving.policy.transfers import RECHECK_S
 from torchtitan_rl_ft.serving.policy.weight_servers import WORK_LIMIT_S
@@ -20,7 +21,6 @@ from torchtitan_rl_ft.weights.limits import scaled_s
 from torchtitan_rl_ft.weights.manifest import Chunk, Manifest
 from torchtitan_rl_ft.weights.messages import PublishRequest
 from torchtitan_rl_ft.weights.server.client import ServerClient, ServerError
-from torchtitan_rl_ft.weights.server.holder_messages import ListPieces, Pieces
 from torchtitan_rl_ft.weights.server.messages import Commit, Committed, Copy, Free, Receive
 
 ANSWER_S = 5.0

@@ -16,6 +16,7 @@ import msgspec
 import psutil
 from aiohttp import web
 
+from torchtitan_rl_ft.compat.holders import messages as h
 from torchtitan_rl_ft.rpc.server import RequestError, read_query
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.folder import ASSET_FILES, copy_assets
@@ -27,7 +28,6 @@ from torchtitan_rl_ft.weights.manifest import (
     Manifest,
     hash_files,
 )
-from torchtitan_rl_ft.weights.server import holder_messages as h
 from torchtitan_rl_ft.weights.server import messages as m
 from torchtitan_rl_ft.weights.server.app import WeightServerApp
 from torchtitan_rl_ft.weights.server.launch import ServerSettings

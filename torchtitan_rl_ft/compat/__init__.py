@@ -1,0 +1,35 @@
+"""Adapters that exist only for programs and files of earlier releases.
+
+The releases are commits 5b6c6ea and 1501a2d (both 0.1.0), and 41bc0ae (0.2.0). `pyproject.toml`
+lists the few modules that may import this package.
+
+    adapter            for                                                       needed by
+    holders/           users' processes that offer or fetch weights over HTTP    5b6c6ea, 41bc0ae
+    released_logs.py   event logs that state some fields only in a sentence      5b6c6ea
+
+A module that has moved leaves a file at its old path, where Python, `python -m` and type checkers
+look for it. If it has one successor, that file puts the successor in its place in `sys.modules`,
+so that setting an attribute reaches the real module. The package never imports these files.
+
+    old path                            now in                                   needed by
+    config/derived/cluster_plan.py      planning/cluster_plan.py                 1501a2d, 41bc0ae
+    escalation.py                       supervisor/escalation.py, restarts.py    5b6c6ea
+    observability/ettr.py               events/ettr.py, accounts.py              all
+    observability/events.py             events/log.py                            all
+    roles/scaling.py                    job/scaling.py                           1501a2d
+    rollout/tasks/math_worker.py        rewards/math.py                          5b6c6ea
+    rollout/tasks/shuffled.py           data/shuffle.py                          5b6c6ea
+    rollout/worker_pool.py              rewards/pool.py                          5b6c6ea
+    serving/gateway_process.py          serving/gateway/process.py               5b6c6ea
+    serving/policy/holder_directory.py  compat/holders/directory.py              41bc0ae
+
+Adapters of a few lines stay beside the format or the name that they adapt:
+
+    journal/schema.py, store.py      convert a journal of format 2               0.1.0
+    journal/protocol.py              the name `State`                            5b6c6ea
+    version.py                       the name `Version.token`                    5b6c6ea
+    data/prompt_source.py            a data cursor with one hub commit           0.1.0
+    engines/launch.py, records.py    adopt the engines of a kept session         5b6c6ea
+    preflight/devices.py             a kept session that stored no devices       5b6c6ea
+    trainer/publishing/announcer.py  publish to a kept session                   0.1.0
+"""
