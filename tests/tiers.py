@@ -307,6 +307,7 @@ SLOW = {
     "test_shared_storage.py",
     "test_simulator.py",
     "test_smoke.py",
+    "test_stalled_rollout.py",
     "test_standby.py",
     "test_streamed_requests.py",
     "test_suite_tiers.py",
