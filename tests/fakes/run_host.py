@@ -147,7 +147,7 @@ async def host(run: RunFolder, args: argparse.Namespace) -> None:
                 seal_one(journal, args)
             await asyncio.sleep(args.slow_s)
     last = journal.tip
-    while journal.version_of(last) is None and ledger.outcome is None:
+    while last not in (journal.published() or ()) and ledger.outcome is None:
         await asyncio.sleep(0.02)
     ledger.set_outcome("done", f"{steps} steps")  # the first outcome stays
     if ledger.outcome is not None and ledger.outcome.kind == "requeue":

@@ -17,8 +17,8 @@ from torchtitan_rl_ft.config.loading.automatic import PRECISION
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.job import setup as job
+from torchtitan_rl_ft.journal.episode_turns import TurnRow
 from torchtitan_rl_ft.journal.store import Journal, NewGroup
-from torchtitan_rl_ft.journal.turns import TurnRow
 from torchtitan_rl_ft.models.files import INDEX_FILE, WEIGHTS_FILE
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.roles import supervisor

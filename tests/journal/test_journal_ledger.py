@@ -180,7 +180,7 @@ def test_the_publish_duty_moves_when_its_holder_dies(run: Run) -> None:
     granted, why = run.ledger.duty(B, PUBLISH, tip)
     assert granted and "taken over from a: it is dead" in why
     run.ledger.duty_done(B, PUBLISH, tip, {"version": 5})
-    assert run.journal.published() == (5, tip) and run.journal.version_of(tip) == 5
+    assert run.journal.published() == (5, tip)
     assert run.ledger.duty(B, PUBLISH, tip) == (False, "done")
     assert run.ledger.next_now(1, "b") is None
 

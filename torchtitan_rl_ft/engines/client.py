@@ -12,7 +12,7 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from torchtitan_rl_ft.concurrency.turns import turn
+from torchtitan_rl_ft.concurrency.fairness import turn
 from torchtitan_rl_ft.engines.samples import AnswerInvalid
 from torchtitan_rl_ft.engines.streaming import DONE, EventSplitter, decode_event, stream_refusal
 from torchtitan_rl_ft.rpc.json_body import JsonBody

@@ -15,7 +15,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Iterator
+from collections.abc import Generator
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -88,7 +88,7 @@ def serve(host: EnvironmentHost, channel: socket.socket) -> None:
 
 
 @contextlib.contextmanager
-def _limited(request: dict[str, Any], running: dict[str, Any]) -> Iterator[None]:
+def _limited(request: dict[str, Any], running: dict[str, Any]) -> Generator[None]:
     """Enforce the time limit of a call, which may outlive the pool."""
     limit_s = min(request["timeout_s"], threading.TIMEOUT_MAX / 2)
     running.update(job=request.get("job"), deadline_s=time.monotonic() + limit_s)

@@ -17,7 +17,8 @@ from torchtitan_rl_ft.journal.messages import Donor
 from torchtitan_rl_ft.version import Version
 
 IDLE_S = 0.5
-"""A group becomes a donor once it has waited this long. Shorter waits hide nothing of a heal."""
+"""A group becomes a donor once it has waited this long. A shorter wait is over before a heal
+could use it."""
 
 HEAL_PER_LOAD = 3
 """A heal moves the weights and AdamW's two moments, so it takes about this many loads."""

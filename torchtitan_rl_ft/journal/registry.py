@@ -85,15 +85,6 @@ class Registry(Tables):
         )
         return 0 if row is None else row[0]
 
-    def version_of(self, version: Version) -> int | None:
-        """The highest policy number under which `version` was published."""
-        row = self._db.one(
-            "SELECT max(version) FROM published WHERE step = ? AND token = ?",
-            version.step,
-            version.history_id,
-        )
-        return None if row is None else row[0]
-
     # Duties and members ---------------------------------------------------------------------
 
     def grant_duty(self, kind: str, version: Version, era: int, holder: str) -> None:

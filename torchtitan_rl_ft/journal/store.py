@@ -30,6 +30,7 @@ from torchtitan_rl_ft.journal.audit import Audit, audit_rows, group_counts
 from torchtitan_rl_ft.journal.batch_files import FOLDER_NAME, BatchFiles
 from torchtitan_rl_ft.journal.by_step import RECENT_STEPS
 from torchtitan_rl_ft.journal.database import FILE_NAME, Database
+from torchtitan_rl_ft.journal.episode_turns import TurnTable
 from torchtitan_rl_ft.journal.errors import JournalCorrupt, JournalStateError, JournalWriteError
 from torchtitan_rl_ft.journal.history import History
 from torchtitan_rl_ft.journal.owner import OwnerLock
@@ -38,7 +39,6 @@ from torchtitan_rl_ft.journal.protocol import BatchRef
 from torchtitan_rl_ft.journal.records import BatchCorrupt, SealedBatch, StreamedBatch
 from torchtitan_rl_ft.journal.snapshot import Rows
 from torchtitan_rl_ft.journal.sweeper import Sweeper
-from torchtitan_rl_ft.journal.turns import TurnTable
 
 T = TypeVar("T")
 

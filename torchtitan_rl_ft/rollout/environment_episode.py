@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from torchtitan_rl_ft.concurrency import turns as event_loop
+from torchtitan_rl_ft.concurrency import fairness
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.data.dialogue import ChatFormat
@@ -20,7 +20,7 @@ from torchtitan_rl_ft.environments.controls import Control
 from torchtitan_rl_ft.environments.pool import CallTimeout, EnvironmentPool, Instance, InstanceLost
 from torchtitan_rl_ft.environments.protocol import Message
 from torchtitan_rl_ft.journal.drop_kinds import TOO_LONG
-from torchtitan_rl_ft.journal.turns import TurnRow
+from torchtitan_rl_ft.journal.episode_turns import TurnRow
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rewards.weighted import ENVIRONMENT
@@ -237,7 +237,7 @@ class EnvironmentEpisode(Episode):
 
     async def _load(self) -> None:
         for row in self._partial.turns.pop(self.index, ()):
-            await event_loop.turn(len(row.record) // 16)
+            await fairness.turn(len(row.record) // 16)
             self._state.apply(msgspec.json.decode(row.record, type=Record), row.snapshot)
 
     async def _record(self, record: Record, snapshot: str | None = None) -> None:
@@ -357,7 +357,7 @@ class EnvironmentEpisode(Episode):
         return Observation(messages, ids, step.reward, step.done, 0.0), step.snapshot
 
     async def _finish(self, instance: Instance, outcome: Outcome) -> None:
-        await event_loop.turn(self._state.max_tokens - self._state.room)
+        await fairness.turn(self._state.max_tokens - self._state.room)
         self._operations = [PLAY]
         reward, scores = await self._call(instance.finish(self._prompt, self.response()))
         await self._record(End(outcome, "", self.times.unsettled_s, reward, scores))

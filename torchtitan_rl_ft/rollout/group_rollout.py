@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 
-from torchtitan_rl_ft.concurrency.turns import turn
+from torchtitan_rl_ft.concurrency.fairness import turn
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.drop_kinds import ENVIRONMENT, FILTER, GENERATION, REWARD
 from torchtitan_rl_ft.plugins.guard import Quarantined

@@ -7,11 +7,11 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from msgspec.structs import replace
 
-from torchtitan_rl_ft.concurrency.turns import turn
+from torchtitan_rl_ft.concurrency.fairness import turn
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
+from torchtitan_rl_ft.journal.episode_turns import TurnRow
 from torchtitan_rl_ft.journal.store import Journal
-from torchtitan_rl_ft.journal.turns import TurnRow
 from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, OnChunks, ignore_chunks
 from torchtitan_rl_ft.samples import Sample, SampleChunk, count_tokens

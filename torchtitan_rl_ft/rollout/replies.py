@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from torchtitan_rl_ft.concurrency.turns import turn
+from torchtitan_rl_ft.concurrency.fairness import turn
 from torchtitan_rl_ft.config.derived.evaluation import Sampling
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.rollout.context import RolloutContext

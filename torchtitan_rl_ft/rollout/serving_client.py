@@ -13,7 +13,7 @@ from typing import Any, Literal
 import aiohttp
 import msgspec
 
-from torchtitan_rl_ft.concurrency.turns import turn
+from torchtitan_rl_ft.concurrency.fairness import turn
 from torchtitan_rl_ft.liveness.stall_limit import stall_limit
 from torchtitan_rl_ft.rpc.client import Answer, Request
 from torchtitan_rl_ft.rpc.json_body import JsonBody

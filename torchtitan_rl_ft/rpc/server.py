@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import msgspec
 from aiohttp import web
 
-from torchtitan_rl_ft.concurrency.turns import turn
+from torchtitan_rl_ft.concurrency.fairness import turn
 from torchtitan_rl_ft.liveness import epochs
 from torchtitan_rl_ft.rpc import RouteRefusal
 from torchtitan_rl_ft.rpc.limited_runner import LimitedRunner

@@ -40,7 +40,7 @@ class Adapter(torch.nn.Module):
         self._targets: dict[str, Any] = {}
 
     def added_to(self, config: Any) -> Any:
-        """A trainer's config whose model gets this adapter. That must be built only once."""
+        """Return a trainer's config whose model gets this adapter. Build that config only once."""
         spec = config.model_spec
 
         def parallelize(model: Any, *, parallel_dims: ParallelDims, **settings: Any) -> Any:
@@ -122,7 +122,7 @@ class Adapter(torch.nn.Module):
 
     @contextlib.contextmanager
     def switched_off(self) -> Generator[None]:
-        """The model computes its base. Zero factors need no other compiled graph."""
+        """Disable the adapter temporarily. Scaling it to zero avoids a second compiled graph."""
         self._scale = 0.0
         try:
             yield

@@ -66,7 +66,7 @@ def check_model(trainer: RLFaultTolerantTrainer, batch: SealedBatch) -> None:
         tolerance=config.recovery.logprob_tolerance,
     ).problem(batch, engines)
     trainer.discard()
-    if problem := link.ask(lambda: found):
+    if problem := link.ask(lambda: found):  # broadcast rank 0's verdict
         raise ModelConfigError(
             f"{problem}. Correct that and use a new job.dump_folder, or raise "
             "recovery.logprob_tolerance to train anyway"

@@ -7,7 +7,7 @@ import time
 
 from aiohttp import web
 
-from torchtitan_rl_ft.concurrency.turns import turn
+from torchtitan_rl_ft.concurrency.fairness import turn
 from torchtitan_rl_ft.rpc.server import RequestError
 from torchtitan_rl_ft.samples import (
     FROZEN_VERSION,

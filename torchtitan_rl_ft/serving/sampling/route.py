@@ -11,7 +11,7 @@ from aiohttp import web
 from msgspec import json
 from msgspec.structs import replace
 
-from torchtitan_rl_ft.concurrency.turns import turn
+from torchtitan_rl_ft.concurrency.fairness import turn
 from torchtitan_rl_ft.rpc.server import RequestError, read_body
 from torchtitan_rl_ft.samples import GenerateRequest, count_tokens
 from torchtitan_rl_ft.serving.sampling.generation import Generation, Responder

@@ -1,7 +1,7 @@
 import asyncio
 import re
 
-from torchtitan_rl_ft.concurrency.turns import FEW_TOKENS, TOKENS_PER_ITERATION, turn
+from torchtitan_rl_ft.concurrency.fairness import FEW_TOKENS, TOKENS_PER_ITERATION, turn
 
 
 async def order_of(**tokens):
