@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from config_jobs import GOOD, job
 
+from torchtitan_rl_ft.config.markers import NoEffect
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.schema.help_texts import help_texts
 from torchtitan_rl_ft.config.schema.keys import load_schema
-from torchtitan_rl_ft.config.schema.no_effect import NO_EFFECT
 from torchtitan_rl_ft.preflight.checks import CheckReport, check
 from torchtitan_rl_ft.preflight.rules.job import Machine
 
@@ -396,7 +396,7 @@ def test_semi_sync_is_accepted(report: Reporter, argv: str) -> None:
     assert report(*words(f"--fault_tolerance.enable {argv}")).problems == []
 
 
-@pytest.mark.parametrize("path", NO_EFFECT)
+@pytest.mark.parametrize("path", [key.path for key, _ in load_schema().markers(NoEffect)])
 def test_a_key_without_effect_is_accepted_and_its_help_says_so(report: Reporter, path: str) -> None:
     key = load_schema().find(path)
     assert report(f"--{path}={key.default}") == CheckReport([], [])

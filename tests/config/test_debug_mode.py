@@ -9,7 +9,6 @@ import pytest
 from config_jobs import GOOD, job
 
 from torchtitan_rl_ft.config.derived.debug_mode import (
-    DEFAULT_DUMPS,
     DebugMode,
     debug_mode,
     dump_path,
@@ -18,6 +17,7 @@ from torchtitan_rl_ft.config.derived.debug_mode import (
 )
 from torchtitan_rl_ft.config.derived.start_state import FolderState, JobStart, StartOptions, decide
 from torchtitan_rl_ft.config.sections import RolloutSection
+from torchtitan_rl_ft.config.sections.rollout import DEFAULT_DUMPS
 from torchtitan_rl_ft.job.setup import role_specs
 from torchtitan_rl_ft.preflight.checks import check
 from torchtitan_rl_ft.preflight.rules.job import Machine

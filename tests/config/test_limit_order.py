@@ -6,8 +6,9 @@ import pytest
 
 from torchtitan_rl_ft.config import resolve as resolving
 from torchtitan_rl_ft.config.derived.session_identity import frozen
-from torchtitan_rl_ft.config.loading.data_defaults import REAL_SIZE_DEFAULTS
+from torchtitan_rl_ft.config.loading.conditional_defaults import defaults_in
 from torchtitan_rl_ft.config.loading.limit_order import PHASE, PHASES, SILENCE, SUM
+from torchtitan_rl_ft.config.markers import Case
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.preflight.rules.replica_groups import timeouts
 from torchtitan_rl_ft.supervisor.hang_detector import job_limits
@@ -35,15 +36,16 @@ def problems(resolved):
 @pytest.mark.parametrize("words", ["", "--data.path rows.jsonl", "--model.hf_assets_path ."])
 def test_a_pretrained_model_gets_real_size_defaults(words):
     resolved = job(words)
-    assert {key: resolved.get(key) for key in REAL_SIZE_DEFAULTS} == REAL_SIZE_DEFAULTS
-    assert not any(map(resolved.given, REAL_SIZE_DEFAULTS)) and not problems(resolved)
+    defaults = {key: rule.value for key, rule in defaults_in([Case.REAL_SIZE]).items()}
+    assert {key: resolved.get(key) for key in defaults} == defaults
+    assert not any(map(resolved.given, defaults)) and not problems(resolved)
     rollout = resolved.sections.rollout
     assert rollout.health_check_interval + rollout.health_check_timeout == 180
 
 
 def test_an_older_run_keeps_its_checkpoints_micro_batches_and_session(monkeypatch):
     with monkeypatch.context() as older:
-        older.setattr(resolving._Draft, "put_model_defaults", lambda self: None)
+        older.setattr(resolving._Draft, "put_conditional_defaults", lambda self: None)
         (first := job()).write()
     for _ in range(2):
         (resumed := job()).write()

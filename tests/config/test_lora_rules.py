@@ -97,7 +97,7 @@ def test_a_job_without_trainers_keeps_the_record_of_the_adapter():
 def test_settings_without_effect_are_named():
     write_adapter(lora_dropout=0.1)
     assert "lora_dropout" in said(FROM, rule=lora.warnings)[0]
-    assert "has no effect" in said("--lora.alpha=3", rule=lora.warnings)[0]
+    assert "has no effect" in said("--lora.alpha=3", rule=unused_keys.warnings)[0]
     clip = "--lora.rank=2", "--rl.clip_ratio_high=0.3"
     assert "rl.clip_ratio_high" in said(*clip, rule=unused_keys.warnings)[0]
     assert not said(*clip, "--rl.updates_per_batch=2", rule=unused_keys.warnings)

@@ -9,7 +9,9 @@ import pytest
 from config_jobs import GOOD, job
 
 from torchtitan_rl_ft.config.derived.session_identity import differences, frozen, identify
+from torchtitan_rl_ft.config.markers import MUTABLE
 from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.config.schema.titan_markers import TITAN_MARKERS
 from torchtitan_rl_ft.preflight.checks import check
 from torchtitan_rl_ft.preflight.rules.job import Machine
 
@@ -151,6 +153,10 @@ ACCEPTED = [
     ("--recovery.auto_continue_train",),
     ("--recovery.role_max_restarts", "9"),
     ("--chaos.enable",),
+    ("--cluster.autoscale",),
+    ("--cluster.spare_nodes", "1"),
+    ("--environment.outage_timeout_s", "9"),
+    ("--job.layout", "auto"),
     ("--job.description", "again"),
 ]
 
@@ -205,18 +211,24 @@ def test_new_and_removed_keys_are_frozen_too():
     ]
 
 
-def test_every_key_that_may_change_is_a_key(tmp_path):
-    """A key that is renamed must not fall out of the list unseen."""
-    from torchtitan_rl_ft.config.derived.session_identity import (
-        MUTABLE_KEYS,
-        MUTABLE_SECTIONS,
-        PATH_KEYS,
-    )
+def test_only_two_keys_of_the_cluster_are_frozen():
+    keys = load_schema().sections["cluster"].keys.values()
+    assert [key.name for key in keys if MUTABLE not in key.markers] == [
+        "launcher",
+        "node_timeout_s",
+    ]
 
-    schema = load_schema()
-    paths = {key.path for key in schema.all_keys()}
-    assert paths >= MUTABLE_KEYS and paths >= PATH_KEYS
-    assert set(schema.sections) >= MUTABLE_SECTIONS
+
+def test_a_key_that_an_earlier_release_stored_as_frozen_may_change(tmp_path):
+    now = frozen(made(tmp_path))
+    assert differences(now | {"cluster.autoscale": True}, now) == []
+
+
+def test_every_marked_key_of_torchtitan_is_a_key():
+    """A key that is renamed must not lose its markers unseen."""
+    sections = [s for s in load_schema().sections.values() if s.dataclass is None]
+    names = {s.name for s in sections} | {key.path for s in sections for key in s.keys.values()}
+    assert names >= TITAN_MARKERS.keys()
 
 
 def test_spelling_of_a_model_directory_does_not_matter(tmp_path, monkeypatch):

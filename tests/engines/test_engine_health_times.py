@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import asdict, replace
 
-from torchtitan_rl_ft.config.derived.session_identity import MUTABLE_KEYS
+from torchtitan_rl_ft.config.markers import MUTABLE
+from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.engines.health_times import HealthTimes, limits_of
 
@@ -19,7 +20,7 @@ def test_they_may_change_and_do_something():
             health_check_failure_threshold=4,
         )
     )
-    assert {f"rollout.{name}" for name in asdict(theirs)} <= MUTABLE_KEYS
+    assert {f"rollout.{name}" for name in asdict(theirs)} <= set(load_schema().marked(MUTABLE))
     limits = limits_of(replace(mine, **asdict(theirs)), on_cpu=True)
     assert (limits.first_wait_s, limits.interval_s, limits.timeout_s, limits.failures) == (
         1,

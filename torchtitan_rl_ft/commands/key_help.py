@@ -5,7 +5,7 @@ from __future__ import annotations
 import textwrap
 
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
-from torchtitan_rl_ft.config.schema.help_texts import help_texts
+from torchtitan_rl_ft.config.schema.help_texts import help_texts, own_markers
 from torchtitan_rl_ft.config.schema.keys import load_schema
 
 WIDTH = 96
@@ -57,5 +57,15 @@ def explain_section(name: str) -> None:
     texts = help_texts(section)
     for key in section.keys.values():
         print(f"{key.path} = {key.default!r}  ({key.type})")
-        if text := texts.get(key.name):
-            print(textwrap.fill(text, WIDTH, initial_indent=INDENT, subsequent_indent=INDENT))
+        _indented(texts.get(key.name, ""))
+        for marker in own_markers(section, key):
+            _indented(marker.note)
+    if section.markers:
+        print(f"\nEvery key of [{section.name}]:")
+        for marker in section.markers:
+            _indented(marker.note)
+
+
+def _indented(text: str) -> None:
+    if text:
+        print(textwrap.fill(text, WIDTH, initial_indent=INDENT, subsequent_indent=INDENT))

@@ -6,67 +6,83 @@ python -m torchtitan_rl_ft.config.reference docs/configuration.md
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
+from torchtitan_rl_ft.config import markers
 from torchtitan_rl_ft.config.listing import shown
-from torchtitan_rl_ft.config.loading.data_defaults import (
-    DATA_DEFAULTS,
-    EPISODE_LIMITS,
-    REAL_SIZE_DEFAULTS,
-    ROW_MULTIPLE,
-    TASK_DEFAULTS,
-)
-from torchtitan_rl_ft.config.schema.help_texts import help_texts
-from torchtitan_rl_ft.config.schema.keys import Section, load_schema, section_of
-from torchtitan_rl_ft.config.sections import EngineGroup
-from torchtitan_rl_ft.config.sections.data import EvalSet
+from torchtitan_rl_ft.config.markers import Computed, Flag, Marker, Supplied
+from torchtitan_rl_ft.config.schema.help_texts import help_texts, own_markers
+from torchtitan_rl_ft.config.schema.keys import Section, load_schema
 
 BEGIN = "<!-- keys: begin -->"
 END = "<!-- keys: end -->"
 
 
 def tables() -> str:
-    """One Markdown table for each section of this package, then the conditional defaults."""
-    own = [s for s in load_schema().sections.values() if s.dataclass is not None]
-    for section, key, table in (("rollout", "groups", EngineGroup), ("data", "eval_sets", EvalSet)):
-        own.insert(
-            [s.name for s in own].index(section) + 1, section_of(f"[{section}.{key}]", table)
-        )
-    defaults = [_data_defaults(), _real_size_defaults(), _environment_defaults()]
-    return "\n\n".join([*map(_table, own), *defaults])
+    """One Markdown table for each section of this package, then the markers of all keys."""
+    parts = []
+    for section in load_schema().sections.values():
+        if section.dataclass is not None:
+            parts.append(_section(f"[{section.name}]", section))
+            parts += [_section(f"[[{k.path}]]", k.table) for k in section.keys.values() if k.table]
+    return "\n\n".join([*parts, _conditional_defaults(), _properties()])
 
 
-def _rows(defaults: Mapping[str, object]) -> list[str]:
-    rows = [f"| `{path}` | `{shown(value)}` |" for path, value in defaults.items()]
-    return ["", "| key | default |", "|---|---|", *rows]
+def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    first, *lines = (
+        "| " + " | ".join(cell.replace("|", "\\|") for cell in row) + " |"
+        for row in (header, *rows)
+    )
+    return "\n".join([first, "|---" * len(header) + "|", *lines])
 
 
-def _real_size_defaults() -> str:
-    title = "### Defaults with data.path or a pretrained model"
-    return "\n".join([title, *_rows(REAL_SIZE_DEFAULTS)])
+def _notes(declared: Iterable[Marker]) -> list[str]:
+    """Flags and defaults have their own tables."""
+    return [marker.note for marker in declared if not isinstance(marker, Flag | Supplied)]
 
 
-def _environment_defaults() -> str:
-    lines = ["### Defaults with an environment", *_rows(EPISODE_LIMITS)]
-    return "\n".join([*lines, "", "With `environment.factory` or `agent`:", *_rows(TASK_DEFAULTS)])
-
-
-def _data_defaults() -> str:
-    rows = ["### Defaults with data.path", *_rows(DATA_DEFAULTS)]
-    seq_len = f"the sum of both token limits, rounded up to a multiple of {ROW_MULTIPLE}"
-    return "\n".join([*rows, f"| `training.seq_len` | {seq_len} |"])
-
-
-def _table(section: Section) -> str:
-    texts = help_texts(section)
-    rows = [f"### [{section.name}]", "", "| key | type | default | meaning |", "|---|---|---|---|"]
+def _section(title: str, section: Section) -> str:
+    texts, rows = help_texts(section), []
     for key in section.keys.values():
         default = shown(key.default) if key.default is not None or key.type.optional else ""
+        default = f"`{default}`" if default else ""
+        if any(isinstance(marker, Supplied) for marker in key.markers):
+            default = f"{default} ([varies](#conditional-defaults))".lstrip()
         kind = f"{key.type}, {key.range.notation}" if key.range else str(key.type)
-        cells = (f"`{key.name}`", kind, f"`{default}`" if default else "", texts[key.name])
-        rows.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |")
-    return "\n".join(rows)
+        meaning = " ".join([texts[key.name], *_notes(own_markers(section, key))])
+        rows.append((f"`{key.name}`", kind, default, meaning))
+    table = _table(("key", "type", "default", "meaning"), rows)
+    return "\n\n".join([f"### {title}", *_notes(section.markers), table])
+
+
+def _conditional_defaults() -> str:
+    rows = []
+    for key, rule in load_schema().markers(Supplied):
+        value = rule.value.text if isinstance(rule.value, Computed) else f"`{shown(rule.value)}`"
+        rows.append((f"`{key.path}`", rule.jobs, value))
+    order = "Where several rows of a key apply, the last one wins."
+    return "\n\n".join(
+        ["### Conditional defaults", order, _table(("key", "with", "default"), rows)]
+    )
+
+
+def _properties() -> str:
+    sections = load_schema().sections.values()
+    flags = [flag for flag in vars(markers).values() if isinstance(flag, Flag)]
+    rows = [(f.note, "<br>".join(line for s in sections for line in _marked(s, f))) for f in flags]
+    return "### Properties of keys\n\n" + _table(("property", "keys"), (r for r in rows if r[1]))
+
+
+def _marked(section: Section, flag: Flag) -> Iterator[str]:
+    keys = section.keys.values()
+    if flag in section.markers:
+        yield f"all of `[{section.name}]`"
+    elif names := [f"`{key.name}`" for key in keys if flag in key.markers]:
+        yield f"`[{section.name}]` {', '.join(names)}"
+    for key in keys:
+        if key.table:
+            yield from _marked(key.table, flag)
 
 
 def with_tables(page: str) -> str:

@@ -6,10 +6,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import dataclasses
-import functools
 import json
-import os
-import typing
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -26,30 +23,20 @@ from torchtitan_rl_ft.config.loading.automatic import (
     splittable_groups,
 )
 from torchtitan_rl_ft.config.loading.command_line import Override, split_overrides
-from torchtitan_rl_ft.config.loading.data_defaults import (
-    DATA_DEFAULTS,
-    EPISODE_LIMITS,
-    NEW_RUN_DEFAULTS,
-    REAL_SIZE_DEFAULTS,
-    ROW_MULTIPLE,
-    TASK_DEFAULTS,
-    TINY_MODEL_EPISODE_LIMITS,
-    TINY_MODEL_LIMITS,
-    episode_partial_interval,
-)
+from torchtitan_rl_ft.config.loading.conditional_defaults import cases_of, defaults_in, source_of
 from torchtitan_rl_ft.config.loading.file_paths import anchor_models, anchor_paths, folder_of
 from torchtitan_rl_ft.config.loading.file_values import Values, file_values
 from torchtitan_rl_ft.config.loading.toml_file import TomlFile, read_toml
+from torchtitan_rl_ft.config.markers import Case, Computed, GpuDefault
 from torchtitan_rl_ft.config.origins import DEFAULT, Origin, Source
 from torchtitan_rl_ft.config.registry import BASE, OWN_MODULE, registry_values
-from torchtitan_rl_ft.config.schema.added_keys import was_added
 from torchtitan_rl_ft.config.schema.aliases import spelled
-from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.config.schema.keys import Section, load_schema
+from torchtitan_rl_ft.config.schema.titan_markers import ROW_MULTIPLE
 from torchtitan_rl_ft.config.schema.value_types import WrongValue
-from torchtitan_rl_ft.config.sections import EnvironmentSection, Sections
+from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
-from torchtitan_rl_ft.models.hub import is_hub_name
 from torchtitan_rl_ft.models.served_model import context_length
 from torchtitan_rl_ft.run_folder import RunFolder
 
@@ -86,7 +73,7 @@ class Resolved:
         schema = load_schema()
         own = {f.name for f in dataclasses.fields(Sections)}
         built = {
-            name: _built(section.dataclass, copy.deepcopy(self.values[name]))
+            name: _built(section, copy.deepcopy(self.values[name]))
             for name, section in schema.sections.items()
             if section.dataclass is not None
         }
@@ -96,6 +83,10 @@ class Resolved:
     @property
     def run_folder(self) -> RunFolder:
         return RunFolder(self.sections.job.dump_folder)
+
+    @property
+    def on_gpus(self) -> bool:
+        return on_gpus(self.values)
 
     @property
     def version_note(self) -> str | None:
@@ -275,12 +266,7 @@ def resolve_overrides(
     draft.put_overrides(overrides)
     draft.keep_run_folder()
     anchor_paths(draft.values, Path.cwd())
-    if (environment := EnvironmentSection(**draft.values["environment"])).key:
-        draft.put_environment_defaults(environment)
-    elif draft.values["data"]["path"]:
-        draft.put_data_defaults()
-    else:
-        draft.put_model_defaults()
+    draft.put_conditional_defaults()
     if draft.values["cluster"]["launcher"] == "ray":
         anchor_models(draft.values, Path.cwd())
     else:  # on Ray, `Resolved.on_nodes` does this
@@ -338,47 +324,34 @@ class _Draft:
         section, _, key = path.partition(".")
         return self.values[section][key]
 
-    def put_defaults(self, defaults: dict[str, Any], origin: Origin) -> None:
-        for path, value in defaults.items():
-            if _is_plain(self.origins[path]):
-                self.put(path, value, origin)
+    def job(self) -> Resolved:
+        return Resolved(self.values, self.origins)
 
-    def put_model_defaults(self) -> None:
-        """On a host with neither GPUs nor the model, nothing says that the job is of real size."""
-        model, defaults = self.get("model.hf_assets_path"), dict(REAL_SIZE_DEFAULTS)
-        if not model or not (is_hub_name(model) or os.path.isdir(model) or on_gpus(self.values)):
-            return
-        with contextlib.suppress(ConfigError):  # no run is there
-            earlier = Resolved.read(self.get("job.dump_folder"), only_to_look=True)
-            for path in NEW_RUN_DEFAULTS:
-                if _is_plain(earlier.origins[path]):
-                    del defaults[path]
-        self.put_defaults(defaults, Origin(Source.MODEL_DEFAULT))
+    def put_conditional_defaults(self) -> None:
+        cases = cases_of(self.job())
+        origin = Origin(source_of(cases))
+        rules = {p: rule for p, rule in defaults_in(cases).items() if _is_plain(self.origins[p])}
+        if rules and Case.OWN_TASK not in cases:
+            with contextlib.suppress(ConfigError):  # no run is there
+                earlier = Resolved.read(self.get("job.dump_folder"), only_to_look=True)
+                for path, rule in list(rules.items()):
+                    if rule.new_runs_only and _is_plain(earlier.origins[path]):
+                        del rules[path]
+        constant = {p: r.value for p, r in rules.items() if not isinstance(r.value, Computed)}
+        if Case.EPISODES in cases:
+            constant |= self.episode_limits(constant)
+        for path, value in constant.items():
+            self.put(path, value, origin)
+        for path, rule in rules.items():
+            if path not in constant:
+                self.put(path, rule.value_in(self.job()), origin)
 
-    def put_data_defaults(self) -> None:
-        limits = {} if self.values["model"]["hf_assets_path"] else TINY_MODEL_LIMITS
-        self.put_defaults(DATA_DEFAULTS | REAL_SIZE_DEFAULTS | limits, Origin(Source.DATA_DEFAULT))
-        self.put_seq_len(Origin(Source.DATA_DEFAULT))
-
-    def put_environment_defaults(self, environment: EnvironmentSection) -> None:
-        defaults = DATA_DEFAULTS | REAL_SIZE_DEFAULTS | self.episode_limits()
-        if environment.sets_task:
-            defaults |= TASK_DEFAULTS
-        elif not self.get("data.path"):
-            del defaults["rl.reward"]
-        self.put_defaults(defaults, Origin(Source.ENVIRONMENT_DEFAULT))
-        self.put_seq_len(Origin(Source.ENVIRONMENT_DEFAULT))
-        interval = episode_partial_interval(self.get("rollout.max_response_tokens"))
-        self.put_defaults(
-            {"recovery.partial_interval_tokens": interval}, Origin(Source.ENVIRONMENT_DEFAULT)
-        )
-
-    def episode_limits(self) -> dict[str, int]:
-        """The token limits that are not set. They shrink to fit `longest_row`."""
-        limits = EPISODE_LIMITS if self.get("model.hf_assets_path") else TINY_MODEL_EPISODE_LIMITS
-        unset = {path: n for path, n in limits.items() if _is_plain(self.origins[path])}
+    def episode_limits(self, defaults: dict[str, Any]) -> dict[str, int]:
+        """The token limits among `defaults`, shrunk to fit `longest_row`."""
+        limits = {"rollout.max_prompt_tokens", "rollout.max_response_tokens"}
+        unset = {path: defaults[path] for path in limits & defaults.keys()}
         wanted = sum(unset.values())
-        room = self.longest_row() - sum(map(self.get, limits.keys() - unset.keys()))
+        room = self.longest_row() - sum(map(self.get, limits - unset.keys()))
         if not 0 < room < wanted:
             return unset
         return {path: n * room // wanted for path, n in unset.items()}
@@ -393,12 +366,6 @@ class _Draft:
                 return positions - positions % ROW_MULTIPLE
         return 0
 
-    def put_seq_len(self, origin: Origin) -> None:
-        rollout = self.values["rollout"]
-        longest = rollout["max_prompt_tokens"] + rollout["max_response_tokens"]
-        seq_len = -(-longest // ROW_MULTIPLE) * ROW_MULTIPLE
-        self.put_defaults({"training.seq_len": seq_len}, origin)
-
     def fit_limits(self) -> None:
         """Among the timeouts of collectives, TorchTitan's own defaults stay as they are."""
         sized = {p for p, origin in self.origins.items() if origin.is_conditional_default}
@@ -412,18 +379,24 @@ class _Draft:
                 self.put(path, value, Origin(Source.CHOSEN, why))
 
     def put_gpu_defaults(self) -> None:
-        path = "activation_checkpoint.mode"
-        origin = self.origins[path]
-        unset = origin.source is Source.REGISTRY and origin.detail.partition(":")[0] == OWN_MODULE
-        if unset and self.values["model"]["hf_assets_path"] and on_gpus(self.values):
-            self.put(path, "full", Origin(Source.CHOSEN, "to save GPU memory"))
+        """They replace the values of this package's registry functions. If a key that `base` sets
+        has its default, another function has chosen that."""
+        if not (self.get("model.hf_assets_path") and on_gpus(self.values)):
+            return
+        base = registry_values(OWN_MODULE, BASE)
+        for key, rule in load_schema().markers(GpuDefault):
+            origin = self.origins[key.path]
+            own = origin.source is Source.REGISTRY and origin.detail.partition(":")[0] == OWN_MODULE
+            unset = origin.is_default and key.name not in base.get(key.section, ())
+            if own or unset or origin.is_conditional_default:
+                self.put(key.path, rule.value_in(self.job()), Origin(Source.CHOSEN, rule.why))
 
     def finish(self) -> Resolved:
         """Derive the automatic values, replacing any that were derived earlier."""
         for path, origin in self.origins.items():
             if origin.source is Source.AUTOMATIC:
                 self.put(path, load_schema().find(path).default, DEFAULT)
-        for path, (value, why) in automatic_values(self.values, self.origins).items():
+        for path, (value, why) in automatic_values(self.job()).items():
             self.put(path, value, Origin(Source.AUTOMATIC, why))
         self.fit_limits()
         if (groups := splittable_groups(self.values)) is not None:
@@ -431,7 +404,7 @@ class _Draft:
             origin = self.origins[path]
             asked = origin.lowered_from or self.get(path)
             self.put(path, groups, Origin(origin.source, origin.detail, asked))
-        return Resolved(self.values, self.origins)
+        return self.job()
 
 
 def _is_plain(origin: Origin) -> bool:
@@ -440,17 +413,13 @@ def _is_plain(origin: Origin) -> bool:
     return origin.is_default or from_base
 
 
-_type_hints = functools.cache(typing.get_type_hints)
-
-
-def _built(cls: type, values: dict[str, Any]) -> Any:
+def _built(section: Section, values: dict[str, Any]) -> Any:
     """Build a section's dataclass. The tables in a list become their annotated dataclass."""
-    for name, hint in _type_hints(cls).items():
-        item = next(iter(typing.get_args(hint)), None)
-        is_list = typing.get_origin(hint) is list
-        if is_list and isinstance(item, type) and dataclasses.is_dataclass(item):
-            values[name] = [item(**table) for table in values[name]]
-    return cls(**values)
+    assert section.dataclass is not None
+    for name, key in section.keys.items():
+        if key.table and name in values:
+            values[name] = [_built(key.table, table) for table in values[name]]
+    return section.dataclass(**values)
 
 
 def _checked(values: Any) -> tuple[Values, dict[str, str]]:
@@ -463,7 +432,7 @@ def _checked(values: Any) -> tuple[Values, dict[str, str]]:
         try:
             value = key.type.accept(values[key.section][key.name])
         except (KeyError, TypeError):
-            if not was_added(key.path):
+            if not key.added:
                 wrong[key.path] = "is missing: written by another version of this package?"
         except WrongValue as e:
             wrong[key.path] = f"is invalid: {e}"

@@ -10,9 +10,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from torchtitan_rl_ft import files
-from torchtitan_rl_ft.config.derived.groups import engine_groups
-from torchtitan_rl_ft.config.loading.file_paths import MODEL_KEYS
+from torchtitan_rl_ft.config.loading.file_paths import marked_values
+from torchtitan_rl_ft.config.markers import NODE_FOLDER
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.config.sections.data import paths_of
 from torchtitan_rl_ft.host.storage import sharing_problem, without_locks
 from torchtitan_rl_ft.preflight.probes import NodeProbe, ask_all
 
@@ -84,12 +85,10 @@ def write_problem(nonce: Path, folder: Path, key: str) -> str | None:
 
 async def model_problem(resolved: Resolved, probes: Sequence[NodeProbe]) -> str | None:
     """A copy on each node will do. Hub models and the tiny model are put into the run folder."""
-    named = [(key, resolved.get(key)) for key in MODEL_KEYS]
-    named += [("rollout.groups", g.model) for g in engine_groups(resolved.sections.rollout)]
-    for key, name in named:
-        if name and os.path.isdir(name):
+    for path, key, table in marked_values(resolved.values, NODE_FOLDER):
+        for name in filter(os.path.isdir, paths_of(table[key.name])):
             folder = Path(name).absolute()
-            if problem := await ask_all(probes, copy_problem, folder, file_sizes(folder), key):
+            if problem := await ask_all(probes, copy_problem, folder, file_sizes(folder), path):
                 return problem
     return None
 

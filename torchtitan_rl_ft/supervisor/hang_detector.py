@@ -21,7 +21,9 @@ from typing import Any
 import msgspec
 
 from torchtitan_rl_ft.config.loading.limit_order import SHARE
+from torchtitan_rl_ft.config.markers import SETS_PACE
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.files import write_atomic
@@ -88,18 +90,7 @@ class LearnedLimits:
 
     @classmethod
     def of(cls, resolved: Resolved) -> LearnedLimits:
-        keys = [
-            "model.hf_assets_path",
-            "fault_tolerance.replica_groups",
-            "fault_tolerance.ranks_per_group",
-            "parallelism.tensor_parallel_degree",
-            "training.local_batch_size",
-            "training.seq_len",
-            "rl.groups_per_step",
-            "rl.samples_per_prompt",
-            "rollout.max_response_tokens",
-        ]
-        layout = {key: resolved.get(key) for key in keys}
+        layout = {key: resolved.get(key) for key in load_schema().marked(SETS_PACE)}
         waiting_s = dict(job_limits(resolved).waiting_s)
         return cls(resolved.run_folder.phases / "limits.json", layout, waiting_s)
 

@@ -9,8 +9,6 @@ from pathlib import Path
 from torchtitan_rl_ft.config.sections import RolloutSection
 
 FIELD = "rollout_id"
-DEFAULT_DUMPS = "rollouts/{rollout_id}.safetensors"
-"""Where a debug mode keeps its dumps unless a path is given."""
 
 
 class DebugMode(StrEnum):

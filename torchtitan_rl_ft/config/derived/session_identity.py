@@ -1,7 +1,7 @@
 """Which serving session a job belongs to, and which keys a job may change when it takes one over.
 
 The id must not depend on the trainer's layout. Retained engines must be the ones that the new
-configuration would start, so every key is frozen unless it is listed here as mutable.
+configuration would start, so every key is frozen unless it is marked `MUTABLE`.
 """
 
 from __future__ import annotations
@@ -15,115 +15,13 @@ from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.loading.automatic import PRECISION
+from torchtitan_rl_ft.config.markers import MUTABLE, REAL_PATH
 from torchtitan_rl_ft.config.origins import Source
-from torchtitan_rl_ft.config.schema.added_keys import was_added
-from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.config.schema.keys import Key, load_schema
 from torchtitan_rl_ft.models.hub import is_hub_name
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
-
-MUTABLE_SECTIONS = frozenset(
-    {
-        "activation_checkpoint",
-        "chaos",
-        "comm",
-        "compile",
-        "export",
-        "job",
-        "metrics",
-        "observability",
-        "otel",
-        "parallelism",
-        "profiling",
-        "recovery",
-    }
-)
-"""Sections in which every key may change."""
-
-MUTABLE_KEYS = frozenset(
-    {
-        # Length of the run, micro-batches and memory of the trainer. The global batch is frozen.
-        "training.steps",
-        "training.local_batch_size",
-        "training.seq_len",
-        "training.enable_cpu_offload",
-        "training.disable_cuda_graphs",
-        "training.gc_freq",
-        "training.gc_debug",
-        # When and where checkpoints are saved. The initial checkpoint is frozen.
-        "checkpoint.enable",
-        "checkpoint.folder",
-        "checkpoint.interval",
-        "checkpoint.last_save_model_only",
-        "checkpoint.last_save_in_hf",
-        "checkpoint.export_dtype",
-        "checkpoint.keep_latest_k",
-        "checkpoint.load_step",
-        "checkpoint.enable_first_step_checkpoint",
-        "checkpoint.async_mode",
-        "debug.detect_anomaly",
-        "debug.enable_structured_logging",
-        "debug.print_config",
-        "debug.save_config_file",
-        "debug.spmd_typechecking",
-        # Number and timeouts of replica groups. The semi-sync algorithm is frozen.
-        "fault_tolerance.enable",
-        "fault_tolerance.process_group",
-        "fault_tolerance.process_group_timeout_ms",
-        "fault_tolerance.replica_id",
-        "fault_tolerance.group_size",
-        "fault_tolerance.min_replica_size",
-        "fault_tolerance.replica_groups",
-        "fault_tolerance.ranks_per_group",
-        "fault_tolerance.heartbeat_interval_ms",
-        "fault_tolerance.heartbeat_timeout_ms",
-        "fault_tolerance.join_timeout_ms",
-        "fault_tolerance.quorum_tick_ms",
-        "fault_tolerance.lighthouse_min_replicas",
-        "fault_tolerance.quorum_timeout_s",
-        "fault_tolerance.quorum_retries",
-        "fault_tolerance.connect_timeout_s",
-        "fault_tolerance.manager_timeout_s",
-        "fault_tolerance.max_commit_retries",
-        "cluster.nodes_per_group",
-        # How a job joins its cluster. job/session.py checks that it is the session's.
-        "cluster.address",
-        "cluster.allow_unauthenticated",
-        "cluster.expected_nodes",
-        "cluster.join_timeout_s",
-        "environment.python",
-        "environment.recovery",
-        "environment.timeout_s",
-        "environment.workers",
-        "rl.clip_against",
-        "rl.epochs",
-        "rl.eval_interval",
-        "rl.eval_samples_per_prompt",
-        "rl.eval_temperature",
-        "rl.eval_top_k",
-        "rl.eval_top_p",
-        "rl.isolate_rewards",
-        "rl.max_reward_failures",
-        "rl.reward_timeout_s",
-        "rl.reward_workers",
-        # Health checks, the session's own keys, and how weights reach the engines.
-        "rollout.use_fault_tolerance",
-        "rollout.health_check_first_wait",
-        "rollout.health_check_interval",
-        "rollout.health_check_timeout",
-        "rollout.health_check_failure_threshold",
-        "rollout.cleanup_timeout",
-        "rollout.session_id",
-        "rollout.retain_ttl",
-        "rollout.keep_serving",
-        "rollout.publish_buffer_mb",
-        "rollout.weight_transport",
-    }
-)
-
-PATH_KEYS = frozenset({"model.hf_assets_path", "rl.kl_reference", "rollout.data_dir"})
-"""Compared as absolute paths."""
 
 _HASHED_SECTIONS = ("model", "rl", "rollout")
 
@@ -178,31 +76,28 @@ def _absolute(path: str) -> str:
 def frozen(job: Resolved) -> dict[str, Any]:
     """The values, by "section.key", that a job must keep to take over the session."""
     found = {}
-    for section, keys in job.values.items():
-        if section in MUTABLE_SECTIONS:
-            continue
-        for key, value in keys.items():
-            path = f"{section}.{key}"
-            if path == PRECISION and not job.is_set(path):  # the same before and after it is stored
-                value = load_schema().find(path).default
-            if job.origins[path].source is Source.MODEL_DEFAULT:  # as in an earlier release
-                value = load_schema().find(path).default
-            unused = was_added(path) and value == load_schema().find(path).default
-            if path not in MUTABLE_KEYS and not unused:
-                found[path] = _absolute(value) if _is_local_path(path, value) else value
+    for key in load_schema().all_keys():
+        path, value = key.path, job.get(key.path)
+        if path == PRECISION and not job.is_set(path):  # the same before and after it is stored
+            value = key.default
+        if job.origins[path].source is Source.MODEL_DEFAULT:  # as in an earlier release
+            value = key.default
+        if MUTABLE not in key.markers and not (key.added and value == key.default):
+            found[path] = _absolute(value) if _is_local_path(key, value) else value
     return found
 
 
-def _is_local_path(path: str, value: Any) -> bool:
-    if path == "model.hf_assets_path" and is_hub_name(value):
+def _is_local_path(key: Key, value: Any) -> bool:
+    if key.path == "model.hf_assets_path" and is_hub_name(value):
         return False
-    return path in PATH_KEYS and bool(value)
+    return REAL_PATH in key.markers and bool(value)
 
 
 def differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
-    """One message for each frozen key that was changed, added or removed."""
+    """One message for each frozen key that was changed, added or removed. An earlier release may
+    have stored keys as frozen that are mutable now."""
     texts = []
-    for path in sorted(old.keys() | new.keys()):
+    for path in sorted((old.keys() | new.keys()) - set(load_schema().marked(MUTABLE))):
         if path not in new:
             texts.append(f"{path} was {_shown(old[path])} and is gone")
         elif path not in old:

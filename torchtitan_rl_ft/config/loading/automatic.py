@@ -4,41 +4,32 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from torchtitan_rl_ft.config.derived.debug_mode import DEFAULT_DUMPS, DebugMode
-from torchtitan_rl_ft.config.origins import Origin, Source
-from torchtitan_rl_ft.config.schema.no_effect import NO_EFFECT
+from torchtitan_rl_ft.config.markers import Automatic, NoEffect
+from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.host.gpus import expects_gpus
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.config.resolve import Resolved
 
 PRECISION = "training.mixed_precision_param"
 CPU_DTYPE: Final = "float32"
 """CPU engines compute in float32, and most CPUs emulate bfloat16 slowly."""
 
 
-def automatic_values(
-    values: dict[str, dict[str, Any]], origins: dict[str, Origin]
-) -> dict[str, tuple[Any, str]]:
-    """Maps "section.key" to its value and the key that it was derived from."""
-    ft = values["fault_tolerance"]
-    found: dict[str, tuple[Any, str]] = {}
-    if ft["enable"]:
-        for path, entry in NO_EFFECT.items():
-            if entry.equals and ft[path.partition(".")[2]] == 0:
-                found[path] = (ft[entry.equals.partition(".")[2]], entry.equals)
-        if origins["training.disable_cuda_graphs"].is_default:
-            found["training.disable_cuda_graphs"] = (True, "fault_tolerance.enable")
-        offloaded = values["training"]["enable_cpu_offload"]  # gradients are then on the host
-        chosen = not origins["fault_tolerance.process_group"].is_default
-        if not chosen and not offloaded and on_gpus(values):
-            found["fault_tolerance.process_group"] = ("nccl", "the visible GPUs")
-    elif origins["fault_tolerance.replica_groups"].is_default:
-        found["fault_tolerance.replica_groups"] = (1, "fault_tolerance.enable = false")
-    rollout = values["rollout"]
-    if rollout["groups"] and origins["rollout.engines"].source in (Source.DEFAULT, Source.REGISTRY):
-        engines = sum(g.get("engines", 1) for g in rollout["groups"] if g.get("role") != "frozen")
-        found["rollout.engines"] = (engines, "rollout.groups, without frozen groups")
-    return found | _debug_values(rollout, origins)
+def automatic_values(job: Resolved) -> dict[str, tuple[Any, str]]:
+    """Maps "section.key" to its value and what that was derived from."""
+    schema = load_schema()
+    found = {
+        key.path: (rule.value_in(job), rule.why or rule.condition.text)
+        for key, rule in schema.markers(Automatic)
+        if job.origins[key.path].source in rule.replaces and rule.condition.holds(job)
+    }
+    for key, entry in schema.markers(NoEffect):
+        if entry.equals and job.sections.fault_tolerance.enable and job.get(key.path) == 0:
+            found[key.path] = (job.get(entry.equals), entry.equals)
+    return found
 
 
 def on_gpus(values: Mapping[str, Mapping[str, Any]]) -> bool:
@@ -68,19 +59,3 @@ def data_parallel_parts(
         parallelism[f"{name}_parallel_degree"] for name in ("context", "tensor", "pipeline")
     )
     return replica_groups * max(1, ranks_per_group // max(1, model_parallel))
-
-
-def _debug_values(
-    rollout: dict[str, Any], origins: dict[str, Origin]
-) -> dict[str, tuple[Any, str]]:
-    """Dumps to load imply train_only, and a debug mode implies a default path for its dumps."""
-    mode, load = rollout["debug_mode"], rollout["load_debug_rollout_data"]
-    if load and mode == DebugMode.NONE:
-        return {"rollout.debug_mode": (DebugMode.TRAIN_ONLY.value, "load_debug_rollout_data")}
-    for wanted, path in (
-        (DebugMode.ROLLOUT_ONLY, "rollout.save_debug_rollout_data"),
-        (DebugMode.TRAIN_ONLY, "rollout.load_debug_rollout_data"),
-    ):
-        if mode == wanted and origins[path].is_default:
-            return {path: (DEFAULT_DUMPS, f"rollout.debug_mode = {mode}")}
-    return {}

@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import glob
+import itertools
 import os
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs, split_library
 from torchtitan_rl_ft.config.loading.file_values import Values
 from torchtitan_rl_ft.config.loading.toml_file import SHIPPED
-
-MODEL_KEYS = (
-    "model.hf_assets_path",
-    "rl.kl_reference",
-    "checkpoint.initial_load_path",
-    "lora.adapter_path",
+from torchtitan_rl_ft.config.markers import (
+    DATA_PATH,
+    NODE_FOLDER,
+    NODE_PROGRAM,
+    PLUGIN,
+    PROGRAM,
+    Flag,
 )
-_PLUGIN_KEYS = {"data_source", "filter", "loss_function", "advantage_function", "factory", "agent"}
+from torchtitan_rl_ft.config.schema.keys import Key, load_schema
 
 
 def folder_of(config_file: str) -> Path:
@@ -26,38 +30,45 @@ def folder_of(config_file: str) -> Path:
 
 def anchor_paths(values: Values, folder: Path) -> None:
     """Make those relative paths absolute that exist in `folder`."""
-    data, rl, environment = (values.get(name, {}) for name in ("data", "rl", "environment"))
-    for key in data.keys() & {"path", "eval_path"}:
-        data[key] = _all_anchored(data[key], folder)
-    for table in data.get("eval_sets", ()):
-        if "path" in table:
-            table["path"] = _all_anchored(table["path"], folder)
-    for section in (rl, environment):
-        for key in section.keys() & _PLUGIN_KEYS:
-            section[key] = _anchored_plugin(section[key], folder)
-        for key in section.keys() & {"reward", "tools"}:
-            specs = [_anchored_plugin(spec, folder) for spec in reward_specs(section[key])]
-            section[key] = specs[0] if len(specs) == 1 else specs
-    if os.sep in environment.get("python", ""):  # not resolved: a venv's interpreter is a symlink
-        environment["python"] = _anchored(environment["python"], folder)
+    anchors = {DATA_PATH: _anchored, PLUGIN: _anchored_plugin, PROGRAM: _anchored_program}
+    for flag, anchor in anchors.items():
+        for _, key, table in marked_values(values, flag):
+            value = table[key.name]
+            if flag is PLUGIN and key.type.base == "str" and key.type.item:  # commas make a list
+                specs = reward_specs(value)
+                value = specs[0] if len(specs) == 1 else specs
+            table[key.name] = _each(anchor, value, folder)
 
 
 def anchor_models(values: Values, folder: Path) -> None:
     """The same for what trainers and engines read. On other nodes they work in another folder."""
-    for section, _, key in (path.partition(".") for path in MODEL_KEYS):
-        values[section][key] = _anchored(values[section][key], folder)
-    rollout = values["rollout"]
-    for group in rollout["groups"]:
-        if "model" in group:
-            group["model"] = _anchored(group["model"], folder)
-    if os.sep in rollout["engine_python"]:
-        rollout["engine_python"] = _anchored(rollout["engine_python"], folder)
+    for flag, anchor in ((NODE_FOLDER, _anchored), (NODE_PROGRAM, _anchored_program)):
+        for _, key, table in marked_values(values, flag):
+            table[key.name] = _each(anchor, table[key.name], folder)
 
 
-def _all_anchored(paths: str | list[str], folder: Path) -> str | list[str]:
-    if isinstance(paths, str):
-        return _anchored(paths, folder)
-    return [_anchored(path, folder) for path in paths]
+def marked_values(values: Values, flag: Flag) -> Iterator[tuple[str, Key, dict[str, Any]]]:
+    """Each key with `flag` that has a value, also inside a list of tables. Yields the "section.key"
+    that a user sets, the marked key, and the section or table that holds its value."""
+    for outer in load_schema().all_keys():
+        section = values.get(outer.section, {})
+        places = [(outer, section)]
+        if outer.table:
+            places += itertools.product(outer.table.keys.values(), section.get(outer.name, ()))
+        for key, table in places:
+            if flag in key.markers and table.get(key.name) is not None:
+                yield outer.path, key, table
+
+
+def _each(
+    anchor: Callable[[str, Path], str], value: str | list[str], folder: Path
+) -> str | list[str]:
+    return anchor(value, folder) if isinstance(value, str) else [anchor(v, folder) for v in value]
+
+
+def _anchored_program(name: str, folder: Path) -> str:
+    """Symlinks stay, because a virtual environment's interpreter is one."""
+    return _anchored(name, folder) if os.sep in name else name
 
 
 def _anchored(path: str, folder: Path) -> str:

@@ -14,10 +14,10 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
-from torchtitan_rl_ft.config.schema.keys import Section
-from torchtitan_rl_ft.config.schema.no_effect import NO_EFFECT
+from torchtitan_rl_ft.config.markers import Marker, NoEffect
+from torchtitan_rl_ft.config.schema.keys import Key, Section
 
-# Keys of TorchTitan 0.2 that have no field in 0.3, and keys without effect.
+# Keys of TorchTitan 0.2 that have no field in 0.3.
 _TEXTS = {
     "optimizer.name": "Optimizer: AdamW, Adam, DistMuon or SGD.",
     "optimizer.lr": "Learning rate.",
@@ -26,7 +26,7 @@ _TEXTS = {
     "optimizer.eps": "Term added to the denominator of Adam and AdamW.",
     "optimizer.weight_decay": "Weight decay.",
     "activation_checkpoint.mode": "Which activations are recomputed in the backward pass.",
-} | {path: entry.help for path, entry in NO_EFFECT.items()}
+}
 
 
 def help_texts(section: Section) -> dict[str, str]:
@@ -34,10 +34,16 @@ def help_texts(section: Section) -> dict[str, str]:
     docs: dict[str, str] = {}
     for path, name in _sources(section):
         docs |= _field_docs(path, name)
-    for key in section.keys:
-        if text := _TEXTS.get(f"{section.name}.{key}"):
-            docs[key] = text
+    for key in section.keys.values():
+        no_effect = (marker.note for marker in key.markers if isinstance(marker, NoEffect))
+        if text := next(no_effect, _TEXTS.get(key.path)):
+            docs[key.name] = text
     return {key: docs[key] for key in section.keys if docs.get(key)}
+
+
+def own_markers(section: Section, key: Key) -> list[Marker]:
+    """The key's markers that neither its help nor its section's markers cover."""
+    return [m for m in key.markers if m not in section.markers and not isinstance(m, NoEffect)]
 
 
 def _sources(section: Section) -> Iterator[tuple[Path, str]]:

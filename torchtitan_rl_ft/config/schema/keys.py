@@ -11,12 +11,23 @@ from dataclasses import dataclass
 from functools import cache
 from importlib.metadata import entry_points
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
+from torchtitan_rl_ft.config.markers import (
+    Alias,
+    Automatic,
+    Flag,
+    Marker,
+    Needs,
+    Refused,
+    Unused,
+    markers_of_section,
+)
 from torchtitan_rl_ft.config.ranges import Range
+from torchtitan_rl_ft.config.schema.titan_markers import TITAN_MARKERS
 from torchtitan_rl_ft.config.schema.value_types import ValueType
 from torchtitan_rl_ft.config.sections import Sections
 
@@ -24,6 +35,11 @@ ENTRY_POINT_GROUP = "torchtitan_rl_ft.sections"
 """`name = "module:Dataclass"` entries of this group add sections."""
 
 TITAN_SNAPSHOT = Path(__file__).parents[1] / "titan_schema.json"
+
+FIRST_RELEASE_KEYS = Path(__file__).parents[1] / "first_release_keys.json"
+"""The keys of release 5b6c6ea, by section. The file never changes."""
+
+_M = TypeVar("_M", bound=Marker)
 
 
 @dataclass(frozen=True)
@@ -35,10 +51,23 @@ class Key:
     type: ValueType
     default: Any
     range: Range | None = None
+    markers: tuple[Marker, ...] = ()
+    """Those of its section, then its own."""
+
+    table: Section | None = None
+    """The keys of each table, if the value is a list of tables."""
 
     @property
     def path(self) -> str:
         return f"{self.section}.{self.name}"
+
+    @property
+    def added(self) -> bool:
+        """Whether a run or a session of an earlier release may lack the key, which then means its
+        default. The history of another package's keys is unknown, so none counts as added."""
+        first = _first_release_keys()
+        known = self.section in first or self.section in Sections.__dataclass_fields__
+        return known and self.name not in first.get(self.section, ())
 
 
 @dataclass(frozen=True)
@@ -50,6 +79,9 @@ class Section:
 
     sources: tuple[tuple[str, str], ...] = ()
     """(module, class) of TorchTitan's config classes, bases first."""
+
+    markers: tuple[Marker, ...] = ()
+    """Those that all its keys have."""
 
 
 @dataclass(frozen=True)
@@ -80,12 +112,25 @@ class Schema:
         for section in self.sections.values():
             yield from section.keys.values()
 
+    def marked(self, flag: Flag) -> list[str]:
+        """The "section.key" of each key that has `flag`."""
+        return [key.path for key in self.all_keys() if flag in key.markers]
+
+    def markers(self, kind: type[_M]) -> list[tuple[Key, _M]]:
+        """Each marker of this kind, with its key."""
+        return [(k, m) for k in self.all_keys() for m in k.markers if isinstance(m, kind)]
+
+
+@cache
+def _first_release_keys() -> dict[str, list[str]]:
+    return json.loads(FIRST_RELEASE_KEYS.read_text())
+
 
 @cache
 def load_schema() -> Schema:
     """TorchTitan's sections, this package's, and those that other installed packages register.
 
-    Raises ConfigError when a registered section already exists or is not a dataclass.
+    Raises ConfigError when a registered section already exists or is declared wrongly.
     """
     sections = _titan_sections()
     for name, cls in typing.get_type_hints(Sections).items():
@@ -99,30 +144,66 @@ def load_schema() -> Schema:
         if not (isinstance(cls, type) and dataclasses.is_dataclass(cls)):
             raise ConfigError(f"section [{point.name}]: {point.value} is not a dataclass")
         sections[point.name] = section_of(point.name, cls)
-    return Schema(sections)
+    schema = Schema(sections)
+    _check_references(schema)
+    return schema
+
+
+def _check_references(schema: Schema) -> None:
+    """Raises ConfigError if a marker names an unknown key, or an alias hides a key."""
+    for key, marker in schema.markers(Marker):
+        try:
+            if isinstance(marker, Unused | Refused | Automatic):
+                schema.find(marker.condition.cause)
+            elif isinstance(marker, Needs):
+                schema.find(marker.path)
+            elif isinstance(marker, Alias) and marker.name in schema.sections[key.section].keys:
+                raise ConfigError(f"its alias {marker.name} is the name of a key")
+        except ConfigError as e:
+            raise ConfigError(f"the declaration of {key.path}: {e}") from None
 
 
 def _titan_sections() -> dict[str, Section]:
     sections: dict[str, Section] = {}
     for name, section in json.loads(TITAN_SNAPSHOT.read_text())["sections"].items():
+        shared = tuple(TITAN_MARKERS.get(name, ()))
         keys = {
-            key: Key(name, key, msgspec.convert(data["type"], ValueType), data["default"])
+            key: Key(
+                name,
+                key,
+                msgspec.convert(data["type"], ValueType),
+                data["default"],
+                markers=(*shared, *TITAN_MARKERS.get(f"{name}.{key}", ())),
+            )
             for key, data in section["keys"].items()
         }
         sources = tuple((module, cls) for module, cls in section["sources"])
-        sections[name] = Section(name, keys, None, sources)
+        sections[name] = Section(name, keys, None, sources, shared)
     return sections
 
 
 def section_of(section: str, cls: type) -> Section:
     hints, annotated = typing.get_type_hints(cls), typing.get_type_hints(cls, include_extras=True)
-    keys = {}
+    keys, shared = {}, markers_of_section(cls)
     for f in dataclasses.fields(cls):
-        allowed = next(
-            (a for a in typing.get_args(annotated[f.name]) if isinstance(a, Range)), None
+        hint, extras = hints[f.name], _extras(annotated[f.name])
+        allowed = next((a for a in extras if isinstance(a, Range)), None)
+        markers = (*shared, *(a for a in extras if isinstance(a, Marker)))
+        item = next(iter(typing.get_args(hint)), None) if typing.get_origin(hint) is list else None
+        table = None
+        if isinstance(item, type) and dataclasses.is_dataclass(item):
+            table = section_of(f"{section}.{f.name}", item)
+        keys[f.name] = Key(
+            section, f.name, ValueType.of(hint), default_of(f), allowed, markers, table
         )
-        keys[f.name] = Key(section, f.name, ValueType.of(hints[f.name]), default_of(f), allowed)
-    return Section(section, keys, cls)
+    return Section(section, keys, cls, markers=shared)
+
+
+def _extras(annotation: Any) -> list[Any]:
+    """The metadata of `Annotated[T, ...]`, also in `Annotated[T, ...] | None`."""
+    is_union = typing.get_origin(annotation) is typing.Union
+    parts = typing.get_args(annotation) if is_union else [annotation]
+    return [extra for part in parts for extra in getattr(part, "__metadata__", ())]
 
 
 def default_of(field: dataclasses.Field[Any]) -> Any:

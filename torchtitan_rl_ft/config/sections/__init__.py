@@ -1,7 +1,7 @@
 """This package's configuration sections, as plain dataclasses that do not import torch.
 
-To add a key, add a field: its annotation gives the type and range, and the string below it is its
-help. List it in `schema/added_keys.py`, then regenerate the reference (`config/reference.py`).
+To add a key, add a field: its annotation gives the type, the range and the other properties
+(`config/markers.py`), and the string below it is its help. See CONTRIBUTING.md.
 """
 
 from __future__ import annotations

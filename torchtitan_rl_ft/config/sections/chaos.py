@@ -3,29 +3,33 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Annotated, Literal
 
+from torchtitan_rl_ft.config.markers import MUTABLE, Needs, Unused, every_key, when
 from torchtitan_rl_ft.config.ranges import (
     NonNegativeFloat,
 )
 
+_OFF = when("chaos.enable", False)
 
+
+@every_key(MUTABLE)
 @dataclass(kw_only=True, slots=True)
 class ChaosSection:
     enable: bool = False
     """Inject the faults below, to test or measure recovery (docs/faults.md)."""
 
-    faults: list[str] = field(default_factory=list)
+    faults: Annotated[list[str], Unused(_OFF)] = field(default_factory=list)
     """Faults to inject once each, such as "kill engine-1 at step 2"."""
 
-    mtbf_s: NonNegativeFloat = 0.0
+    mtbf_s: Annotated[NonNegativeFloat, Needs("chaos.mtbf_faults"), Unused(_OFF)] = 0.0
     """Mean seconds between random faults, exponentially distributed. 0: no random faults."""
 
-    mtbf_faults: list[str] = field(default_factory=list)
+    mtbf_faults: Annotated[list[str], Unused(when("chaos.mtbf_s", 0))] = field(default_factory=list)
     """Faults from which the random ones are drawn, written without a time, such as "kill any
     trainer"."""
 
-    replay: str = ""
+    replay: Annotated[str, Unused(_OFF)] = ""
     """Recorded faults to inject again: a run's events.jsonl, or a file from `torchtitan chaos
     --record`. Empty: none."""
 

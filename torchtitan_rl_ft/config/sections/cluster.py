@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal
+from typing import Annotated, Literal
 
+from torchtitan_rl_ft.config.markers import MUTABLE
 from torchtitan_rl_ft.config.ranges import NonNegativeFloat, NonNegativeInt, PositiveFloat
 
 
@@ -14,31 +15,32 @@ class ClusterSection:
     """With "local", every process runs on this host. With "ray", trainers and engines run on the
     nodes of a Ray cluster (docs/cluster.md)."""
 
-    address: str = "auto"
+    # job/session.py checks that another address leads to the session's cluster.
+    address: Annotated[str, MUTABLE] = "auto"
     """The Ray cluster, as HOST:PORT of its head. "auto" finds the one that runs on this host."""
 
-    allow_unauthenticated: bool = False
+    allow_unauthenticated: Annotated[bool, MUTABLE] = False
     """Accept a Ray cluster without token authentication. Whoever reaches it can read the job's
     secret."""
 
-    autoscale: bool = False
+    autoscale: Annotated[bool, MUTABLE] = False
     """Ask Ray's autoscaler for the devices of all roles, so that it adds and replaces nodes. Ray
     keeps one such request per cluster, so set this in one job at a time (docs/cluster.md)."""
 
-    spare_nodes: NonNegativeInt = 0
+    spare_nodes: Annotated[NonNegativeInt, MUTABLE] = 0
     """The number of idle nodes to ask for as well, with autoscale."""
 
-    expected_nodes: NonNegativeInt = 0
+    expected_nodes: Annotated[NonNegativeInt, MUTABLE] = 0
     """The number of nodes, with the head, for which a start waits even if the job fits on fewer."""
 
-    join_timeout_s: NonNegativeFloat = 60.0
+    join_timeout_s: Annotated[NonNegativeFloat, MUTABLE] = 60.0
     """How long a start waits for missing nodes or devices. If devices are still missing, a new run
     fails, and one that resumes goes on if its minimums fit."""
 
     node_timeout_s: PositiveFloat = 10.0
     """A node that does not answer for this long is lost, and its roles start elsewhere."""
 
-    nodes_per_group: NonNegativeInt = 0
+    nodes_per_group: Annotated[NonNegativeInt, MUTABLE] = 0
     """The number of nodes that one replica group spans. 0: as few as can hold it."""
 
     @property

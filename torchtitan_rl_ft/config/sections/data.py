@@ -5,6 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Annotated, Any
 
+from torchtitan_rl_ft.config.markers import (
+    DATA_PATH,
+    FOR_EVALUATION,
+    SELECTS_PROMPTS,
+    SHAPES_SAMPLES,
+    SHAPES_SCORES,
+    every_key,
+)
 from torchtitan_rl_ft.config.ranges import BELOW_ONE, Range
 
 _ROW_SIZES = Range(lambda x: 0 < x <= 1 << 30, "be from 1 byte to 1 GiB", "[1, 2^30]")
@@ -22,7 +30,7 @@ class EvalSet:
     name: str
     """Name in metrics and reports. Rewards get it in the column eval_set."""
 
-    path: str | list[str] = ""
+    path: Annotated[str | list[str], DATA_PATH] = ""
     """The set's prompts, in the forms of data.path. Empty: a split of data.path or, without a
     split, rows that are held out of it."""
 
@@ -48,16 +56,17 @@ class EvalSet:
     """Responses to each prompt. 0: rl.eval_samples_per_prompt."""
 
 
+@every_key(SELECTS_PROMPTS)
 @dataclass(kw_only=True, slots=True)
 class DataSection:
-    path: str | list[str] = ""
+    path: Annotated[str | list[str], DATA_PATH] = ""
     """Training prompts: a file, a folder, a glob, a Hugging Face data set, or a list of these
     (docs/data.md). Empty: prompts come from rl.data_source."""
 
-    eval_path: str | list[str] = ""
+    eval_path: Annotated[str | list[str], DATA_PATH] = ""
     """Evaluation prompts, in the same forms. Empty: rows are held out of data.path."""
 
-    eval_sets: list[EvalSet] = field(default_factory=list)
+    eval_sets: Annotated[list[EvalSet], FOR_EVALUATION] = field(default_factory=list)
     """Named evaluation sets, as [[data.eval_sets]] tables, instead of eval_path and eval_split
     (docs/evaluation.md)."""
 
@@ -77,16 +86,20 @@ class DataSection:
     """Column with the reference answer; "a.b" names a nested field. Empty: detect it.
     "none": the rows have no answer."""
 
-    ignore_columns: list[str] = field(default_factory=list)
+    ignore_columns: Annotated[list[str], SHAPES_SAMPLES, SHAPES_SCORES] = field(
+        default_factory=list
+    )
     """Columns that the model should not see. They cause no warning, and rewards still get them."""
 
-    system_prompt: str = ""
+    system_prompt: Annotated[str, SHAPES_SAMPLES, SHAPES_SCORES] = ""
     """System message for prompts that have none."""
 
-    chat_template_kwargs: dict[str, Any] = field(default_factory=dict)
+    chat_template_kwargs: Annotated[dict[str, Any], SHAPES_SAMPLES, SHAPES_SCORES] = field(
+        default_factory=dict
+    )
     """Arguments for the model's chat template, such as {enable_thinking = false}."""
 
-    apply_chat_template: bool = True
+    apply_chat_template: Annotated[bool, SHAPES_SAMPLES, SHAPES_SCORES] = True
     """Format prompts with the model's chat template. False: the model continues the raw text."""
 
     split: str = ""

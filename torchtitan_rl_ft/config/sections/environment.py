@@ -3,60 +3,69 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 from torchtitan_rl_ft.config.derived.plugin_spec import reward_specs, split_library
+from torchtitan_rl_ft.config.markers import (
+    MUTABLE,
+    NO_CREDENTIALS,
+    PLUGIN,
+    PROGRAM,
+    SELECTS_PROMPTS,
+    SHAPES_SAMPLES,
+    SHAPES_SCORES,
+)
 from torchtitan_rl_ft.config.ranges import NonNegativeInt, PositiveFloat, PositiveInt
 
 
 @dataclass(kw_only=True, slots=True)
 class EnvironmentSection:
-    tools: str | list[str] = ""
+    tools: Annotated[str | list[str], PLUGIN, SHAPES_SAMPLES] = ""
     """Functions that the model can call, as file.py:name or module:name, or a list of these
     (docs/environments.md)."""
 
-    factory: str = ""
+    factory: Annotated[str, PLUGIN, NO_CREDENTIALS, SHAPES_SAMPLES, SELECTS_PROMPTS] = ""
     """An environment with state: a class as file.py:name or module:name, textarena:ID, skyrl:ID,
     verifiers:ID, or the URL of an OpenEnv server."""
 
-    agent: str = ""
+    agent: Annotated[str, PLUGIN, SHAPES_SAMPLES, SELECTS_PROMPTS] = ""
     """A function that plays an episode through an OpenAI-compatible endpoint, as file.py:name or
     module:name."""
 
-    options: dict[str, Any] = field(default_factory=dict)
+    options: Annotated[dict[str, Any], NO_CREDENTIALS, SHAPES_SAMPLES] = field(default_factory=dict)
     """Keyword arguments for the factory or the agent."""
 
-    python: str = ""
+    python: Annotated[str, MUTABLE, PROGRAM] = ""
     """The Python interpreter that runs the environment. Empty: the job's own."""
 
-    workers: PositiveInt = 256
+    workers: Annotated[PositiveInt, MUTABLE] = 256
     """Maximum number of episodes that run at the same time. Each has a process."""
 
-    max_turns: PositiveInt = 16
+    max_turns: Annotated[PositiveInt, SHAPES_SAMPLES, SHAPES_SCORES] = 16
     """Maximum number of replies in an episode."""
 
-    max_reply_tokens: NonNegativeInt = 0
+    max_reply_tokens: Annotated[NonNegativeInt, SHAPES_SAMPLES, SHAPES_SCORES] = 0
     """Maximum length of one reply. 0: what is left of rollout.max_response_tokens, which covers all
     replies and observations of an episode."""
 
-    max_observation_tokens: PositiveInt = 2048
+    max_observation_tokens: Annotated[PositiveInt, SHAPES_SAMPLES, SHAPES_SCORES] = 2048
     """Maximum length of one message from the environment. A longer one loses its middle."""
 
-    max_calls: PositiveInt = 16
+    max_calls: Annotated[PositiveInt, SHAPES_SAMPLES, SHAPES_SCORES] = 16
     """Maximum number of tool calls in one reply. Further calls are answered with an error."""
 
-    timeout_s: PositiveFloat = 300.0
+    timeout_s: Annotated[PositiveFloat, MUTABLE] = 300.0
     """Seconds after which a call of the environment is killed, which ends its episode."""
 
-    outage_timeout_s: PositiveFloat = 300.0
+    outage_timeout_s: Annotated[PositiveFloat, MUTABLE] = 300.0
     """Seconds for which episodes wait while the environment is unavailable. Then the job ends, and
     keeps their prompts."""
 
-    timeout_reward: float | None = None
+    timeout_reward: Annotated[float | None, SHAPES_SAMPLES, SHAPES_SCORES] = None
     """The reward of an episode in which a step timed out. Unset: it is scored as it stands, or left
     unjudged if a reward needs the environment."""
 
-    recovery: Literal["auto", "replay", "resume", "abandon"] = "auto"
+    recovery: Annotated[Literal["auto", "replay", "resume", "abandon"], MUTABLE] = "auto"
     """What happens to an episode that loses its worker. replay: repeat its actions on a new
     instance. resume: continue from the journaled results. abandon: leave it unjudged. auto: resume
     for functions, otherwise replay."""

@@ -9,6 +9,22 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Annotated
 
+from torchtitan_rl_ft.config.markers import (
+    MUTABLE,
+    PER_START,
+    SELECTS_OUTER_OPTIMIZER,
+    SETS_PACE,
+    SHAPES_SAMPLES,
+    Automatic,
+    Case,
+    Condition,
+    Default,
+    NoEffect,
+    Refused,
+    Unused,
+    every_key,
+    when,
+)
 from torchtitan_rl_ft.config.ranges import (
     UP_TO_ONE,
     NonNegativeInt,
@@ -16,93 +32,128 @@ from torchtitan_rl_ft.config.ranges import (
     PositiveInt,
 )
 
+_ENABLE, _METHOD = "fault_tolerance.enable", "fault_tolerance.semi_sync_method"
+_OFF = when(_ENABLE, False)
+_SEMI_SYNC_ONLY = Refused(
+    Condition(
+        _METHOD, "no semi_sync_method", lambda job: job.get(_ENABLE) and job.get(_METHOD) is None
+    )
+)
+_DILOCO_ONLY = Refused(when(_METHOD, "local_sgd"))
+_GRADIENTS_ON_GPUS = Condition(
+    "job.use_gpus",
+    "fault tolerance on GPUs and no CPU offload",
+    lambda job: job.get(_ENABLE) and not job.get("training.enable_cpu_offload") and job.on_gpus,
+)
 
+
+@every_key(Unused(_OFF))
 @dataclass(kw_only=True, slots=True)
 class FaultToleranceSection:
     # TorchTitan's keys ------------------------------------------------------------------
-    enable: bool = False
+    enable: Annotated[bool, MUTABLE, Default(True, Case.OWN_TASK)] = False
     """Train with replica groups under torchft, so that training continues when a group fails.
     False: a single group trains without torchft."""
 
-    process_group: str = "gloo"
-    """Backend for collectives between replica groups: "gloo" or "nccl". If you do not set it, a job
-    on GPUs uses nccl, unless training.enable_cpu_offload is on."""
+    process_group: Annotated[
+        str, MUTABLE, Automatic("nccl", _GRADIENTS_ON_GPUS, "the visible GPUs")
+    ] = "gloo"
+    """Backend for collectives between replica groups: "gloo" or "nccl"."""
 
-    process_group_timeout_ms: PositiveInt = 10000
+    # A group waits in the all-reduce until the slowest one has finished its backward pass.
+    process_group_timeout_ms: Annotated[PositiveInt, MUTABLE, Default(240_000, Case.REAL_SIZE)] = (
+        10000
+    )
     """Timeout of a collective between replica groups, and of a stall in a heal, in milliseconds.
     After a timeout the step is retried, and a group that has hung meanwhile is killed."""
 
-    replica_id: int = 0
+    replica_id: Annotated[int, MUTABLE, PER_START] = 0
     """This replica group's id, from 0. Set it only for a trainer that you start with --role
     trainer."""
 
-    group_size: int = 0  # see schema/no_effect.py
+    group_size: Annotated[
+        int,
+        MUTABLE,
+        NoEffect(
+            "this is TorchTitan's name for the number of replica groups",
+            equals="fault_tolerance.replica_groups",
+        ),
+    ] = 0
 
-    min_replica_size: int = 1
+    min_replica_size: Annotated[int, MUTABLE] = 1
     """Minimum number of replica groups that can commit a step. With fewer, training waits."""
 
-    semi_sync_method: str | None = None
+    semi_sync_method: Annotated[str | None, SELECTS_OUTER_OPTIMIZER] = None
     """With "local_sgd" or "diloco", groups train independently and synchronize parameters once per
     window of sync_steps steps (docs/semi_sync.md). None: average gradients at every step."""
 
-    sync_steps: int = 5
-    """Inner steps per window. training.steps and the LR schedule then count windows. Semi-sync
-    only."""
+    sync_steps: Annotated[int, SHAPES_SAMPLES, _SEMI_SYNC_ONLY] = 5
+    """Inner steps per window. training.steps and the LR schedule then count windows."""
 
-    should_quantize: bool = False
-    """Send pseudo-gradients as 8-bit integers, about a quarter of the bytes of float32. Semi-sync
-    only."""
+    should_quantize: Annotated[bool, _SEMI_SYNC_ONLY] = False
+    """Send pseudo-gradients as 8-bit integers, about a quarter of the bytes of float32."""
 
-    fragment_sync_delay: int = 0
+    fragment_sync_delay: Annotated[int, _SEMI_SYNC_ONLY] = 0
     """Inner steps between sending a fragment and merging the result. Above 0, fragments are also
-    synchronized inside a window (streaming). Semi-sync only."""
+    synchronized inside a window (streaming)."""
 
-    fragment_update_alpha: float = 0.0
+    fragment_update_alpha: Annotated[float, _SEMI_SYNC_ONLY] = 0.0
     """Weight of a group's local parameters when it merges a fragment: 0 takes the global
-    parameters, 1 keeps the local ones. Above 0, it turns streaming on. Semi-sync only."""
+    parameters, 1 keeps the local ones. Above 0, it turns streaming on."""
 
-    module_fqns_per_model_fragment: list[list[str]] = field(default_factory=list)
+    module_fqns_per_model_fragment: Annotated[list[list[str]], _SEMI_SYNC_ONLY] = field(
+        default_factory=list
+    )
     """Module names of each fragment. Together they must cover every parameter. Empty: use
-    num_fragments. Semi-sync only."""
+    num_fragments."""
 
-    num_fragments: int = 1
-    """Number of fragments of about equal size into which the model is split. Semi-sync only."""
+    num_fragments: Annotated[int, _SEMI_SYNC_ONLY] = 1
+    """Number of fragments of about equal size into which the model is split."""
 
     # This package's keys ----------------------------------------------------------------
-    replica_groups: PositiveInt = 2
+    replica_groups: Annotated[PositiveInt, MUTABLE, SETS_PACE, Automatic(1, _OFF)] = 2
     """Number of replica groups that `torchtitan run` starts."""
 
-    ranks_per_group: PositiveInt = 1
+    ranks_per_group: Annotated[PositiveInt, MUTABLE, SETS_PACE] = 1
     """Number of ranks (processes) in each replica group."""
 
-    heartbeat_interval_ms: PositiveInt = 100
+    heartbeat_interval_ms: Annotated[PositiveInt, MUTABLE] = 100
     """Milliseconds between a group's heartbeats to the lighthouse."""
 
-    heartbeat_timeout_ms: PositiveInt = 5000
+    heartbeat_timeout_ms: Annotated[PositiveInt, MUTABLE] = 5000
     """Milliseconds without a heartbeat after which the lighthouse considers a group dead."""
 
-    join_timeout_ms: PositiveInt = 1000
+    join_timeout_ms: Annotated[PositiveInt, MUTABLE] = 1000
     """Milliseconds that the lighthouse waits for late groups once it could form a quorum."""
 
-    quorum_tick_ms: PositiveInt = 50
+    quorum_tick_ms: Annotated[PositiveInt, MUTABLE] = 50
     """Milliseconds between the lighthouse's attempts to form a quorum."""
 
-    lighthouse_min_replicas: int = 0  # see schema/no_effect.py
+    # A smaller minimum would form quorums that cannot commit; a larger one would stall groups
+    # that can.
+    lighthouse_min_replicas: Annotated[
+        int,
+        MUTABLE,
+        NoEffect(
+            "the lighthouse uses the same minimum as the replica groups",
+            equals="fault_tolerance.min_replica_size",
+        ),
+    ] = 0
 
-    quorum_timeout_s: PositiveInt = 300
+    quorum_timeout_s: Annotated[PositiveInt, MUTABLE] = 300
     """Seconds without a quorum, and without another group at work, after which a group fails."""
 
-    quorum_retries: NonNegativeInt = 299
+    quorum_retries: Annotated[NonNegativeInt, MUTABLE] = 299
     """Retries of a quorum request within quorum_timeout_s, for example while the lighthouse
     restarts. They are quorum_timeout_s / (quorum_retries + 1) seconds apart."""
 
-    connect_timeout_s: PositiveInt = 20
+    connect_timeout_s: Annotated[PositiveInt, MUTABLE] = 20
     """Timeout for connecting to a torchft manager or the lighthouse, in seconds."""
 
-    manager_timeout_s: PositiveInt = 60
+    manager_timeout_s: Annotated[PositiveInt, MUTABLE, Default(300, Case.REAL_SIZE)] = 60
     """Timeout for a commit vote, and for a stall in the state transfer of a heal, in seconds."""
 
-    max_commit_retries: PositiveInt = 20
+    max_commit_retries: Annotated[PositiveInt, MUTABLE] = 20
     """Times that a group retries a refused step with the same quorum members before it fails."""
 
     heal_address: str = ""
@@ -113,12 +164,13 @@ class FaultToleranceSection:
     """Port on which the job's first rank serves its state for healing. Each further rank adds one,
     also to a port in heal_address. 0: any free port."""
 
-    heal_warn_share: Annotated[float, UP_TO_ONE] = 0.5
+    # With a real model, the transfer is most of any heal.
+    heal_warn_share: Annotated[float, UP_TO_ONE, Default(1.0, Case.REAL_SIZE)] = 0.5
     """Warn when the state transfer takes more than a second and more than this fraction of a heal,
     which lasts from the quorum request until the state is loaded."""
 
-    outer_lr: float = 0.7
-    """Learning rate of the outer optimizer. DiLoCo only."""
+    outer_lr: Annotated[float, _SEMI_SYNC_ONLY, _DILOCO_ONLY] = 0.7
+    """Learning rate of the outer optimizer."""
 
-    outer_momentum: float = 0.9
-    """Nesterov momentum of the outer optimizer, from 0 to below 1. DiLoCo only."""
+    outer_momentum: Annotated[float, SELECTS_OUTER_OPTIMIZER, _SEMI_SYNC_ONLY, _DILOCO_ONLY] = 0.9
+    """Nesterov momentum of the outer optimizer, from 0 to below 1."""

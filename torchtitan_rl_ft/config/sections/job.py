@@ -3,12 +3,24 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal
+from typing import Annotated, Literal
+
+from torchtitan_rl_ft.config.markers import (
+    FOR_EVALUATION,
+    MUTABLE,
+    NODE_FOLDER,
+    PER_START,
+    REAL_PATH,
+    SELECTS_MODEL,
+    SETS_PACE,
+    every_key,
+)
 
 
+@every_key(MUTABLE)
 @dataclass(kw_only=True, slots=True)
 class JobSection:
-    config_file: str = ""
+    config_file: Annotated[str, PER_START] = ""
     """The job's TOML file: a path, or the name of a file shipped with the package. Command line
     only."""
 
@@ -18,7 +30,7 @@ class JobSection:
     config: str = "base"
     """Function of that registry to call (TorchTitan's --config)."""
 
-    dump_folder: str = "./outputs/rl_ft"
+    dump_folder: Annotated[str, PER_START] = "./outputs/rl_ft"
     """The run folder. It receives the run's checkpoints, journal, logs, events and exports."""
 
     use_gpus: bool = True
@@ -31,6 +43,7 @@ class JobSection:
     """Free text, stored in config.resolved.json."""
 
 
+@every_key(SELECTS_MODEL)
 @dataclass(kw_only=True, slots=True)
 class ModelSection:
     name: str = "qwen3"
@@ -42,7 +55,7 @@ class ModelSection:
     without a path creates a tiny random model in the run folder. Any other value names a flavor in
     TorchTitan's registry, such as "8B"."""
 
-    hf_assets_path: str = ""
+    hf_assets_path: Annotated[str, NODE_FOLDER, REAL_PATH, SETS_PACE] = ""
     """The initial model: a Hugging Face folder with config.json, tokenizer and safetensors, or a
     hub name (docs/models.md). Empty: use the tiny model."""
 
@@ -54,6 +67,7 @@ class ModelSection:
     """Seed for the tiny model's random weights."""
 
 
+@every_key(MUTABLE)
 @dataclass(kw_only=True, slots=True)
 class ExportSection:
     final: bool = True
@@ -62,5 +76,5 @@ class ExportSection:
     best: bool = False
     """Keep the model with the highest evaluation reward in RUN/export_best."""
 
-    best_set: str = ""
+    best_set: Annotated[str, FOR_EVALUATION] = ""
     """Name of the evaluation set whose reward selects the best model. Empty: all sets together."""

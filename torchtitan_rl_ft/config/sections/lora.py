@@ -5,22 +5,28 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Annotated
 
+from torchtitan_rl_ft.config.markers import NODE_FOLDER, SELECTS_MODEL, Condition, Unused, every_key
 from torchtitan_rl_ft.config.ranges import POSITIVE_OR_NONE, NonNegativeInt
 
+_OFF = Condition(
+    "lora.rank", "neither rank nor adapter_path", lambda job: not job.sections.lora.enabled
+)
 
+
+@every_key(SELECTS_MODEL)
 @dataclass(kw_only=True, slots=True)
 class LoraSection:
     rank: NonNegativeInt = 0
     """Rank of the adapter (docs/lora.md). 0: train all weights, unless adapter_path is set."""
 
-    alpha: Annotated[float | None, POSITIVE_OR_NONE] = None
+    alpha: Annotated[float | None, POSITIVE_OR_NONE, Unused(_OFF)] = None
     """The adapter's output is scaled by alpha / rank. None: twice the rank."""
 
-    targets: list[str] = field(default_factory=list)
+    targets: Annotated[list[str], Unused(_OFF)] = field(default_factory=list)
     """Linear layers to adapt, by the ends of their Hugging Face names, such as "q_proj". Empty: all
     those in the decoder layers, except experts and their routers."""
 
-    adapter_path: str = ""
+    adapter_path: Annotated[str, NODE_FOLDER] = ""
     """Folder of a PEFT adapter to start from. It supplies rank, alpha and targets."""
 
     @property

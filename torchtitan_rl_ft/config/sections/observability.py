@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from torchtitan_rl_ft.config.markers import MUTABLE, READ_ONCE_BY_SERVING, every_key
 from torchtitan_rl_ft.config.ranges import (
     NonNegativeFloat,
     Port,
@@ -11,6 +12,7 @@ from torchtitan_rl_ft.config.ranges import (
 )
 
 
+@every_key(MUTABLE)
 @dataclass(kw_only=True, slots=True)
 class ObservabilitySection:
     ettr_window_s: PositiveFloat = 3600.0
@@ -46,6 +48,7 @@ class ObservabilitySection:
     """Also profile the engines during profile_steps."""
 
 
+@every_key(MUTABLE, READ_ONCE_BY_SERVING)
 @dataclass(kw_only=True, slots=True)
 class OtelSection:
     endpoint: str = ""

@@ -5,6 +5,19 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
+from torchtitan_rl_ft.config.markers import (
+    MUTABLE,
+    PER_START,
+    SELECTS_OPTIMIZER,
+    Alias,
+    Case,
+    Computed,
+    Default,
+    Needs,
+    Refused,
+    every_key,
+    unless,
+)
 from torchtitan_rl_ft.config.ranges import (
     POSITIVE_OR_NONE,
     NonNegativeFloat,
@@ -17,18 +30,25 @@ from torchtitan_rl_ft.config.ranges import (
 
 _ABOVE_ONE = Range(lambda x: x > 1, "be above 1", "> 1")
 
+# An episode's replies are short, so the plain interval would keep nothing of an open one.
+_EPISODE_INTERVAL = Computed(
+    "1/32 of rollout.max_response_tokens, within 16 to 256",
+    lambda job: min(256, max(16, job.get("rollout.max_response_tokens") // 32)),
+)
 
+
+@every_key(MUTABLE)
 @dataclass(kw_only=True, slots=True)
 class RecoverySection:
     # Restarts ---------------------------------------------------------------------------
-    auto_continue_train: bool = False
+    auto_continue_train: Annotated[bool, PER_START] = False
     """Resume from the run folder's newest complete checkpoint and its journal. False: refuse a run
     folder that holds an earlier run."""
 
-    exit_on_missing_checkpoint: bool = False
+    exit_on_missing_checkpoint: Annotated[bool, Needs("recovery.auto_continue_train")] = False
     """With auto_continue_train, refuse to start when there is no checkpoint."""
 
-    regenerate_batches: bool = False
+    regenerate_batches: Annotated[bool, PER_START] = False
     """If a resumed job cannot train the sealed batches after its checkpoint, because its
     temperature differs or its seq_len is too short, generate them again from the same prompts.
     False: refuse."""
@@ -49,19 +69,18 @@ class RecoverySection:
     """Seconds that parked processes may keep the job below fault_tolerance.min_replica_size or
     rollout.min_engines, or without a required role. Then the job saves and exits."""
 
-    batch_wait_timeout_s: PositiveFloat = 600.0
+    batch_wait_timeout_s: Annotated[PositiveFloat, Default(3600.0, Case.REAL_SIZE)] = 600.0
     """Seconds that a trainer waits for its next batch while rollout receives no samples, before it
     fails. It also limits the wait for an unreachable serving role, and for a step boundary after
     SIGTERM."""
 
-    save_optimizer: bool = True
+    save_optimizer: Annotated[bool, SELECTS_OPTIMIZER] = True
     """Include the optimizer state in checkpoints. False is allowed only for SGD without
     momentum."""
 
-    partial_interval_tokens: int = 256
+    partial_interval_tokens: Annotated[int, Default(_EPISODE_INTERVAL, Case.EPISODES)] = 256
     """Write unfinished samples to the journal at least every this many tokens, so that a restarted
-    rollout role can continue them. 0: do not keep unfinished samples. With an environment, the
-    default is 1/32 of rollout.max_response_tokens, within 16 to 256."""
+    rollout role can continue them. 0: do not keep unfinished samples."""
 
     fork_server: bool = True
     """Start trainers, and engines on a CPU, as forks of a process that has imported their
@@ -73,7 +92,7 @@ class RecoverySection:
     that waits on its own devices with the model built. from_rollout: by a standby process that
     borrows an engine's devices (docs/faults.md)."""
 
-    standby_groups: PositiveInt = 1
+    standby_groups: Annotated[PositiveInt, Refused(unless("recovery.standby", "spare"))] = 1
     """Number of standby groups, with standby = "spare"."""
 
     # Early exit (names and defaults as in Primus) ---------------------------------------
@@ -88,14 +107,13 @@ class RecoverySection:
     exit_interval: Annotated[int | None, POSITIVE_OR_NONE] = None
     """Save and exit with code 75 after every step that is a multiple of this. None: never."""
 
-    adlr_autoresume: bool = False
-    """Check periodically for autoresume_file. If it exists, save and exit with code 75. Alias:
-    autoresume."""
+    adlr_autoresume: Annotated[bool, Alias("autoresume")] = False
+    """Check periodically for autoresume_file. If it exists, save and exit with code 75."""
 
-    adlr_autoresume_interval: PositiveInt = 1000
-    """Steps between checks for autoresume_file. Alias: autoresume_interval."""
+    adlr_autoresume_interval: Annotated[PositiveInt, Alias("autoresume_interval")] = 1000
+    """Steps between checks for autoresume_file."""
 
-    autoresume_file: str = ""
+    autoresume_file: Annotated[str, Needs("recovery.adlr_autoresume")] = ""
     """File whose existence asks the job to exit. Empty: autoresume.request in the run folder."""
 
     disable_last_saving: bool = False
@@ -106,14 +124,15 @@ class RecoverySection:
     """Turn on per-phase timeouts: phase_timeouts and calc_ft_timeouts. phase_timeout_s and
     rank_silence_timeout_s apply either way."""
 
-    calc_ft_timeouts: bool = False
+    calc_ft_timeouts: Annotated[bool, Needs("recovery.enable_ft_package")] = False
     """Learn each phase's timeout from its observed durations, and store it in the run folder for
-    the next start. Needs enable_ft_package."""
+    the next start."""
 
-    phase_timeouts: list[str] = field(default_factory=list)
+    phase_timeouts: Annotated[list[str], Needs("recovery.enable_ft_package")] = field(
+        default_factory=list
+    )
     """Timeouts of single phases as PHASE=SECONDS, such as reduce=20. A name like
-    first_forward_backward applies until the process has committed a step. Needs
-    enable_ft_package."""
+    first_forward_backward applies until the process has committed a step."""
 
     phase_timeout_s: PositiveFloat = 600.0
     """Seconds without progress in a phase after which a rank is killed. A rank that waits for a

@@ -5,6 +5,24 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Literal
 
+from torchtitan_rl_ft.config.markers import (
+    FOR_EVALUATION,
+    MUTABLE,
+    NODE_FOLDER,
+    PLUGIN,
+    REAL_PATH,
+    SELECTS_PROMPTS,
+    SETS_PACE,
+    SHAPES_SAMPLES,
+    SHAPES_SCORES,
+    Case,
+    Condition,
+    Default,
+    Refused,
+    Unused,
+    unless,
+    when,
+)
 from torchtitan_rl_ft.config.ranges import (
     NOT_NEGATIVE,
     UP_TO_ONE,
@@ -18,6 +36,24 @@ from torchtitan_rl_ft.config.sections.rollout import TOP_K
 
 _LOWER_CLIP = replace(ZERO_TO_ONE, rule="be between 0 and 1 (with cispo, 1 means no lower bound)")
 
+_OWN_LOSS = Condition(
+    "rl.loss_function",
+    "rl.loss_function, except for gspo",
+    lambda job: job.get("rl.loss_function") and job.get("rl.loss") != "gspo",
+)
+_NO_CLIP = Condition(
+    "rl.updates_per_batch",
+    'one update per batch and rl.clip_against = "trainer"',
+    lambda job: not job.sections.rl.clips,
+)
+_CISPO_AGAINST_ENGINE = Condition(
+    "rl.loss",
+    'cispo and rl.clip_against = "engine"',
+    lambda job: job.get("rl.loss") == "cispo" and job.get("rl.clip_against") == "engine",
+)
+
+NUMBERED_ROWS = "torchtitan_rl_ft.rollout.tasks.numbered:NumberedRows"
+
 
 @dataclass(kw_only=True, slots=True)
 class RLSection:
@@ -25,73 +61,74 @@ class RLSection:
     """How much of each batch must come from the newest policy. sync: all of it, so generation waits
     for training. semi_async: start_fraction of it. async: none (docs/rollout.md)."""
 
-    start_fraction: Annotated[float, ZERO_TO_ONE] = 0.5
-    """Fraction of a batch's prompt groups that must come from the newest policy. semi_async
-    only."""
+    start_fraction: Annotated[float, ZERO_TO_ONE, Refused(unless("rl.mode", "semi_async"))] = 0.5
+    """Fraction of a batch's prompt groups that must come from the newest policy."""
 
     max_policy_age: NonNegativeInt = 0
     """Maximum number of steps between the policy that generates a sample and the one that trains on
     it. A prompt whose samples come later is generated again. semi_async and async need at least
     1."""
 
-    epochs: NonNegativeFloat = 0.0
+    epochs: Annotated[NonNegativeFloat, MUTABLE] = 0.0
     """Length of the run in passes over data.path. It sets training.steps; if you set both, the
     shorter applies (docs/data.md). 0: training.steps alone."""
 
-    groups_per_step: PositiveInt = 16
+    groups_per_step: Annotated[PositiveInt, SHAPES_SAMPLES, SETS_PACE] = 16
     """Prompts per training step. In semi-sync training, prompts per inner step."""
 
-    samples_per_prompt: PositiveInt = 8
+    samples_per_prompt: Annotated[PositiveInt, SHAPES_SAMPLES, SETS_PACE] = 8
     """Responses sampled for each prompt. Together they form a prompt group."""
 
     updates_per_batch: PositiveInt = 1
     """Optimizer updates per step, each on its own part of the prompt groups (docs/updates.md). The
     clip acts from the second update on."""
 
-    loss: Literal["grpo", "tis", "gspo", "cispo"] = "grpo"
+    loss: Annotated[Literal["grpo", "tis", "gspo", "cispo"], Unused(_OWN_LOSS)] = "grpo"
     """The policy loss (docs/algorithms.md). grpo: clipped importance ratio, as in PPO. gspo: the
     same with one ratio per response. tis, cispo: policy gradient with a truncated or a clipped
     importance weight."""
 
-    loss_function: str = ""
+    loss_function: Annotated[str, PLUGIN] = ""
     """Your own per-token loss, as file.py:name or module:name (docs/algorithms.md). It replaces the
     formula of `loss`. With gspo, it receives one ratio per response. Empty: use `loss`."""
 
-    clip_ratio_low: Annotated[float, _LOWER_CLIP] = 0.2
+    clip_ratio_low: Annotated[float, _LOWER_CLIP, Unused(_NO_CLIP)] = 0.2
     """grpo, gspo and cispo clip the importance ratio from below at 1 - clip_ratio_low. Only cispo
     allows 1, which is no bound."""
 
-    clip_ratio_high: NonNegativeFloat = 0.2
+    clip_ratio_high: Annotated[NonNegativeFloat, Unused(_NO_CLIP)] = 0.2
     """grpo, gspo and cispo clip the importance ratio from above at 1 + clip_ratio_high."""
 
-    clip_against: Literal["trainer", "engine"] = "trainer"
+    clip_against: Annotated[Literal["trainer", "engine"], MUTABLE] = "trainer"
     """Whose log-probs are the denominator of the clipped ratio. trainer: its own, from before the
     batch's first update. engine: those of sampling, so that the clip also acts on a sample's age
     and on rounding noise. If this is not set, a resumed run keeps the value that it had."""
 
-    ratio_cap: PositiveFloat = 2.0
+    ratio_cap: Annotated[PositiveFloat, Unused(_CISPO_AGAINST_ENGINE)] = 2.0
     """grpo, gspo and tis first truncate the importance ratio at this value. Every loss is also
     weighted by the ratio of the trainer's probability to the engine's, truncated at it."""
 
     kl_coef: NonNegativeFloat = 0.0
     """Weight of the KL penalty against the reference model. 0: no reference model is loaded."""
 
-    kl_reference: str = ""
+    kl_reference: Annotated[str, NODE_FOLDER, REAL_PATH, Refused(when("rl.kl_coef", 0))] = ""
     """Hugging Face folder of the reference model. Empty: the initial model."""
 
     entropy_coef: NonNegativeFloat = 0.0
     """Weight of the entropy bonus, which is subtracted from the loss of each trained token."""
 
-    advantage_norm: Literal["std", "none", "rloo"] = "std"
+    advantage_norm: Annotated[
+        Literal["std", "none", "rloo"], SHAPES_SAMPLES, Unused(unless("rl.advantage_function", ""))
+    ] = "std"
     """An advantage is a reward minus its prompt group's mean. std: divide it by the group's
     standard deviation (GRPO). none: leave it unscaled (Dr. GRPO). rloo: unscaled, and the mean
     leaves out the sample itself (RLOO)."""
 
-    advantage_function: str = ""
+    advantage_function: Annotated[str, PLUGIN, SHAPES_SAMPLES] = ""
     """Your own function from the rewards of a prompt group to its advantages, as file.py:name or
     module:name (docs/algorithms.md). Empty: use advantage_norm."""
 
-    loss_norm: Literal["token", "sample"] = "token"
+    loss_norm: Annotated[Literal["token", "sample"], SHAPES_SAMPLES] = "token"
     """How the loss is averaged. token: over all trained tokens of the batch. sample: over each
     sample's tokens, then over the samples."""
 
@@ -100,77 +137,89 @@ class RLSection:
     same, but the ratio, entropy and log-prob metrics cover only the other samples. No effect with
     kl_coef, entropy_coef, loss_function or train dumps."""
 
-    data_source: str = "torchtitan_rl_ft.rollout.tasks.sorting:SortDigits"
+    data_source: Annotated[
+        str, PLUGIN, SELECTS_PROMPTS, Default(NUMBERED_ROWS, Case.ENVIRONMENT_TASK)
+    ] = "torchtitan_rl_ft.rollout.tasks.sorting:SortDigits"
     """Plug-in that supplies prompts, as module:name or file.py:name (docs/rollout.md). Ignored when
     data.path is set."""
 
-    reward: str | list[str] = "torchtitan_rl_ft.rollout.tasks.sorting:reward"
+    reward: Annotated[
+        str | list[str],
+        PLUGIN,
+        SHAPES_SAMPLES,
+        Default("exact_match", Case.DATA),
+        Default([], Case.ENVIRONMENT_TASK),
+    ] = "torchtitan_rl_ft.rollout.tasks.sorting:reward"
     """The reward function: file.py:name, module:name, "exact_match" or "math", or a list of these.
     Functions written for verl, TRL and slime work (docs/rewards.md)."""
 
-    reward_weights: list[float] = field(default_factory=list)
+    reward_weights: Annotated[list[float], SHAPES_SAMPLES, SHAPES_SCORES] = field(
+        default_factory=list
+    )
     """Weight of each reward in the sum. Empty: 1 for each."""
 
-    reward_timeout_s: PositiveFloat = 30.0
+    reward_timeout_s: Annotated[PositiveFloat, MUTABLE] = 30.0
     """Seconds after which a reward call in a worker process is killed. The response then has no
     reward and is not trained on."""
 
-    reward_workers: NonNegativeInt = 0
+    reward_workers: Annotated[NonNegativeInt, MUTABLE] = 0
     """Worker processes for each reward. 0: one per core, from 2 to 8."""
 
-    isolate_rewards: bool = False
+    isolate_rewards: Annotated[bool, MUTABLE] = False
     """Run every reward and the filter in worker processes, so that a crash does not restart the
     rollout role. They then share no state with the data source or each other."""
 
-    max_reward_failures: NonNegativeInt = 8
+    max_reward_failures: Annotated[NonNegativeInt, MUTABLE] = 8
     """Stop the job when a reward or the filter fails on this many prompts before its first success.
     0: only max_dropped_batches applies."""
 
-    filter: str = ""
+    filter: Annotated[str, PLUGIN, SHAPES_SAMPLES] = ""
     """Function that decides which rewarded prompt groups to drop, as module:name or file.py:name
     (docs/rollout.md). Empty: keep all."""
 
-    dynamic_sampling: bool = False
+    dynamic_sampling: Annotated[bool, SHAPES_SAMPLES] = False
     """Drop each prompt group whose rewards are all equal, and sample another prompt instead (DAPO).
     The overlong penalty does not count."""
 
-    overlong_buffer_tokens: NonNegativeInt = 0
+    overlong_buffer_tokens: Annotated[NonNegativeInt, SHAPES_SAMPLES] = 0
     """Penalize responses that come within this many tokens of rollout.max_response_tokens (DAPO).
     Evaluation is not affected. 0: no penalty."""
 
-    overlong_penalty: NonNegativeFloat = 1.0
+    overlong_penalty: Annotated[
+        NonNegativeFloat, SHAPES_SAMPLES, Unused(when("rl.overlong_buffer_tokens", 0))
+    ] = 1.0
     """Penalty subtracted from the reward of a response that reaches rollout.max_response_tokens. It
     grows linearly over overlong_buffer_tokens."""
 
-    seed: int = 0
+    seed: Annotated[int, SELECTS_PROMPTS] = 0
     """Seed for the order of prompts and for sampling."""
 
-    eval_prompts: NonNegativeInt = 100
+    eval_prompts: Annotated[NonNegativeInt, SELECTS_PROMPTS] = 100
     """Maximum number of held-out prompts in each evaluation set (docs/evaluation.md).
     0: no evaluation."""
 
-    eval_interval: NonNegativeInt = 0
+    eval_interval: Annotated[NonNegativeInt, MUTABLE, Default(10, Case.OWN_TASK)] = 0
     """Steps between evaluations. One also runs before the first step and at the end. 0: evaluate
     only at the end."""
 
-    eval_samples_per_prompt: PositiveInt = 1
+    eval_samples_per_prompt: Annotated[PositiveInt, MUTABLE, FOR_EVALUATION] = 1
     """Responses to each evaluation prompt: the k of mean@k and pass@k."""
 
-    eval_temperature: Annotated[float | None, NOT_NEGATIVE] = None
+    eval_temperature: Annotated[float | None, NOT_NEGATIVE, MUTABLE, FOR_EVALUATION] = None
     """Sampling temperature of an evaluation. 0: greedy. none: greedy for one response per prompt,
     and rollout.temperature for several."""
 
-    eval_top_p: Annotated[float | None, UP_TO_ONE] = None
+    eval_top_p: Annotated[float | None, UP_TO_ONE, MUTABLE, FOR_EVALUATION] = None
     """top_p of a sampled evaluation. none: rollout.top_p."""
 
-    eval_top_k: Annotated[int | None, TOP_K] = None
+    eval_top_k: Annotated[int | None, TOP_K, MUTABLE, FOR_EVALUATION] = None
     """top_k of a sampled evaluation. none: rollout.top_k."""
 
-    mask_off_policy_prefix: bool = False
+    mask_off_policy_prefix: Annotated[bool, SHAPES_SAMPLES] = False
     """When several policy versions generated one sample, train only on the newest version's
     tokens."""
 
-    mask_truncated: bool = False
+    mask_truncated: Annotated[bool, SHAPES_SAMPLES] = False
     """Do not train on responses that were cut at a length limit. Their rewards still count in the
     advantages of their prompt group."""
 

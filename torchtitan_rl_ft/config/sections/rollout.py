@@ -5,6 +5,28 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
+from torchtitan_rl_ft.config.markers import (
+    FOR_EVALUATION,
+    GROWS_WITH_MODEL,
+    MUTABLE,
+    NODE_FOLDER,
+    NODE_PROGRAM,
+    READ_ONCE_BY_SERVING,
+    REAL_PATH,
+    SETS_PACE,
+    SHAPES_SAMPLES,
+    Automatic,
+    Case,
+    Computed,
+    Condition,
+    Default,
+    Needs,
+    NoEffect,
+    Refused,
+    Unused,
+    when,
+)
+from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.ranges import (
     UP_TO_ONE,
     NonNegativeFloat,
@@ -15,6 +37,40 @@ from torchtitan_rl_ft.config.ranges import (
 )
 
 TOP_K = Range(lambda k: k == -1 or k >= 1, "be -1 (all tokens) or at least 1", "-1 or > 0")
+
+DEFAULT_DUMPS = "rollouts/{rollout_id}.safetensors"
+"""Where a debug mode keeps its dumps unless a path is given."""
+
+_MODE, _LOAD, _GROUPS = "rollout.debug_mode", "rollout.load_debug_rollout_data", "rollout.groups"
+_IMPLIED_BY_DUMPS = Automatic(
+    "train_only",
+    Condition(_LOAD, _LOAD, lambda job: job.get(_LOAD) and job.get(_MODE) == "none"),
+    "load_debug_rollout_data",
+    replaces=tuple(Source),
+)
+_SUM_OF_GROUPS = Automatic(
+    Computed(
+        "the engines that serve the policy",
+        lambda job: sum(g.engines for g in job.sections.rollout.groups if g.role != "frozen"),
+    ),
+    Condition(_GROUPS, _GROUPS, lambda job: job.get(_GROUPS)),
+    "rollout.groups, without frozen groups",
+    replaces=(Source.DEFAULT, Source.REGISTRY),
+)
+_OWN_ENGINES_ONLY = Unused(
+    Condition(
+        "rollout.engines",
+        "only external engines",
+        lambda job: (
+            job.get("rollout.external_urls")
+            and not (job.get("rollout.engines") or job.get(_GROUPS))
+        ),
+    )
+)
+
+
+def _dumps_in(mode: str) -> Automatic:
+    return Automatic(DEFAULT_DUMPS, when(_MODE, mode), f"{_MODE} = {mode}")
 
 
 @dataclass(kw_only=True, slots=True)
@@ -30,7 +86,7 @@ class EngineGroup:
     has one group of each or neither. frozen: serves a fixed model, such as a reference or reward
     model."""
 
-    model: str = ""
+    model: Annotated[str, NODE_FOLDER] = ""
     """Hugging Face folder of a frozen group's model. Other groups serve the job's model."""
 
     engines: int = 1
@@ -47,80 +103,91 @@ class EngineGroup:
 @dataclass(kw_only=True, slots=True)
 class RolloutSection:
     # Health checks, serving session and debug modes (names as in slime) -------------------
-    use_fault_tolerance: bool = True  # see schema/no_effect.py
+    use_fault_tolerance: Annotated[bool, MUTABLE, NoEffect("engines are always health-checked")] = (
+        True
+    )
 
-    health_check_first_wait: NonNegativeFloat = 600.0
+    health_check_first_wait: Annotated[NonNegativeFloat, MUTABLE, Default(60.0, Case.REAL_SIZE)] = (
+        600.0
+    )
     """Seconds after an engine starts or resumes before its first background health check."""
 
-    health_check_interval: PositiveFloat = 600.0
+    health_check_interval: Annotated[PositiveFloat, MUTABLE, Default(60.0, Case.REAL_SIZE)] = 600.0
     """Seconds without a generated token or a passed check after which an engine is checked."""
 
-    health_check_timeout: PositiveFloat = 600.0
+    health_check_timeout: Annotated[PositiveFloat, MUTABLE, Default(120.0, Case.REAL_SIZE)] = 600.0
     """Seconds within which an engine must answer one of the probes of a health check."""
 
-    health_check_failure_threshold: PositiveInt = 2
+    health_check_failure_threshold: Annotated[PositiveInt, MUTABLE] = 2
     """Probes per health check. An engine is replaced when all of them fail and it generates no
     token meanwhile."""
 
-    cleanup_timeout: PositiveFloat = 60.0
+    cleanup_timeout: Annotated[PositiveFloat, MUTABLE, READ_ONCE_BY_SERVING] = 60.0
     """Total seconds allowed for stopping the job's processes and cleaning up after them."""
 
-    session_id: str = ""
+    session_id: Annotated[str, MUTABLE] = ""
     """Name of the serving session, which lets a restarted job reuse running engines. Empty: derived
     from data_dir, else save_debug_rollout_data, else the checkpoint folder, else a hash of the
     configuration (docs/operations.md)."""
 
-    data_dir: str = ""
+    data_dir: Annotated[str, REAL_PATH] = ""
     """Path that identifies the serving session when session_id is empty. Nothing is stored
     there."""
 
     queue_run_id: str = ""
     """Distinguishes the serving sessions of jobs that have the same data_dir."""
 
-    retain_ttl: NonNegativeFloat = 3600.0
+    retain_ttl: Annotated[NonNegativeFloat, MUTABLE] = 3600.0
     """Seconds that serving and its engines keep running after the job fails, is killed or exits to
     be requeued, so that the next start can reuse them. 0: they stop with the job."""
 
-    keep_serving: bool = False
+    keep_serving: Annotated[bool, MUTABLE, Needs("rollout.retain_ttl")] = False
     """Keep serving and its engines running after Ctrl-C too (`torchtitan run --keep-serving`)."""
 
-    debug_mode: Literal["none", "rollout_only", "train_only"] = "none"
+    debug_mode: Annotated[Literal["none", "rollout_only", "train_only"], _IMPLIED_BY_DUMPS] = "none"
     """Run half of the job. rollout_only: start no trainer and write batches to dump files.
     train_only: start no engine and train on dump files."""
 
-    save_debug_rollout_data: str = ""
+    save_debug_rollout_data: Annotated[
+        str, Unused(when(_MODE, "train_only")), _dumps_in("rollout_only")
+    ] = ""
     """Write each sealed batch to this file. The path must contain {rollout_id}, the step, and may
     be relative to the run folder. Empty: no dumps."""
 
-    load_debug_rollout_data: str = ""
+    load_debug_rollout_data: Annotated[str, _dumps_in("train_only")] = ""
     """Train on these dump files instead of generating samples, which implies train_only. The path
     is written as for save_debug_rollout_data."""
 
-    load_debug_rollout_data_subsample: Annotated[float, UP_TO_ONE] = 1.0
+    load_debug_rollout_data_subsample: Annotated[
+        float, UP_TO_ONE, Refused(when("rollout.load_debug_rollout_data", ""))
+    ] = 1.0
     """Fraction of each dump's prompt groups to train on. Groups are kept whole."""
 
-    save_debug_train_data: str = ""
+    save_debug_train_data: Annotated[str, Unused(when(_MODE, "rollout_only"))] = ""
     """Write each step's log-probs, ratios and advantages to this file. The path is written as for
     save_debug_rollout_data. Empty: no dumps."""
 
     # Engines ----------------------------------------------------------------------------
-    engines: NonNegativeInt = 2
+    engines: Annotated[NonNegativeInt, _SUM_OF_GROUPS] = 2
     """Number of SGLang engines to start. 0: use only external_urls."""
 
-    engine_args: list[str] = field(default_factory=list)
+    engine_args: Annotated[list[str], _OWN_ENGINES_ONLY] = field(default_factory=list)
     """Extra command-line arguments for every SGLang server."""
 
-    engine_python: str = ""
+    engine_python: Annotated[str, NODE_PROGRAM, _OWN_ENGINES_ONLY] = ""
     """Python interpreter that runs SGLang. Empty: the one that runs the job."""
 
-    engine_start_timeout_s: PositiveFloat = 300.0
+    # A GPU engine's first start compiles kernels and captures CUDA graphs.
+    engine_start_timeout_s: Annotated[
+        PositiveFloat, _OWN_ENGINES_ONLY, Default(1200.0, Case.REAL_SIZE)
+    ] = 300.0
     """Seconds that an engine may take to start."""
 
-    engine_max_restarts: NonNegativeInt = 3
+    engine_max_restarts: Annotated[NonNegativeInt, _OWN_ENGINES_ONLY] = 3
     """Restarts of one engine allowed within engine_restart_window_s. After that the engine is
     parked: the job continues without it and retries it later (recovery.parked_retry_s)."""
 
-    engine_restart_window_s: PositiveFloat = 600.0
+    engine_restart_window_s: Annotated[PositiveFloat, _OWN_ENGINES_ONLY] = 600.0
     """Seconds over which engine_max_restarts is counted."""
 
     min_engines: int = 1
@@ -131,7 +198,9 @@ class RolloutSection:
     """Number of extra engines kept running and idle. One replaces a dead engine as soon as it has
     loaded the current weights."""
 
-    refill_start: Literal["at_once", "at_boundary", "before_update"] = "at_once"
+    refill_start: Annotated[
+        Literal["at_once", "at_boundary", "before_update"], _OWN_ENGINES_ONLY
+    ] = "at_once"
     """When the replacement of a dead engine starts and serves. at_once: both immediately.
     at_boundary: it starts immediately and serves from the next policy version. before_update: it
     starts when the next version is published. Below min_engines it never waits."""
@@ -156,7 +225,7 @@ class RolloutSection:
     """Tokens between an engine's updates on a running request, and so the most that a sample loses
     when the engine dies. Requests for at most this many tokens are not streamed."""
 
-    request_timeout_s: PositiveFloat = 120.0
+    request_timeout_s: Annotated[PositiveFloat, Default(1800.0, Case.REAL_SIZE)] = 120.0
     """Seconds that one prompt's generation may go without a token, not counting the wait behind
     requests that advance. Also the timeout of a reward call in the rollout process."""
 
@@ -164,31 +233,48 @@ class RolloutSection:
     """Maximum number of prompt groups that are generated at the same time."""
 
     # Sampling ---------------------------------------------------------------------------
-    temperature: NonNegativeFloat = 1.0
+    temperature: Annotated[NonNegativeFloat, SHAPES_SAMPLES] = 1.0
     """Sampling temperature. 0: greedy."""
 
-    top_p: Annotated[float, UP_TO_ONE] = 1.0
+    top_p: Annotated[float, UP_TO_ONE, SHAPES_SAMPLES] = 1.0
     """Sample from the most likely tokens whose probabilities add up to this. 1: all tokens."""
 
-    top_k: Annotated[int, TOP_K] = -1
+    top_k: Annotated[int, TOP_K, SHAPES_SAMPLES] = -1
     """Sample from this many of the most likely tokens. -1: all tokens."""
 
-    max_response_tokens: PositiveInt = 16
+    # An episode's response holds all replies and observations. The tiny model has 512 positions.
+    max_response_tokens: Annotated[
+        PositiveInt,
+        SHAPES_SAMPLES,
+        SETS_PACE,
+        Default(1024, Case.DATA),
+        Default(16, Case.TINY_DATA),
+        Default(4096, Case.EPISODES),
+        Default(128, Case.TINY_EPISODES),
+    ] = 16
     """Maximum length of a response, in tokens. Generation stops there."""
 
-    eval_max_response_tokens: NonNegativeInt = 0
+    eval_max_response_tokens: Annotated[NonNegativeInt, FOR_EVALUATION] = 0
     """Maximum length of a response in an evaluation. It must fit the engines' context, but not
     training.seq_len. 0: max_response_tokens."""
 
-    max_prompt_tokens: PositiveInt = 64
+    # An episode's prompt holds the tools' schemas.
+    max_prompt_tokens: Annotated[
+        PositiveInt,
+        SHAPES_SAMPLES,
+        Default(1024, Case.DATA),
+        Default(256, Case.TINY_DATA),
+        Default(2048, Case.EPISODES),
+        Default(384, Case.TINY_EPISODES),
+    ] = 64
     """Maximum length of a prompt, in tokens. Longer prompts are dropped and counted."""
 
-    stop_token_ids: list[int] = field(default_factory=list)
+    stop_token_ids: Annotated[list[int], SHAPES_SAMPLES] = field(default_factory=list)
     """Token ids that end a response, in addition to the model's own end tokens and the token that
     closes an assistant's turn in its chat template."""
 
     # Weights ----------------------------------------------------------------------------
-    weight_transport: Literal["auto", "disk", "nixl"] = "auto"
+    weight_transport: Annotated[Literal["auto", "disk", "nixl"], MUTABLE] = "auto"
     """How new weights reach the engines. nixl: in memory, through weight servers. disk: through
     files. auto: nixl where it works, else disk (docs/weights.md)."""
 
@@ -197,11 +283,11 @@ class RolloutSection:
     recomputed. in_place: they keep their KV cache, and engines run without a prefix cache and the
     overlap schedule. abort: they are aborted, then continued from their tokens."""
 
-    install_timeout_s: PositiveFloat = 120.0
+    install_timeout_s: Annotated[PositiveFloat, GROWS_WITH_MODEL] = 120.0
     """Seconds that one engine may take to load a policy version. The default grows by 10 s for
     each GB of the trainer's weights."""
 
-    publish_buffer_mb: PositiveInt = 256
+    publish_buffer_mb: Annotated[PositiveInt, MUTABLE] = 256
     """MiB of full tensors that a trainer gathers at a time to publish weights. A larger tensor is
     gathered alone."""
 

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Annotated
+
+from torchtitan_rl_ft.config.markers import GROWS_WITH_MODEL, Unused, every_key, when
 
 
+@every_key(Unused(when("rollout.weight_transport", "disk")))
 @dataclass(kw_only=True, slots=True)
 class WeightsSection:
     holders: int = 1
@@ -39,7 +43,7 @@ class WeightsSection:
     stall_timeout_s: float = 5.0
     """A transfer fails if no piece arrives for this long. Another weight server is then asked."""
 
-    fetch_timeout_s: float = 60.0
+    fetch_timeout_s: Annotated[float, GROWS_WITH_MODEL] = 60.0
     """Time limit of one transfer between two weight servers. The default grows by 10 s for each
     GB of the trainer's weights."""
 

@@ -8,6 +8,8 @@ import re
 from collections.abc import Iterator
 
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
+from torchtitan_rl_ft.config.markers import NO_CREDENTIALS
+from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
 from torchtitan_rl_ft.preflight.rules.engines import NO_SECRETS
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob, is_url
@@ -59,9 +61,9 @@ def _plays(job: CheckedJob) -> bool:
 
 
 def _secrets(job: CheckedJob) -> Iterator[str]:
-    for path in (FACTORY, "environment.options"):
+    for path in load_schema().marked(NO_CREDENTIALS):
         value = job.resolved.get(path)
-        has_user = path == FACTORY and re.search(r"://[^/]*@", value)
+        has_user = isinstance(value, str) and re.search(r"://[^/]*@", value)
         if has_user or _CREDENTIAL.search(json.dumps(value)):
             yield (
                 f"{path} ({job.resolved.origins[path]}) contains a password, token or key: "

@@ -11,14 +11,16 @@ from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.config.derived.model_folder import model_errors
 from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
+from torchtitan_rl_ft.config.markers import FOR_EVALUATION
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.sections.data import EvalSet
 from torchtitan_rl_ft.models.hf_config import read_hf_config
 from torchtitan_rl_ft.models.served_model import context_length
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob
 
 SETS, LENGTH, BEST = "data.eval_sets", "rollout.eval_max_response_tokens", "export.best_set"
-SAMPLES, TEMPERATURE = "rl.eval_samples_per_prompt", "rl.eval_temperature"
+TEMPERATURE = "rl.eval_temperature"
 TRUNCATION = ("rl.eval_top_p", "rl.eval_top_k")
 
 
@@ -63,8 +65,7 @@ def warnings(job: CheckedJob) -> Iterator[str]:
     resolved, config = job.resolved, job.resolved.sections
     unused = {} if config.export.best else {BEST: "export.best"}
     if not config.rl.eval_prompts:
-        keys = (SETS, LENGTH, BEST, SAMPLES, TEMPERATURE, *TRUNCATION)
-        unused |= dict.fromkeys(keys, "rl.eval_prompts")
+        unused |= dict.fromkeys(load_schema().marked(FOR_EVALUATION), "rl.eval_prompts")
     elif all(sampling_of(config, table) == GREEDY for table in config.data.sets):
         unused |= dict.fromkeys(TRUNCATION, TEMPERATURE)
     for key, cause in unused.items():

@@ -10,8 +10,11 @@ from torchtitan_rl_ft.config.derived.plugin_spec import (
     PluginSpec,
     reward_specs,
 )
+from torchtitan_rl_ft.config.loading.file_paths import marked_values
+from torchtitan_rl_ft.config.markers import PLUGIN
 from torchtitan_rl_ft.config.overlay import FLAT_OPTIMIZER
 from torchtitan_rl_ft.config.ranges import BELOW_ONE, NOT_NEGATIVE
+from torchtitan_rl_ft.config.sections.data import paths_of
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob
 
 
@@ -73,9 +76,11 @@ def plug_ins(job: CheckedJob) -> Iterator[str]:
     yield from _plug_in(job, "rl.data_source", rl.data_source)
     for reward in rewards:
         yield from _plug_in(job, "rl.reward", reward)
-    for path in ("rl.filter", "rl.loss_function", "rl.advantage_function"):
-        if spec := job.resolved.get(path):
-            yield from _plug_in(job, path, spec)
+    for path, key, table in marked_values(job.resolved.values, PLUGIN):
+        # [environment] has other forms, and its own rules.
+        if path not in ("rl.data_source", "rl.reward") and key.section != "environment":
+            for spec in paths_of(table[key.name]):
+                yield from _plug_in(job, path, spec)
     if len(rl.reward_weights) not in (0, len(rewards)):
         yield job.broken("give one weight for each reward", "rl.reward_weights", "rl.reward")
 

@@ -63,9 +63,6 @@ def _misfits(job: CheckedJob) -> Iterator[str]:
 
 def warnings(job: CheckedJob) -> Iterator[str]:
     resolved, section = job.resolved, job.resolved.sections.lora
-    for key in () if section.enabled else ("lora.alpha", "lora.targets"):
-        if resolved.get(key):
-            yield f"{resolved.where(key)} has no effect with {resolved.where('lora.rank')}"
     with contextlib.suppress(ModelConfigError, OSError):  # a problem
         if section.adapter_path and read_config(Path(section.adapter_path)).get("lora_dropout"):
             rule = "the adapter's lora_dropout is not applied, since engines sample without it"

@@ -7,8 +7,9 @@ from collections.abc import Iterator
 from torchtitan_rl_ft.config.errors import near_miss
 from torchtitan_rl_ft.config.loading import limit_order
 from torchtitan_rl_ft.config.loading.automatic import on_gpus
+from torchtitan_rl_ft.config.markers import NoEffect
 from torchtitan_rl_ft.config.ranges import BELOW_ONE, NOT_NEGATIVE, ZERO_TO_ONE
-from torchtitan_rl_ft.config.schema.no_effect import NO_EFFECT
+from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.host.ports import has_port
 from torchtitan_rl_ft.liveness.loop_beats import BEAT_S
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob
@@ -41,7 +42,8 @@ def replica_groups(job: CheckedJob) -> Iterator[str]:
     if not 0 <= ft.replica_id < ft.replica_groups:
         rule = "replica_id must be at least 0 and below replica_groups"
         yield job.broken(rule, f"{FT}.replica_id", groups)
-    for path, entry in NO_EFFECT.items():
+    for key, entry in load_schema().markers(NoEffect):
+        path = key.path
         if entry.equals and job.resolved.get(path) != job.resolved.get(entry.equals):
             yield job.broken(f"{path} must be 0 or equal to {entry.equals}", path, entry.equals)
 

@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived.evaluation import GREEDY, samples_of, sampling_of
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
+from torchtitan_rl_ft.config.markers import SHAPES_SCORES
+from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.events import evaluation_file
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.plugins import loading
@@ -38,8 +40,6 @@ KEYS = (
     "data.system_prompt",
     "rl.reward_weights",
 )
-"""They change the result for the same rows and the same reward functions."""
-
 ENVIRONMENT_KEYS = (
     "environment.max_calls",
     "environment.max_observation_tokens",
@@ -47,6 +47,8 @@ ENVIRONMENT_KEYS = (
     "environment.max_turns",
     "environment.timeout_reward",
 )
+"""Stored digests hold these values in this order, so both lists are final. Any other key that is
+marked `SHAPES_SCORES` counts once it leaves its default."""
 
 
 def series_of(resolved: Resolved, prompts: Sequence[Prompt]) -> int:
@@ -110,6 +112,9 @@ def _scoring(resolved: Resolved) -> list[Any]:
         values.append(json.dumps(environment.options, sort_keys=True))
         if not plugins:  # an id or a URL
             values.append(environment.factory)
+    for path in sorted(set(load_schema().marked(SHAPES_SCORES)) - {*KEYS, *ENVIRONMENT_KEYS}):
+        if resolved.get(path) != load_schema().find(path).default:
+            values.append((path, resolved.get(path)))
     specs = map(PluginSpec.parse, [*reward_specs(resolved.sections.rl.reward), *plugins])
     return [*values, *((s.name, s.options, _code(s)) for s in specs)]
 

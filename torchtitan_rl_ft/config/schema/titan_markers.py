@@ -1,0 +1,99 @@
+"""The markers of TorchTitan's keys, whose fields this package cannot annotate."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from torchtitan_rl_ft.config.markers import (
+    INITIAL_LOAD,
+    MUTABLE,
+    NODE_FOLDER,
+    SELECTS_OPTIMIZER,
+    SETS_PACE,
+    Automatic,
+    Case,
+    Computed,
+    Default,
+    GpuDefault,
+    Marker,
+    Refused,
+    unless,
+    when,
+)
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.config.resolve import Resolved
+
+ROW_MULTIPLE = 128
+
+
+def _longest_row(job: Resolved) -> int:
+    longest = job.get("rollout.max_prompt_tokens") + job.get("rollout.max_response_tokens")
+    return -(-longest // ROW_MULTIPLE) * ROW_MULTIPLE
+
+
+_SEQ_LEN = Computed(
+    f"the sum of both token limits, rounded up to a multiple of {ROW_MULTIPLE}", _longest_row
+)
+
+
+def _in_modes(*modes: str) -> Refused:
+    return Refused(unless("activation_checkpoint.mode", *modes))
+
+
+TITAN_MARKERS: dict[str, list[Marker]] = {
+    # In a run that began without it, this default would change the random numbers.
+    "training.local_batch_size": [
+        MUTABLE,
+        SETS_PACE,
+        Default(1, Case.REAL_SIZE, new_runs_only=True),
+    ],
+    "training.seq_len": [MUTABLE, SETS_PACE, Default(_SEQ_LEN, Case.OWN_TASK)],
+    "training.steps": [MUTABLE],
+    "training.enable_cpu_offload": [MUTABLE],
+    "training.disable_cuda_graphs": [
+        MUTABLE,
+        Automatic(True, when("fault_tolerance.enable", True), "fault_tolerance.enable"),
+    ],
+    "training.gc_freq": [MUTABLE],
+    "training.gc_debug": [MUTABLE],
+    "optimizer.name": [SELECTS_OPTIMIZER],
+    "optimizer.param_groups": [SELECTS_OPTIMIZER],
+    "parallelism": [MUTABLE],
+    "parallelism.tensor_parallel_degree": [SETS_PACE],
+    "checkpoint.enable": [MUTABLE],
+    "checkpoint.folder": [MUTABLE],
+    "checkpoint.interval": [MUTABLE],
+    "checkpoint.initial_load_path": [INITIAL_LOAD, NODE_FOLDER],
+    "checkpoint.initial_load_model_only": [INITIAL_LOAD],
+    "checkpoint.initial_load_in_hf": [INITIAL_LOAD],
+    "checkpoint.initial_load_in_hf_quantized": [INITIAL_LOAD],
+    "checkpoint.last_save_model_only": [MUTABLE],
+    "checkpoint.last_save_in_hf": [MUTABLE],
+    "checkpoint.export_dtype": [MUTABLE],
+    # In a run that began without it, this default would remove checkpoints.
+    "checkpoint.keep_latest_k": [MUTABLE, Default(3, Case.REAL_SIZE, new_runs_only=True)],
+    "checkpoint.load_step": [MUTABLE],
+    "checkpoint.enable_first_step_checkpoint": [MUTABLE],
+    "checkpoint.async_mode": [MUTABLE],
+    "activation_checkpoint": [MUTABLE],
+    "activation_checkpoint.mode": [GpuDefault("full", "to save GPU memory")],
+    "activation_checkpoint.preserve_rng_state": [_in_modes("selective", "full")],
+    "activation_checkpoint.determinism_check": [_in_modes("selective", "full")],
+    "activation_checkpoint.debug": [_in_modes("selective", "full")],
+    "activation_checkpoint.force_recompute_mm_shapes_by_fqns": [_in_modes("selective")],
+    "activation_checkpoint.memory_budget": [_in_modes("memory_budget")],
+    "activation_checkpoint.visualize_memory_budget_pareto": [_in_modes("memory_budget")],
+    "compile": [MUTABLE],
+    "comm": [MUTABLE],
+    "comm.init_timeout_seconds": [Default(600, Case.REAL_SIZE)],
+    "comm.train_timeout_seconds": [Default(300, Case.REAL_SIZE)],
+    "metrics": [MUTABLE],
+    "profiling": [MUTABLE],
+    "debug.spmd_typechecking": [MUTABLE],
+    "debug.detect_anomaly": [MUTABLE],
+    "debug.print_config": [MUTABLE],
+    "debug.save_config_file": [MUTABLE],
+    "debug.enable_structured_logging": [MUTABLE],
+}
+"""By "section.key", or by "section" for all its keys."""
