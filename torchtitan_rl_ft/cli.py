@@ -11,13 +11,11 @@ import json
 import os
 import shlex
 import sys
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Generator, Sequence
 from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.commands import key_help
 from torchtitan_rl_ft.commands.arguments import ROLES, parse
-from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
-from torchtitan_rl_ft.config.derived.session_identity import identify
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.loading.toml_file import shipped
@@ -26,15 +24,12 @@ from torchtitan_rl_ft.config.sections import JobSection
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
-from torchtitan_rl_ft.preflight import checks
-from torchtitan_rl_ft.preflight.devices import hide_unused_gpus, require_gpus, settle_device
-from torchtitan_rl_ft.preflight.start_warnings import StartWarnings
+from torchtitan_rl_ft.preflight.devices import hide_unused_gpus, settle_device
 from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder, is_supervised
 from torchtitan_rl_ft.session_folder import SessionUnreadable
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.commands.target import CommandTarget
-    from torchtitan_rl_ft.models.size import ModelSize
 
 __all__ = ["ROLES", "main", "role_module"]
 
@@ -73,43 +68,30 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
         )
     if note := hide_unused_gpus(resolved.sections):
         _say(note)
-    warnings = StartWarnings()
-    resolved = _with_steps(resolved, warnings.add, starting=True)
-    # The supervisor has checked the job, and may have scaled it past its replica_groups.
-    if args.role != "trainer" or not is_supervised():
-        _quick_checks(resolved, warnings.add, starting=True)
-    if not is_supervised():
-        require_gpus(resolved.sections, args.role)
-    if args.role in (None, "trainer") and (problems := checks.check_trainer_host(resolved)):
-        raise ConfigError(problems)
-    if args.role is None and not on_ray:
-        from torchtitan_rl_ft.preflight import host_check
+    if args.role is not None and is_supervised():  # the supervisor has checked the job
+        return _role_main(args.role, resolved)
+    from torchtitan_rl_ft.job import setup
+    from torchtitan_rl_ft.preflight import table
+    from torchtitan_rl_ft.preflight.rows.run_folder import describe_error
+    from torchtitan_rl_ft.preflight.start import Command, Start
 
-        host_check.require(host_check.gpu_report(resolved.sections.rollout), warnings)
-    if args.role is None and resolved.sections.data.path and _generates(resolved):
-        from torchtitan_rl_ft.commands.preview import check_data
-
-        check_data(resolved, warnings.add)
-    if args.role is None and on_ray:  # before the run folder is made, or a model is downloaded
-        from torchtitan_rl_ft.preflight.connection import connect
-
-        connect(resolved.sections.cluster.address)
+    command = Command.RUN if args.role is None else Command.ROLE
+    start = Start(resolved, command, args.role, extra_rules=[_chaos_problems])
     try:
-        if args.role is not None and not is_supervised():
-            from torchtitan_rl_ft.job import setup as job
-
-            resolved = job.join(resolved)
-            settle_device(resolved)
-        if args.role is None and resolved.sections.chaos.enable:
+        table.require(start)
+        if args.role is not None:
+            start.job = setup.join(start.job)
+            settle_device(start.job)
+        elif resolved.sections.chaos.enable:
             from torchtitan_rl_ft.chaos import role as chaos
 
-            resolved = chaos.made_ready(resolved)
+            start.job = chaos.made_ready(start.job)
     except OSError as e:
-        _say(f"error: run folder {resolved.run_folder.path}: {e}")
+        _say(f"error: {describe_error(resolved, e)}")
         return ExitCode.FAILED
     if args.role is None:
-        return _role_main("supervisor", resolved, warnings)
-    return _role_main(args.role, resolved)
+        return _role_main("supervisor", start.job, start)
+    return _role_main(args.role, start.job)
 
 
 def role_module(role: str) -> str:
@@ -123,47 +105,21 @@ def _role_main(role: str, resolved: Resolved, *arguments: object) -> int:
 
 def _check(args: argparse.Namespace, overrides: list[Override]) -> int:
     from torchtitan_rl_ft.commands import check
-    from torchtitan_rl_ft.config import listing
+    from torchtitan_rl_ft.preflight.start import Command, Start
 
     if args.nodes is not None:
         overrides = [*overrides, Override("cluster.launcher", "ray")]
-    machine, this_host = (args.gpus, args.gpu_memory_gb), args.gpus is None and args.nodes is None
-    with check.machine(*machine):
-        resolved = _with_steps(_resolve(args.file, None, overrides, command="check"), _warn)
-        survey = None
-        if resolved.sections.cluster.on_ray and not checks.check(resolved).problems:
-            from torchtitan_rl_ft.commands import cluster_check
-
-            survey = cluster_check.survey(resolved, args.nodes, live=this_host)
-            resolved = survey.require().resolved
-    with check.machine(*machine if resolved.sections.job.use_gpus else (0, None)):
-        with ignore_broken_pipe():
-            listing.show(resolved)
-        session = identify(resolved)
-        _say(f"serving session {session.id} ({session.rule})")
-        _quick_checks(resolved, _warn, starting=False)
-        require_gpus(resolved.sections, None)
-        size = None if args.quick else _check_model(resolved)
-        if survey is None:
-            check.show_plan(resolved, size, _say, this_host=this_host)
-        else:
-            from torchtitan_rl_ft.commands import cluster_check
-
-            cluster_check.show_plan(survey, size, _say)
-        if this_host and size is not None:
-            check.try_host(resolved, size, _say)
-    if not args.quick and _generates(resolved):
-        check.try_data(resolved, _say, this_host=this_host)
-    _say("the configuration is valid")
+    with check.machine(args.gpus, args.gpu_memory_gb):
+        start = Start(
+            _resolve(args.file, None, overrides, command="check"),
+            Command.CHECK,
+            quick=args.quick,
+            this_host=args.gpus is None and args.nodes is None,
+            nodes=args.nodes,
+            extra_rules=[_chaos_problems],
+        )
+        check.main(start, _say, all_keys=args.all_keys)
     return ExitCode.DONE
-
-
-def _check_model(resolved: Resolved) -> ModelSize:
-    from torchtitan_rl_ft.preflight import deep_checks
-
-    name, size = deep_checks.run(resolved)
-    _say(f"model {name}: {size}")
-    return size
 
 
 def _init(args: argparse.Namespace, overrides: list[Override]) -> int:
@@ -179,14 +135,13 @@ def _init(args: argparse.Namespace, overrides: list[Override]) -> int:
 
 def _preview(args: argparse.Namespace, overrides: list[Override]) -> int:
     resolved = _resolve(args.file, None, overrides, command="preview")
-    report = checks.check_inputs(resolved)
-    if report.problems:
-        raise ConfigError(report.problems)
-    for warning in report.warnings:
-        _warn(warning)
-    from torchtitan_rl_ft.commands.preview import preview, render
+    from torchtitan_rl_ft.commands.preview import render
+    from torchtitan_rl_ft.preflight import table
+    from torchtitan_rl_ft.preflight.inputs import preview
+    from torchtitan_rl_ft.preflight.start import Command, Start
 
-    found = preview(_with_steps(resolved, _warn, starting=True), args.response, _warn)
+    table.require(start := Start(resolved, Command.PREVIEW))
+    found = preview(start.job, args.response, start.warnings.add)
     with ignore_broken_pipe():
         print(json.dumps(found, indent=1) if args.json else render(found))
     return ExitCode.DONE
@@ -290,8 +245,6 @@ def _doctor(args: argparse.Namespace, overrides: list[Override]) -> int:
     on_ray = resolved.sections.cluster.on_ray
     if args.smoke and on_ray:
         raise ConfigError("--smoke tests one host: run it on a node, without cluster.launcher")
-    if problems := checks.check(resolved).problems if on_ray else checks.check_weights(resolved):
-        raise ConfigError(problems)
     findings = doctor.examine(resolved)
     if args.smoke:
         from torchtitan_rl_ft.commands.smoke.checks import run_smoke_test
@@ -385,33 +338,6 @@ def _resolve(
     return resolve_overrides(overrides)
 
 
-def _with_steps(job: Resolved, warn: Callable[[str], None], *, starting: bool = False) -> Resolved:
-    if not job.sections.rl.epochs or is_supervised():  # the supervisor has counted them
-        return job
-    from torchtitan_rl_ft.commands.epochs import with_steps
-
-    return with_steps(job, warn, starting=starting)
-
-
-def _generates(resolved: Resolved) -> bool:
-    return debug_mode(resolved.sections.rollout) is not DebugMode.TRAIN_ONLY
-
-
-def _quick_checks(resolved: Resolved, warn: Callable[[str], None], *, starting: bool) -> None:
-    """Print notes and warnings, unless the supervisor already has. Raises ConfigError."""
-    report = checks.check(resolved, starting=starting)
-    if not is_supervised():
-        # On Ray the nodes may still change these values, so preflight/cluster.py prints them.
-        notes = [] if starting and resolved.sections.cluster.on_ray else resolved.notes
-        for line in notes:
-            _say(line)
-        for warning in report.warnings:
-            warn(warning)
-    problems = [*report.problems, *_chaos_problems(resolved)]
-    if problems:
-        raise ConfigError(problems)
-
-
 def _chaos_problems(resolved: Resolved) -> list[str]:
     chaos = resolved.sections.chaos
     if not (chaos.faults or chaos.mtbf_faults or chaos.replay):
@@ -419,10 +345,6 @@ def _chaos_problems(resolved: Resolved) -> list[str]:
     from torchtitan_rl_ft.chaos import job_plan
 
     return job_plan.problems(resolved)
-
-
-def _warn(line: str) -> None:
-    _say(f"warning: {line}")
 
 
 def _say(line: str) -> None:

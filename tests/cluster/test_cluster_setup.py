@@ -17,11 +17,10 @@ from waiting import wait_for
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
-from torchtitan_rl_ft.preflight import cluster
-from torchtitan_rl_ft.preflight.start_warnings import StartWarnings
+from torchtitan_rl_ft.preflight import cluster, table
+from torchtitan_rl_ft.preflight.start import Command, Start
 from torchtitan_rl_ft.supervisor.launchers.base import Needs
 from torchtitan_rl_ft.supervisor.launchers.ray_launcher import RayLauncher
 
@@ -156,7 +155,9 @@ def reserve_planned_places(*arguments):
     """Runs on the head. Returns the plan, where each role got its place, and the free GPUs."""
     job = resolve(arguments)
     job.run_folder.path.mkdir(parents=True)
-    job = cluster.prepare(job, Session(job), StartWarnings())
+    table.require(start := Start(job, Command.RUN), table.Need.NODES)
+    cluster.write_plan(start)
+    job = start.job
     ray, plan = cluster.connect("auto"), ClusterPlan.read(job.run_folder)
 
     def free():

@@ -8,8 +8,8 @@ import pyarrow.parquet
 import pytest
 
 from torchtitan_rl_ft import cli
-from torchtitan_rl_ft.commands.preview import preview
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.preflight.inputs import preview
 
 LOCAL_DATA = ["--data.path", "gsm8k"]
 TWO_GROUPS = ["qwen3_8b_math.toml", "--fault_tolerance.replica_groups=2", "--rollout.engines=8"]

@@ -8,12 +8,12 @@ from data_files import jsonl, sums, write
 from rollout_parts import Host, Running, ScriptedServing
 
 from torchtitan_rl_ft.cli import main
-from torchtitan_rl_ft.commands.epochs import _surplus, with_steps
-from torchtitan_rl_ft.commands.preview import check_inputs, opened
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.hub import HubModel
+from torchtitan_rl_ft.preflight.epochs import _surplus, with_steps
+from torchtitan_rl_ft.preflight.inputs import check_inputs, opened
 
 JOB = 'data.path = "train.jsonl"\nrl.groups_per_step = 4\nrl.mode = "sync"\n'
 WINDOWS = "--fault_tolerance.semi_sync_method diloco --fault_tolerance.sync_steps 3"

@@ -7,12 +7,12 @@ import pytest
 from chat_models import save_tokenizer
 from data_files import jsonl, sums, write
 
-from torchtitan_rl_ft.commands.preview import opened, preview
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.data import run_date
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.preflight.checks import check, check_inputs
+from torchtitan_rl_ft.preflight.inputs import opened, preview
 from torchtitan_rl_ft.rollout.advantages import OwnAdvantages
 
 COLOURS = ["red", "green", "blue", "grey"]

@@ -9,11 +9,11 @@ import pytest
 from tool_models import call_text, save_tool_model
 
 from torchtitan_rl_ft import cli
-from torchtitan_rl_ft.commands.preview import check_data, check_inputs
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.plugins.protocols import PluginContext
+from torchtitan_rl_ft.preflight.inputs import check_data, check_inputs
 from torchtitan_rl_ft.rollout.input_checks import Inputs
 from torchtitan_rl_ft.rollout.plugins import open_source
 

@@ -11,12 +11,12 @@ import pytest
 from data_files import jsonl, sums
 from huggingface_hub import constants
 
-from torchtitan_rl_ft.commands.preview import preview
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.plugins.protocols import PluginContext
+from torchtitan_rl_ft.preflight.inputs import preview
 from torchtitan_rl_ft.rollout.plugins import open_source
 from torchtitan_rl_ft.rollout.settings import load_codec
 

@@ -12,7 +12,6 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForImageTextToText, AutoTokenizer
 from wrapped_models import make_wrapped, released_class
 
-from torchtitan_rl_ft.commands.preview import opened
 from torchtitan_rl_ft.config.derived.lora import RECORD_FILE, job_lora
 from torchtitan_rl_ft.config.derived.model_folder import metadata_folder, model_folder
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -29,6 +28,7 @@ from torchtitan_rl_ft.journal.checkpoints import MARKER
 from torchtitan_rl_ft.models.conversion import Conversion
 from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS, stored_keys
 from torchtitan_rl_ft.preflight import checks
+from torchtitan_rl_ft.preflight.inputs import opened
 
 pytestmark = pytest.mark.timeout(300)
 OWN = "Task: {{ messages[0].content }}{{ eos_token }} Working:"

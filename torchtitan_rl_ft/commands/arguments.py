@@ -146,12 +146,18 @@ def _setup_commands(commands: Any) -> None:
         commands,
         "check",
         "check a configuration without starting anything",
-        "Print every value with its origin and check the values. Then build TorchTitan's config "
+        "Print the values with their origins, and check them. Then build TorchTitan's config "
         "and the model (without weights), show each role's GPUs and estimated memory, open the "
-        "data, reset the environment, and call the reward once.",
+        "data, reset the environment, and call the reward once. Warn if `run` would refuse this "
+        "host or the run folder, and say from which step it would resume.",
     )
     _add_file(check)
-    check.add_argument("--quick", action="store_true", help="check only the values")
+    check.add_argument(
+        "--quick", action="store_true", help="do not build the model or open the data"
+    )
+    check.add_argument(
+        "--all-keys", action="store_true", help="list every key on a terminal too, as in a pipe"
+    )
     check.add_argument("--gpus", type=int, metavar="N", help="plan for another host with N GPUs")
     check.add_argument(
         "--nodes", type=int, metavar="N", help="plan for a Ray cluster of N such hosts"

@@ -3,28 +3,33 @@
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
-import psutil
-
+from torchtitan_rl_ft.config import listing
+from torchtitan_rl_ft.config.derived.session_identity import identify
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus, visible_gpus
-from torchtitan_rl_ft.models.hub import is_hub_name
+from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
+from torchtitan_rl_ft.job.transport import KEY as TRANSPORT
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.planning.disk import disk_uses
 from torchtitan_rl_ft.planning.engine_options import FILL
-from torchtitan_rl_ft.planning.fit import UNKNOWN_MEMORY, shortfalls
-from torchtitan_rl_ft.planning.job_plan import JobPlan, Nodes
+from torchtitan_rl_ft.planning.fit import UNKNOWN_MEMORY
+from torchtitan_rl_ft.planning.job_plan import Nodes
 from torchtitan_rl_ft.planning.memory import GIB
 from torchtitan_rl_ft.planning.step_time import allows_rdma, step_time
 from torchtitan_rl_ft.planning.text import itemized, render
-from torchtitan_rl_ft.preflight import host_check
-from torchtitan_rl_ft.preflight.checks import check_trainer_host
-from torchtitan_rl_ft.weights.transports.choice import small_memory_warning
+from torchtitan_rl_ft.preflight import table
+from torchtitan_rl_ft.preflight.findings import Finding
+from torchtitan_rl_ft.preflight.host_check import capacity_report
+from torchtitan_rl_ft.preflight.start import Start
 
+INVALID = ("URLs", "layout", "steps", "keys", "cluster", "GPUs", "model", "data")
+"""The checks whose refusals are errors."""
+
+WOULD_REFUSE = "`torchtitan run` would refuse to start"
 MAX_GPUS = 4096
 IMBALANCE = 3
 SHORT_STEP_S = 30.0
@@ -45,14 +50,73 @@ def machine(count: int | None, memory_gb: float | None) -> contextlib.AbstractCo
     return assume_gpus(gpus)
 
 
-def show_plan(
-    job: Resolved, model: ModelSize | None, say: Callable[[str], None], *, this_host: bool
-) -> None:
-    """Without `model`, show only the GPUs. Raises ConfigError if there are too few."""
-    gpus, host_bytes = visible_gpus(), psutil.virtual_memory().total if this_host else None
-    plan = JobPlan.of(job.sections).on_host(gpus, host_bytes)
-    needed = plan.devices_needed
-    if gpus:
+def main(start: Start, say: Callable[[str], None], *, all_keys: bool = False) -> None:
+    """Run the checks, and show the job as they settle it. Raises ConfigError if it is invalid."""
+    errors: list[str] = []
+    refusals: list[str] = []
+    given, unsettled = start.job, False
+    for check in table.selected(start):
+        # Described nodes keep their GPUs, whether the job uses them or not.
+        on_cpu = not start.job.sections.job.use_gpus and check.name != "cluster"
+        with assume_gpus([] if on_cpu else visible_gpus()):
+            if check.name == "advice" and not unsettled:
+                _show_keys(start.job, say, all_keys)
+            planned = check.name == "memory" and start.failed.isdisjoint(check.after)
+            if planned:
+                say(_plan_text(start))
+            for finding in table.findings(start, check):
+                if finding.ok:
+                    say(finding.text)
+                elif finding.ok is None:
+                    start.warnings.add(finding.text)
+                elif _is_error(start, given, finding):
+                    errors.append(finding.text)
+                    unsettled |= check.name in ("steps", "cluster") and start.cluster is None
+                else:
+                    refusals.append(finding.text)
+            for line in _estimates(start) if planned else ():
+                say(line)
+    refusals = [text for text in dict.fromkeys(refusals) if text not in errors]
+    start.warnings.add(*(f"{WOULD_REFUSE}: {text}" for text in refusals))
+    if errors:
+        raise ConfigError(dict.fromkeys(errors))
+    if refusals:
+        which = f"{len(refusals)} warnings" if refusals[1:] else "warning"
+        say(f"the configuration is valid, but {WOULD_REFUSE}: see the last {which}")
+    else:
+        say("the configuration is valid")
+
+
+def _is_error(start: Start, given: Resolved, refusal: Finding) -> bool:
+    """Whether a refusal makes `check` exit with 2. Scripts rely on it passing all others."""
+    if refusal.name == "disk":  # room for a fallback to the disk transport does not count
+        as_given = start.job.with_choice(TRANSPORT, given.get(TRANSPORT), "as configured")
+        if not capacity_report(as_given, start.size).problems:
+            return False
+    if refusal.name in ("CUDA", "disk"):
+        return start.has_model and "trainers" not in start.failed  # the job is meant for this host
+    return refusal.name in INVALID
+
+
+def _show_keys(job: Resolved, say: Callable[[str], None], all_keys: bool) -> None:
+    with ignore_broken_pipe():
+        listing.show(job, all_keys=all_keys)
+    session = identify(job)
+    say(f"serving session {session.id} ({session.rule})")
+
+
+def _plan_text(start: Start) -> str:
+    """Each role's devices and, if the model's size is known, its memory."""
+    job, plan, model, layout = start.job, start.placed(), start.size, start.cluster
+    gpus, needed = visible_gpus(), plan.devices_needed
+    if layout is not None:
+        used = sum(roles.ranks for roles in plan.sets for name in roles.names if name in plan.nodes)
+        total = sum(int(member.node.total.get(layout.resource, 0)) for member in layout.members)
+        nodes = f"{len(layout.members)} node{'s' * (len(layout.members) > 1)}"
+        title = f"the job uses {used} of {total} {layout.resource}s on {nodes}"
+        if not job.sections.job.use_gpus:
+            title += ", and runs on the CPU"
+    elif gpus:
         title = f"the job uses {needed} of {len(gpus)} GPUs"
     elif not job.sections.job.use_gpus:
         title = "job.use_gpus is false, so the job runs on the CPU"
@@ -60,16 +124,19 @@ def show_plan(
         title = f"no GPU is visible, so the job runs on the CPU; --gpus {needed} plans it for GPUs"
     if model is not None:
         title += "; estimated peak memory:"
-    say("\n    ".join([title, *(render(job, plan, model) if gpus or model else [])]))
-    warnings = list(shortfalls(job, plan, model))
-    if this_host and model is not None and (small := small_memory_warning(job, model.published)):
-        warnings.append(small)
-    if model is not None and not all(gpu.memory_bytes for gpu in gpus):
-        warnings.append(UNKNOWN_MEMORY)
-    for warning in warnings:
-        say(f"warning: {warning}")
-    for line in costs(job, model, gpus, {}) if model else ():
-        say(line)
+    resource = layout.resource if layout else "GPU"
+    rows = render(job, plan, model, resource) if layout or gpus or model else []
+    return "\n    ".join([title, *rows])
+
+
+def _estimates(start: Start) -> Iterator[str]:
+    if start.size is None:
+        return
+    layout = start.cluster
+    gpus = [gpu for member in layout.members for gpu in member.gpus] if layout else visible_gpus()
+    if start.job.sections.job.use_gpus and not all(gpu.memory_bytes for gpu in gpus):
+        yield f"warning: {UNKNOWN_MEMORY}"
+    yield from costs(start.job, start.size, gpus, start.placed().nodes if layout else {})
 
 
 def costs(job: Resolved, model: ModelSize, gpus: Sequence[Gpu], nodes: Nodes) -> Iterator[str]:
@@ -97,35 +164,3 @@ def costs(job: Resolved, model: ModelSize, gpus: Sequence[Gpu], nodes: Nodes) ->
         if time.training_s > time.generation_s:
             idle, key = "engines", "fault_tolerance.ranks_per_group or replica_groups"
         yield f"warning: the {idle}' GPUs would be idle most of the time: raise {key}"
-
-
-def try_host(job: Resolved, model: ModelSize, say: Callable[[str], None]) -> None:
-    """Check this host as `run` does. Raises ConfigError only if the job is set up here."""
-    reports = [host_check.capacity_report(job, model)]
-    if not job.sections.cluster.on_ray:
-        reports.append(host_check.gpu_report(job.sections.rollout))
-    problems = [problem for report in reports for problem in report.problems]
-    if problems and _is_set_up(job) and not check_trainer_host(job):
-        raise ConfigError(problems)
-    for warning in [*problems, *(warning for report in reports for warning in report.warnings)]:
-        say(f"warning: {warning}")
-
-
-def _is_set_up(job: Resolved) -> bool:
-    model = job.sections.model.hf_assets_path
-    return not model or is_hub_name(model) or os.path.exists(model)
-
-
-def try_data(job: Resolved, say: Callable[[str], None], *, this_host: bool) -> None:
-    """Open the data and call the reward. A missing data file is only a warning if the job is for
-    another host, or if its model directory is not here yet either. Raises ConfigError."""
-    from torchtitan_rl_ft.commands.preview import check_inputs  # slow to import
-    from torchtitan_rl_ft.data.records import DataNotFound
-
-    ready = this_host and _is_set_up(job)
-    try:
-        say(check_inputs(job, lambda warning: say(f"warning: {warning}")))
-    except ConfigError as e:
-        if ready or not isinstance(e.__context__, DataNotFound):
-            raise
-        say(f"warning: the data and the reward were not checked: {e.__context__}")

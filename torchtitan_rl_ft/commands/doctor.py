@@ -17,14 +17,16 @@ from pathlib import Path
 import psutil
 
 from torchtitan_rl_ft import __version__
-from torchtitan_rl_ft.commands.findings import Finding
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.ports import free_of
-from torchtitan_rl_ft.preflight import host_check
+from torchtitan_rl_ft.preflight import host_check, table
+from torchtitan_rl_ft.preflight.findings import Finding
+from torchtitan_rl_ft.preflight.start import Command, Start
 from torchtitan_rl_ft.weights.server.agent import NixlUnavailable, nixl_version
 from torchtitan_rl_ft.weights.server.memory import free_bytes
 from torchtitan_rl_ft.weights.transports.choice import (
@@ -61,17 +63,27 @@ def main(findings: Iterable[Finding], as_json: bool) -> int:
 
 
 def examine(resolved: Resolved) -> Iterator[Finding]:
-    weights = resolved.sections.weights
+    """Raises ConfigError before the first finding if the job is too invalid to be examined."""
+    start = Start(resolved, Command.DOCTOR)
+    checks = table.selected(start)
+    of_machine = [check for check in checks if check.here or check.needs is not table.Need.JOB]
+    of_job = [
+        f for check in checks if check not in of_machine for f in table.findings(start, check)
+    ]
+    # A layout that does not fit is a fault of this machine.
+    if invalid := [f.text for f in of_job if f.ok is False and f.name != "layout"]:
+        raise ConfigError(invalid)
+    start.failed.clear()
+    resolved, weights = start.job, start.job.sections.weights
     yield system()
     yield from libraries()
     yield devices()
+    yield from of_job
     yield files(resolved)
+    for check in of_machine:
+        yield from table.findings(start, check)
     if resolved.sections.cluster.on_ray:  # weights travel between the nodes, not on this host
-        from torchtitan_rl_ft.commands import cluster_check
-
-        yield from cluster_check.findings(resolved)
         return
-    yield from cuda(resolved)
     tried = probe(weights)
     yield from transports(resolved, tried)
     yield address(weights)
@@ -107,14 +119,6 @@ def devices() -> Finding:
     with contextlib.suppress(OSError):
         parts.append(f"driver {NVIDIA_DRIVER.read_text().strip()}")
     return Finding("devices", None, ", ".join(parts))
-
-
-def cuda(resolved: Resolved) -> Iterator[Finding]:
-    if resolved.sections.job.use_gpus and visible_gpus():
-        report = host_check.gpu_report(resolved.sections.rollout)
-        text = "; ".join(report.problems) or "torch can use the GPUs"
-        yield Finding("CUDA", not report.problems, text)
-        yield from (Finding("toolkit", None, warning) for warning in report.warnings)
 
 
 def files(resolved: Resolved) -> Finding:

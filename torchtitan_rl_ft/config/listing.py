@@ -9,12 +9,15 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from torchtitan_rl_ft.config.origins import Origin, Source
+from torchtitan_rl_ft.config.registry import BASE, OWN_MODULE
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.config.schema.keys import load_schema
 
 
-def show(resolved: Resolved, console: Console | None = None) -> None:
-    """Print every value as `section.key`, value, origin: a table, or tab-separated lines when
-    the output is not a terminal."""
+def show(resolved: Resolved, console: Console | None = None, *, all_keys: bool = False) -> None:
+    """Print `section.key`, value and origin. A pipe gets a tab-separated line for every key. A
+    terminal gets a table of those that differ from their defaults, or of `all_keys`."""
     console = console or Console()
     rows = [(path, shown(resolved.get(path)), origin) for path, origin in resolved.origins.items()]
     rows = [tuple(_encodable(cell, console.encoding) for cell in row) for row in rows]
@@ -23,13 +26,26 @@ def show(resolved: Resolved, console: Console | None = None) -> None:
             print("\t".join(row), file=console.file)
         return
     table = Table("key", "value", "origin", box=None, pad_edge=False)
-    if console.options.ascii_only:  # rich shortens cells with a non-ASCII ellipsis
-        for column in table.columns:
-            column.overflow = "fold"
-    for path, value, origin in rows:
-        style = "dim" if resolved.origins[path].is_default else ""
-        table.add_row(Text(path, style), Text(value, style), Text(origin, style))
+    for column in table.columns:
+        column.overflow = "fold"
+    table.columns[0].no_wrap = console.width >= 80
+    for row in rows:
+        if (differs := _differs(resolved, row[0])) or all_keys:
+            table.add_row(*map(Text, row), style="" if differs else "dim")
     console.print(table)
+    if hidden := len(rows) - table.row_count:
+        console.print(Text(f"{hidden} more keys have their defaults; --all-keys lists them", "dim"))
+
+
+def _differs(job: Resolved, path: str) -> bool:
+    """Conditional defaults, and the values of the base registry function, count as defaults."""
+    origin = job.origins[path]
+    if origin.lowered_from is not None:
+        return True
+    if origin.is_conditional_default or origin == Origin(Source.REGISTRY, f"{OWN_MODULE}:{BASE}"):
+        return False
+    # What the user sets may override such a default, even if it equals the key's own.
+    return job.given(path) or job.get(path) != load_schema().find(path).default
 
 
 def _encodable(text: str, encoding: str) -> str:

@@ -44,7 +44,7 @@ def record_model(resolved: Resolved, *, fresh: bool) -> None:
             copy_metadata(source, copy)
             if trains:
                 (copy / DIGEST_FILE).write_text(weights_digest(source))
-            if (lora := _lora_record(resolved)) is not None:
+            if (lora := _lora_record(resolved, source_folder(resolved))) is not None:
                 lora.write(copy)
     if query := tokenizer_query(source):
         query.keep_in(target)
@@ -52,18 +52,26 @@ def record_model(resolved: Resolved, *, fresh: bool) -> None:
         model.shapes_query.keep_in(target)
 
 
-def model_differences(earlier: Resolved, resolved: Resolved) -> list[str]:
+def model_differences(
+    earlier: Resolved, resolved: Resolved, source: Path | None = None
+) -> list[str]:
     """The parts in which the job's model differs from the run's. What the run has not recorded is
     read from the `earlier` job's model folder, if it exists. Raises ModelConfigError, OSError, and
-    ConfigError for another LoRA adapter."""
-    kept, old, new = metadata_folder(resolved), model_folder(earlier), source_folder(resolved)
+    ConfigError for another LoRA adapter.
+
+    `source` stands in for a model that the job has not provided yet, and may lack weights.
+    """
+    kept, old = metadata_folder(resolved), model_folder(earlier)
+    new = source or source_folder(resolved)
     found = []
     if reference := next((f for f in (kept, old) if (f / "tokenizer.json").exists()), None):
         with tempfile.TemporaryDirectory() as scratch:
-            now = _metadata(job_conversion(resolved).preview(Path(scratch)))
+            now = _metadata(job_conversion(resolved, new).preview(Path(scratch)))
         found = [part for part, value in _metadata(reference).items() if value != now[part]]
     if "config.json" not in found:  # another adapter may be why the tokenizer differs
-        _require_same_lora(resolved)
+        _require_same_lora(resolved, new)
+    if source is not None and not has_weights(source):
+        return found
     if (kept / DIGEST_FILE).exists():
         digest = (kept / DIGEST_FILE).read_text()
     elif old != new and has_weights(old):
@@ -73,10 +81,10 @@ def model_differences(earlier: Resolved, resolved: Resolved) -> list[str]:
     return found if digest == weights_digest(new) else ["weights", *found]
 
 
-def _lora_record(resolved: Resolved) -> LoraRecord | None:
+def _lora_record(resolved: Resolved, source: Path) -> LoraRecord | None:
     if not has_trainers(resolved):  # the folder may hold the checkpoints of another job
         return LoraRecord.read(resolved)
-    if (lora := job_lora(resolved, source_folder(resolved))) is None:
+    if (lora := job_lora(resolved, source)) is None:
         return None
     if not (path := resolved.sections.lora.adapter_path):
         return LoraRecord(lora, "")
@@ -88,9 +96,9 @@ def _lora_record(resolved: Resolved) -> LoraRecord | None:
     )
 
 
-def _require_same_lora(resolved: Resolved) -> None:
+def _require_same_lora(resolved: Resolved, source: Path) -> None:
     """Raises ConfigError."""
-    old, new = LoraRecord.read(resolved), _lora_record(resolved)
+    old, new = LoraRecord.read(resolved), _lora_record(resolved, source)
     if old is None or new is None:
         key = PATH_KEY if resolved.get(PATH_KEY) else "lora.rank"
         found = {} if old is new else {key: "a LoRA adapter" if old else "no LoRA adapter"}

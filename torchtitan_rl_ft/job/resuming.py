@@ -9,11 +9,14 @@ from __future__ import annotations
 import functools
 import json
 import pickletools
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Literal
 
 import numpy as np
 
+from torchtitan_rl_ft.config.derived.converted_model import job_conversion
 from torchtitan_rl_ft.config.derived.debug_mode import journaling
 from torchtitan_rl_ft.config.derived.model_folder import KEY as MODEL_KEY
 from torchtitan_rl_ft.config.derived.model_folder import model_errors, model_folder
@@ -113,10 +116,10 @@ def changed_keys(earlier: Resolved, resolved: Resolved) -> list[str]:
     ]
 
 
-def require_same_model(earlier: Resolved, resolved: Resolved) -> None:
+def require_same_model(earlier: Resolved, resolved: Resolved, source: Path | None = None) -> None:
     """Raises ConfigError, OSError."""
     with model_errors(resolved):
-        parts = model_differences(earlier, resolved)
+        parts = model_differences(earlier, resolved, source)
     if parts:
         was = earlier.get(MODEL_KEY) or model_folder(earlier)
         raise ConfigError(
@@ -148,12 +151,34 @@ class Resume:
         self._sampled_with = note.sampled_with if note else SampledWith.of(self.earlier)
         self._tempered = self._sampled_with.temperature != SampledWith.of(resolved).temperature
 
-    def check(self) -> None:
-        """Raises ConfigError, OSError."""
-        require_same_model(self.earlier, self._job)
-        if problems := [*self._checkpoint_problems(), *self._batch_problems()]:
+    def check(
+        self, source: Path | None = None, data: Literal["never", "cheap", "always"] = "cheap"
+    ) -> None:
+        """Raise ConfigError with every reason why the job cannot resume, or OSError.
+
+        `source` holds the model of a job that has not prepared it. `data` says when to open the
+        data: a plug-in source may be costly, so "cheap" asks it only if its keys changed.
+        """
+        require_same_model(self.earlier, self._job, source)
+        cheap = self._job.get("data.path") or self._keys("data.path", "rl.data_source", "rl.seed")
+        with tempfile.TemporaryDirectory() as scratch:
+            model = model_folder(self._job)
+            if source is not None:
+                model = job_conversion(self._job, source).preview(Path(scratch))
+            problems = [*self._checkpoint_problems(model), *self._batch_problems()]
+            if data == "always" or (data == "cheap" and cheap):
+                problems += self._data_problems(model)
+        if problems:
             raise ConfigError(problems)
-        self._check_data()
+
+    def position(self) -> str:
+        """Where the run continues, for the user."""
+        origin = f"checkpoint {self._checkpoint[0]}" if self._checkpoint else "the initial model"
+        text = f"from step {self._saved_step} ({origin})"
+        kept = self._outdated[0] - 1 if self._outdated else self._sealed_step
+        if kept > self._saved_step:
+            text += f", with the journal's batches up to step {kept}"
+        return text
 
     def changes(self) -> list[str]:
         return [self._change(key) for key in self._changed]
@@ -184,7 +209,7 @@ class Resume:
         for key in unused:
             yield f"{job.where(key)} does not apply: the run resumes from step {saved}"
 
-    def _checkpoint_problems(self) -> Iterator[str]:
+    def _checkpoint_problems(self, model: Path) -> Iterator[str]:
         job = self._job
         if self._checkpoint is None:
             yield from self._refuse(
@@ -192,9 +217,7 @@ class Resume:
             )
             return
         (path, marker), ft = self._checkpoint, job.sections.fault_tolerance
-        if marker.model != config_digest(
-            read_hf_config(model_folder(job)), job.get("model.flavor")
-        ):
+        if marker.model != config_digest(read_hf_config(model), job.get("model.flavor")):
             yield from self._refuse(f"checkpoint {path} belongs to another model", "model.")
         if self._keys("optimizer.", "recovery.save_optimizer") and _lacks_optimizer(path, job):
             keys = ("optimizer.name", "optimizer.param_groups", "recovery.save_optimizer")
@@ -243,25 +266,25 @@ class Resume:
             return False
         return exceeds_seq_len(batch.arrays["sample_offsets"], self._job)
 
-    def _check_data(self) -> None:
-        """A plug-in source may be costly to open twice, so it is asked only if its keys changed."""
-        sections, model = self._job.sections, model_folder(self._job)
-        cursor = self._journal.cursor()
-        if cursor is None or not (
-            sections.data.path or self._keys("data.path", "rl.data_source", "rl.seed")
-        ):
+    def _data_problems(self, model: Path) -> Iterator[str]:
+        sections = self._job.sections
+        if (cursor := self._journal.cursor()) is None:
             return
-        context = PluginContext(
-            sections.rl.seed, settings.load_codec(self._job, model).tokenizer, model
-        )
-        source = plugins.open_source(sections, context)
+        try:
+            tokenizer = settings.load_codec(self._job, model).tokenizer
+            context = PluginContext(sections.rl.seed, tokenizer, model)
+            source = plugins.open_source(sections, context)
+        except ConfigError as e:
+            yield from e.problems
+            return
         try:
             source.load_state_dict(json.loads(cursor))
         except (ValueError, KeyError, TypeError) as e:  # the position of another source
             keys = self._keys("data.", "rl.data_source", "rl.seed", "rl.eval_prompts")
             keys += self._keys("environment.factory", "environment.agent")
-            where = ", ".join(map(self._change, keys)) or self._job.where("data.path")
-            raise ConfigError(f"cannot resume with {where}: {e}") from e
+            named = "data.path" if sections.data.path else "rl.data_source"
+            where = ", ".join(map(self._change, keys)) or self._job.where(named)
+            yield f"cannot resume with {where}: {e}"
 
     def _refuse(self, why: str, *prefixes: str) -> Iterator[str]:
         if keys := self._keys(*prefixes):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import secrets
 import signal
 import time
@@ -19,8 +20,9 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.health_times import HealthTimes
 from torchtitan_rl_ft.engines.records import EngineRecords, RecordsCorrupt
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.preflight.devices import require_same_gpus
+from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable, call
 from torchtitan_rl_ft.rpc.serving import STATUS_ROUTE, Detach
 from torchtitan_rl_ft.run_folder import ProcessId
@@ -39,6 +41,7 @@ from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 
 SERVING = "serving"
+GPUS_FILE = "gpus.json"
 
 ATTACH_TIMEOUT_S = 10.0
 """A serving role that does not answer within this time is killed and restarted. Its engines keep
@@ -104,26 +107,39 @@ class Session:
     def meet_cluster(self, cluster: SessionCluster) -> None:
         """Forget an earlier job's session if it was lost with its head or its cluster. Raises
         ConfigError if it runs on another cluster than this job's."""
+        record, limit_s = self._record(), self._resolved.sections.rollout.cleanup_timeout
+        if record is not None and record.serving.alive() is None:
+            asyncio.run(end_if_abandoned(self.folder, limit_s))
+        elif self.is_lost(cluster):
+            self.forget_dead()
+
+    def _record(self) -> SessionRecord | None:
+        try:
+            return self.folder.read()
+        except SessionUnreadable as e:
+            raise ConfigError(str(e)) from None
+
+    def is_lost(self, cluster: SessionCluster) -> bool:
+        """Whether the session has ended with its head or its cluster. Changes nothing. Raises
+        ConfigError if it runs on another cluster than this job's."""
         folder = self.folder
         try:
             record, address = folder.read(), folder.cluster()
         except SessionUnreadable as e:
             raise ConfigError(str(e)) from None
         if record is None or address is None:
-            return
+            return False
         if record.serving.alive() is None:
-            asyncio.run(end_if_abandoned(folder, self._resolved.sections.rollout.cleanup_timeout))
-            return
+            return not asyncio.run(is_listening(urlsplit(record.serving.url).netloc))
         if record.owner is not None and record.owner.alive():
-            return  # `take_over` refuses it
+            return False  # `take_over` refuses it
         if (moved := address != cluster.address()) and asyncio.run(is_listening(address)):
             raise ConfigError(
                 f"session {folder.id} runs on the Ray cluster at {address}, but this job on the "
                 f"one at {cluster.address()}: change cluster.address, or end the session with "
                 f"`torchtitan stop {folder.id}`"
             )
-        if moved or not (record.serving.alive() or self.kept_places(cluster)):
-            self.forget_dead()
+        return moved or not (record.serving.alive() or self.kept_places(cluster))
 
     def kept_places(self, cluster: SessionCluster) -> list[Actor]:
         return cluster.actors(f"{self.folder.places_owner}/")
@@ -134,22 +150,22 @@ class Session:
 
         Raises ConfigError, and changes nothing, if the session has another owner or does not fit.
         """
-        claim = claim_of(self._resolved, self.owner)
-        try:
-            record = self.folder.read()
-        except SessionUnreadable as e:
-            raise ConfigError(str(e)) from None
-        if record is None:
-            return
-        if self._ended_with_its_job(record):
+        if (record := self._record()) is not None and self._ended_with_its_job(record):
             self.folder.remove()
-            return
+        record, claim = self.available(), claim_of(self._resolved, self.owner)
+        if record is not None and record.serving.alive() and self._attach(record.serving, claim):
+            self.serving = record.serving
+
+    def available(self) -> SessionRecord | None:
+        """The session that this job would take over, if any. Changes nothing. Raises ConfigError
+        if it has another owner or does not fit."""
+        if (record := self._record()) is None or self._ended_with_its_job(record):
+            return None
         # Serving makes the binding decision. This check also covers a dead serving role.
-        if reason := why_not_attached(record, claim):
+        if reason := why_not_attached(record, claim_of(self._resolved, self.owner)):
             raise ConfigError(reason)
         require_same_gpus(self.folder)
-        if record.serving.alive() and self._attach(record.serving, claim):
-            self.serving = record.serving
+        return record
 
     def _ended_with_its_job(self, record: SessionRecord) -> bool:
         """Whether the session ran on another host and cannot have outlived its job. That job is
@@ -358,3 +374,29 @@ async def end_session(folder: SessionFolder, limit_s: float) -> Ended:
 def client_of(folder: SessionFolder, serving: ServingAt) -> RoleClient:
     secret = folder.secret() or ""
     return RoleClient("serving", lambda: serving.url or None, secret)
+
+
+def record_gpus(session: SessionFolder) -> None:
+    """Store the GPUs among which the session's engines are placed."""
+    write_atomic(session.path / GPUS_FILE, json.dumps(_identities()).encode())
+
+
+def require_same_gpus(session: SessionFolder) -> None:
+    """Engines are placed by position, so a job that takes over a session must number the GPUs as
+    the session does. It may see more or fewer of them. Raises ConfigError."""
+    try:
+        theirs = json.loads((session.path / GPUS_FILE).read_bytes())
+    except (FileNotFoundError, ValueError):  # release 5b6c6ea did not store them
+        return
+    ours = _identities()
+    if bool(theirs) != bool(ours) or theirs[: len(ours)] != ours[: len(theirs)]:
+        raise ConfigError(
+            f"serving session {session.id} runs on {', '.join(theirs) or 'the CPU'}, but this job "
+            f"sees {', '.join(ours) or 'no GPU'}: list the same GPUs first in "
+            f"CUDA_VISIBLE_DEVICES, or end the session with `torchtitan stop {session.id}`"
+        )
+
+
+def _identities() -> list[str]:
+    """UUIDs where they are known, because a scheduler numbers each allocation from 0."""
+    return [gpu.uuid or gpu.id for gpu in visible_gpus()]

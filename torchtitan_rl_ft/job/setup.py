@@ -10,6 +10,7 @@ import time
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from pathlib import Path
 
 from torchtitan_rl_ft import files
 from torchtitan_rl_ft.config.derived import start_state
@@ -19,6 +20,7 @@ from torchtitan_rl_ft.config.derived.model_folder import (
     converted_folder,
     has_trainers,
     model_errors,
+    model_folder,
     provide_model,
     source_folder,
 )
@@ -30,15 +32,16 @@ from torchtitan_rl_ft.host.storage import mount_warnings, sharing_problem, witho
 from torchtitan_rl_ft.job import resuming, transport
 from torchtitan_rl_ft.job.model_identity import record_model
 from torchtitan_rl_ft.job.session import SERVING, Session
+from torchtitan_rl_ft.job.start_warnings import StartWarnings
 from torchtitan_rl_ft.planning.threads import thread_env
-from torchtitan_rl_ft.preflight.start_warnings import StartWarnings
 from torchtitan_rl_ft.rollout.evaluation.series import close_unlisted_series
 from torchtitan_rl_ft.run_folder import RUN_ENV, SECRET_ENV, STANDBY_ENV, RunFolder
-from torchtitan_rl_ft.session_folder import SessionUnreadable
+from torchtitan_rl_ft.session_folder import ServingAt, SessionUnreadable
 from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 from torchtitan_rl_ft.weights.initial import check_tied_head
 
+LOCK_FILE = ".supervisor.lock"
 LOCK_RETRY_S = 0.2
 
 LOST_LOCK_WAIT_S = 600.0
@@ -50,14 +53,10 @@ def exclusive(folder: RunFolder, *, wait: bool = False) -> Generator[None]:
     """Lock the run folder for one supervisor. Raises ConfigError if another one holds it, or if
     its file system has no locks. With `wait`, a lock of another host gets time to expire."""
     folder.path.mkdir(parents=True, exist_ok=True)
-    fd = os.open(folder.path / ".supervisor.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    fd = os.open(folder.path / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:
-        try:
+        with _lock_errors(folder):
             _lock(fd, folder, wait)
-        except OSError as e:
-            if e.errno not in NO_LOCKS:
-                raise
-            raise ConfigError(without_locks(folder.path, e.strerror)) from None
         with suppress(OSError):  # only for a job that finds the folder locked
             os.ftruncate(fd, 0)
             os.write(fd, socket.gethostname().encode())
@@ -67,23 +66,59 @@ def exclusive(folder: RunFolder, *, wait: bool = False) -> Generator[None]:
         os.close(fd)
 
 
-def _lock(fd: int, folder: RunFolder, wait: bool) -> None:
-    if _acquire(fd, LOCK_RETRY_S):  # `torchtitan status` holds the lock for a moment to test it
+def require_unlocked(folder: RunFolder) -> None:
+    """Raise the error with which `exclusive` would fail now, without creating anything."""
+    path = folder.path / LOCK_FILE
+    # Before the first start, the nearest directory shows whether the file system has locks.
+    existing = next(each for each in (path, *path.parents) if os.path.exists(each))
+    if existing != path and not os.access(existing, os.R_OK):
         return
+    fd = os.open(existing, os.O_RDONLY | os.O_NONBLOCK)
+    try:
+        with _lock_errors(folder):
+            if not files.lock(fd, shared=True) and existing == path:
+                raise _held(folder, _other_host(fd))
+    finally:
+        os.close(fd)
+
+
+@contextmanager
+def _lock_errors(folder: RunFolder) -> Generator[None]:
+    try:
+        yield
+    except OSError as e:
+        if e.errno not in NO_LOCKS:
+            raise
+        raise ConfigError(without_locks(folder.path, e.strerror)) from None
+
+
+def _lock(fd: int, folder: RunFolder, wait: bool) -> None:
+    if _acquire(fd, LOCK_RETRY_S):  # `status` and `check` hold the lock for a moment to test it
+        return
+    if (host := _other_host(fd)) and wait:
+        _say(f"waiting up to {LOST_LOCK_WAIT_S:g} s for host {host} to release {folder.path}")
+        if _acquire(fd, LOST_LOCK_WAIT_S):
+            return
+    raise _held(folder, host)
+
+
+def _other_host(fd: int) -> str:
+    """The host that holds the lock. Empty if it is this one, or unknown."""
+    host = os.pread(fd, 255, 0).decode(errors="replace")
+    return "" if host == socket.gethostname() else host
+
+
+def _held(folder: RunFolder, host: str) -> ConfigError:
     problem = (
         f"another `torchtitan run` is running in {folder.path}: wait for it, or set "
         "job.dump_folder to another folder"
     )
-    if (host := os.pread(fd, 255, 0).decode(errors="replace")) in ("", socket.gethostname()):
-        raise ConfigError(problem)
-    if wait:
-        _say(f"waiting up to {LOST_LOCK_WAIT_S:g} s for host {host} to release {folder.path}")
-        if _acquire(fd, LOST_LOCK_WAIT_S):
-            return
-    raise ConfigError(
-        f"{problem}. It runs on {host}; if that host is lost, wait until its lock expires, or see "
-        "docs/schedulers.md#the-lock-of-a-lost-head"
-    )
+    if host:
+        problem += (
+            f". It runs on {host}; if that host is lost, wait until its lock expires, or see "
+            "docs/schedulers.md#the-lock-of-a-lost-head"
+        )
+    return ConfigError(problem)
 
 
 def _acquire(fd: int, limit_s: float) -> bool:
@@ -99,32 +134,31 @@ def _say(line: str) -> None:
     print(f"torchtitan: {line}", file=sys.stderr, flush=True)
 
 
-def decide_start(resolved: Resolved) -> start_state.JobStart:
+def decide_start(resolved: Resolved, *, session_lost: bool = False) -> start_state.JobStart:
     """Raises ConfigError if the state of the folder or session forbids a start."""
     try:
         found = start_state.observe(resolved)
     except SessionUnreadable as e:
         raise ConfigError(str(e)) from None
+    if session_lost:
+        found = replace(found, session_alive=False)
     decision = start_state.decide(found, start_state.StartOptions.of(resolved))
     if decision.start is start_state.JobStart.REFUSE:
         raise ConfigError(decision.reason)
     return decision.start
 
 
-def admit(resolved: Resolved) -> None:
-    """Provide the job's model, and check the job against the run that it resumes, if any.
-
-    Raises OSError, or ConfigError after which that run's folder is as it was.
-    """
-    if not start_state.holds_run(resolved):
-        return prepare_model(resolved)
+@contextmanager
+def model_on_trial(resolved: Resolved) -> Generator[None]:
+    """Provide the job's model for the checks in the block. If they refuse a resume, remove a model
+    that this has added to the run's folder. Raises ConfigError, OSError."""
     own_model = resolved.run_folder.model
-    existed = own_model.exists()
+    stays = own_model.exists() or not start_state.holds_run(resolved)
     try:
         prepare_model(resolved)
-        resuming.Resume(resolved).check()
+        yield
     except ConfigError:
-        if not existed:
+        if not stays:
             shutil.rmtree(own_model, ignore_errors=True)
         raise
 
@@ -133,7 +167,7 @@ def prepare(
     resolved: Resolved, session: Session, warnings: StartWarnings | None = None
 ) -> start_state.JobStart:
     """Prepare the run folder, and take over or clean up an earlier job's session. The caller holds
-    the folder's lock, and has admitted a job that resumes.
+    the folder's lock, and has run the start checks.
 
     Raises ConfigError if the state of the folder or session forbids a start, and OSError.
     """
@@ -144,7 +178,7 @@ def prepare(
     start = decide_start(resolved)
     if start is start_state.JobStart.REATTACH:
         session.take_over()
-        _refuse_stranger(folder, session)
+        refuse_stranger(folder, session.serving)
     else:
         session.forget_dead()
     # All other roles start anew. Remove their old addresses, which may point to another host or, in
@@ -156,7 +190,6 @@ def prepare(
         warnings.add(*resuming.kept_session_warnings(resolved))
     prepare_model(resolved)
     folder.remove_scratch()
-    _check_dumps(resolved)
     _record(resolved, warnings)
     return start
 
@@ -171,12 +204,15 @@ def join(resolved: Resolved) -> Resolved:
     running = any(role.alive() for role in folder.roles())
     resumes = not running and start_state.holds_run(resolved)
     # The choice of the transport depends on the model's size.
-    (admit if resumes else prepare_model)(resolved)
+    with model_on_trial(resolved):
+        if resumes:
+            resuming.Resume(resolved).check()
     if folder.resolved_config.exists():
         resolved = transport.as_written(resolved)
     else:
+        transport.reclaim_memory(resolved)
         resolved, _ = transport.decide(resolved, Session(resolved))
-    _check_dumps(resolved)
+    require_dumps(resolved, model_folder(resolved))
     if resumes or not folder.resolved_config.exists():
         _record(resolved, StartWarnings())
     else:
@@ -212,7 +248,7 @@ def _compare_with_record(resolved: Resolved) -> None:
         )
 
 
-def _check_dumps(resolved: Resolved) -> None:
+def require_dumps(resolved: Resolved, model: Path) -> None:
     """Check the dumps that train_only needs, before anything starts. Raises ConfigError."""
     if debug_mode(resolved.sections.rollout) is not DebugMode.TRAIN_ONLY:
         return
@@ -220,7 +256,7 @@ def _check_dumps(resolved: Resolved) -> None:
     from torchtitan_rl_ft.rollout import settings  # only this mode needs a tokenizer
 
     try:
-        settings.dump_source(resolved).check(settings.model_identity(resolved))
+        settings.dump_source(resolved).check(settings.model_identity(resolved, model))
     except DumpInvalid as e:
         raise ConfigError(str(e)) from e
 
@@ -228,10 +264,9 @@ def _check_dumps(resolved: Resolved) -> None:
 def prepare_model(resolved: Resolved) -> None:
     """Put the job's model where its roles read it. Raises ConfigError, OSError."""
     provide_model(resolved)
-    source, converted = source_folder(resolved), converted_folder(resolved)
+    require_tied_head(resolved)
+    converted = converted_folder(resolved)
     with model_errors(resolved):
-        if has_trainers(resolved) and (source / "config.json").exists():
-            check_tied_head(source)
         if (conversion := job_conversion(resolved)).is_in(converted):
             return
         if start_state.holds_run(resolved):
@@ -241,10 +276,18 @@ def prepare_model(resolved: Resolved) -> None:
         conversion.write(converted)
 
 
-def _refuse_stranger(folder: RunFolder, session: Session) -> None:
+def require_tied_head(resolved: Resolved) -> None:
+    """Refuse a model whose stored head would be ignored. Raises ConfigError, OSError."""
+    source = source_folder(resolved)
+    with model_errors(resolved):
+        if has_trainers(resolved) and (source / "config.json").exists():
+            check_tied_head(source)
+
+
+def refuse_stranger(folder: RunFolder, of_session: ServingAt | None) -> None:
     """Raise ConfigError if the run folder names a living serving role outside the session."""
     serving = start_state.living_serving(folder)
-    known = session.serving.pid if session.serving is not None else None
+    known = of_session.pid if of_session is not None else None
     if serving is not None and serving.pid != known:
         raise ConfigError(
             f"a serving role is alive in {folder.path}: end it first (process {serving.pid}), "

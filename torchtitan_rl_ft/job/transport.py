@@ -11,7 +11,15 @@ from torchtitan_rl_ft.weights.transports.choice import TransportChoice, Transpor
 KEY = "rollout.weight_transport"
 
 
-def decide(resolved: Resolved, session: Session) -> tuple[Resolved, TransportChoice]:
+def reclaim_memory(resolved: Resolved) -> None:
+    """Free the shared memory of sessions that were killed as a whole. Call it before `decide`."""
+    if resolved.get(KEY) != "disk":
+        remove_leftovers(user_memory(resolved.sections.weights.memory_folder))
+
+
+def decide(
+    resolved: Resolved, session: Session, parameters: int | None = None
+) -> tuple[Resolved, TransportChoice]:
     """The job with "auto" replaced by a transport, and the reason for it. Raises ConfigError if
     "nixl" is configured and cannot be used."""
     wanted, on_ray = resolved.sections.rollout.weight_transport, resolved.sections.cluster.on_ray
@@ -25,10 +33,8 @@ def decide(resolved: Resolved, session: Session) -> tuple[Resolved, TransportCho
     elif in_use == "nixl":  # no checks: its servers already occupy the memory and the ports
         choice = TransportChoice("nixl", f"the kept session {session.folder.id} has weight servers")
     else:
-        if wanted != "disk":  # reclaim the memory of sessions that were killed as a whole
-            remove_leftovers(user_memory(resolved.sections.weights.memory_folder))
         try:
-            choice = choose(resolved)
+            choice = choose(resolved, parameters=parameters)
         except TransportUnavailable as e:
             raise ConfigError(f"{resolved.where(KEY)}: {e}") from None
     return resolved.with_choice(KEY, choice.transport, choice.reason), choice

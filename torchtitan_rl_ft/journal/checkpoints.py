@@ -25,6 +25,12 @@ MARKER = "commit.json"
 FORMAT = 1
 
 
+NOT_PINNABLE = (
+    "checkpoint.async_mode = async_with_pinned_mem copies from an accelerator, and this "
+    "machine has none: set it to async"
+)
+
+
 class CheckpointUnusable(Exception):
     """The checkpoint is intact, but this run cannot resume from it. The user must decide."""
 

@@ -1,5 +1,10 @@
-"""Checks a host or a Ray cluster before a job starts on it, for `run`, `check` and `doctor`.
+"""Checks a job, its folder and its host or cluster, for `preview`, `check`, `doctor` and `run`.
 
+table.py          all start checks, in order; most are defined in rows/
+start.py          a check's input; findings.py has its output
+admission.py      what `run` does between the checks
+checks.py         the rules on a job's values, which are defined in rules/
+inputs.py         opens the data, the reward and the environment
 host_check.py     a host's GPUs, disk and limits
 devices.py        the GPUs of a job, and of a role that is started by hand
 cluster.py        plans a job on its cluster, with the following

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.preflight.findings import Finding, refusal, warning
 from torchtitan_rl_ft.preflight.rules import (
     cluster,
     data,
@@ -81,8 +83,20 @@ RULES = (
 
 @dataclass(frozen=True)
 class CheckReport:
+    """The messages of rules, or of a trial on one host."""
+
     problems: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+
+    def findings(self) -> Iterator[Finding]:
+        yield from map(refusal, self.problems)
+        yield from map(warning, self.warnings)
+
+
+def check_basics(resolved: Resolved) -> list[str]:
+    """The problems that prevent planning: values out of range, and an unusable model."""
+    job = CheckedJob(resolved, Machine())
+    return [*job.declared_ranges(), *model.model_directory(job)]
 
 
 def check_weights(resolved: Resolved) -> list[str]:
@@ -110,10 +124,16 @@ def check(
 ) -> CheckReport:
     """All problems and warnings. With `starting`, the job's input files must exist."""
     job = CheckedJob(resolved, machine or Machine(), starting)
-    problems = [problem for rule in RULES for problem in rule(job)]
-    warnings = [
+    return CheckReport(all_problems(job), all_warnings(job))
+
+
+def all_problems(job: CheckedJob) -> list[str]:
+    return [problem for rule in RULES for problem in rule(job)]
+
+
+def all_warnings(job: CheckedJob) -> list[str]:
+    return [
         w
         for rules in (suspicious, unused_keys, evaluation, cluster, environment, model, lora)
         for w in rules.warnings(job)
     ]
-    return CheckReport(problems, warnings)

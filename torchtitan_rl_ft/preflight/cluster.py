@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import sys
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.concurrency.tasks import race
@@ -13,11 +14,11 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
-from torchtitan_rl_ft.planning.fit import shortfalls
-from torchtitan_rl_ft.planning.model_sizes import policy_size
 from torchtitan_rl_ft.preflight import checks
 from torchtitan_rl_ft.preflight.connection import connect, require_extra
-from torchtitan_rl_ft.preflight.start_warnings import StartWarnings
+from torchtitan_rl_ft.preflight.findings import Finding, fact
+from torchtitan_rl_ft.preflight.rows import keys
+from torchtitan_rl_ft.preflight.start import Command, Start
 from torchtitan_rl_ft.supervisor import autoscaling
 
 if TYPE_CHECKING:
@@ -25,26 +26,61 @@ if TYPE_CHECKING:
 
 
 def request_scope(resolved: Resolved) -> contextlib.AbstractContextManager[None]:
-    """Enter it before `prepare`, and leave it when the job has ended. Raises ConfigError."""
+    """Enter it before the survey, and leave it when the job has ended. Raises ConfigError."""
     settings = resolved.sections.cluster
     if not settings.autoscale:
         return contextlib.nullcontext()
     return autoscaling.withdrawing(connect(settings.address))
 
 
-def prepare(resolved: Resolved, session: Session, warnings: StartWarnings) -> Resolved:
-    """Check the cluster, and write the plan into the run folder. Returns the job with
-    `job.use_gpus` decided. Raises ConfigError, and has then changed nothing in the folder."""
-    session.meet_cluster(connect(resolved.sections.cluster.address))
-    found = survey(resolved, session, starting=True)
-    layout = found.require()
-    if problems := checks.check_trainer_host(layout.resolved):
-        raise ConfigError(problems)
-    for line in layout.resolved.notes:
-        _say(line)
-    plan = layout.plan
-    assert plan is not None
-    warnings.add(*found.warnings, *shortfalls(layout.resolved, plan, policy_size(resolved)))
+def connects(start: Start) -> None:
+    """Join the cluster before `run` makes the run folder or downloads a model."""
+    if start.job.sections.cluster.on_ray:
+        connect(start.job.sections.cluster.address)
+
+
+def findings(start: Start) -> Iterator[Finding]:
+    """Survey the cluster of a job on Ray, and settle the values that depend on its nodes."""
+    if not start.job.sections.cluster.on_ray:
+        return
+    found = _survey_for(start)
+    if start.command is Command.DOCTOR:
+        yield from found.findings()
+    else:
+        found.require()
+    if found.layout is not None:
+        start.cluster, start.job = found.layout, found.layout.resolved
+        yield from keys.rules(start)
+        if start.command is not Command.CHECK:  # which has this check still to come
+            yield from (Finding("trainers", False, p) for p in checks.check_trainer_host(start.job))
+    if start.is_real:
+        yield from map(fact, start.job.notes)
+    yield from (Finding("placement", None, text) for text in found.warnings)
+
+
+def _survey_for(start: Start) -> Survey:
+    from torchtitan_rl_ft.preflight.survey import described
+
+    if not start.this_host:
+        return described(start.job, 1 if start.nodes is None else start.nodes)
+    if start.command is Command.CHECK:
+        try:
+            connects(start)
+        except ConfigError as e:
+            raise ConfigError(f"{e}. To plan without a cluster, add --nodes N --gpus N") from None
+    return survey(start.job, Session(start.job), starting=start.is_real)
+
+
+def of_session(start: Start) -> None:
+    """Find out whether an earlier job's session is on this cluster, on another one, or lost."""
+    if (settings := start.job.sections.cluster).on_ray:
+        start.session_lost = Session(start.job).is_lost(connect(settings.address))
+
+
+def write_plan(start: Start) -> None:
+    """Store where the survey has placed the roles. Raises OSError."""
+    layout, plan = start.cluster, start.placed()
+    assert layout is not None
     ClusterPlan(
         head_address=layout.members[0].node.address,
         resource=layout.resource,
@@ -52,8 +88,7 @@ def prepare(resolved: Resolved, session: Session, warnings: StartWarnings) -> Re
         nodes={role: list(nodes) for role, nodes in plan.nodes.items()},
         left_out=plan.left_out,
         node_ids=[member.node.id for member in layout.members],
-    ).write(resolved.run_folder)
-    return layout.resolved
+    ).write(start.job.run_folder)
 
 
 def survey(resolved: Resolved, session: Session, *, starting: bool = False) -> Survey:

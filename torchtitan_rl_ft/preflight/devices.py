@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 
 from torchtitan_rl_ft.config.derived.groups import slot_groups
@@ -10,12 +9,8 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.automatic import on_gpus
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.host.gpus import ON_GPUS_ENV, only, visible_gpus
 from torchtitan_rl_ft.planning.placement import devices_needed, engine_positions, place
-from torchtitan_rl_ft.session_folder import SessionFolder
-
-GPUS_FILE = "gpus.json"
 
 
 def hide_unused_gpus(sections: Sections) -> str | None:
@@ -62,29 +57,3 @@ def trainer_env(sections: Sections) -> dict[str, str]:
             f"{ft.ranks_per_group}, or to the {needed} of the whole job"
         )
     return only(own)
-
-
-def record_gpus(session: SessionFolder) -> None:
-    """Store the GPUs among which the session's engines are placed."""
-    write_atomic(session.path / GPUS_FILE, json.dumps(_identities()).encode())
-
-
-def require_same_gpus(session: SessionFolder) -> None:
-    """Engines are placed by position, so a job that takes over a session must number the GPUs as
-    the session does. It may see more or fewer of them. Raises ConfigError."""
-    try:
-        theirs = json.loads((session.path / GPUS_FILE).read_bytes())
-    except (FileNotFoundError, ValueError):  # release 5b6c6ea did not store them
-        return
-    ours = _identities()
-    if bool(theirs) != bool(ours) or theirs[: len(ours)] != ours[: len(theirs)]:
-        raise ConfigError(
-            f"serving session {session.id} runs on {', '.join(theirs) or 'the CPU'}, but this job "
-            f"sees {', '.join(ours) or 'no GPU'}: list the same GPUs first in "
-            f"CUDA_VISIBLE_DEVICES, or end the session with `torchtitan stop {session.id}`"
-        )
-
-
-def _identities() -> list[str]:
-    """UUIDs where they are known, because a scheduler numbers each allocation from 0."""
-    return [gpu.uuid or gpu.id for gpu in visible_gpus()]

@@ -14,7 +14,6 @@ from shutil import disk_usage
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.groups import slot_groups
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
-from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import RolloutSection, Sections
 from torchtitan_rl_ft.engines import environment
@@ -22,11 +21,8 @@ from torchtitan_rl_ft.host import open_files, process
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.planning.disk import DiskUse, disk_uses
-from torchtitan_rl_ft.planning.model_sizes import policy_size
 from torchtitan_rl_ft.planning.text import amount, itemized
 from torchtitan_rl_ft.preflight.checks import CheckReport
-from torchtitan_rl_ft.preflight.devices import settle_device
-from torchtitan_rl_ft.preflight.start_warnings import StartWarnings
 
 PROBE_TIMEOUT_S = 300.0
 """Importing torch from shared storage can take minutes."""
@@ -36,19 +32,6 @@ GPU_CHECK_S = 3 * PROBE_TIMEOUT_S
 
 OTHER_FILES = 256
 """An allowance for a role's logs, pipes and control connections."""
-
-
-def require(report: CheckReport, warnings: StartWarnings) -> None:
-    """Raises ConfigError."""
-    warnings.add(*report.warnings)
-    if report.problems:
-        raise ConfigError(report.problems)
-
-
-def admit(job: Resolved, warnings: StartWarnings) -> None:
-    """For a job that has its model and, on Ray, its nodes. Raises ConfigError."""
-    settle_device(job)
-    require(capacity_report(job, policy_size(job)), warnings)
 
 
 def gpu_report(rollout: RolloutSection) -> CheckReport:

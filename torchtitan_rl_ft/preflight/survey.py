@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -14,11 +14,14 @@ from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.groups import slot_groups
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.session_identity import identify
-from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.errors import ConfigError, listed
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.environment import host_problem
-from torchtitan_rl_ft.planning.job_plan import Nodes
+from torchtitan_rl_ft.host.gpus import visible_gpus
+from torchtitan_rl_ft.planning.job_plan import JobPlan, Nodes
 from torchtitan_rl_ft.preflight import host_check, node_facts, reachability, storage
+from torchtitan_rl_ft.preflight.connection import require_extra
+from torchtitan_rl_ft.preflight.findings import Finding
 from torchtitan_rl_ft.preflight.layout import ClusterLayout
 from torchtitan_rl_ft.preflight.node_facts import SurveyedNode
 from torchtitan_rl_ft.preflight.probes import (
@@ -36,6 +39,21 @@ from torchtitan_rl_ft.weights.manifest import stored_parameters
 from torchtitan_rl_ft.weights.transports.node_check import NodeCheck, node_problem
 
 POLL_S = 1.0
+MAX_NODES = 1024
+
+PASSED = {
+    "nodes": "all answer",
+    "versions": "equal on all nodes",
+    "host names": "each machine has its own",
+    "addresses": "no node is cut off on loopback",
+    "Ray token": "required by all nodes",
+    "node GPUs": "all that Ray offers exist",
+    "run folder": "shared and writable",
+    "model": "readable on all nodes",
+    "connections": "the job's ports are open",
+    "node setup": "engines and weight servers have what they need",
+    "room": "the job fits",
+}
 
 
 @dataclass
@@ -54,6 +72,15 @@ class Survey:
             raise ConfigError(problem)
         assert self.layout is not None
         return self.layout
+
+    def findings(self) -> Iterator[Finding]:
+        """The nodes, and the result of each check that ran."""
+        if self.layout is not None:
+            names = [member.node.name for member in self.layout.members]
+            nodes = f"{len(names)} node{'s' * (len(names) > 1)}"
+            yield Finding("cluster", True, f"{nodes}: {listed(names)}")
+        for name, problem in self.problems.items():
+            yield Finding(name, problem is None, problem or PASSED[name])
 
 
 class Surveyor:
@@ -218,3 +245,19 @@ def _import_problem(error: Failed) -> str | None:
         "Ray cannot run torchtitan_rl_ft, which may be missing or of another version "
         f"({error.__cause__}): {node_facts.SAME_INSTALL}"
     )
+
+
+def described(job: Resolved, count: int) -> Survey:
+    """A cluster whose nodes, the head among them, each have the visible GPUs and enough CPUs.
+    Raises ConfigError."""
+    if not 1 <= count <= MAX_NODES:
+        raise ConfigError(f"--nodes must be from 1 to {MAX_NODES}, not {count}")
+    require_extra("scipy")
+    gpus = visible_gpus()
+    devices = {"GPU": len(gpus), "CPU": JobPlan.of(job.sections).devices_needed}
+    names = ["head", *(f"node{n}" for n in range(1, count))]
+    members = [SurveyedNode(Node(name, name, "", devices, devices), gpus) for name in names]
+    layout = ClusterLayout.of(job, members, kept={})
+    if layout.resource == "GPU" and not gpus:
+        raise ConfigError("the job needs GPUs: add --gpus N, the number on each node")
+    return Survey(layout, {"room": layout.room_problem()}, list(layout.warnings()))

@@ -35,12 +35,11 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.network import own_address
-from torchtitan_rl_ft.job.session import claim_of, kept_after
+from torchtitan_rl_ft.job.session import claim_of, kept_after, record_gpus
 from torchtitan_rl_ft.liveness.loop_beats import beating
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.planning.engine_options import peak_load
 from torchtitan_rl_ft.planning.job_plan import JobPlan
-from torchtitan_rl_ft.preflight.devices import record_gpus
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.run_folder import (

@@ -15,8 +15,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-import psutil
-
 from torchtitan_rl_ft.concurrency.tasks import cancel_and_wait
 from torchtitan_rl_ft.config.derived import start_state
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -27,18 +25,15 @@ from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.host.forking.server import runs_module
 from torchtitan_rl_ft.host.gpus import visible_gpus
-from torchtitan_rl_ft.host.local_folder import local_mirror
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.job import setup as job
-from torchtitan_rl_ft.job import transport
 from torchtitan_rl_ft.job.scaling import Scaler
 from torchtitan_rl_ft.job.session import Session
-from torchtitan_rl_ft.planning.fit import shortfalls
-from torchtitan_rl_ft.planning.job_plan import JobPlan
-from torchtitan_rl_ft.planning.model_sizes import policy_size
+from torchtitan_rl_ft.job.start_warnings import StartWarnings
 from torchtitan_rl_ft.planning.placement import slot_ranks, spare_groups
-from torchtitan_rl_ft.preflight import cluster, host_check
-from torchtitan_rl_ft.preflight.start_warnings import StartWarnings
+from torchtitan_rl_ft.preflight.admission import admit
+from torchtitan_rl_ft.preflight.rows.run_folder import describe_error
+from torchtitan_rl_ft.preflight.start import Command, Start
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR as NAME
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.reports.report import summary_of
@@ -66,47 +61,25 @@ from torchtitan_rl_ft.supervisor.standby import Standbys
 logger = logging.getLogger(__name__)
 
 
-def main(resolved: Resolved, warnings: StartWarnings | None = None) -> int:
-    """Run the job to its end, and return the exit code.
+def main(resolved: Resolved, checked: Start | None = None) -> int:
+    """Run the job to its end, and return the exit code. `checked` comes from the earlier checks.
 
     Raises ConfigError, before anything starts, if the run folder does not allow a start.
     """
-    folder, warnings = resolved.run_folder, warnings or StartWarnings()
+    checked = checked or Start(resolved, Command.RUN)
+    folder, warnings = resolved.run_folder, checked.warnings
     wait = resolved.sections.recovery.auto_continue_train
     try:
         with job.exclusive(folder, wait=wait), contextlib.ExitStack() as stack:
-            resolved = ray_job.settle(resolved)
+            checked.job = ray_job.settle(resolved)
+            resolved = admit(checked, stack)
             session = Session(resolved)
-            if start_state.holds_run(resolved):
-                job.decide_start(resolved)  # a refusal must precede any change to that run
-            job.admit(resolved)
-            if resolved.sections.cluster.on_ray:
-                stack.enter_context(local_mirror(folder.path))
-                stack.enter_context(cluster.request_scope(resolved))
-                resolved = cluster.prepare(resolved, session, warnings)
-            else:
-                host = visible_gpus(), psutil.virtual_memory().total
-                plan = JobPlan.of(resolved.sections).on_host(*host)
-                warnings.add(*shortfalls(resolved, plan, policy_size(resolved)))
-            resolved = _with_transport(resolved, session, warnings)
-            host_check.admit(resolved, warnings)
             start = job.prepare(resolved, session, warnings)
             specs = [session.role(s) for s in job.role_specs(resolved.sections, folder)]
             return run_job(resolved, start, specs, session, warnings)
     except OSError as e:
-        _say(f"error: run folder {folder.path}: {e.strerror or e}: {e.filename or ''}")
+        _say(f"error: {describe_error(resolved, e)}")
         return ExitCode.FAILED
-
-
-def _with_transport(resolved: Resolved, session: Session, warnings: StartWarnings) -> Resolved:
-    """Print the transport and the reason, if it was chosen automatically. Raises ConfigError."""
-    decided, choice = transport.decide(resolved, session)
-    if choice.warning is not None:
-        warnings.add(choice.warning)
-    elif resolved.sections.rollout.weight_transport != choice.transport:
-        with ignore_broken_pipe():
-            print(f"weight transport: {choice.transport} ({choice.reason})", flush=True)
-    return decided
 
 
 def run_job(

@@ -24,9 +24,9 @@ def load_codec(resolved: Resolved, folder: Path) -> Codec:
         return Codec.of(folder, resolved.sections.rollout.stop_token_ids)
 
 
-def model_identity(resolved: Resolved) -> ModelIdentity:
-    """Raises ConfigError."""
-    path = model_folder(resolved)
+def model_identity(resolved: Resolved, folder: Path | None = None) -> ModelIdentity:
+    """Identify the job's model, or its preview in `folder`. Raises ConfigError."""
+    path = folder or model_folder(resolved)
     with model_errors(resolved):
         tokenizer = stored_tokenizer(path)
     try:

@@ -30,15 +30,9 @@ def settle(resolved: Resolved) -> Resolved:
     if JOB_CONFIG_ENV not in os.environ:
         return resolved
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # Ray blocks it
-    cwd, run = Path.cwd(), resolved.run_folder.path
-    source = next((p for p in (cwd, *cwd.parents) if p.parent.name == RAYS_FOLDER), None)
-    if source is None:
+    if (source := working_directory(resolved)) is None:
         return resolved
-    if run.is_relative_to(source) or not os.path.isabs(resolved.sections.job.dump_folder):
-        raise ConfigError(
-            f"{resolved.where('job.dump_folder')} depends on the working directory of "
-            "`ray job submit`, which is temporary: give an absolute path that all nodes share"
-        )
+    cwd, run = Path.cwd(), resolved.run_folder.path
     copy = run / COPY
     _replace_content(copy, source)
 
@@ -52,6 +46,23 @@ def settle(resolved: Resolved) -> Resolved:
         json.dumps([resolved.values, resolved.origins]).replace(_escaped(source), _escaped(copy))
     )
     return Resolved(values, origins)
+
+
+def working_directory(resolved: Resolved) -> Path | None:
+    """Ray's temporary folder, if this process works in it. Raises ConfigError if the run folder
+    depends on it."""
+    if JOB_CONFIG_ENV not in os.environ:
+        return None
+    cwd, run = Path.cwd(), resolved.run_folder.path
+    source = next((p for p in (cwd, *cwd.parents) if p.parent.name == RAYS_FOLDER), None)
+    if source is None:
+        return None
+    if run.is_relative_to(source) or not os.path.isabs(resolved.sections.job.dump_folder):
+        raise ConfigError(
+            f"{resolved.where('job.dump_folder')} depends on the working directory of "
+            "`ray job submit`, which is temporary: give an absolute path that all nodes share"
+        )
+    return source
 
 
 def _replace_content(folder: Path, source: Path) -> None:

@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from torchtitan_rl_ft.commands.findings import Finding
 from torchtitan_rl_ft.commands.smoke.job import SmokeJob, SmokeJobFailed
 from torchtitan_rl_ft.commands.smoke.layout import MODEL, SmokeLayout
 from torchtitan_rl_ft.config.loading.command_line import Override
@@ -19,6 +18,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.journal.audit import audit
 from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.preflight.findings import Finding
 
 FIRST_STEPS = 5
 RESUMED_STEPS = 2

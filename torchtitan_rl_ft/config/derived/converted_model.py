@@ -21,9 +21,10 @@ if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
 
 
-def job_conversion(resolved: Resolved) -> Conversion:
-    """For a job that has its model. Raises ConfigError, ModelConfigError, OSError."""
-    return Conversion.of(source_folder(resolved), adapter_tokenizer(resolved))
+def job_conversion(resolved: Resolved, source: Path | None = None) -> Conversion:
+    """The conversion of the job's model, or of its preview in `source`. Raises ConfigError,
+    ModelConfigError, OSError."""
+    return Conversion.of(source or source_folder(resolved), adapter_tokenizer(resolved))
 
 
 def converted_preview(resolved: Resolved, scratch: Path, *, required: bool = False) -> Path:

@@ -67,6 +67,17 @@ def provide_model(resolved: Resolved) -> None:
         _make_tiny(resolved.run_folder.model, model.init_seed)
 
 
+def require_own_model(resolved: Resolved) -> None:
+    """Raise what `provide_model` would for a model that the run folder already holds."""
+    model, target = resolved.sections.model, resolved.run_folder.model
+    if is_hub_name(model.hf_assets_path):
+        with model_errors(resolved):
+            if _installed(target, _wanted(resolved)) and has_weights(target):
+                check_model(resolved, target)
+    elif target.exists():
+        provide_model(resolved)  # only compares the tiny model
+
+
 def preview_folder(resolved: Resolved, scratch: Path, *, required: bool = False) -> Path:
     """A folder with the model's config and tokenizer. Downloads no weights and writes nothing to
     the run folder; the tiny model is made in `scratch`. Unless the files are `required`, a
@@ -174,8 +185,8 @@ def _wanted(resolved: Resolved) -> HubModel:
     return HubModel(model.hf_assets_path, model.revision or "main")
 
 
-def _install(resolved: Resolved) -> None:
-    target, wanted = resolved.run_folder.model, _wanted(resolved)
+def _installed(target: Path, wanted: HubModel) -> HubModel | None:
+    """The hub model in `target`, if any. Raises ModelConfigError if it is not the `wanted` one."""
     installed = HubModel.installed_in(target)
     if target.exists() and not (installed and installed.satisfies(wanted)):
         holds = f"{installed.name} at {installed.revision}" if installed else "another model"
@@ -183,6 +194,12 @@ def _install(resolved: Resolved) -> None:
             f"{target} holds {holds}: restore the earlier [model] values, or set "
             "job.dump_folder to another folder"
         )
+    return installed
+
+
+def _install(resolved: Resolved) -> None:
+    target, wanted = resolved.run_folder.model, _wanted(resolved)
+    installed = _installed(target, wanted)
     if installed is None or not has_weights(target):
         model = installed or wanted
         snapshot = model.fetch_metadata()

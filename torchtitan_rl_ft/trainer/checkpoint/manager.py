@@ -36,6 +36,7 @@ from torchtitan_rl_ft.export.merging import PREFIX
 from torchtitan_rl_ft.export.writer import ExportError, Weights, write_export
 from torchtitan_rl_ft.journal.checkpoints import (
     MARKER,
+    NOT_PINNABLE,
     CheckpointDamaged,
     CheckpointUnusable,
     FileMark,
@@ -505,10 +506,7 @@ def _saved_weights(path: Path, model: Path) -> Weights:
 def _require_pinnable(config: CheckpointManager.Config) -> None:
     pinned = config.enable and config.async_mode == AsyncMode.ASYNC_WITH_PINNED_MEM
     if pinned and not torch.accelerator.is_available():
-        raise CheckpointUnusable(
-            "checkpoint.async_mode = async_with_pinned_mem copies from an accelerator, and this "
-            "machine has none: set it to async"
-        )
+        raise CheckpointUnusable(NOT_PINNABLE)
 
 
 def _parts(metadata: Mapping[str, Any], states: Iterable[str]) -> set[str]:

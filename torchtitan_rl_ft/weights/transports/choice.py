@@ -47,9 +47,12 @@ class TransportChoice:
     warning: str | None = None
 
 
-def choose(resolved: Resolved, tried: Probe | None = None) -> TransportChoice:
-    """`tried` is the result of a trial transfer, if one was made already. Raises
-    TransportUnavailable if "nixl" is configured and cannot be used."""
+def choose(
+    resolved: Resolved, tried: Probe | None = None, parameters: int | None = None
+) -> TransportChoice:
+    """`tried` is the result of a trial transfer, if one was made already. `parameters` is the size
+    of a model whose weights are not here yet. Raises TransportUnavailable if "nixl" is configured
+    and cannot be used."""
     rollout, weights = resolved.sections.rollout, resolved.sections.weights
     if rollout.weight_transport == "disk":
         return TransportChoice("disk", "as configured")
@@ -61,7 +64,7 @@ def choose(resolved: Resolved, tried: Probe | None = None) -> TransportChoice:
     if rollout.external_urls:
         problem = "engines of rollout.external_urls load from a shared file system only"
     elif (problem := memory_problem(weights.memory_folder)) is None:
-        parameters = stored_parameters(model_folder(resolved))
+        parameters = parameters or stored_parameters(model_folder(resolved))
         shortage = _shortage(resolved, parameters, free_bytes(weights.memory_folder))
         problem = shortage or address_problem(weights.host)
     if problem is None and weights.holders > 1:

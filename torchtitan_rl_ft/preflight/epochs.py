@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from torchtitan_rl_ft.commands.preview import opened
 from torchtitan_rl_ft.config.derived.debug_mode import journaling
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -11,6 +10,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.data.records import DataNotFound
 from torchtitan_rl_ft.journal.stored_run import StoredRun
 from torchtitan_rl_ft.preflight import checks
+from torchtitan_rl_ft.preflight.inputs import opened
 from torchtitan_rl_ft.rollout.input_checks import Warn
 
 EPOCHS, STEPS = "rl.epochs", "training.steps"

@@ -1,0 +1,43 @@
+"""Takes a job from its locked run folder to the start of its roles, checking before each step."""
+
+from __future__ import annotations
+
+import contextlib
+
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.host.local_folder import local_mirror
+from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
+from torchtitan_rl_ft.job import setup, transport
+from torchtitan_rl_ft.job.session import Session
+from torchtitan_rl_ft.planning.model_sizes import policy_size
+from torchtitan_rl_ft.preflight import cluster, table
+from torchtitan_rl_ft.preflight.devices import settle_device
+from torchtitan_rl_ft.preflight.start import Start
+from torchtitan_rl_ft.preflight.table import Need
+
+
+def admit(start: Start, stack: contextlib.ExitStack) -> Resolved:
+    """Provide the model and the nodes, and return the job with all its values settled. The caller
+    holds the run folder's lock, and closes `stack` when the job has ended.
+
+    Raises OSError, or ConfigError after which an earlier run's files are as they were.
+    """
+    job = start.job
+    table.require(start, Need.FOLDER)
+    with setup.model_on_trial(job):
+        table.require(start, Need.MODEL)
+    start.size = policy_size(job)
+    if on_ray := job.sections.cluster.on_ray:
+        stack.enter_context(local_mirror(job.run_folder.path))
+        stack.enter_context(cluster.request_scope(job))
+        Session(job).meet_cluster(cluster.connect(job.sections.cluster.address))
+    transport.reclaim_memory(job)
+    table.require(start, Need.NODES)
+    if on_ray:
+        cluster.write_plan(start)
+    choice = start.transport
+    if choice and not choice.warning and choice.transport != job.sections.rollout.weight_transport:
+        with ignore_broken_pipe():
+            print(f"weight transport: {choice.transport} ({choice.reason})", flush=True)
+    settle_device(start.job)
+    return start.job

@@ -1,0 +1,261 @@
+"""Opens a job's inputs as the rollout role does, for `preview`, `check` and `run`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import statistics
+import sys
+import tempfile
+from collections.abc import Generator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from torchtitan_rl_ft.config.derived.converted_model import converted_preview
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.loading.data_defaults import NUMBERED_ROWS
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.data import run_date
+from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.plugins.loading import describe_error
+from torchtitan_rl_ft.plugins.protocols import (
+    DataSource,
+    PluginContext,
+    Prompt,
+    Response,
+)
+from torchtitan_rl_ft.preflight import preview_episode
+from torchtitan_rl_ft.preflight.rules.evaluation import require_context
+from torchtitan_rl_ft.rewards.functions import RewardFailed
+from torchtitan_rl_ft.rewards.weighted import describe_prompt, open_rewards
+from torchtitan_rl_ft.rollout import plugins
+from torchtitan_rl_ft.rollout.episode import Episode
+from torchtitan_rl_ft.rollout.input_checks import Inputs, Warn
+from torchtitan_rl_ft.rollout.judging import Judge, open_environment
+from torchtitan_rl_ft.rollout.reward_probe import open_tag
+from torchtitan_rl_ft.rollout.settings import load_codec
+
+
+def preview(resolved: Resolved, replies: Sequence[str], warn: Warn) -> dict[str, Any]:
+    """The object that `--json` prints. Raises ConfigError."""
+    with opened(resolved) as inputs:
+        if resolved.sections.environment.key:
+            found = asyncio.run(_episode(inputs, replies, warn))
+            turns = len(found.get("turns", ()))
+            preview_episode.warn_of_lost_replies(inputs.codec, replies, turns, warn)
+            _warn_of_repeated_tag(found["prompt"], replies, warn)
+            return found
+        found = _facts(inputs, warn)
+        _warn_of_repeated_tag(found["prompt"], replies[-1:], warn)
+        if replies[1:]:
+            warn("the job has no environment, so only the last --response is scored")
+        if replies:
+            return found | asyncio.run(_reward(inputs, inputs.codec.as_sampled(replies[-1]), warn))
+        try:
+            asyncio.run(inputs.check_reward_in_worker(warn))
+        except ConfigError as e:  # the data can be previewed before the reward works
+            warn(f"the reward was not checked: {e}")
+        return found
+
+
+def _warn_of_repeated_tag(prompt: str, replies: Sequence[str], warn: Warn) -> None:
+    if (tag := open_tag(prompt)) and any(reply.lstrip().startswith(tag) for reply in replies):
+        warn(
+            f"the prompt already ends with {tag}, so the model's responses start after it; remove "
+            "it from --response to see the reward that they get"
+        )
+
+
+def check_inputs(resolved: Resolved, warn: Warn) -> str:
+    """Open the data and score its first reference answer, as the one reply of an episode if there
+    is an environment. Returns a line for the user. Raises ConfigError."""
+    with opened(resolved, may_be_missing=True) as inputs:
+        answer = inputs.prompts(1)[0].answer
+        answer = answer[0] if answer and isinstance(answer, list) else answer
+        response = "I do not know." if answer is None else str(answer)
+        plays = resolved.sections.environment.key
+        found = asyncio.run(_episode(inputs, [response], warn)) if plays else _facts(inputs, warn)
+        _require_usable_prompts(resolved, found)
+        plugins.load_filter(resolved.sections.rl.filter, inputs.context)
+        inputs.check_advantages(warn)
+        if not plays:
+            found |= asyncio.run(_reward(inputs, inputs.codec.as_sampled(response), warn))
+    reset = f" ({len(found['prompt_ids'])} tokens; tools: {describe_tools(found)})" if plays else ""
+    if found.get("error"):
+        warn(preview_episode.printable(found["error"]))
+    return (
+        f"data: {describe_rows(found)}; the response {response[:60]!r} to the first prompt{reset} "
+        f"gets reward {describe_reward(found['reward'])}"
+    )
+
+
+def check_data(resolved: Resolved, warn: Warn) -> None:
+    """Refuse bad data before a run downloads weights or starts a role. This calls none of the
+    user's code, which is left to the rollout role. Raises ConfigError."""
+    with opened(resolved) as inputs:
+        _require_usable_prompts(resolved, _facts(inputs, warn))
+
+
+def _require_usable_prompts(resolved: Resolved, found: dict[str, Any]) -> None:
+    tokens = found["prompt_tokens"]
+    if (found["rows"] or "tools" in found) and tokens["min"] > tokens["limit"]:
+        raise ConfigError(
+            f"the prompts are too long ({tokens['min']} to {tokens['max']} tokens): raise "
+            f"{resolved.where('rollout.max_prompt_tokens')}"
+        )
+
+
+@contextlib.contextmanager
+def opened(resolved: Resolved, *, may_be_missing: bool = False) -> Generator[Inputs]:
+    """Plug-ins print to stderr meanwhile. With `may_be_missing`, the tiny model's tokenizer stands
+    in for a model that is not on this machine."""
+    with tempfile.TemporaryDirectory() as scratch, contextlib.redirect_stdout(sys.stderr):
+        folder = converted_preview(resolved, Path(scratch), required=not may_be_missing)
+        if stand_in := may_be_missing and not folder.exists():
+            folder = make_tiny_model(Path(scratch) / "stand-in", 0)
+        codec = load_codec(resolved, folder)
+        if not stand_in:
+            require_context(resolved, folder)
+        context = PluginContext(resolved.sections.rl.seed, codec.tokenizer, folder)
+        continues = resolved.sections.recovery.auto_continue_train
+        run_date.load(resolved.run_folder.path, record=False)
+        source = plugins.open_source(resolved.sections, context, continues=continues)
+        drawn = () if resolved.sections.data.path else _first_batch(resolved, source)
+        yield Inputs(resolved, context, codec, source, drawn, stand_in)
+
+
+async def _episode(inputs: Inputs, replies: Sequence[str], warn: Warn) -> dict[str, Any]:
+    async with open_environment(
+        inputs.resolved, inputs.context, inputs.codec, warn, recovers=False
+    ) as environment:
+        assert environment is not None
+        episode = await preview_episode.play(inputs, environment, replies)
+    start = episode.state.start
+    assert start is not None
+    found = _facts(replace(inputs, start=start), warn) | {"tools": start.tools}
+    if replies:
+        found |= preview_episode.episode_facts(inputs, episode, replies)
+        found |= await _reward(inputs, episode.response(), warn, episode, environment.rewards)
+    return found
+
+
+def _facts(inputs: Inputs, warn: Warn) -> dict[str, Any]:
+    for warning in inputs.warnings():
+        warn(warning)
+    rl, rollout = inputs.resolved.sections.rl, inputs.resolved.sections.rollout
+    data, codec, lengths = inputs.dataset, inputs.codec, inputs.lengths
+    (first,) = inputs.prompts(1)
+    text, ids = first.text, codec.encode(first.text)
+    if start := inputs.start:
+        text, ids = "\n\n".join(str(m.get("content")) for m in start.messages), start.prompt_ids
+    unknown, sets = codec.unknown_tokens(text), _set_facts(inputs)
+    return {
+        "rows": None if data is None else data.rows,
+        "eval_prompts": sum(each["prompts"] for each in sets),
+        "eval_sets": sets,
+        "steps": inputs.resolved.get("training.steps"),
+        "epochs": rl.epochs,
+        "source": rl.data_source if data is None else data.description,
+        # Decoded, the toy model's prompts would be little but its unknown token.
+        "prompt": text if unknown else codec.tokenizer.decode(ids, skip_special_tokens=False),
+        "prompt_ids": ids,
+        "unknown_tokens": unknown,
+        "answer": first.answer,
+        "prompt_tokens": {
+            "min": min(lengths),
+            "median": statistics.median(lengths),
+            "max": max(lengths),
+            "limit": rollout.max_prompt_tokens,
+            "too_long": sum(length > rollout.max_prompt_tokens for length in lengths),
+            "measured": len(lengths),
+        },
+        "max_response_tokens": rollout.max_response_tokens,
+    }
+
+
+def _set_facts(inputs: Inputs) -> list[dict[str, Any]]:
+    rollout, lengths = inputs.resolved.sections.rollout, inputs.held_out_lengths
+    return [
+        {
+            "name": each.name,
+            "prompts": sum(n <= rollout.max_prompt_tokens for n in lengths[each.name]),
+            "samples_per_prompt": each.samples,
+            **each.sampling._asdict(),
+            "max_response_tokens": rollout.response_limit(held_out=True),
+            "prompt": each.prompts[0].text if each.prompts else None,
+            "answer": each.prompts[0].answer if each.prompts else None,
+        }
+        for each in inputs.held_out
+    ]
+
+
+def _first_batch(resolved: Resolved, source: DataSource) -> Sequence[Prompt]:
+    where = resolved.where("rl.data_source")
+    try:
+        prompts = list(source.next(resolved.sections.rl.groups_per_step))
+    except Exception as e:  # the user's code
+        raise ConfigError(f"{where}: next(n) raised {describe_error(e)}") from e
+    if not prompts:
+        raise ConfigError(f"{where}: next(n) returned no prompts")
+    return prompts
+
+
+async def _reward(
+    inputs: Inputs,
+    response: Response,
+    warn: Warn,
+    episode: Episode | None = None,
+    given: Sequence[str] = (),
+) -> dict[str, Any]:
+    """Score a response to the first prompt, then check the evaluation sets and the reference
+    answers. `given` names the rewards that the `episode` already has."""
+    resolved, (prompt,) = inputs.resolved, inputs.prompts(1)
+    others = [p for s in inputs.held_out if s.name and not episode for p in s.prompts[:1]]
+    episode = episode or Episode(0, [], 0, inputs.codec)
+    failures: list[str] = []
+    async with contextlib.AsyncExitStack() as stack:
+        rewards = await open_rewards(resolved, inputs.context, failures.append, given=given)
+        stack.push_async_callback(rewards.close)
+        try:
+            judged = await Judge(rewards).score(prompt, [episode], [response])
+            for prompt in others:  # their columns may differ
+                await rewards.judge(prompt, [response])
+        except RewardFailed as e:
+            where = resolved.where("rl.reward")
+            raise ConfigError(f"{where} failed on {describe_prompt(prompt)}: {e}") from e
+        if failures:
+            raise ConfigError(failures)
+        await inputs.check_reward(rewards, warn)
+    return {
+        "response": response.text,
+        "response_tokens": len(response.token_ids),
+        "reward": None if math.isnan(judged.rewards[0]) else judged.rewards[0],
+        "rewards": {
+            term.name: {
+                "reward": judged.scores[term.name][0].value,
+                "extras": judged.scores[term.name][0].extras,
+                "weight": term.weight,
+                "convention": term.function.convention,
+            }
+            for term in rewards.terms
+            if term.name in judged.scores
+        },
+    }
+
+
+def describe_rows(found: dict[str, Any]) -> str:
+    source = "numbered rows" if found["source"] == NUMBERED_ROWS else "a plug-in"
+    rows = source if found["rows"] is None else f"{found['rows']:,} rows"
+    sets = ", ".join(f"{s['name']} {s['prompts']}" for s in found["eval_sets"] if s["name"])
+    return f"{rows}, {found['eval_prompts']} prompts for evaluation" + (sets and f" ({sets})")
+
+
+def describe_reward(reward: float | None) -> str:
+    return "none (unjudged)" if reward is None else f"{reward:g}"
+
+
+def describe_tools(found: dict[str, Any]) -> str:
+    names = (tool.get("function", tool)["name"] for tool in found["tools"])
+    return preview_episode.printable(", ".join(names)) or "none"

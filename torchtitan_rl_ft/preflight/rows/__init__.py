@@ -1,0 +1,1 @@
+"""The checks that `preflight/table.py` lists. Each takes a `Start`."""

@@ -1,0 +1,86 @@
+"""Checks of what the roles need from their hosts: GPUs, memory, disk and programs."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+from torchtitan_rl_ft.config.derived.groups import engine_groups
+from torchtitan_rl_ft.config.loading.automatic import on_gpus
+from torchtitan_rl_ft.engines.launch import check_model_folder, interpreter_problem
+from torchtitan_rl_ft.host.gpus import visible_gpus
+from torchtitan_rl_ft.job import transport as job_transport
+from torchtitan_rl_ft.job.session import Session
+from torchtitan_rl_ft.journal.checkpoints import NOT_PINNABLE
+from torchtitan_rl_ft.planning.fit import shortfalls
+from torchtitan_rl_ft.planning.job_plan import JobPlan
+from torchtitan_rl_ft.preflight import checks, host_check
+from torchtitan_rl_ft.preflight.devices import require_gpus
+from torchtitan_rl_ft.preflight.findings import Finding, fact, refusal, warning
+from torchtitan_rl_ft.preflight.start import Command, Start
+from torchtitan_rl_ft.weights.transports.choice import small_memory_warning
+
+
+def gpu_count(start: Start) -> None:
+    require_gpus(start.job.sections, start.role)
+
+
+def process_group(start: Start) -> Iterator[Finding]:
+    if start.role in (None, "trainer"):
+        yield from map(refusal, checks.check_trainer_host(start.job))
+
+
+def memory(start: Start) -> Iterator[Finding]:
+    """Memory is only estimated, so a shortage is a warning."""
+    return map(warning, shortfalls(start.job, start.placed(), start.size))
+
+
+def cuda(start: Start) -> Iterator[Finding]:
+    """On Ray, the survey tries the GPUs of each node instead."""
+    sections = start.job.sections
+    if sections.cluster.on_ray or not (sections.job.use_gpus and visible_gpus()):
+        return
+    report = host_check.gpu_report(sections.rollout)
+    yield from map(refusal, report.problems)
+    if start.command is Command.DOCTOR and not report.problems:
+        yield fact("torch can use the GPUs")
+    yield from (Finding("toolkit", None, text) for text in report.warnings)
+
+
+def transport(start: Start) -> Iterator[Finding]:
+    """Choose the weight transport, on which the need for disk space depends."""
+    job, parameters, small = start.job, None, None
+    if not start.is_real and start.size is not None:  # the weights may not be here yet
+        parameters = start.size.published
+        small = small_memory_warning(job, parameters)
+    start.job, start.transport = job_transport.decide(job, Session(job), parameters)
+    if text := small or start.transport.warning:
+        yield warning(text)
+
+
+def capacity(start: Start) -> Iterator[Finding]:
+    return host_check.capacity_report(start.job, start.size).findings()
+
+
+def serving(start: Start) -> Iterator[Finding]:
+    """What the serving role refuses as it starts."""
+    sections = start.job.sections
+    if not JobPlan.of(sections).generates:
+        return
+    for group in engine_groups(sections.rollout):
+        if group.model and (problem := check_model_folder(Path(group.model))):
+            yield refusal(f"group {group.name}: {problem}")
+    on_ray = sections.cluster.on_ray
+    if not on_ray and (problem := interpreter_problem(sections.rollout, os.environ)):
+        yield refusal(problem)
+
+
+def trainer(start: Start) -> Iterator[Finding]:
+    """What a trainer refuses as it starts, apart from its model."""
+    job = start.job
+    if not JobPlan.of(job.sections).trains:
+        return
+    pinned = job.get("checkpoint.async_mode") == "async_with_pinned_mem"
+    if pinned and job.get("checkpoint.enable") and not on_gpus(job.values):
+        yield refusal(NOT_PINNABLE)

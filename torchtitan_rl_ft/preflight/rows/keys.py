@@ -1,0 +1,34 @@
+"""Checks of the values of a job, through the rules in `preflight/rules/`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from torchtitan_rl_ft.config.urls import url_problems
+from torchtitan_rl_ft.preflight import checks
+from torchtitan_rl_ft.preflight.findings import Finding, fact, refusal, warning
+from torchtitan_rl_ft.preflight.start import Command, Start
+
+
+def urls(start: Start) -> Iterator[Finding]:
+    return map(refusal, url_problems(start.job))
+
+
+def input_rules(start: Start) -> Iterator[Finding]:
+    return checks.check_inputs(start.job).findings()
+
+
+def rules(start: Start) -> Iterator[Finding]:
+    """On one host, `doctor` also examines a job that is invalid, unless [weights] is."""
+    job = start.job
+    if start.command is Command.DOCTOR and not job.sections.cluster.on_ray:
+        return map(refusal, checks.check_weights(job))
+    extra = [problem for rule in start.extra_rules for problem in rule(job)]
+    return map(refusal, [*checks.all_problems(start.for_rules), *extra])
+
+
+def advice(start: Start) -> Iterator[Finding]:
+    """The values that were chosen for the user, and those that look wrong."""
+    if not (start.is_real and start.job.sections.cluster.on_ray):  # its nodes may change them
+        yield from map(fact, start.job.notes)
+    yield from map(warning, checks.all_warnings(start.for_rules))

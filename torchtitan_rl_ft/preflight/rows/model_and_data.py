@@ -1,0 +1,70 @@
+"""Checks that open the model, the data or the dumps of a job."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+from torchtitan_rl_ft.config.derived.converted_model import converted_preview
+from torchtitan_rl_ft.config.derived.model_folder import model_folder, require_own_model
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.job import setup
+from torchtitan_rl_ft.planning.job_plan import JobPlan
+from torchtitan_rl_ft.preflight.findings import Finding, fact, refusal, warnings_of
+from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
+from torchtitan_rl_ft.preflight.rules.model import model_directory
+from torchtitan_rl_ft.preflight.start import Start
+
+MISSING_DATA = "missing data"
+"""The name of a refusal for the data of a job that is not set up on this host yet."""
+
+
+def build(start: Start) -> Iterator[Finding]:
+    """Build TorchTitan's config and the model without weights, as a trainer would."""
+    from torchtitan_rl_ft.preflight import deep_checks  # imports torch
+
+    name, start.size = deep_checks.run(start.job)
+    yield fact(f"model {name}: {start.size}")
+
+
+def files(start: Start) -> Iterator[Finding]:
+    """What `run` refuses as it provides the model."""
+    if start.has_model:
+        require_own_model(start.job)
+        if not start.quick:
+            setup.require_tied_head(start.job)
+    elif start.this_host:
+        yield from map(refusal, model_directory(CheckedJob(start.job, Machine(), starting=True)))
+
+
+def dumps(start: Start) -> None:
+    job = start.job
+    if start.is_real:
+        setup.require_dumps(job, model_folder(job))
+    elif start.has_model and not JobPlan.of(job.sections).generates:
+        with tempfile.TemporaryDirectory() as scratch:
+            setup.require_dumps(job, converted_preview(job, Path(scratch), required=True))
+
+
+def data(start: Start) -> Iterator[Finding]:
+    """Open the data. `check` also calls the user's code, which `run` leaves to the rollout role."""
+    job = start.job
+    if not JobPlan.of(job.sections).generates or (start.is_real and not job.sections.data.path):
+        return
+    from torchtitan_rl_ft.data.records import DataNotFound
+    from torchtitan_rl_ft.preflight import inputs  # slow to import
+
+    if start.is_real:
+        yield from warnings_of(partial(inputs.check_data, job))
+        return
+    try:
+        summary = yield from warnings_of(partial(inputs.check_inputs, job))
+    except ConfigError as e:
+        if (start.this_host and start.has_model) or not isinstance(e.__context__, DataNotFound):
+            raise
+        text = f"the data and the reward were not checked: {e.__context__}"
+        yield Finding(MISSING_DATA, False if start.this_host else None, text)
+    else:
+        yield fact(summary)

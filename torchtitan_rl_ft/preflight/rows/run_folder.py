@@ -1,0 +1,99 @@
+"""Checks of a job against its run folder, and the earlier run and serving session that it has."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+from torchtitan_rl_ft.config.derived import start_state
+from torchtitan_rl_ft.config.derived.model_folder import preview_folder, source_folder
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.host.storage import mount_warnings
+from torchtitan_rl_ft.job import resuming, setup
+from torchtitan_rl_ft.job.session import Session
+from torchtitan_rl_ft.models.hub import is_hub_name
+from torchtitan_rl_ft.preflight.findings import Finding, fact, refusal, warning
+from torchtitan_rl_ft.preflight.start import Start
+from torchtitan_rl_ft.supervisor import ray_job
+
+
+def writable(start: Start) -> Iterator[Finding]:
+    job = start.job
+    ray_job.working_directory(job)
+    if problem := _run_folder_problem(job):
+        yield refusal(problem)
+        return
+    run = job.run_folder.path
+    if job.get("checkpoint.enable") and (why := _obstacle(run / job.get("checkpoint.folder"))):
+        yield warning(f"no checkpoint can be saved: {why}: change {job.where('checkpoint.folder')}")
+    yield from map(warning, mount_warnings(run, job.sections.recovery.auto_continue_train))
+
+
+def describe_error(job: Resolved, error: OSError) -> str:
+    """The message for an error of the file system during a start."""
+    return _run_folder_problem(job) or (
+        f"run folder {job.run_folder.path}: {error.strerror or error}: {error.filename or ''}"
+    )
+
+
+def _run_folder_problem(job: Resolved) -> str | None:
+    why = _obstacle(job.run_folder.path)
+    return why and f"run folder {job.run_folder.path}: {why}: set job.dump_folder to another folder"
+
+
+def _obstacle(folder: Path) -> str | None:
+    """Why this user cannot create files in `folder`, which need not exist."""
+    existing = next(path for path in (folder, *folder.parents) if os.path.lexists(path))
+    if not os.path.isdir(existing):
+        return f"{existing} is not a directory"
+    return None if os.access(existing, os.W_OK | os.X_OK) else f"{existing} is not writable"
+
+
+def lock(start: Start) -> None:
+    setup.require_unlocked(start.job.run_folder)
+
+
+def earlier_run(start: Start) -> None:
+    """Refuse to overwrite a run, or to resume an incomplete one."""
+    job = start.job
+    # `run` learns only from the cluster whether a session is lost. `setup.prepare` asks again.
+    if not (start.is_real and job.sections.cluster.on_ray) or start_state.holds_run(job):
+        setup.decide_start(job, session_lost=start.session_lost)
+
+
+def resume(start: Start) -> Iterator[Finding]:
+    """Compare the job with the run that it resumes. `run` prints the changes as it records them."""
+    job = start.job
+    if not start_state.holds_run(job):
+        return
+    found = resuming.Resume(job)
+    if start.is_real:
+        found.check()
+        return
+    downloads = is_hub_name(job.sections.model.hf_assets_path) and not source_folder(job).exists()
+    if start.has_model and not (start.quick and downloads):
+        with tempfile.TemporaryDirectory() as scratch, contextlib.redirect_stdout(sys.stderr):
+            source = source_folder(job)
+            if not source.exists():
+                source = preview_folder(job, Path(scratch), required=True)
+            found.check(source, data="never" if start.quick else "always")
+    yield fact(f"`torchtitan run` would resume {found.position()}")
+    yield from (fact(f"it would resume with {change}") for change in found.changes())
+    yield from map(warning, found.warnings())
+
+
+def session(start: Start) -> Iterator[Finding]:
+    """Check that the job can take over a kept session."""
+    job = start.job
+    decided = setup.decide_start(job, session_lost=start.session_lost)
+    if decided is not start_state.JobStart.REATTACH:
+        return
+    record = Session(job).available()
+    setup.refuse_stranger(job.run_folder, record.serving if record else None)
+    if record is not None and not start.is_real:
+        yield fact(f"`torchtitan run` would reuse the engines of serving session {record.id}")
+        yield from map(warning, resuming.kept_session_warnings(job))

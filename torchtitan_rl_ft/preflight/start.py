@@ -1,0 +1,84 @@
+"""The input of every start check: a job, and what earlier checks have learned about it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from enum import Flag, auto
+from typing import TYPE_CHECKING
+
+import psutil
+
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.host.gpus import visible_gpus
+from torchtitan_rl_ft.job.start_warnings import StartWarnings
+from torchtitan_rl_ft.models.hub import is_hub_name
+from torchtitan_rl_ft.planning.job_plan import JobPlan
+from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.models.size import ModelSize
+    from torchtitan_rl_ft.preflight.layout import ClusterLayout
+    from torchtitan_rl_ft.weights.transports.choice import TransportChoice
+
+
+class Command(Flag):
+    PREVIEW = auto()
+    CHECK = auto()
+    DOCTOR = auto()
+    RUN = auto()
+    ROLE = auto()
+    """`run --role`, started by hand."""
+
+
+@dataclass
+class Start:
+    """A start of a job, real or only considered."""
+
+    job: Resolved
+    """Replaced by the checks that settle its layout, steps, nodes and transport."""
+
+    command: Command
+    role: str | None = None
+    quick: bool = False
+    this_host: bool = True
+    """False if `check` plans for another host or cluster."""
+
+    nodes: int | None = None
+    """The size of that cluster."""
+
+    extra_rules: Sequence[Callable[[Resolved], Iterable[str]]] = ()
+    """Rules from packages that this one must not import."""
+
+    size: ModelSize | None = None
+    cluster: ClusterLayout | None = None
+    transport: TransportChoice | None = None
+    session_lost: bool = False
+    """The recorded session ended with its cluster, so `run` would forget it."""
+
+    failed: set[str] = field(default_factory=set)
+    """The checks that refused the job, or were skipped because of one that did."""
+
+    warnings: StartWarnings = field(default_factory=StartWarnings)
+
+    @property
+    def is_real(self) -> bool:
+        return self.command in Command.RUN | Command.ROLE
+
+    @property
+    def has_model(self) -> bool:
+        """Whether the model is on this host, or can be made or fetched."""
+        model = self.job.sections.model.hf_assets_path
+        return not model or is_hub_name(model) or os.path.exists(model)
+
+    @property
+    def for_rules(self) -> CheckedJob:
+        return CheckedJob(self.job, Machine(), starting=self.is_real)
+
+    def placed(self) -> JobPlan:
+        """The roles on their host or nodes. Raises ConfigError if there are too few GPUs."""
+        if self.cluster is not None and self.cluster.plan is not None:
+            return self.cluster.plan
+        host_bytes = psutil.virtual_memory().total if self.this_host else None
+        return JobPlan.of(self.job.sections).on_host(visible_gpus(), host_bytes)
