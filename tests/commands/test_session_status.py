@@ -15,6 +15,7 @@ from session_records import HERE, session
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.commands import scale, stop, target
 from torchtitan_rl_ft.commands import status as show_status
+from torchtitan_rl_ft.config.derived.session_identity import frozen
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.job.session import Session, kept_after, living_processes
@@ -263,6 +264,15 @@ def test_a_session_of_a_living_or_unknown_job_is_not_taken(home, sleeper, host):
     with pytest.raises(ConfigError, match="belongs to the job in /runs/a"):
         mine.take_over()
     assert folder.record_file.read_bytes() == before and supervisor.poll() is None
+
+
+def test_serving_of_an_earlier_release_gets_the_keys_that_it_froze(home, sleeper, monkeypatch):
+    resolved = job(home, GOOD, "--rollout.session_id=s", "--cluster.autoscale")
+    stored, claims = frozen(resolved) | {"cluster.autoscale": True}, []
+    session(serving=ServingAt(*at(sleeper()), "", ""), frozen=stored)
+    monkeypatch.setattr(Session, "_attach", lambda _, serving, claim: claims.append(claim))
+    Session(resolved).take_over()
+    assert [claim.frozen for claim in claims] == [stored]
 
 
 def test_a_dead_session_is_forgotten_with_its_files(home):

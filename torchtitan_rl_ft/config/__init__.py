@@ -1,8 +1,10 @@
 """What a job's configuration may say. Importing it never imports torch.
 
-sections/    this package's keys, each with its type, range, default and help
+sections/    this package's keys, each with its type, range, default, markers and help
+markers.py   the properties that a key can declare
 schema/      all keys: those of sections/, TorchTitan's and other packages'
-loading/     the command line, TOML files, and automatic values
+loading/     the command line, TOML files, conditional defaults and automatic values
+origins.py   where a value comes from
 resolve.py   command line, file, registry function and defaults, merged into a `Resolved`
 overlay.py   applies a `Resolved` to TorchTitan's trainer config
 derived/     what follows from it: engine groups, model folder, session, fresh start or resume

@@ -21,7 +21,20 @@ from torchtitan_rl_ft.config.derived.debug_mode import journaling
 from torchtitan_rl_ft.config.derived.model_folder import KEY as MODEL_KEY
 from torchtitan_rl_ft.config.derived.model_folder import model_errors, model_folder
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.markers import (
+    FIXED,
+    INITIAL_LOAD,
+    PER_START,
+    READ_ONCE_BY_SERVING,
+    SELECTS_MODEL,
+    SELECTS_OPTIMIZER,
+    SELECTS_OUTER_OPTIMIZER,
+    SELECTS_PROMPTS,
+    SHAPES_SAMPLES,
+    Flag,
+)
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.job.model_identity import model_differences
 from torchtitan_rl_ft.journal.batch_files import FOLDER_NAME, BatchFiles
 from torchtitan_rl_ft.journal.checkpoints import (
@@ -41,51 +54,6 @@ from torchtitan_rl_ft.rollout import plugins, settings
 from torchtitan_rl_ft.rollout.outdated_samples import ResumeNote, SampledWith, exceeds_seq_len
 
 REMEDY = "restore the earlier value, or set job.dump_folder to another folder"
-
-_OF_ONE_START = (
-    "job.config_file",
-    "job.dump_folder",
-    "fault_tolerance.replica_id",
-    "recovery.auto_continue_train",
-    "recovery.regenerate_batches",
-)
-_INITIAL_LOAD = "checkpoint.initial_load_"
-_IN_SAMPLES = (
-    "data.apply_chat_template",
-    "data.chat_template_kwargs",
-    "data.ignore_columns",
-    "data.system_prompt",
-    "environment.agent",
-    "environment.factory",
-    "environment.max_calls",
-    "environment.max_observation_tokens",
-    "environment.max_reply_tokens",
-    "environment.max_turns",
-    "environment.options",
-    "environment.timeout_reward",
-    "environment.tools",
-    "fault_tolerance.sync_steps",
-    "rl.advantage_function",
-    "rl.advantage_norm",
-    "rl.dynamic_sampling",
-    "rl.filter",
-    "rl.groups_per_step",
-    "rl.loss_norm",
-    "rl.mask_off_policy_prefix",
-    "rl.mask_truncated",
-    "rl.overlong_buffer_tokens",
-    "rl.overlong_penalty",
-    "rl.reward",
-    "rl.reward_weights",
-    "rl.samples_per_prompt",
-    "rollout.max_prompt_tokens",
-    "rollout.max_response_tokens",
-    "rollout.stop_token_ids",
-    "rollout.temperature",
-    "rollout.top_k",
-    "rollout.top_p",
-)
-"""Keys that have shaped the prompts, samples and batches in the journal."""
 
 _OPTIMIZER_ENTRIES = {
     "Adam": "exp_avg",
@@ -107,11 +75,12 @@ def earlier_job(resolved: Resolved) -> Resolved:
 
 def changed_keys(earlier: Resolved, resolved: Resolved) -> list[str]:
     """Leaves out the values that only follow from other keys."""
+    ignored = {*load_schema().marked(PER_START), *earlier.missing}
     return [
         key
         for key in resolved.origins
         if earlier.get(key) != resolved.get(key)
-        and key not in (*_OF_ONE_START, *earlier.missing)
+        and key not in ignored
         and (earlier.is_set(key) or resolved.is_set(key))
     ]
 
@@ -132,7 +101,7 @@ def require_same_model(earlier: Resolved, resolved: Resolved, source: Path | Non
 def kept_session_warnings(resolved: Resolved) -> Iterator[str]:
     """A session refuses most changes. It accepts these, which serving reads only as it starts."""
     for key in changed_keys(earlier_job(resolved), resolved):
-        if key.startswith(("otel.", "rollout.cleanup_timeout")):
+        if READ_ONCE_BY_SERVING in load_schema().find(key).markers:
             yield f"{resolved.where(key)} does not apply to the kept serving role"
 
 
@@ -166,6 +135,7 @@ class Resume:
             if source is not None:
                 model = job_conversion(self._job, source).preview(Path(scratch))
             problems = [*self._checkpoint_problems(model), *self._batch_problems()]
+            problems += self._refuse("a run keeps the value that it began with", FIXED)
             if data == "always" or (data == "cheap" and cheap):
                 problems += self._data_problems(model)
         if problems:
@@ -197,13 +167,13 @@ class Resume:
         groups = self._journal.unsealed_groups()
         if self._outdated or self._tempered:
             batches, groups = self._outdated[0] - 1 - saved if self._outdated else 0, 0
-        if (batches or groups) and (keys := [k for k in self._changed if k in _IN_SAMPLES]):
+        if (batches or groups) and (keys := self._marked(SHAPES_SAMPLES)):
             yield (
                 f"the change of {', '.join(keys)} applies to new samples; the journal's {batches} "
                 f"sealed batches and {groups} unsealed prompt groups are kept if they "
                 "still fit"
             )
-        unused = self._keys(_INITIAL_LOAD) if job.get("checkpoint.initial_load_path") else []
+        unused = self._marked(INITIAL_LOAD) if job.get("checkpoint.initial_load_path") else []
         if job.get("training.steps") < saved:
             unused.append("training.steps")
         for key in unused:
@@ -213,22 +183,24 @@ class Resume:
         job = self._job
         if self._checkpoint is None:
             yield from self._refuse(
-                "the journal continues from the run's initial weights", _INITIAL_LOAD
+                "the journal continues from the run's initial weights", INITIAL_LOAD
             )
             return
         (path, marker), ft = self._checkpoint, job.sections.fault_tolerance
         if marker.model != config_digest(read_hf_config(model), job.get("model.flavor")):
-            yield from self._refuse(f"checkpoint {path} belongs to another model", "model.")
-        if self._keys("optimizer.", "recovery.save_optimizer") and _lacks_optimizer(path, job):
-            keys = ("optimizer.name", "optimizer.param_groups", "recovery.save_optimizer")
-            yield from self._refuse(f"checkpoint {path} has no state for this optimizer", *keys)
+            yield from self._refuse(f"checkpoint {path} belongs to another model", SELECTS_MODEL)
+        if self._marked(SELECTS_OPTIMIZER) and _lacks_optimizer(path, job):
+            yield from self._refuse(
+                f"checkpoint {path} has no state for this optimizer", SELECTS_OPTIMIZER
+            )
         if (
             ft.semi_sync_method == "diloco"
             and ft.outer_momentum
             and "outer_optimizer" not in marker.parts
         ):
-            keys = ("fault_tolerance.semi_sync_method", "fault_tolerance.outer_momentum")
-            yield from self._refuse(f"checkpoint {path} has no outer momentum", *keys)
+            yield from self._refuse(
+                f"checkpoint {path} has no outer momentum", SELECTS_OUTER_OPTIMIZER
+            )
 
     def _batch_problems(self) -> Iterator[str]:
         """Sealed batches after the checkpoint are trained with this job's settings."""
@@ -280,18 +252,20 @@ class Resume:
         try:
             source.load_state_dict(json.loads(cursor))
         except (ValueError, KeyError, TypeError) as e:  # the position of another source
-            keys = self._keys("data.", "rl.data_source", "rl.seed", "rl.eval_prompts")
-            keys += self._keys("environment.factory", "environment.agent")
+            keys = self._marked(SELECTS_PROMPTS)
             named = "data.path" if sections.data.path else "rl.data_source"
             where = ", ".join(map(self._change, keys)) or self._job.where(named)
             yield f"cannot resume with {where}: {e}"
 
-    def _refuse(self, why: str, *prefixes: str) -> Iterator[str]:
-        if keys := self._keys(*prefixes):
+    def _refuse(self, why: str, flag: Flag) -> Iterator[str]:
+        if keys := self._marked(flag):
             yield f"cannot resume with {', '.join(map(self._change, keys))}: {why}; {REMEDY}"
 
-    def _keys(self, *prefixes: str) -> list[str]:
-        return [key for key in self._changed if key.startswith(prefixes)]
+    def _marked(self, flag: Flag) -> list[str]:
+        return self._keys(*load_schema().marked(flag))
+
+    def _keys(self, *among: str) -> list[str]:
+        return [key for key in self._changed if key in among]
 
     def _change(self, key: str) -> str:
         return f"{key} = {self._job.get(key)!r} (was {self.earlier.get(key)!r})"

@@ -152,8 +152,11 @@ class Session:
         """
         if (record := self._record()) is not None and self._ended_with_its_job(record):
             self.folder.remove()
-        record, claim = self.available(), claim_of(self._resolved, self.owner)
-        if record is not None and record.serving.alive() and self._attach(record.serving, claim):
+        if (record := self.available()) is None:
+            return
+        # The values agree, but serving of an earlier release also expects those that it froze.
+        claim = replace(claim_of(self._resolved, self.owner), frozen=record.frozen)
+        if record.serving.alive() and self._attach(record.serving, claim):
             self.serving = record.serving
 
     def available(self) -> SessionRecord | None:

@@ -15,8 +15,8 @@ from typing import Any
 
 from torchtitan_rl_ft.config.derived.converted_model import converted_preview
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.loading.data_defaults import NUMBERED_ROWS
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.config.sections.rl import NUMBERED_ROWS
 from torchtitan_rl_ft.data import run_date
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.plugins.loading import describe_error

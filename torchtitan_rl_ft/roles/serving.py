@@ -20,7 +20,9 @@ from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.published import ITEM_BYTES, trained_dtype
 from torchtitan_rl_ft.config.derived.session_identity import identify
+from torchtitan_rl_ft.config.markers import GROWS_WITH_MODEL
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.engines.launch import (
     SGLangCommands,
@@ -337,14 +339,11 @@ async def _until_stopped(
         raise
 
 
-KEYS = ("rollout.install_timeout_s", "weights.fetch_timeout_s")
-
-
 def with_scaled_limits(resolved: Resolved) -> Resolved:
     """The job as serving runs it. Values that were set stay as they are. The result must not
     identify a session, which compares these keys between jobs."""
     largest = stored_parameters(model_folder(resolved)) * ITEM_BYTES[trained_dtype(resolved)]
-    for key in KEYS:
+    for key in load_schema().marked(GROWS_WITH_MODEL):
         if resolved.origins[key].is_default:
             limit_s = scaled_s(resolved.get(key), largest)
             resolved = resolved.with_choice(key, limit_s, "for the size of the model")

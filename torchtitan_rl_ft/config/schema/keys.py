@@ -19,16 +19,18 @@ from torchtitan_rl_ft.config.errors import ConfigError, near_miss
 from torchtitan_rl_ft.config.markers import (
     Alias,
     Automatic,
+    Computed,
     Flag,
     Marker,
     Needs,
     Refused,
+    Supplied,
     Unused,
     markers_of_section,
 )
 from torchtitan_rl_ft.config.ranges import Range
 from torchtitan_rl_ft.config.schema.titan_markers import TITAN_MARKERS
-from torchtitan_rl_ft.config.schema.value_types import ValueType
+from torchtitan_rl_ft.config.schema.value_types import ValueType, WrongValue
 from torchtitan_rl_ft.config.sections import Sections
 
 ENTRY_POINT_GROUP = "torchtitan_rl_ft.sections"
@@ -145,21 +147,23 @@ def load_schema() -> Schema:
             raise ConfigError(f"section [{point.name}]: {point.value} is not a dataclass")
         sections[point.name] = section_of(point.name, cls)
     schema = Schema(sections)
-    _check_references(schema)
+    _check_markers(schema)
     return schema
 
 
-def _check_references(schema: Schema) -> None:
-    """Raises ConfigError if a marker names an unknown key, or an alias hides a key."""
+def _check_markers(schema: Schema) -> None:
+    """Raises ConfigError if a marker names an unknown key, hides one, or has a wrong value."""
     for key, marker in schema.markers(Marker):
         try:
+            if isinstance(marker, Supplied) and not isinstance(marker.value, Computed):
+                key.type.accept(marker.value)
             if isinstance(marker, Unused | Refused | Automatic):
                 schema.find(marker.condition.cause)
             elif isinstance(marker, Needs):
                 schema.find(marker.path)
             elif isinstance(marker, Alias) and marker.name in schema.sections[key.section].keys:
                 raise ConfigError(f"its alias {marker.name} is the name of a key")
-        except ConfigError as e:
+        except (ConfigError, WrongValue) as e:
             raise ConfigError(f"the declaration of {key.path}: {e}") from None
 
 

@@ -36,7 +36,7 @@ _ENABLE, _METHOD = "fault_tolerance.enable", "fault_tolerance.semi_sync_method"
 _OFF = when(_ENABLE, False)
 _SEMI_SYNC_ONLY = Refused(
     Condition(
-        _METHOD, "no semi_sync_method", lambda job: job.get(_ENABLE) and job.get(_METHOD) is None
+        _METHOD, "semi_sync_method unset", lambda job: job.get(_ENABLE) and job.get(_METHOD) is None
     )
 )
 _DILOCO_ONLY = Refused(when(_METHOD, "local_sgd"))
