@@ -95,7 +95,7 @@ class RecoverySection:
     standby_groups: Annotated[PositiveInt, Refused(unless("recovery.standby", "spare"))] = 1
     """Number of standby groups, with standby = "spare"."""
 
-    # Early exit (names and defaults as in Primus) ---------------------------------------
+    # Early exit (names and defaults of the Primus training framework) -------------------
     exit_signal_handler: bool = False
     """On SIGTERM, save at the next step boundary and exit with code 75, which asks the scheduler to
     requeue the job (docs/schedulers.md). False: SIGTERM stops the job immediately."""
@@ -119,7 +119,7 @@ class RecoverySection:
     disable_last_saving: bool = False
     """Skip the checkpoint after the final step. An early exit still saves."""
 
-    # Hang detection (names and defaults as in Primus) -----------------------------------
+    # Hang detection (names and defaults of the Primus training framework) ---------------
     enable_ft_package: bool = False
     """Turn on per-phase timeouts: phase_timeouts and calc_ft_timeouts. phase_timeout_s and
     rank_silence_timeout_s apply either way."""
@@ -158,7 +158,7 @@ class RecoverySection:
     """In-process restarts of a rank allowed within role_restart_window_s. After that its process
     exits and is restarted."""
 
-    # Numeric guards (names and defaults as in Primus) -----------------------------------
+    # Numeric guards (names and defaults of the Primus training framework) ---------------
     logprob_tolerance: NonNegativeFloat = 0.0
     """Refuse a model whose log-probs on the first batch differ by more than this on average,
     between trainer and engines or between packed and separate samples (docs/models.md). 0: a limit
