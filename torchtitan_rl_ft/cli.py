@@ -24,6 +24,7 @@ from torchtitan_rl_ft.config.sections import JobSection
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
+from torchtitan_rl_ft.planning.role_types import ROLE_TYPES
 from torchtitan_rl_ft.preflight.devices import hide_unused_gpus, settle_device
 from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder, is_supervised
 from torchtitan_rl_ft.session_folder import SessionUnreadable
@@ -95,8 +96,9 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
 
 
 def role_module(role: str) -> str:
-    """The module with a role's `main`. The fault injector lives outside `roles`."""
-    return "torchtitan_rl_ft.chaos.role" if role == "chaos" else f"torchtitan_rl_ft.roles.{role}"
+    """The module with a role's `main`."""
+    module = "roles.supervisor" if role == "supervisor" else ROLE_TYPES[role].module
+    return f"torchtitan_rl_ft.{module}"
 
 
 def _role_main(role: str, resolved: Resolved, *arguments: object) -> int:
@@ -342,9 +344,9 @@ def _chaos_problems(resolved: Resolved) -> list[str]:
     chaos = resolved.sections.chaos
     if not (chaos.faults or chaos.mtbf_faults or chaos.replay):
         return []
-    from torchtitan_rl_ft.chaos import job_plan
+    from torchtitan_rl_ft.chaos import job_faults
 
-    return job_plan.problems(resolved)
+    return job_faults.problems(resolved)
 
 
 def _say(line: str) -> None:

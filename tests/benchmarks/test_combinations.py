@@ -11,7 +11,7 @@ from benchmarks.soak import summary
 from benchmarks.soak.__main__ import chosen
 from benchmarks.soak.combinations import outcome, pairwise, plan
 from benchmarks.soak.combinations.running import make_model
-from torchtitan_rl_ft.chaos import job_plan
+from torchtitan_rl_ft.chaos import job_faults
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import EventLog, Kind, read_events
 from torchtitan_rl_ft.preflight.checks import check
@@ -27,7 +27,7 @@ def problems(job, folder):
     keys = [*job.keys, *job.fault_keys, *(ON_RAY if job.has("Ray") else ())]
     keys += [f"--model.hf_assets_path={make_model(job, folder / 'model')}"]
     resolved = resolve(["--job.config_file", CONFIG, f"--job.dump_folder={folder}/run", *keys])
-    return check(resolved).problems + job_plan.problems(resolved)
+    return check(resolved).problems + job_faults.problems(resolved)
 
 
 @pytest.mark.parametrize("seed", [0, 1])

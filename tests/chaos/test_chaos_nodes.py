@@ -14,7 +14,7 @@ from config_jobs import GOOD, job
 from torchtitan_rl_ft.chaos.holds import Holds
 from torchtitan_rl_ft.chaos.injection_log import InjectionLog
 from torchtitan_rl_ft.chaos.injector import Injector
-from torchtitan_rl_ft.chaos.job_plan import why_impossible
+from torchtitan_rl_ft.chaos.job_faults import why_impossible
 from torchtitan_rl_ft.chaos.plan import parse_command
 from torchtitan_rl_ft.chaos.schedule import Schedule, keyed
 from torchtitan_rl_ft.chaos.targets import Targets

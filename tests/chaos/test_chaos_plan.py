@@ -10,7 +10,7 @@ import pytest
 from config_jobs import GOOD, job
 
 from torchtitan_rl_ft import cli
-from torchtitan_rl_ft.chaos import failing_reduce, job_plan
+from torchtitan_rl_ft.chaos import failing_reduce, job_faults
 from torchtitan_rl_ft.chaos.plan import (
     NOW,
     Fault,
@@ -221,7 +221,7 @@ def faults_of(tmp_path: Path, *lines: str, text: str = "", enable: bool = True) 
     ],
 )
 def test_faults_that_are_impossible_in_a_job(tmp_path: Path, line: str, message: str) -> None:
-    [problem] = job_plan.problems(faults_of(tmp_path, "kill engine-1 at step 1", line))
+    [problem] = job_faults.problems(faults_of(tmp_path, "kill engine-1 at step 1", line))
     assert problem.startswith(f"chaos.faults[1] = {line!r} (")
     assert "job.toml:" in problem
     assert message in problem
@@ -230,7 +230,7 @@ def test_faults_that_are_impossible_in_a_job(tmp_path: Path, line: str, message:
 @pytest.mark.parametrize("whom", ["relay-0", "any relay", "source of trainer-0"])
 def test_a_job_whose_weights_go_over_the_disk_has_no_holders(tmp_path: Path, whom: str) -> None:
     text = 'weight_transport = "disk"\n'
-    [problem] = job_plan.problems(faults_of(tmp_path, f"kill {whom} at step 1", text=text))
+    [problem] = job_faults.problems(faults_of(tmp_path, f"kill {whom} at step 1", text=text))
     assert '(rollout.weight_transport = "disk")' in problem
 
 
@@ -245,7 +245,7 @@ def test_a_job_whose_weights_go_over_the_disk_has_no_holders(tmp_path: Path, who
     ],
 )
 def test_a_debug_mode_has_fewer_victims(tmp_path: Path, mode: str, line: str) -> None:
-    [problem] = job_plan.problems(faults_of(tmp_path, line, text=mode + "\n"))
+    [problem] = job_faults.problems(faults_of(tmp_path, line, text=mode + "\n"))
     assert " runs no " in problem
 
 
@@ -286,7 +286,7 @@ def of_section(tmp_path: Path, *lines: str) -> Any:
 
 def test_faults_to_be_drawn(tmp_path: Path) -> None:
     good = of_section(tmp_path, "mtbf_s = 60.0", 'mtbf_faults = ["kill any trainer"]')
-    assert checks.check(good).problems == [] and job_plan.problems(good) == []
+    assert checks.check(good).problems == [] and job_faults.problems(good) == []
     for wrong, message in (
         (["mtbf_s = 60.0"], "has no effect with chaos.mtbf_faults = []"),
         (["mtbf_s = -1.0", 'mtbf_faults = ["kill serving"]'], "chaos.mtbf_s must not be negative"),
@@ -296,7 +296,9 @@ def test_faults_to_be_drawn(tmp_path: Path) -> None:
         assert [p for p in problems if message in p], problems
     faults = ["kill serving at step 1", "kill engine-9", "kill any standby", "kill serving"]
     listed = ", ".join(f'"{f}"' for f in faults)
-    problems = job_plan.problems(of_section(tmp_path, "mtbf_s = 60.0", f"mtbf_faults = [{listed}]"))
+    problems = job_faults.problems(
+        of_section(tmp_path, "mtbf_s = 60.0", f"mtbf_faults = [{listed}]")
+    )
     assert [p.split(" ")[0] for p in problems] == [f"chaos.mtbf_faults[{i}]" for i in range(3)]
     assert "expected no moment" in problems[0]
     assert "there is no engine-9" in problems[1] and "no standby trainer" in problems[2]

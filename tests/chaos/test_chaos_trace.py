@@ -12,8 +12,8 @@ from config_jobs import GOOD, job
 from run_events import read_jsonl
 
 from torchtitan_rl_ft import cli
-from torchtitan_rl_ft.chaos import job_plan
-from torchtitan_rl_ft.chaos.job_plan import JobFaults
+from torchtitan_rl_ft.chaos import job_faults
+from torchtitan_rl_ft.chaos.job_faults import JobFaults
 from torchtitan_rl_ft.chaos.plan import parse_action
 from torchtitan_rl_ft.chaos.schedule import Planned, Schedule, drawn, keyed
 from torchtitan_rl_ft.chaos.trace import Recorded, load, record
@@ -174,7 +174,7 @@ def test_a_file_that_is_no_trace(tmp_path: Path, text: str | None, message: str)
     file = tmp_path / "trace.json"
     if text is not None:
         file.write_text(text)
-    [problem] = job_plan.problems(job(tmp_path, GOOD + f'[chaos]\nreplay = "{file}"\n'))
+    [problem] = job_faults.problems(job(tmp_path, GOOD + f'[chaos]\nreplay = "{file}"\n'))
     assert problem.startswith(f"chaos.replay = '{file}' (")
     assert message in problem
 
@@ -183,7 +183,7 @@ def test_a_trace_of_a_larger_job(tmp_path: Path) -> None:
     lines = [event("run", 1.0, phase="start"), injected(2.0, "kill any trainer", "trainer-6")]
     (tmp_path / "events.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
     found = job(tmp_path, GOOD + f'[chaos]\nreplay = "{tmp_path / "events.jsonl"}"\n')
-    [problem] = job_plan.problems(found)
+    [problem] = job_faults.problems(found)
     assert "'kill trainer-6 after 1.000 s': there is no trainer-6 in this job" in problem
 
 
@@ -191,7 +191,7 @@ def test_a_run_does_not_repeat_itself(tmp_path: Path) -> None:
     found = job(tmp_path, GOOD + '[chaos]\nreplay = "PLACE"\n')
     own = found.run_folder.path / "events.jsonl"
     found = job(tmp_path, GOOD + f'[chaos]\nreplay = "{own}"\n')
-    [problem] = job_plan.problems(found)
+    [problem] = job_faults.problems(found)
     assert "a run cannot replay its own faults" in problem
 
 

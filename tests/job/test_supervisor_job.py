@@ -19,9 +19,9 @@ from torchtitan_rl_ft.events.log import Kind, read_events
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.job import setup as job
 from torchtitan_rl_ft.job.session import Session
+from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.run_folder import RUN_ENV, SECRET_ENV, ProcessId, RoleAddress, RunFolder
 from torchtitan_rl_ft.session_folder import Owner, ServingAt, SessionFolder, SessionRecord
-from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
 
 HARNESS = textwrap.dedent(
     """
@@ -30,7 +30,7 @@ HARNESS = textwrap.dedent(
     from torchtitan_rl_ft.job import setup as job
     from torchtitan_rl_ft.roles import supervisor
     from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
-    from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
+    from torchtitan_rl_ft.planning.role_types import RoleKind
 
     given = json.loads(sys.argv[1])
     specs = [RoleSpec(n, RoleKind(d), tuple(argv)) for n, d, argv in given["roles"]]

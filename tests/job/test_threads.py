@@ -5,6 +5,7 @@ import pytest
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.job.setup import role_specs
 from torchtitan_rl_ft.planning import threads
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.run_folder import RunFolder
 
 
@@ -30,7 +31,7 @@ def job(mode="sync", groups=2, ranks=1, engines=2, engine_args=()):
     ],
 )
 def test_ranks_that_compute_together_share_the_cores(sections, cores, trainer, engine):
-    found = [threads.threads(sections, role, cores) for role in ("trainer", "engine")]
+    found = [threads.threads(JobPlan.of(sections), role, cores) for role in ("trainer", "engine")]
     assert found == [trainer, engine]
 
 

@@ -8,7 +8,8 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.sections import EngineGroup, Sections
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
-from torchtitan_rl_ft.planning.placement import devices_needed, engine_ranks, place
+from torchtitan_rl_ft.planning.job_plan import JobPlan
+from torchtitan_rl_ft.planning.placement import engine_ranks
 from torchtitan_rl_ft.preflight.checks import check
 from torchtitan_rl_ft.supervisor.devices import TrainerDevices
 
@@ -39,6 +40,14 @@ def random_job(rng):
     return job
 
 
+def place(job, devices):
+    return JobPlan.of(job).on_host(devices)
+
+
+def held_by(plan, *types):
+    return {name: own for name, own in plan.gpus.items() if name.startswith(types)}
+
+
 def flat(roles):
     return [device for devices in roles for device in devices]
 
@@ -47,32 +56,33 @@ def test_no_device_is_given_twice_unless_colocated():
     for seed in range(500):
         rng = random.Random(seed)
         job = random_job(rng)
-        ft, needed = job.fault_tolerance, devices_needed(job)
+        ft, needed = job.fault_tolerance, JobPlan.of(job).devices_needed
         devices = rng.sample(range(200), needed + rng.choice([0, 0, 1, 7]))
         found = place(job, devices)
-        engines = flat(found.engines.values())
-        trainers = flat([*found.trainers.values(), *found.free])
+        engines = flat(held_by(found, "engine").values())
+        trainers = flat([*held_by(found, "trainer", "standby").values(), *found.room])
         assert len(set(engines)) == len(engines) and len(set(trainers)) == len(trainers), seed
         if job.rollout.placement == "colocated":
             assert set(trainers) <= set(engines), seed
         else:
             assert not set(trainers) & set(engines), seed
         spares = job.recovery.standby_groups if job.recovery.standby == "spare" else 0
-        sizes = [len(own) for own in found.trainers.values()]
+        sizes = [len(own) for own in held_by(found, "trainer", "standby").values()]
         assert sizes == [ft.ranks_per_group] * (ft.replica_groups + spares), seed
-        with pytest.raises(ConfigError, match=f"needs {needed} GPUs"):
-            place(job, devices[: needed - 1])
+        if needed > 1:  # a host without GPUs runs the job on its CPU
+            with pytest.raises(ConfigError, match=f"needs {needed} GPUs"):
+                place(job, devices[: needed - 1])
         # A job that takes over the serving session with another trainer layout:
         ft.replica_groups = ft.ranks_per_group = 1
-        assert place(job, [*devices, 200]).engines == found.engines, seed
+        assert held_by(place(job, [*devices, 200]), "engine") == held_by(found, "engine"), seed
 
 
 def test_no_gpu_is_held_twice_through_promotions_and_scaling():
     for seed in range(100):
         rng, job = random.Random(seed), Sections()
         job.recovery.standby, job.fault_tolerance.ranks_per_group = "spare", rng.randint(1, 3)
-        gpus = [Gpu(str(i)) for i in range(devices_needed(job) + rng.randint(0, 6))]
-        devices, groups = TrainerDevices(job, gpus), ["trainer-0", "trainer-1"]
+        gpus = [Gpu(str(i)) for i in range(JobPlan.of(job).devices_needed + rng.randint(0, 6))]
+        devices, groups = TrainerDevices(place(job, gpus)), ["trainer-0", "trainer-1"]
         for n in range(2, 30):
             if (dice := rng.random()) < 0.4:
                 devices.promote("standby-0", rng.choice(groups))
@@ -92,7 +102,7 @@ def test_no_gpu_is_held_twice_through_promotions_and_scaling():
 def test_a_debug_mode_needs_devices_for_its_half_only(mode, roles):
     job = resolve(["--job.config_file", "rl_ft.toml", "--rollout.debug_mode", mode]).sections
     found = place(job, "ab")
-    assert {name.partition("-")[0] for name in found.engines | found.trainers} == roles
+    assert {name.partition("-")[0] for name in found.gpus} == roles
 
 
 def problems(*argv):
@@ -103,8 +113,8 @@ def test_trainers_avoid_an_engine_that_the_user_has_pinned():
     argv = ["--rollout.engines", "1", "--rollout.engine_args", '["--base-gpu-id", "2"]']
     assert problems(*argv) == []
     found = place(resolve(["--job.config_file", "rl_ft.toml", *argv]).sections, "abc")
-    assert found.engines == {"engine-0": ("c",)}
-    assert found.trainers == {"trainer-0": ("b",), "trainer-1": ("a",)}
+    assert held_by(found, "engine") == {"engine-0": ("c",)}
+    assert held_by(found, "trainer", "standby") == {"trainer-0": ("b",), "trainer-1": ("a",)}
 
 
 @pytest.mark.parametrize(

@@ -20,11 +20,12 @@ from torchtitan_rl_ft.job.setup import role_specs
 from torchtitan_rl_ft.liveness.loop_beats import beating
 from torchtitan_rl_ft.liveness.phase_file import PhaseRecord, records
 from torchtitan_rl_ft.liveness.phase_limits import PhaseLimits
+from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.roles import inspector
 from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
 from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, LearnedLimits
-from torchtitan_rl_ft.supervisor.lifecycle import Action, RoleKind, after_exit
+from torchtitan_rl_ft.supervisor.lifecycle import Action, after_exit
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 
 FAKE = Path(__file__).parents[1] / "fakes" / "watched_rank.py"

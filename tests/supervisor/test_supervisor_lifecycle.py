@@ -5,7 +5,8 @@ from restart_cases import failed_at
 
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.process import describe
-from torchtitan_rl_ft.supervisor.lifecycle import Action, RoleKind, after_exit
+from torchtitan_rl_ft.planning.role_types import RoleKind
+from torchtitan_rl_ft.supervisor.lifecycle import Action, after_exit
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits
 
 LIMITS = RestartLimits(max_restarts=3, window_s=100.0, backoff_s=1.0, backoff_max_s=3.0)

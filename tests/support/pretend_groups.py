@@ -12,6 +12,8 @@ from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.local_folder import local_mirror
 from torchtitan_rl_ft.liveness import epochs
+from torchtitan_rl_ft.planning.job_plan import JobPlan
+from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor import crowding
 from torchtitan_rl_ft.supervisor import process as supervised
@@ -20,7 +22,6 @@ from torchtitan_rl_ft.supervisor.launchers import ray_launcher
 from torchtitan_rl_ft.supervisor.launchers.base import Needs
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 from torchtitan_rl_ft.supervisor.launchers.mirror import RunMirror
-from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits
 from torchtitan_rl_ft.supervisor.role import Cluster, Job, Role
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
@@ -70,7 +71,7 @@ async def groups_on(
         limits=RestartLimits(9, 60.0, backoff_s=0.0),
         cleanup_timeout_s=5.0,
         standbys=Standbys(folder, events),
-        devices=TrainerDevices(Sections(), ()),
+        devices=TrainerDevices(JobPlan.of(Sections())),
     )
     roles = [Role(RoleSpec(f"trainer-{n}", RoleKind.WORKER, argv), job) for n in range(count)]
     job.roles = {role.name: role for role in roles}

@@ -16,13 +16,14 @@ HARNESS = textwrap.dedent(
     from torchtitan_rl_ft.config.sections import Sections
     from torchtitan_rl_ft.events.log import EventLog
     from torchtitan_rl_ft.host.gpus import Gpu
+    from torchtitan_rl_ft.planning.job_plan import JobPlan
     from torchtitan_rl_ft.supervisor.devices import TrainerDevices
     from torchtitan_rl_ft.host import process
     from torchtitan_rl_ft.supervisor.job_supervisor import JobSupervisor
     from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
     from torchtitan_rl_ft.supervisor.role import Job
     from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
-    from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
+    from torchtitan_rl_ft.planning.role_types import RoleKind
     from torchtitan_rl_ft.supervisor.minimums import Minimums
     from torchtitan_rl_ft.supervisor.restarts import RestartLimits
     from torchtitan_rl_ft.supervisor.exits import GracefulExit
@@ -51,7 +52,7 @@ HARNESS = textwrap.dedent(
             ),
             cleanup_timeout_s=job.get("cleanup_timeout_s", 6.0),
             graceful=graceful,
-            devices=TrainerDevices(sections, gpus),
+            devices=TrainerDevices(JobPlan.of(sections).on_host(gpus)),
             standbys=Standbys(
                 folder, events, settle_timeout_s=job.get("settle_timeout_s", 60.0)
             ),

@@ -13,7 +13,7 @@ from typing import Any
 
 from torchtitan_rl_ft.chaos import trace
 from torchtitan_rl_ft.chaos.injection_log import InjectionLog
-from torchtitan_rl_ft.chaos.job_plan import why_impossible
+from torchtitan_rl_ft.chaos.job_faults import why_impossible
 from torchtitan_rl_ft.chaos.plan import Fault, FaultInvalid, parse_command
 from torchtitan_rl_ft.chaos.role import NAME, job_injector
 from torchtitan_rl_ft.chaos.schedule import Schedule, keyed

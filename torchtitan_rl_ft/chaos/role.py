@@ -14,7 +14,7 @@ from torchtitan_rl_ft.chaos import disk, engine_wrapper, failing_reduce
 from torchtitan_rl_ft.chaos.holds import Holds
 from torchtitan_rl_ft.chaos.injection_log import InjectionLog
 from torchtitan_rl_ft.chaos.injector import Injector
-from torchtitan_rl_ft.chaos.job_plan import JobFaults, numbered
+from torchtitan_rl_ft.chaos.job_faults import JobFaults, numbered
 from torchtitan_rl_ft.chaos.schedule import Schedule
 from torchtitan_rl_ft.chaos.targets import Targets
 from torchtitan_rl_ft.config.origins import Origin, Source

@@ -12,8 +12,9 @@ from torchtitan_rl_ft.config.loading.command_line import Override, split_overrid
 from torchtitan_rl_ft.config.loading.toml_file import shipped
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
+from torchtitan_rl_ft.planning.role_types import ROLE_TYPES
 
-ROLES = ("lighthouse", "serving", "rollout", "trainer", "inspector", "chaos")
+ROLES = tuple(role.name for role in ROLE_TYPES.values() if role.module)
 
 PINNED_LIBRARIES = ("torch", "torchtitan", "torchft", "sglang")
 

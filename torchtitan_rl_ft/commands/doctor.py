@@ -24,6 +24,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.ports import free_of
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.preflight import host_check, table
 from torchtitan_rl_ft.preflight.findings import Finding
 from torchtitan_rl_ft.preflight.start import Command, Start
@@ -82,7 +83,7 @@ def examine(resolved: Resolved) -> Iterator[Finding]:
     yield files(resolved)
     for check in of_machine:
         yield from table.findings(start, check)
-    if resolved.sections.cluster.on_ray:  # weights travel between the nodes, not on this host
+    if JobPlan.of(resolved.sections).on_cluster:  # weights do not travel on this host
         return
     tried = probe(weights)
     yield from transports(resolved, tried)

@@ -24,6 +24,7 @@ from torchtitan_rl_ft.job.setup import trainer_spec
 from torchtitan_rl_ft.journal.messages import LeaveRequest
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.planning.job_plan import JobPlan
+from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.rpc.client import (
     Answer,
@@ -38,7 +39,6 @@ from torchtitan_rl_ft.supervisor.autoscaling import keep_requested
 from torchtitan_rl_ft.supervisor.crowding import warn_of_crowding
 from torchtitan_rl_ft.supervisor.job_supervisor import JobSupervisor
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
-from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
 from torchtitan_rl_ft.supervisor.role import Role
 from torchtitan_rl_ft.supervisor.role_spec import replica_id
 

@@ -15,7 +15,6 @@ from pathlib import Path
 from torchtitan_rl_ft import files
 from torchtitan_rl_ft.config.derived import start_state
 from torchtitan_rl_ft.config.derived.converted_model import job_conversion
-from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.model_folder import (
     converted_folder,
     has_trainers,
@@ -33,11 +32,12 @@ from torchtitan_rl_ft.job import resuming, transport
 from torchtitan_rl_ft.job.model_identity import record_model
 from torchtitan_rl_ft.job.session import SERVING, Session
 from torchtitan_rl_ft.job.start_warnings import StartWarnings
+from torchtitan_rl_ft.planning.job_plan import JobPlan, RoleSet
+from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.planning.threads import thread_env
 from torchtitan_rl_ft.rollout.evaluation.series import close_unlisted_series
 from torchtitan_rl_ft.run_folder import RUN_ENV, SECRET_ENV, STANDBY_ENV, RunFolder
 from torchtitan_rl_ft.session_folder import ServingAt, SessionUnreadable
-from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 from torchtitan_rl_ft.weights.initial import check_tied_head
 
@@ -172,7 +172,7 @@ def prepare(
     Raises ConfigError if the state of the folder or session forbids a start, and OSError.
     """
     folder, warnings = resolved.run_folder, warnings or StartWarnings()
-    if resolved.sections.cluster.on_ray and (problem := sharing_problem(folder.path)):
+    if JobPlan.of(resolved.sections).on_cluster and (problem := sharing_problem(folder.path)):
         raise ConfigError(problem)
     warnings.add(*mount_warnings(folder.path, resolved.sections.recovery.auto_continue_train))
     start = decide_start(resolved)
@@ -250,7 +250,7 @@ def _compare_with_record(resolved: Resolved) -> None:
 
 def require_dumps(resolved: Resolved, model: Path) -> None:
     """Check the dumps that train_only needs, before anything starts. Raises ConfigError."""
-    if debug_mode(resolved.sections.rollout) is not DebugMode.TRAIN_ONLY:
+    if JobPlan.of(resolved.sections).generates:
         return
     from torchtitan_rl_ft.journal.dump_files import DumpInvalid
     from torchtitan_rl_ft.rollout import settings  # only this mode needs a tokenizer
@@ -297,57 +297,29 @@ def refuse_stranger(folder: RunFolder, of_session: ServingAt | None) -> None:
 
 def role_specs(sections: Sections, folder: RunFolder) -> list[RoleSpec]:
     """The roles that `torchtitan run` keeps up, each as its own command."""
-    groups = range(sections.fault_tolerance.replica_groups)
-    trainers = [trainer_spec(sections, folder, g) for g in groups]
-    mode = debug_mode(sections.rollout)
-    specs = [_spec(folder, "rollout", "rollout", RoleKind.DRIVER)]
-    if mode is not DebugMode.TRAIN_ONLY:
-        serving = _spec(folder, "serving", "serving", RoleKind.SERVICE)
-        specs.insert(0, replace(serving, env=thread_env(sections, "engine")))
-    if mode is not DebugMode.ROLLOUT_ONLY:
-        specs += [*trainers, *_standby_specs(sections, folder)]
-        if sections.fault_tolerance.enable:
-            specs.insert(0, _spec(folder, "lighthouse", "lighthouse", RoleKind.SERVICE))
-    if sections.recovery.run_workload_inspector_server:
-        specs.append(_spec(folder, "inspector", "inspector", RoleKind.HELPER))
-    if sections.chaos.enable:
-        specs.append(_spec(folder, "chaos", "chaos", RoleKind.SERVICE))
-    return specs
+    plan = JobPlan.of(sections)
+    supervised = (roles for roles in plan.sets if roles.type.kind)
+    return [_spec(plan, roles, n, folder) for roles in supervised for n in roles.numbers]
 
 
 def trainer_spec(sections: Sections, folder: RunFolder, replica_id: int) -> RoleSpec:
-    keys: list[str | int] = ["--fault_tolerance.replica_id", replica_id]
-    spec = _spec(folder, f"trainer-{replica_id}", "trainer", RoleKind.WORKER, keys)
-    return replace(spec, env=thread_env(sections, "trainer"))
+    """A replica group, which may be one that `torchtitan scale` adds."""
+    plan = JobPlan.of(sections)
+    return _spec(plan, plan.trainers, replica_id, folder)
 
 
-def _standby_specs(sections: Sections, folder: RunFolder) -> list[RoleSpec]:
-    """Trainer processes that wait to replace a lost group."""
-    recovery = sections.recovery
-    spare = recovery.standby == "spare"
-    # On Ray a process cannot change its devices, so the group itself starts on an engine's.
-    if recovery.standby == "none" or (sections.cluster.on_ray and not spare):
-        return []
-    form, count = ("built", recovery.standby_groups) if spare else ("imported", 1)
-    return [
-        replace(
-            _spec(folder, f"standby-{n}", "trainer", RoleKind.STANDBY),
-            env={**thread_env(sections, "trainer"), STANDBY_ENV: f"standby-{n}:{form}"},
-        )
-        for n in range(count)
-    ]
-
-
-def _spec(
-    folder: RunFolder,
-    name: str,
-    role: str,
-    kind: RoleKind,
-    overrides: list[str | int] | None = None,
-) -> RoleSpec:
-    command = [sys.executable, "-m", "torchtitan_rl_ft", "run", "--role", role]
-    command += ["--run-folder", str(folder.path), *map(str, overrides or [])]
-    return RoleSpec(name, kind, tuple(command))
+def _spec(plan: JobPlan, roles: RoleSet, number: int, folder: RunFolder) -> RoleSpec:
+    name, kind, threads = roles.name(number), roles.type.kind, roles.type.threads
+    assert kind is not None
+    program = plan.replaced_by(roles).type if roles.standby else roles.type
+    command = [sys.executable, "-m", "torchtitan_rl_ft", "run", "--role", program.name]
+    command += ["--run-folder", str(folder.path)]
+    if kind is RoleKind.WORKER:
+        command += ["--fault_tolerance.replica_id", str(number)]
+    env = thread_env(plan, threads) if threads else {}
+    if roles.standby:  # without devices, it cannot build its model yet
+        env[STANDBY_ENV] = f"{name}:{'built' if roles.ranks else 'imported'}"
+    return RoleSpec(name, kind, tuple(command), env=env)
 
 
 def role_env(

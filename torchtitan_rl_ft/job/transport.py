@@ -5,6 +5,7 @@ from __future__ import annotations
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job.session import Session
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.weights.server.leftovers import remove_leftovers, user_memory
 from torchtitan_rl_ft.weights.transports.choice import TransportChoice, TransportUnavailable, choose
 
@@ -22,12 +23,12 @@ def decide(
 ) -> tuple[Resolved, TransportChoice]:
     """The job with "auto" replaced by a transport, and the reason for it. Raises ConfigError if
     "nixl" is configured and cannot be used."""
-    wanted, on_ray = resolved.sections.rollout.weight_transport, resolved.sections.cluster.on_ray
+    wanted, plan = resolved.sections.rollout.weight_transport, JobPlan.of(resolved.sections)
     in_use = session.transport_in_use() if wanted != "disk" else None
     if in_use == "disk":
         reason = f"the kept session {session.folder.id} has no weight servers"
-        if wanted == "nixl" or on_ray:
-            remedy = f"stop it first, or use {'disk' if on_ray else 'auto'}"
+        if wanted == "nixl" or plan.on_cluster:
+            remedy = f"stop it first, or use {'disk' if plan.on_cluster else 'auto'}"
             raise ConfigError(f"{resolved.where(KEY)}: {reason}: {remedy}")
         choice = TransportChoice("disk", reason)
     elif in_use == "nixl":  # no checks: its servers already occupy the memory and the ports

@@ -41,8 +41,10 @@ class RoleSet:
 
     @property
     def names(self) -> tuple[str, ...]:
-        name = self.type.name
-        return tuple(f"{name}-{n}" if self.type.numbered else name for n in self.numbers)
+        return tuple(map(self.name, self.numbers))
+
+    def name(self, number: int) -> str:
+        return f"{self.type.name}-{number}" if self.type.numbered else self.type.name
 
     @property
     def ranks_per_node(self) -> int:

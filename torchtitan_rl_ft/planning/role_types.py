@@ -52,6 +52,9 @@ class RoleType:
     ranks: Callable[[Sections], int] = lambda _: 0
     """The devices that each role holds."""
 
+    threads: Literal["trainer", "engine"] | None = None
+    """The ranks that it starts, which share the host's cores. Other roles get one thread."""
+
     def runs_in(self, mode: DebugMode) -> bool:
         return {None: True, "training": mode.trains, "generation": mode.generates}[self.stage]
 
@@ -73,7 +76,7 @@ _IN_START_ORDER = (
         count=lambda s: s.fault_tolerance.enable,
         absent="fault_tolerance.enable = false",
     ),
-    RoleType("serving", RoleKind.SERVICE, "roles.serving", stage="generation"),
+    RoleType("serving", RoleKind.SERVICE, "roles.serving", stage="generation", threads="engine"),
     RoleType(
         "gateway",
         stage="generation",
@@ -91,6 +94,7 @@ _IN_START_ORDER = (
         count=lambda s: s.fault_tolerance.replica_groups,
         numbered=True,
         ranks=lambda s: s.fault_tolerance.ranks_per_group,
+        threads="trainer",
     ),
     RoleType(
         "standby",
@@ -100,6 +104,7 @@ _IN_START_ORDER = (
         absent='recovery.standby = "{s.recovery.standby}"',
         numbered=True,
         ranks=lambda s: s.fault_tolerance.ranks_per_group * (s.recovery.standby == "spare"),
+        threads="trainer",
     ),
     RoleType(
         "inspector",
@@ -132,6 +137,3 @@ _IN_START_ORDER = (
 )
 
 ROLE_TYPES = {role.name: role for role in _IN_START_ORDER}
-
-ROLE_MODULES = {r.name: f"torchtitan_rl_ft.{r.module}" for r in _IN_START_ORDER if r.module}
-"""The choices of `torchtitan run --role`."""

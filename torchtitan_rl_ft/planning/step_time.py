@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
-from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.derived.published import ITEM_BYTES
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.size import ModelSize
@@ -40,13 +39,13 @@ def step_time(
 ) -> StepTime | None:
     """None unless the job has trainers, and starts all its engines itself. On a cluster, `nodes`
     has those of each role."""
-    rl, rollout, ft = job.sections.rl, job.sections.rollout, job.sections.fault_tolerance
+    plan, rl, rollout = JobPlan.of(job.sections), job.sections.rl, job.sections.rollout
     engines = []
-    for group in engine_groups(rollout):
-        if group.role in ("regular", "decode"):
+    for roles in plan.engines:
+        if (group := roles.group) and group.role in ("regular", "decode"):
             engine = memory.engine(job, group, model, on_gpu=True)
-            engines += [engine] * engine.options.sharding.copies * group.engines
-    if not engines or rollout.external_urls or not JobPlan.of(job.sections).publishes:
+            engines += [engine] * engine.options.sharding.copies * roles.count
+    if not engines or rollout.external_urls or not plan.publishes:
         return None
     samples = rl.groups_per_step * rl.samples_per_prompt
     prompt, response = FILL * rollout.max_prompt_tokens, FILL * rollout.max_response_tokens
@@ -57,7 +56,7 @@ def step_time(
     passes += (job.get("activation_checkpoint.mode") == "full") + (rl.kl_coef > 0)
     passes += 1 - 1 / rl.updates_per_batch  # the old log-probs of the later updates
     flops = 2 * model.used_by(1) * passes * samples * (prompt + response)
-    ranks = ft.replica_groups * ft.ranks_per_group
+    ranks = plan.trainers.total_ranks
     transfer_s = _transfer_s(job, model, nodes or {})
     return StepTime(len(speeds) / sum(speeds), flops / (ranks * FLOPS), transfer_s)
 

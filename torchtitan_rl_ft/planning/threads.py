@@ -9,9 +9,7 @@ from typing import Literal
 
 import psutil
 
-from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
-from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.planning.placement import engine_devices
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 
 Role = Literal["trainer", "engine"]
 
@@ -21,27 +19,23 @@ MAX_THREADS = 16
 CGROUP = Path("/sys/fs/cgroup")
 
 
-def thread_env(sections: Sections, role: Role) -> dict[str, str]:
+def thread_env(plan: JobPlan, role: Role) -> dict[str, str]:
     """The variables for the processes of `role`. The user's OMP_NUM_THREADS wins. So does the
     default of one thread on Ray, where the head's cores say nothing about the nodes'."""
-    if "OMP_NUM_THREADS" in os.environ or sections.cluster.on_ray:
+    if "OMP_NUM_THREADS" in os.environ or plan.on_cluster:
         return {}
     return {
-        "OMP_NUM_THREADS": str(threads(sections, role, usable_cores())),
+        "OMP_NUM_THREADS": str(threads(plan, role, usable_cores())),
         # By default an idle thread spins for milliseconds, on a core that another role needs.
         "GOMP_SPINCOUNT": os.environ.get("GOMP_SPINCOUNT", "10000"),
     }
 
 
-def threads(sections: Sections, role: Role, cores: int) -> int:
+def threads(plan: JobPlan, role: Role, cores: int) -> int:
     """Divide the cores among the ranks that compute at the same time. In sync mode, trainers and
     engines take turns, so each stage has all of them."""
-    ft, mode = sections.fault_tolerance, debug_mode(sections.rollout)
-    ranks = {
-        "trainer": 0 if mode is DebugMode.ROLLOUT_ONLY else ft.replica_groups * ft.ranks_per_group,
-        "engine": 0 if mode is DebugMode.TRAIN_ONLY else engine_devices(sections.rollout),
-    }
-    busy = ranks[role] if sections.rl.mode == "sync" else sum(ranks.values())
+    ranks = plan.active_ranks
+    busy = ranks[role] if plan.sections.rl.mode == "sync" else sum(ranks.values())
     return max(1, min(MAX_THREADS, cores // max(1, busy)))
 
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 
-from torchtitan_rl_ft.config.derived.groups import slot_groups
+from torchtitan_rl_ft.config.derived.debug_mode import DebugMode
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.automatic import on_gpus
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.host.gpus import ON_GPUS_ENV, only, visible_gpus
-from torchtitan_rl_ft.planning.placement import devices_needed, engine_positions, place
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 
 
 def hide_unused_gpus(sections: Sections) -> str | None:
@@ -29,15 +29,16 @@ def settle_device(job: Resolved) -> None:
 
 def require_gpus(sections: Sections, role: str | None) -> None:
     """Raises ConfigError if some GPUs are visible, but too few for `role` (None: the whole job)."""
-    if sections.cluster.on_ray or not (gpus := visible_gpus()):
+    plan = JobPlan.of(sections)
+    if plan.on_cluster or not (gpus := visible_gpus()):
         return
     if role is None:
-        place(sections, gpus)
+        plan.on_host(gpus)
     elif role == "trainer":
         trainer_env(sections)
     elif role == "serving":
-        slots = range(len(slot_groups(sections.rollout)))
-        needed = max((engine_positions(sections.rollout, s).stop for s in slots), default=0)
+        # Serving starts its engines in any mode.
+        needed = JobPlan.of(sections, DebugMode.NONE).engine_reach
         if needed > len(gpus):
             raise ConfigError(
                 f"the engines need {needed} GPUs but serving has {len(gpus)}: lower rollout.engines"
@@ -48,12 +49,13 @@ def trainer_env(sections: Sections) -> dict[str, str]:
     """Selects the GPUs of a replica group that is started by hand. If it sees one for each rank,
     they are its own. Otherwise it shares the host with the whole job. Raises ConfigError."""
     gpus, ft = visible_gpus(), sections.fault_tolerance
-    if sections.cluster.on_ray or len(gpus) in (0, ft.ranks_per_group):
+    plan = JobPlan.of(sections)
+    if plan.on_cluster or len(gpus) in (0, plan.trainers.ranks):
         return {}
-    name, needed = f"trainer-{ft.replica_id}", devices_needed(sections)
-    if len(gpus) < needed or not (own := place(sections, gpus).trainers.get(name)):
+    name, needed = plan.trainers.name(ft.replica_id), plan.devices_needed
+    if len(gpus) < needed or not (own := plan.on_host(gpus).gpus.get(name)):
         raise ConfigError(
             f"{name} sees {len(gpus)} GPUs: set CUDA_VISIBLE_DEVICES to its own "
-            f"{ft.ranks_per_group}, or to the {needed} of the whole job"
+            f"{plan.trainers.ranks}, or to the {needed} of the whole job"
         )
     return only(own)

@@ -11,16 +11,15 @@ from collections import defaultdict
 from pathlib import Path
 from shutil import disk_usage
 
-from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
-from torchtitan_rl_ft.config.derived.groups import slot_groups
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.config.sections import RolloutSection, Sections
+from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.engines import environment
 from torchtitan_rl_ft.host import open_files, process
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.planning.disk import DiskUse, disk_uses
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.planning.text import amount, itemized
 from torchtitan_rl_ft.preflight.checks import CheckReport
 
@@ -34,17 +33,17 @@ OTHER_FILES = 256
 """An allowance for a role's logs, pipes and control connections."""
 
 
-def gpu_report(rollout: RolloutSection) -> CheckReport:
+def gpu_report(sections: Sections) -> CheckReport:
     """Whether trainers and engines can use this host's visible GPUs, if there are any."""
     if not visible_gpus():
         return CheckReport([], [])
-    mode, python = debug_mode(rollout), rollout.engine_python
-    has_engines = bool(slot_groups(rollout)) and mode is not DebugMode.TRAIN_ONLY
+    plan, python = JobPlan.of(sections), sections.rollout.engine_python
+    has_engines = plan.count("engine") > 0
     problem = warning = None
-    if mode is not DebugMode.ROLLOUT_ONLY and (python or not has_engines):
+    if plan.trains and (python or not has_engines):
         problem, _ = _probe(sys.executable, colocated=False)
     if has_engines and not problem:
-        problem, cuda = _probe(python or sys.executable, colocated=rollout.placement == "colocated")
+        problem, cuda = _probe(python or sys.executable, colocated=plan.colocated)
         if python:
             problem = problem and f"with rollout.engine_python = {python!r}, {problem}"
         elif not (problem := problem or environment.host_problem(python)) and cuda:

@@ -76,9 +76,13 @@ class Start:
     def for_rules(self) -> CheckedJob:
         return CheckedJob(self.job, Machine(), starting=self.is_real)
 
+    @property
+    def plan(self) -> JobPlan:
+        return JobPlan.of(self.job.sections)
+
     def placed(self) -> JobPlan:
         """The roles on their host or nodes. Raises ConfigError if there are too few GPUs."""
         if self.cluster is not None and self.cluster.plan is not None:
             return self.cluster.plan
         host_bytes = psutil.virtual_memory().total if self.this_host else None
-        return JobPlan.of(self.job.sections).on_host(visible_gpus(), host_bytes)
+        return self.plan.on_host(visible_gpus(), host_bytes)

@@ -10,8 +10,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
-from torchtitan_rl_ft.config.derived.groups import slot_groups
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.session_identity import identify
 from torchtitan_rl_ft.config.errors import ConfigError, listed
@@ -208,8 +206,7 @@ class Surveyor:
         probes = [probe for probe in probes if probe.node.total.get(layout.resource)]
         if resolved.sections.job.use_gpus and (problem := await self._try_gpus(survey, probes)):
             return problem
-        has_engines = slot_groups(rollout) and debug_mode(rollout) is not DebugMode.TRAIN_ONLY
-        needs_tools = has_engines and rollout.engine_python
+        needs_tools = JobPlan.of(resolved.sections).count("engine") and rollout.engine_python
         if needs_tools and (problem := await ask_all(probes, host_problem, rollout.engine_python)):
             return problem
         parameters = stored_parameters(model_folder(resolved))
@@ -219,8 +216,8 @@ class Surveyor:
         return first_problem(zip((probe.node.name for probe in probes), found, strict=True))
 
     async def _try_gpus(self, survey: Survey, probes: Sequence[NodeProbe]) -> str | None:
-        rollout, extra_s = self._resolved.sections.rollout, host_check.GPU_CHECK_S
-        calls = (probe.call(host_check.gpu_report, rollout, extra_s=extra_s) for probe in probes)
+        sections, extra_s = self._resolved.sections, host_check.GPU_CHECK_S
+        calls = (probe.call(host_check.gpu_report, sections, extra_s=extra_s) for probe in probes)
         found = list(zip(probes, await asyncio.gather(*calls), strict=True))
         if warning := first_problem((p.node.name, text) for p, r in found for text in r.warnings):
             survey.warnings.append(warning)

@@ -282,7 +282,7 @@ def server_setup(resolved: Resolved, session: SessionFolder) -> ServerSetup | No
         secret,
         model_folder(resolved),
         lambda: _guardian(session),
-        ClusterPlan.read(resolved.run_folder) if resolved.sections.cluster.on_ray else None,
+        ClusterPlan.read(resolved.run_folder) if JobPlan.of(resolved.sections).on_cluster else None,
     )
 
 

@@ -30,7 +30,8 @@ from torchtitan_rl_ft.job import setup as job
 from torchtitan_rl_ft.job.scaling import Scaler
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.job.start_warnings import StartWarnings
-from torchtitan_rl_ft.planning.placement import slot_ranks, spare_groups
+from torchtitan_rl_ft.planning.job_plan import JobPlan
+from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.preflight.admission import admit
 from torchtitan_rl_ft.preflight.rows.run_folder import describe_error
 from torchtitan_rl_ft.preflight.start import Command, Start
@@ -50,7 +51,6 @@ from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, LearnedLimit
 from torchtitan_rl_ft.supervisor.job_supervisor import JobSupervisor
 from torchtitan_rl_ft.supervisor.launchers import selection as launchers
 from torchtitan_rl_ft.supervisor.launchers.local import FORK_SERVER_LOGS, LocalLauncher
-from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
 from torchtitan_rl_ft.supervisor.minimums import Minimums
 from torchtitan_rl_ft.supervisor.outcome import JobOutcome
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits
@@ -102,10 +102,8 @@ def run_job(
         process.adopt_orphans()
         folder.register(NAME, "", start_number)
         phase = "start" if start is start_state.JobStart.FRESH else start.value
-        ranks = slot_ranks(resolved.sections.fault_tolerance, resolved.sections.rollout)
-        held = spare_groups(resolved.sections) * ranks["trainer"]
-        held += resolved.sections.rollout.standby_engines * ranks["engine"]
-        roles = [s.name for s in specs]
+        plan, roles = JobPlan.of(resolved.sections), [s.name for s in specs]
+        ranks, held = plan.ettr_ranks, plan.standby_ranks
         ev.emit(events, ev.Run, phase=phase, roles=roles, ranks=ranks, standby_ranks=held)
         warnings.record(events)
         outcome = asyncio.run(_supervise(resolved, specs, session, events))
@@ -130,11 +128,11 @@ async def _supervise(
     resolved: Resolved, specs: Sequence[RoleSpec], session: Session, events: EventLog
 ) -> JobOutcome:
     sections, folder = resolved.sections, resolved.run_folder
-    recovery, ft = sections.recovery, sections.fault_tolerance
+    plan, recovery = JobPlan.of(sections), sections.recovery
     env = job.role_env(folder, {**os.environ, **launchers.head_env(resolved)}, session)
     job_id, lender = session.owner.attempt, _lender(resolved)
     nodes = launchers.trainer_cluster(resolved, job_id, events, lender)
-    slots = BorrowedSlots(lender, job_id, ft.ranks_per_group, events) if lender else None
+    slots = BorrowedSlots(lender, job_id, plan.trainers.ranks, events) if lender else None
     state = Job(
         folder=folder,
         events=events,
@@ -147,12 +145,12 @@ async def _supervise(
         ),
         cleanup_timeout_s=sections.rollout.cleanup_timeout,
         standbys=Standbys(folder, events, slots),
-        devices=TrainerDevices(sections, () if nodes else visible_gpus()),
+        devices=TrainerDevices(plan if plan.on_cluster else plan.on_host(visible_gpus())),
         cluster=nodes,
         forks=None if nodes else _fork_server(resolved, specs, env, events),
         graceful=exits.graceful_exit(resolved, env[SECRET_ENV]),
     )
-    minimums = Minimums(ft.min_replica_size if ft.enable else 1, recovery.below_minimum_timeout_s)
+    minimums = Minimums(plan.min_trainers, recovery.below_minimum_timeout_s)
     supervisor = JobSupervisor(
         state, minimums, worker_end_timeout_s=recovery.batch_wait_timeout_s, session=session
     )

@@ -2,25 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
-from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.host.gpus import Gpu, only
-from torchtitan_rl_ft.planning.placement import place
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 
 
 class TrainerDevices:
-    """A role keeps its GPUs across restarts. Without `gpus`, no role holds any."""
+    """A role keeps its GPUs across restarts. On the CPU or a cluster, no role holds any."""
 
-    def __init__(self, sections: Sections, gpus: Sequence[Gpu]) -> None:
-        """Raises ConfigError if there are too few GPUs."""
-        self.gpus = gpus
-        self._held: dict[str, tuple[Gpu, ...]] = {}
-        self._blocks: list[tuple[Gpu, ...]] = []
-        if gpus:
-            placement = place(sections, gpus)
-            self._held = placement.trainers
-            self._blocks = [*placement.trainers.values(), *placement.free]
+    def __init__(self, plan: JobPlan) -> None:
+        self.gpus = plan.hosts[0].gpus if plan.hosts and not plan.on_cluster else ()
+        names = (name for roles in plan.sets_of("trainer", "standby") for name in roles.names)
+        self._held = {name: plan.gpus[name] for name in names if name in plan.gpus}
+        self._blocks = [*self._held.values(), *plan.room]
 
     @property
     def free(self) -> list[tuple[Gpu, ...]]:

@@ -14,8 +14,9 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.liveness import phase_file
+from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.supervisor import fatal
-from torchtitan_rl_ft.supervisor.lifecycle import COMPLETE, RoleKind
+from torchtitan_rl_ft.supervisor.lifecycle import COMPLETE
 from torchtitan_rl_ft.supervisor.minimums import Minimums
 from torchtitan_rl_ft.supervisor.outcome import JobOutcome
 from torchtitan_rl_ft.supervisor.role import Job, Role, StandbyRole

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.run_folder import ProcessId
-from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
 
 
 @dataclass(frozen=True)

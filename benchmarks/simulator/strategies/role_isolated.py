@@ -15,7 +15,8 @@ from torchtitan_rl_ft.config.sections import FaultToleranceSection
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.engines import verdict
 from torchtitan_rl_ft.liveness import phase_limits
-from torchtitan_rl_ft.supervisor.lifecycle import Action, RoleKind, after_exit
+from torchtitan_rl_ft.planning.role_types import RoleKind
+from torchtitan_rl_ft.supervisor.lifecycle import Action, after_exit
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 
 if TYPE_CHECKING:

@@ -18,14 +18,6 @@ def engine_groups(rollout: RolloutSection) -> list[EngineGroup]:
     return list(rollout.groups) or [EngineGroup(name=POLICY, engines=rollout.engines)]
 
 
-def slot_groups(rollout: RolloutSection) -> list[EngineGroup]:
-    """The group of each engine that the job starts. Standby engines come last, and belong to the
-    first regular group."""
-    groups = engine_groups(rollout)
-    regular = [group for group in groups if group.role == "regular"][:1]
-    return [g for g in groups for _ in range(g.engines)] + regular * rollout.standby_engines
-
-
 def takes_versions(group: EngineGroup) -> bool:
     """Whether the group's engines load each new policy version."""
     return group.role != "frozen"

@@ -14,7 +14,6 @@ from torchtitan_rl_ft.job import transport as job_transport
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.journal.checkpoints import NOT_PINNABLE
 from torchtitan_rl_ft.planning.fit import shortfalls
-from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.preflight import checks, host_check
 from torchtitan_rl_ft.preflight.devices import require_gpus
 from torchtitan_rl_ft.preflight.findings import Finding, fact, refusal, warning
@@ -39,9 +38,9 @@ def memory(start: Start) -> Iterator[Finding]:
 def cuda(start: Start) -> Iterator[Finding]:
     """On Ray, the survey tries the GPUs of each node instead."""
     sections = start.job.sections
-    if sections.cluster.on_ray or not (sections.job.use_gpus and visible_gpus()):
+    if start.plan.on_cluster or not (sections.job.use_gpus and visible_gpus()):
         return
-    report = host_check.gpu_report(sections.rollout)
+    report = host_check.gpu_report(sections)
     yield from map(refusal, report.problems)
     if start.command is Command.DOCTOR and not report.problems:
         yield fact("torch can use the GPUs")
@@ -66,20 +65,19 @@ def capacity(start: Start) -> Iterator[Finding]:
 def serving(start: Start) -> Iterator[Finding]:
     """What the serving role refuses as it starts."""
     sections = start.job.sections
-    if not JobPlan.of(sections).generates:
+    if not start.plan.generates:
         return
     for group in engine_groups(sections.rollout):
         if group.model and (problem := check_model_folder(Path(group.model))):
             yield refusal(f"group {group.name}: {problem}")
-    on_ray = sections.cluster.on_ray
-    if not on_ray and (problem := interpreter_problem(sections.rollout, os.environ)):
+    if not start.plan.on_cluster and (problem := interpreter_problem(sections.rollout, os.environ)):
         yield refusal(problem)
 
 
 def trainer(start: Start) -> Iterator[Finding]:
     """What a trainer refuses as it starts, apart from its model."""
     job = start.job
-    if not JobPlan.of(job.sections).trains:
+    if not start.plan.trains:
         return
     pinned = job.get("checkpoint.async_mode") == "async_with_pinned_mem"
     if pinned and job.get("checkpoint.enable") and not on_gpus(job.values):

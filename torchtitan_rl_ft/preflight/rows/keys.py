@@ -21,7 +21,7 @@ def input_rules(start: Start) -> Iterator[Finding]:
 def rules(start: Start) -> Iterator[Finding]:
     """On one host, `doctor` also examines a job that is invalid, unless [weights] is."""
     job = start.job
-    if start.command is Command.DOCTOR and not job.sections.cluster.on_ray:
+    if start.command is Command.DOCTOR and not start.plan.on_cluster:
         return map(refusal, checks.check_weights(job))
     extra = [problem for rule in start.extra_rules for problem in rule(job)]
     return map(refusal, [*checks.all_problems(start.for_rules), *extra])
@@ -29,6 +29,6 @@ def rules(start: Start) -> Iterator[Finding]:
 
 def advice(start: Start) -> Iterator[Finding]:
     """The values that were chosen for the user, and those that look wrong."""
-    if not (start.is_real and start.job.sections.cluster.on_ray):  # its nodes may change them
+    if not (start.is_real and start.plan.on_cluster):  # its nodes may change them
         yield from map(fact, start.job.notes)
     yield from map(warning, checks.all_warnings(start.for_rules))

@@ -11,7 +11,6 @@ from torchtitan_rl_ft.config.derived.converted_model import converted_preview
 from torchtitan_rl_ft.config.derived.model_folder import model_folder, require_own_model
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.job import setup
-from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.preflight.findings import Finding, fact, refusal, warnings_of
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.preflight.rules.model import model_directory
@@ -43,7 +42,7 @@ def dumps(start: Start) -> None:
     job = start.job
     if start.is_real:
         setup.require_dumps(job, model_folder(job))
-    elif start.has_model and not JobPlan.of(job.sections).generates:
+    elif start.has_model and not start.plan.generates:
         with tempfile.TemporaryDirectory() as scratch:
             setup.require_dumps(job, converted_preview(job, Path(scratch), required=True))
 
@@ -51,7 +50,7 @@ def dumps(start: Start) -> None:
 def data(start: Start) -> Iterator[Finding]:
     """Open the data. `check` also calls the user's code, which `run` leaves to the rollout role."""
     job = start.job
-    if not JobPlan.of(job.sections).generates or (start.is_real and not job.sections.data.path):
+    if not start.plan.generates or (start.is_real and not job.sections.data.path):
         return
     from torchtitan_rl_ft.data.records import DataNotFound
     from torchtitan_rl_ft.preflight import inputs  # slow to import

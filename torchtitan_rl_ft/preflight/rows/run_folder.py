@@ -61,7 +61,7 @@ def earlier_run(start: Start) -> None:
     """Refuse to overwrite a run, or to resume an incomplete one."""
     job = start.job
     # `run` learns only from the cluster whether a session is lost. `setup.prepare` asks again.
-    if not (start.is_real and job.sections.cluster.on_ray) or start_state.holds_run(job):
+    if not (start.is_real and start.plan.on_cluster) or start_state.holds_run(job):
         setup.decide_start(job, session_lost=start.session_lost)
 
 

@@ -36,9 +36,7 @@ def _sharding_problems(job: CheckedJob, index: int, group: EngineGroup) -> Itera
     resolved = job.resolved
     shared = resolved.sections.rollout.engine_args
     sharding = Sharding.of([*shared, *group.engine_args])
-    on_gpus = resolved.sections.job.use_gpus and (
-        resolved.sections.cluster.on_ray or visible_gpus()
-    )
+    on_gpus = resolved.sections.job.use_gpus and (job.plan.on_cluster or visible_gpus())
     if sharding.tensor == 1 or not on_gpus:
         return
     model = read_dimensions(Path(group.model) if group.model else source_folder(resolved))

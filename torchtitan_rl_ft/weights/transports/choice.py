@@ -15,13 +15,12 @@ from pathlib import Path
 from shutil import disk_usage
 from typing import Literal
 
-from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.ports import free_of
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.planning.shared_memory import shared_memory_bytes
 from torchtitan_rl_ft.weights.manifest import stored_parameters
 from torchtitan_rl_ft.weights.server.memory import free_bytes
@@ -56,9 +55,9 @@ def choose(
     rollout, weights = resolved.sections.rollout, resolved.sections.weights
     if rollout.weight_transport == "disk":
         return TransportChoice("disk", "as configured")
-    if debug_mode(rollout) is not DebugMode.NONE:
+    if not (plan := JobPlan.of(resolved.sections)).publishes:
         return TransportChoice("disk", "no policy is transferred in this mode")
-    if resolved.sections.cluster.on_ray:
+    if plan.on_cluster:
         return TransportChoice("nixl", "over UCX between the nodes")
     shortage = None
     if rollout.external_urls:
@@ -76,11 +75,6 @@ def choose(
     if rollout.weight_transport == "nixl":
         raise TransportUnavailable(problem)
     return TransportChoice("disk", problem, shortage and f"{TOO_SMALL}. {shortage}")
-
-
-def may_use_servers(rollout: RolloutSection) -> bool:
-    unused = rollout.external_urls or debug_mode(rollout) is not DebugMode.NONE
-    return not unused and rollout.weight_transport != "disk"
 
 
 def memory_problem(folder: str) -> str | None:
@@ -114,7 +108,8 @@ def small_memory_warning(resolved: Resolved, parameters: int) -> str | None:
     """For `torchtitan check`. It looks at the size of the file system, not at its free room: the
     job's own kept session may fill that."""
     rollout, folder = resolved.sections.rollout, resolved.sections.weights.memory_folder
-    if resolved.sections.cluster.on_ray or not may_use_servers(rollout):
+    plan = JobPlan.of(resolved.sections)
+    if plan.on_cluster or not plan.publishes_to_memory:
         return None
     problem = memory_problem(folder) or _shortage(resolved, parameters, disk_usage(folder).total)
     if problem and rollout.weight_transport == "nixl":

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.planning.shared_memory import shared_memory_bytes
 from torchtitan_rl_ft.weights.server.launch import for_node
 from torchtitan_rl_ft.weights.server.leftovers import remove_leftovers, user_memory
@@ -26,7 +27,7 @@ class NodeCheck:
     def of(cls, resolved: Resolved, parameters: int, session_id: str = "") -> NodeCheck | None:
         """For a model with so many `parameters`. None if the job has no weight servers."""
         sections = resolved.sections
-        if not choice.may_use_servers(sections.rollout):
+        if not JobPlan.of(sections).publishes_to_memory:
             return None
         nbytes = shared_memory_bytes(resolved, parameters, on_cpu=not sections.job.use_gpus)
         return cls(sections.weights, nbytes, session_id)
