@@ -28,8 +28,8 @@ from torchtitan_rl_ft.planning.engine_options import (
 )
 from torchtitan_rl_ft.planning.engine_sharding import tensor_parallel_sizes
 from torchtitan_rl_ft.planning.step_time import BYTES_PER_S, step_time
-from torchtitan_rl_ft.preflight.rules import engine_arguments
-from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
+from torchtitan_rl_ft.preflight.rows import sharding
+from torchtitan_rl_ft.preflight.start import Command, Start
 
 DENSE = dict(
     architectures=["Qwen3ForCausalLM"],
@@ -81,7 +81,7 @@ class Engine:
         commands = SGLangCommands(rollout, folder, job.run_folder, on_cpu=False, load=load)
         with assume_gpus([Gpu("0", self.gpu)]):
             command, self.fingerprint = prepared(commands), commands.fingerprint(0)
-            self.problems = list(engine_arguments.problems(CheckedJob(job, Machine())))
+            self.problems = [found.text for found in sharding.engines(Start(job, Command.CHECK))]
         command.scratch[""].rmdir()
         self.argv, self.env = command.nodes[0][3:], command.envs[0]
 

@@ -15,7 +15,14 @@ from enum import Enum, auto
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.preflight import cluster
 from torchtitan_rl_ft.preflight.findings import Finding, refusal
-from torchtitan_rl_ft.preflight.rows import host, keys, model_and_data, run_folder, settling
+from torchtitan_rl_ft.preflight.rows import (
+    host,
+    keys,
+    model_and_data,
+    run_folder,
+    settling,
+    sharding,
+)
 from torchtitan_rl_ft.preflight.start import Command, Start
 
 
@@ -67,6 +74,7 @@ TABLE = (
     Check("GPUs", host.gpu_count, BOTH | ROLE, after=("keys", "cluster")),
     Check("trainers", host.process_group, BOTH | ROLE),
     Check("model", model_and_data.build, CHECK, slow=True),
+    Check("sharding", sharding.engines, BOTH, NODES, after=("keys", "cluster")),
     Check("memory", host.memory, BOTH, NODES, after=("GPUs", "model")),
     Check("CUDA", host.cuda, BOTH | DOCTOR, slow=True, here=True),
     Check("writable", run_folder.writable, CHECK, FOLDER, after=("URLs",), here=True),

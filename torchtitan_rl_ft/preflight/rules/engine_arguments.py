@@ -3,15 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 
 from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
-from torchtitan_rl_ft.config.derived.model_folder import source_folder
 from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments, option
-from torchtitan_rl_ft.config.sections import EngineGroup
-from torchtitan_rl_ft.host.gpus import visible_gpus
-from torchtitan_rl_ft.models.size import read_dimensions
-from torchtitan_rl_ft.planning.engine_sharding import Sharding, tensor_parallel_sizes
 from torchtitan_rl_ft.planning.placement import DEVICE_OPTIONS
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob
 
@@ -28,25 +22,7 @@ def problems(job: CheckedJob) -> Iterator[str]:
         for problem in _problems([*rollout.engine_args, *group.engine_args], updated):
             path = SHARED if problem in shared else f"rollout.groups[{i}].engine_args"
             found.append(f"{path} {problem} ({origins[path.partition('[')[0]]})")
-        found += _sharding_problems(job, i, group)
     yield from dict.fromkeys(found)
-
-
-def _sharding_problems(job: CheckedJob, index: int, group: EngineGroup) -> Iterator[str]:
-    resolved = job.resolved
-    shared = resolved.sections.rollout.engine_args
-    sharding = Sharding.of([*shared, *group.engine_args])
-    on_gpus = resolved.sections.job.use_gpus and (job.plan.on_cluster or visible_gpus())
-    if sharding.tensor == 1 or not on_gpus:
-        return
-    model = read_dimensions(Path(group.model) if group.model else source_folder(resolved))
-    if model and (problem := sharding.problem(model)):
-        path = SHARED if sharding == Sharding.of(shared) else f"rollout.groups[{index}].engine_args"
-        sizes = ", ".join(map(str, tensor_parallel_sizes(model)))
-        yield (
-            f"{path} has --tp-size {sharding.tensor}, which does not suit the model: {problem}; "
-            f"use one of {sizes} ({resolved.origins[path.partition('[')[0]]})"
-        )
 
 
 def warnings(job: CheckedJob) -> Iterator[str]:
