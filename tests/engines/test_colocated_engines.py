@@ -213,6 +213,25 @@ async def test_weights_lost_with_the_memory_are_caught(tmp_path: Path, model: Pa
         assert all(s.min_version == 2 for s in samples)
 
 
+@pytest.mark.parametrize(
+    "fault", [{"lie_sync": True}, {"skip_tensor": "model.layers.1.mlp.down_proj.weight"}]
+)
+async def test_a_lone_witness_must_refill_its_released_weights(tmp_path, model, fault, monkeypatch):
+    monkeypatch.setattr("torchtitan_rl_ft.weights.proof.EngineLayout.plain", None)
+    async with open_pool(tmp_path, model, engines=1, **CALM) as pool:
+        for step, scale in enumerate((1.0, 1.0, 1.1)):
+            await pool.publish(step, scale=scale)
+            await pool.service.release(5.0)
+        assert [e["proof"] for e in pool.seen("install")] == ["witness"] * 3
+        assert not pool.seen("fault")
+        await pool.fault(0, **fault)
+        await publish(pool, 3, 1.2, wait="none")
+        await pool.until(lambda: len(pool.seen("install")) == 4)
+        # The second try fails too, so it is a new engine that serves.
+        assert ["was not loaded" in e["cause"] for e in pool.seen("fault")[:2]] == [True, True]
+        assert pool.states() == ["serving"]
+
+
 async def test_a_frozen_engine_has_its_checkpoint_back(tmp_path: Path, model: Path) -> None:
     other = make_tiny_model(tmp_path / "reference", seed=7)
     groups = [

@@ -38,7 +38,13 @@ from torchtitan_rl_ft.weights.manifest import (
     tensor_entry,
     write_manifest,
 )
-from torchtitan_rl_ft.weights.proof import EngineLayout, Proof, derive_proof, make_proofs
+from torchtitan_rl_ft.weights.proof import (
+    ChecksumHistory,
+    EngineLayout,
+    Proof,
+    derive_proof,
+    make_proofs,
+)
 
 KERNELS = Path(__file__).parents[1] / "fakes" / "sglang_kernels.py"
 SEEDS, POSITIONS, COLUMNS = [0, 1, 42, 2**31 - 1, 2**63 - 1, 2**40 + 5], [0, 1, 2, 100, 511, 7], 9
@@ -215,6 +221,16 @@ def test_witness_proof_for_what_cannot_be_derived(tmp_path: Path) -> None:
     assert "rank 1" in torn
     # Weights of unknown content may happen to be the very ones.
     assert Proof("digest-2", None).problem(old, old, None) is None
+
+
+def test_only_matrices_that_a_release_has_blanked_must_be_loaded():
+    def problem(name, blank="0"):
+        return ChecksumHistory("digest", [{name: "1"}], [{name: blank}]).problem([{name: blank}])
+
+    assert problem("model.layers.0.linear_attn.in_proj_qkvz.weight")
+    assert problem("model.layers.0.mlp.experts.w13_weight")
+    assert not problem("model.embed_tokens.weight", blank="1")  # restored from a backup
+    assert not problem("model.norm.weight") and not problem("visual.blocks.0.attn.qkv_proj.weight")
 
 
 def test_a_rank_that_keeps_its_weights_is_no_witness() -> None:

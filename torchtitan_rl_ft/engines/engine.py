@@ -15,6 +15,7 @@ from torchtitan_rl_ft.engines.records import EngineRecord, MemoryState
 from torchtitan_rl_ft.engines.roles import EngineRole, RefillGate
 from torchtitan_rl_ft.engines.states import EngineState, StateMachine
 from torchtitan_rl_ft.events.log import EventSink
+from torchtitan_rl_ft.weights.proof import ChecksumHistory
 
 
 @dataclass
@@ -73,6 +74,7 @@ class Engine:
         self.damage_told: int | None = None  # the last version that it reported as damaged
         self.loading: int | None = None  # version being installed: its files are needed
         self.digest: str | None = None  # model_digest of what it holds, when proved
+        self.checksums = ChecksumHistory()
         self.in_flight = 0
         self.up = asyncio.Event()
         self.gone = asyncio.Event()

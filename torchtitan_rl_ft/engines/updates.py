@@ -133,7 +133,7 @@ async def _install(
         except NotIdle as e:
             raise InstallFailed(str(e)) from e
     try:
-        return await installer.install(engine.client, numbered, proof, before)
+        return await installer.install(engine.client, numbered, proof, before, engine.checksums)
     except EngineRefused:
         await installer.verify(numbered)  # the engine may have refused a damaged folder
         raise

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Protocol
 
-from torchtitan_rl_ft.weights.proof import Checksums, Proof
+from torchtitan_rl_ft.weights.proof import ChecksumHistory, Checksums, Proof
 from torchtitan_rl_ft.weights.transports.base import (
     NumberedVersion,
     TransportFailed,
@@ -71,6 +71,7 @@ class Installer:
         numbered: NumberedVersion,
         proof: Proof,
         digest_before: str | None,
+        history: ChecksumHistory | None = None,
     ) -> Installed:
         """Pause, load, prove, resume. An engine that has freed its memory first takes back that of
         the weights, and the rest after the load.
@@ -82,18 +83,21 @@ class Installer:
         left_s = self._countdown()
         path = await self._transport.fetch(numbered, left_s())
         fetched = time.monotonic()
-        has_cache = not engine.released
+        has_cache, blank = not engine.released, WEIGHTS in engine.released
+        history = history or ChecksumHistory()
         await engine.resume_memory((WEIGHTS,), left_s())
         await engine.pause(self._pause_mode, left_s())
         paused = time.monotonic()
         before = await engine.checksums(left_s()) if proof.kind == "witness" else []
+        if blank:  # compare with the weights that it has released
+            history.blank, before, digest_before = before, history.proved, history.digest
         await engine.load(str(path), numbered.number, self.flushes and has_cache, left_s())
         await engine.resume_memory(tuple(engine.released), left_s())
         if self.flushes:
             await engine.flush(left_s())
         loaded = time.monotonic()
         try:
-            await _prove(engine, numbered.number, proof, before, digest_before, left_s)
+            await _prove(engine, numbered.number, proof, before, digest_before, left_s, history)
         except InstallFailed:
             await self._transport.verify(numbered, left_s())  # raises if the bytes are to blame
             raise
@@ -146,6 +150,7 @@ async def _prove(
     before: Checksums,
     digest_before: str | None,
     left_s: Callable[[], float],
+    history: ChecksumHistory | None = None,
 ) -> None:
     """Raises InstallFailed, and for a pending proof WeightsInvalid or TransportFailed."""
     held = await engine.held_version(left_s())
@@ -157,5 +162,7 @@ async def _prove(
             await proof.derived()
     except TimeoutError:
         raise TransportFailed(f"version {number} is still being verified") from None
-    if (problem := proof.problem(shown, before, digest_before)) is not None:
+    history = history or ChecksumHistory()
+    if problem := history.problem(shown) or proof.problem(shown, before, digest_before):
         raise InstallFailed(problem)
+    history.digest, history.proved, history.blank = proof.model_digest, shown, ()

@@ -5,7 +5,8 @@ published bytes and every parameter is compared.
 
 `witness`: otherwise all engines with the same arguments must report the same checksums, and those
 of every rank must change with the load if the content did. This catches a lost, stale or torn
-update of one engine, but not an error that all engines make alike.
+update of one engine, but not an error that all engines make alike. An engine that has released its
+memory must also have overwritten every matrix of its layers (`ChecksumHistory`).
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
@@ -62,6 +64,9 @@ ALTERING_OPTIONS = (
 )
 """Prefixes of the SGLang options that may add, rename or convert parameters, or move them to a
 device with another hash function."""
+
+_LOADED = re.compile(r"(?!.*vis(ion|ual)).*((_proj\w*|embed_tokens)\.weight|\.w(13|2)_weight)")
+"""The language model's matrices. Other tensors may be zero, or absent from the files."""
 
 
 @dataclass(frozen=True)
@@ -143,6 +148,29 @@ class Proof:
             return "all checksums are those from before the update"
         self._torn = shown
         return f"the checksums of rank {stale[0]} are those from before the update"
+
+
+@dataclass
+class ChecksumHistory:
+    """What one engine has reported, so that a witness proof means something after a release.
+
+    Released weights come back blank, so any load at all changes their checksums.
+    """
+
+    digest: str | None = None
+    proved: Checksums = ()
+    """The `model_digest` and the checksums of its last proof."""
+
+    blank: Checksums = ()
+    """Its checksums when its memory came back, if it has passed no proof since."""
+
+    def problem(self, shown: Checksums) -> str | None:
+        """Name a matrix that lost its values with the release, and that no load has written."""
+        for rank, (now, blank, old) in enumerate(zip(shown, self.blank, self.proved, strict=False)):
+            for name in filter(_LOADED.fullmatch, now):
+                if now[name] == blank.get(name) != old.get(name):
+                    return f"{name} of rank {rank} was not loaded after its memory was released"
+        return None
 
 
 class PendingProof(Proof):
