@@ -241,6 +241,7 @@ def _doctor(args: argparse.Namespace, overrides: list[Override]) -> int:
 
     if args.file is not None:
         overrides = [Override("job.config_file", args.file), *overrides]
+    args.smoke |= bool(args.smoke_model)
     if args.smoke and any(o.path == "job.config_file" for o in overrides):
         raise ConfigError("--smoke runs its own job: leave out the file, or pass --section.key")
     resolved = resolve_overrides(overrides)
@@ -249,9 +250,11 @@ def _doctor(args: argparse.Namespace, overrides: list[Override]) -> int:
         raise ConfigError("--smoke tests one host: run it on a node, without cluster.launcher")
     findings = doctor.examine(resolved)
     if args.smoke:
-        from torchtitan_rl_ft.commands.smoke.checks import run_smoke_test
+        from torchtitan_rl_ft.commands.smoke.checks import run_smoke_tests
 
-        findings = itertools.chain(findings, run_smoke_test(overrides))
+        findings = itertools.chain(
+            findings, run_smoke_tests(overrides, args.smoke_model or ["dense"])
+        )
     with ignore_broken_pipe():
         return doctor.main(findings, args.json)
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft import __version__
+from torchtitan_rl_ft.commands.smoke import KINDS
 from torchtitan_rl_ft.config.loading.command_line import Override, split_overrides
 from torchtitan_rl_ft.config.loading.toml_file import shipped
 from torchtitan_rl_ft.config.schema.keys import load_schema
@@ -182,6 +183,12 @@ def _setup_commands(commands: Any) -> None:
         action="store_true",
         help="also run a short job on this machine's devices: train, publish, KL, kill and heal, "
         "resume, export (a few minutes)",
+    )
+    doctor.add_argument(
+        "--smoke-model",
+        action="append",
+        choices=(*KINDS, "all"),
+        help="run that job with this kind of model (default: dense); can be repeated",
     )
 
     keys = commands.add_parser("help", help="explain the configuration keys of a section")

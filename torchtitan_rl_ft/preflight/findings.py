@@ -28,7 +28,7 @@ class Finding:
     def line(self) -> str:
         """A row of `torchtitan doctor`."""
         mark = {True: "ok", False: "FAULT", None: "note"}[self.ok]
-        return f"{mark:<7}{self.name:<12}{self.text}" + (f": {self.mend}" if self.mend else "")
+        return f"{mark:<7}{self.name:<11} {self.text}" + (f": {self.mend}" if self.mend else "")
 
 
 def refusal(text: str) -> Finding:

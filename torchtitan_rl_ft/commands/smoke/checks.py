@@ -8,16 +8,20 @@ import shutil
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 
+from torchtitan_rl_ft.commands.smoke import KINDS
 from torchtitan_rl_ft.commands.smoke.job import SmokeJob, SmokeJobFailed
-from torchtitan_rl_ft.commands.smoke.layout import MODEL, SmokeLayout
+from torchtitan_rl_ft.commands.smoke.layout import SmokeLayout
+from torchtitan_rl_ft.commands.smoke.models import make_model
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.events.types import Chaos, Checkpoint, Heal, Install, Restore
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.journal.audit import audit
-from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.models.architecture import expert_index
+from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.preflight.findings import Finding
 
 FIRST_STEPS = 5
@@ -26,7 +30,15 @@ RESUMED_STEPS = 2
 Result = tuple[bool, str]
 
 
-def run_smoke_test(overrides: Sequence[Override]) -> Iterator[Finding]:
+def run_smoke_tests(overrides: Sequence[Override], kinds: Sequence[str]) -> Iterator[Finding]:
+    """One job for each kind of model. If there are several, each finding names its kind."""
+    kinds = KINDS if "all" in kinds else list(dict.fromkeys(kinds))
+    for kind in kinds:
+        for finding in run_smoke_test(overrides, kind):
+            yield replace(finding, name=f"{kind} {finding.name}") if len(kinds) > 1 else finding
+
+
+def run_smoke_test(overrides: Sequence[Override], kind: str = "dense") -> Iterator[Finding]:
     """Yield a finding for each check. `overrides` win over the job's keys. The job's files are
     removed if all checks pass, unless `job.dump_folder` names a place for them."""
     given = {o.path: o.value for o in overrides}
@@ -35,12 +47,15 @@ def run_smoke_test(overrides: Sequence[Override]) -> Iterator[Finding]:
         if parent is not None:
             Path(parent).mkdir(parents=True, exist_ok=True)
         folder = Path(tempfile.mkdtemp(prefix="smoke-", dir=parent)).resolve()
-        model = make_tiny_model(folder / "model", seed=0, spec=MODEL)
+        model = make_model(folder / "model", kind)
+    except ModelConfigError as e:
+        yield Finding("model", False, str(e))
+        return
     except OSError as e:
         yield Finding("files", False, str(e), "name a writable folder with --job.dump_folder")
         return
     gpus = len(visible_gpus()) if given.get("job.use_gpus", True) else 0
-    keys = SmokeLayout.for_gpus(gpus).keys() | {"model.hf_assets_path": str(model)}
+    keys = SmokeLayout.for_gpus(gpus).keys(kind) | {"model.hf_assets_path": str(model)}
     job = SmokeJob(folder, keys | given)
     passed = True
     try:
@@ -148,9 +163,14 @@ def check_export(job: SmokeJob) -> Result:
         return False, f"no model in {', '.join(missing)}"
     saved, served, initial = (load_file(f / "model.safetensors") for f in folders)
     same = sum(n in served and t.to(served[n].dtype).equal(served[n]) for n, t in saved.items())
-    trained = sum(n in saved and not t.equal(saved[n].float()) for n, t in initial.items())
-    return same == trained == len(initial), (
-        f"of {len(initial)} tensors, {trained} were trained and {same} equal the served ones"
+    trained = {n for n, t in initial.items() if n in saved and not t.equal(saved[n].float())}
+    if job.keys.get("lora.rank"):
+        right = bool(trained) and all("_proj" in name for name in trained)
+    else:  # some experts may never get a token
+        experts = {name for name in initial if expert_index(name) is not None}
+        right = trained | experts == initial.keys() and (not experts or bool(trained & experts))
+    return right and same == len(initial), (
+        f"of {len(initial)} tensors, {len(trained)} were trained and {same} equal the served ones"
     )
 
 

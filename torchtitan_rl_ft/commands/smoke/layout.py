@@ -38,7 +38,7 @@ class SmokeLayout:
             return cls(2, 1, count - 2)
         return cls(2, 2, min(2, count - 4))
 
-    def keys(self) -> dict[str, Any]:
+    def keys(self, kind: str = "dense") -> dict[str, Any]:
         """The values that differ from BASE_FILE. The checks end the job long before its steps."""
         keys: dict[str, Any] = {
             "job.use_gpus": True,
@@ -74,5 +74,10 @@ class SmokeLayout:
                 f"--tp-size={self.engine_ranks}",
                 "--max-total-tokens=16384",
                 "--max-running-requests=32",
+                *(["--max-mamba-cache-size=160"] if kind == "recurrent" else []),
             ]
+        if kind == "moe":
+            keys["parallelism.expert_parallel_degree"] = self.ranks_per_group
+        if kind == "lora":
+            keys |= {"lora.rank": 8, "optimizer.lr": 1e-3}
         return keys
