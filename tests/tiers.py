@@ -212,6 +212,7 @@ ALONE = {
 
 # The other core tests that `make test-fast` leaves out.
 SLOW = {
+    "test_check_and_run.py",
     "test_unrounded.py",
     "test_library_surface.py",
     "test_own_algorithm.py",

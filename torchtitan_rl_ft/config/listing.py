@@ -9,8 +9,10 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from torchtitan_rl_ft.config.origins import Origin, Source
-from torchtitan_rl_ft.config.registry import BASE, OWN_MODULE
+from torchtitan_rl_ft.config.loading.file_values import Values
+from torchtitan_rl_ft.config.markers import Supplied
+from torchtitan_rl_ft.config.origins import Source
+from torchtitan_rl_ft.config.registry import BASE, OWN_MODULE, registry_values
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
 
@@ -29,23 +31,23 @@ def show(resolved: Resolved, console: Console | None = None, *, all_keys: bool =
     for column in table.columns:
         column.overflow = "fold"
     table.columns[0].no_wrap = console.width >= 80
+    base = registry_values(OWN_MODULE, BASE)
     for row in rows:
-        if (differs := _differs(resolved, row[0])) or all_keys:
+        if (differs := _differs(resolved, row[0], base)) or all_keys:
             table.add_row(*map(Text, row), style="" if differs else "dim")
     console.print(table)
     if hidden := len(rows) - table.row_count:
         console.print(Text(f"{hidden} more keys have their defaults; --all-keys lists them", "dim"))
 
 
-def _differs(job: Resolved, path: str) -> bool:
-    """Conditional defaults, and the values of the base registry function, count as defaults."""
-    origin = job.origins[path]
-    if origin.lowered_from is not None:
-        return True
-    if origin.is_conditional_default or origin == Origin(Source.REGISTRY, f"{OWN_MODULE}:{BASE}"):
-        return False
-    # What the user sets may override such a default, even if it equals the key's own.
-    return job.given(path) or job.get(path) != load_schema().find(path).default
+def _differs(job: Resolved, path: str, base: Values) -> bool:
+    """Whether a value is not the key's default in this job. `base` overrides the key's own."""
+    origin, key = job.origins[path], load_schema().find(path)
+    if origin.is_conditional_default or origin.source is Source.AUTOMATIC:
+        return origin.lowered_from is not None
+    if job.given(path) and any(isinstance(marker, Supplied) for marker in key.markers):
+        return True  # it may override a conditional default
+    return job.get(path) != base.get(key.section, {}).get(key.name, key.default)
 
 
 def _encodable(text: str, encoding: str) -> str:

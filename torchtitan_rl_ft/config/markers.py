@@ -80,6 +80,7 @@ PLUGIN = Flag("A plug-in file is looked up beside the TOML file first.")
 PROGRAM = Flag("A relative path to the program is looked up beside the TOML file first.")
 NODE_FOLDER = Flag("On a cluster, every node needs the folder at the same path.")
 NODE_PROGRAM = Flag("On a cluster, the nodes need the program at the same path.")
+OUTPUT_PATH = Flag("The job writes there, so a URL is refused.")
 NO_CREDENTIALS = Flag("A value that contains a password, token or key is refused.")
 
 

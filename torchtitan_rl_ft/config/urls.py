@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 from typing import TYPE_CHECKING
+
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.loading.file_paths import marked_values
+from torchtitan_rl_ft.config.markers import OUTPUT_PATH
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
@@ -24,7 +27,17 @@ def url_problem(path: str, where: str) -> str | None:
     )
 
 
-def url_problems(job: Resolved) -> Iterator[str]:
-    for key in ("job.dump_folder", "checkpoint.folder"):
-        if problem := url_problem(job.get(key), job.where(key)):
-            yield problem
+def local_path(argument: str) -> str:
+    """Return a path from the command line as it is. Raises ConfigError for a URL."""
+    if problem := url_problem(argument, repr(argument)):
+        raise ConfigError(problem)
+    return argument
+
+
+def refuse_urls(job: Resolved) -> Resolved:
+    """Return `job`, or raise ConfigError if it would write to a URL."""
+    outputs = marked_values(job.values, OUTPUT_PATH)
+    found = (url_problem(table[key.name], job.where(path)) for path, key, table in outputs)
+    if problems := list(filter(None, found)):
+        raise ConfigError(problems)
+    return job

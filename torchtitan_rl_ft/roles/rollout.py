@@ -301,7 +301,7 @@ def _loop(
         groups = GroupPool(context, plugged.source, rollout, batches, transcripts)
     except ValueError as e:
         key = "data.path" if resolved.sections.data.path else "rl.data_source"
-        raise ConfigError(f"{key} = {resolved.get(key)!r}: {e}") from e
+        raise ConfigError(f"cannot resume with {resolved.where(key)}: {e}") from e
     for cause in getattr(plugged.source, "resume_warnings", ()):
         ev.emit(context.events, ev.Warn, cause=cause)
     exports = RunExports(resolved, context.events) if context.trains else None

@@ -9,6 +9,7 @@ from torchtitan_rl_ft.config.markers import (
     FOR_EVALUATION,
     MUTABLE,
     NODE_FOLDER,
+    OUTPUT_PATH,
     PER_START,
     REAL_PATH,
     SELECTS_MODEL,
@@ -30,7 +31,7 @@ class JobSection:
     config: str = "base"
     """Function of that registry to call (TorchTitan's --config)."""
 
-    dump_folder: Annotated[str, PER_START] = "./outputs/rl_ft"
+    dump_folder: Annotated[str, OUTPUT_PATH, PER_START] = "./outputs/rl_ft"
     """The run folder. It receives the run's checkpoints, journal, logs, events and exports."""
 
     use_gpus: bool = True

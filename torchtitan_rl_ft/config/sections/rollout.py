@@ -11,6 +11,7 @@ from torchtitan_rl_ft.config.markers import (
     MUTABLE,
     NODE_FOLDER,
     NODE_PROGRAM,
+    OUTPUT_PATH,
     READ_ONCE_BY_SERVING,
     REAL_PATH,
     SETS_PACE,
@@ -149,7 +150,7 @@ class RolloutSection:
     train_only: start no engine and train on dump files."""
 
     save_debug_rollout_data: Annotated[
-        str, Unused(when(_MODE, "train_only")), _dumps_in("rollout_only")
+        str, Unused(when(_MODE, "train_only")), _dumps_in("rollout_only"), OUTPUT_PATH
     ] = ""
     """Write each sealed batch to this file. The path must contain {rollout_id}, the step, and may
     be relative to the run folder. Empty: no dumps."""
@@ -163,7 +164,7 @@ class RolloutSection:
     ] = 1.0
     """Fraction of each dump's prompt groups to train on. Groups are kept whole."""
 
-    save_debug_train_data: Annotated[str, Unused(when(_MODE, "rollout_only"))] = ""
+    save_debug_train_data: Annotated[str, OUTPUT_PATH, Unused(when(_MODE, "rollout_only"))] = ""
     """Write each step's log-probs, ratios and advantages to this file. The path is written as for
     save_debug_rollout_data. Empty: no dumps."""
 

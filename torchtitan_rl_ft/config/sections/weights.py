@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated
 
-from torchtitan_rl_ft.config.markers import GROWS_WITH_MODEL, Unused, every_key, when
+from torchtitan_rl_ft.config.markers import GROWS_WITH_MODEL, OUTPUT_PATH, Unused, every_key, when
 
 
 @every_key(Unused(when("rollout.weight_transport", "disk")))
@@ -32,7 +32,7 @@ class WeightsSection:
     ucx_port_range: str = "46000-46999"
     """TCP ports on which UCX listens (UCX_TCP_PORT_RANGE). Empty means any."""
 
-    memory_folder: str = "/dev/shm"
+    memory_folder: Annotated[str, OUTPUT_PATH] = "/dev/shm"
     """A tmpfs in which each weight server keeps two versions. Huge pages make it faster; see
     `torchtitan doctor`."""
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from torchtitan_rl_ft.config.derived.groups import engine_groups
+from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.loading.automatic import on_gpus
 from torchtitan_rl_ft.engines.launch import check_model_folder, interpreter_problem
 from torchtitan_rl_ft.host.gpus import visible_gpus
@@ -82,3 +83,10 @@ def trainer(start: Start) -> Iterator[Finding]:
     pinned = job.get("checkpoint.async_mode") == "async_with_pinned_mem"
     if pinned and job.get("checkpoint.enable") and not on_gpus(job.values):
         yield refusal(NOT_PINNABLE)
+    loads = {
+        "rl.kl_reference": job.sections.rl.kl_coef,
+        "checkpoint.initial_load_path": job.get("checkpoint.enable") and not holds_run(job),
+    }
+    for key, used in loads.items():
+        if used and job.get(key) and not os.path.isdir(job.get(key)):
+            yield warning(f"{job.where(key)} is not a directory here, and the trainers load it")

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from torchtitan_rl_ft.config.urls import url_problems
+from torchtitan_rl_ft.config.urls import refuse_urls
 from torchtitan_rl_ft.preflight import checks
 from torchtitan_rl_ft.preflight.findings import Finding, fact, refusal, warning
 from torchtitan_rl_ft.preflight.start import Command, Start
 
 
-def urls(start: Start) -> Iterator[Finding]:
-    return map(refusal, url_problems(start.job))
+def urls(start: Start) -> None:
+    refuse_urls(start.job)
 
 
 def input_rules(start: Start) -> Iterator[Finding]:

@@ -1,0 +1,289 @@
+"""`check` names what `run` refuses, in the same words, on the folder of a killed run."""
+
+import contextlib
+import errno
+import json
+import os
+import re
+import shutil
+import socket
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from compat import harness
+from compat.releases import FIRST
+from safetensors.numpy import load_file, save_file
+
+from torchtitan_rl_ft import cli, files
+from torchtitan_rl_ft.commands.check import INVALID, WOULD_REFUSE
+from torchtitan_rl_ft.config.derived.session_identity import frozen
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.job.session import GPUS_FILE, Session
+from torchtitan_rl_ft.job.setup import exclusive
+from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.preflight import host_check
+from torchtitan_rl_ft.preflight.table import TABLE
+from torchtitan_rl_ft.roles import rollout, serving, supervisor
+from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.session_folder import ServingAt, SessionRecord
+
+pytestmark = pytest.mark.timeout(120)
+
+NEW = "--job.dump_folder=new"
+OWN = "--model.hf_assets_path=own"
+NIXL = "--rollout.weight_transport=nixl"
+
+
+class Scene:
+    """Each method changes the surroundings of the job, and may return more keys for it."""
+
+    def __init__(self, patch, stack):
+        self.patch, self.stack = patch, stack
+
+    def untouched(self):
+        pass
+
+    def locked(self):
+        self.stack.enter_context(exclusive(RunFolder("run")))
+
+    def locked_elsewhere(self):
+        self.locked()
+        Path("run/.supervisor.lock").write_text("old-head")
+
+    def without_locks(self):
+        def lock(*_, **__):
+            raise OSError(errno.ENOLCK, "No locks available")
+
+        self.patch.setattr(files, "lock", lock)
+
+    def without_journal(self):
+        shutil.rmtree("run/journal")
+
+    def other_model(self):
+        make_tiny_model("own", seed=9)
+
+    def without_model(self):
+        shutil.rmtree("run/model")
+
+    def recorded_without_model(self):
+        assert cli.main(FIRST.job) == 0
+        self.without_model()
+
+    def untied_head(self):
+        folder = make_tiny_model("own", seed=0)
+        config = json.loads((folder / "config.json").read_text())
+        (folder / "config.json").write_text(json.dumps(config | {"tie_word_embeddings": True}))
+        tensors = load_file(folder / "model.safetensors")
+        tensors["lm_head.weight"] = tensors["model.embed_tokens.weight"] + 1
+        save_file(tensors, folder / "model.safetensors")
+
+    def session(self, owned=False):
+        job = resolve(["--job.config_file", *FIRST.job[1:]])
+        session = Session(job)
+        me = session.owner
+        at = ServingAt(me.pid, me.start_time, me.host, "", "")
+        record = SessionRecord("released", "a rule", at, frozen=frozen(job), retain_ttl_s=60)
+        session.folder.write(replace(record, owner=me if owned else None))
+        # This process stands for serving, which a job kills if it does not answer.
+        self.patch.setattr(Session, "_attach", lambda *_: True)
+        return session.folder
+
+    def owned_session(self):
+        self.session(owned=True)
+
+    def session_on_gpus(self):
+        (self.session().path / GPUS_FILE).write_text('["GPU-a"]')
+
+    def damaged_session(self):
+        (self.session().path / "session.json").write_text("{")
+
+    def stranger(self):
+        RunFolder("run").register("serving", "")
+
+    def taken_port(self):
+        port = self.stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
+        return ["--weights.holders=2", f"--weights.ucx_port_range={port - 9}-{port}"]
+
+    def full_disk(self):
+        self.patch.setattr(host_check, "disk_usage", lambda _: (1 << 40, 1 << 40, 0))
+
+    def in_rays_folder(self):
+        shutil.copy(
+            "job.toml", (folder := Path("working_dir_files/a")).mkdir(parents=True) or folder
+        )
+        self.patch.chdir(folder)
+        self.patch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}")
+
+
+@pytest.fixture(autouse=True)
+def scene(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.syspath_prepend(harness.PLUGIN)
+    monkeypatch.setattr(supervisor, "run_job", lambda *_: 0)
+    harness.unpack(tmp_path)
+    with contextlib.ExitStack() as stack:
+        yield Scene(monkeypatch, stack)
+
+
+def contents():
+    """SQLite's readers update the index of its log."""
+    paths = (path for path in Path().rglob("*") if not path.name.endswith("-shm"))
+    return {path: path.is_file() and path.read_bytes() for path in paths}
+
+
+@pytest.fixture
+def check(capsys):
+    """Returns the refusals and all of stderr."""
+
+    def check(*keys, code=0):
+        before = contents()
+        capsys.readouterr()
+        found, said = cli.main(["check", *FIRST.job[1:], *keys]), capsys.readouterr().err
+        assert found == code, said
+        assert contents() == before
+        refusals = re.findall(f"(?:error|warning: {WOULD_REFUSE}): (.*)", said)
+        assert said.endswith("the configuration is valid\n") == (not refusals)
+        return refusals, said
+
+    return check
+
+
+@pytest.fixture
+def run(capsys):
+    def run(*keys, code=2):
+        found, said = cli.main([*FIRST.job, *keys]), capsys.readouterr().err
+        assert found == code, said
+        return re.findall("torchtitan: error: (.*)", said)
+
+    return run
+
+
+ANEW = "--recovery.no-auto_continue_train"
+NO_DUMPS = "--rollout.load_debug_rollout_data=absent/{rollout_id}.pt"
+SORTING = "--rl.data_source=torchtitan_rl_ft.rollout.tasks.sorting:SortDigits"
+
+
+@pytest.mark.parametrize(
+    ("change", "keys", "words", "code"),
+    [
+        ("untouched", [ANEW], "from an earlier run", 0),
+        ("untouched", [NO_DUMPS, ANEW], "a debug mode must not touch", 0),
+        ("untouched", [NEW, "--recovery.exit_on_missing_checkpoint"], "forbids a start", 0),
+        ("without_journal", [], "but no journal", 0),
+        ("locked", [], "another `torchtitan run`", 0),
+        ("locked_elsewhere", [ANEW], "It runs on old-head", 0),
+        ("without_locks", [NEW], "without working locks", 0),
+        ("in_rays_folder", [], "which is temporary", 0),
+        ("untouched", ["--rollout.temperature=0.5"], "earlier temperature", 0),
+        ("untouched", ["--optimizer.name=SGD", "--rollout.temperature=2"], "cannot resume", 0),
+        ("untouched", [SORTING, "--rl.reward=exact_match"], "the original data", 0),
+        ("untouched", ["--lora.rank=2"], "no LoRA adapter", 0),
+        ("untouched", ["--model.init_seed=9"], "not the tiny model of this seed", 0),
+        ("other_model", [OWN], "differs in: weights", 0),
+        ("recorded_without_model", ["--model.init_seed=9"], "differs in: weights", 0),
+        ("untouched", [OWN, "--model.flavor=0.6B"], "directory does not exist", 0),
+        ("untied_head", [NEW, OWN], "tie_word_embeddings", 0),
+        ("untouched", [NEW, NO_DUMPS, ANEW], "absent", 0),
+        ("session", ["--rollout.top_p=0.5"], "rollout.top_p", 0),
+        ("owned_session", [], "which is alive", 0),
+        ("session_on_gpus", [], "runs on GPU-a", 0),
+        ("damaged_session", [], "session.json", 0),
+        ("stranger", [], "a serving role is alive", 0),
+        ("untouched", [NIXL, "--weights.memory_folder=/absent"], "there is no /absent", 0),
+        ("taken_port", [NIXL], "free ports", 0),
+        ("untouched", ["--fault_tolerance.process_group=nccl"], "nccl needs GPUs", 0),
+        ("full_disk", [NEW], "the disk must hold", 2),
+        ("untouched", ['--chaos.faults=["at step 2 kill trainer-7"]'], "chaos.faults", 2),
+        ("untouched", ["--rl.samples_per_prompt=0"], "rl.samples_per_prompt", 2),
+    ],
+)
+def test_check_names_what_run_refuses(scene, check, run, change, keys, words, code):
+    more = getattr(scene, change)()
+    keys = [*keys, *more] if isinstance(more, list) else keys
+    named, _ = check(*keys, code=code)
+    refused = run(*keys)
+    assert words in " ".join(refused)
+    assert named[: len(refused)] == refused
+
+
+@pytest.mark.parametrize("folder", ["job.toml", "job.toml/run"])
+def test_a_file_in_place_of_the_run_folder(check, run, folder):
+    (named,), _ = check(key := f"--job.dump_folder={folder}")
+    assert "job.toml is not a directory" in named and run(key, code=1) == [named]
+
+
+def test_folders_that_cannot_be_written(check, monkeypatch):
+    Path("closed").mkdir()
+    real = os.access  # permissions do not bind root
+    monkeypatch.setattr(os, "access", lambda p, *a: Path(p).name != "closed" and real(p, *a))
+    (named,), _ = check("--quick", "--job.dump_folder=closed/run")
+    assert "closed is not writable" in named
+    _, said = check("--quick", f"--checkpoint.folder={Path('closed').absolute()}")
+    assert "no checkpoint can be saved" in said
+
+
+def test_what_serving_refuses_as_it_starts(check, run, monkeypatch):
+    monkeypatch.setattr(supervisor, "run_job", lambda job, *_: serving.main(job))
+    Path("empty").mkdir()
+    groups = [{"name": "a"}, {"name": "b", "role": "frozen", "model": "empty"}]
+    keys = f"--rollout.groups={json.dumps(groups)}", "--rollout.engines=2"
+    (named,), _ = check(*keys)
+    assert "holds no model" in named and run(*keys) == [f"serving: {named}"]
+
+
+def test_a_plug_in_source_whose_data_has_changed(check, run, monkeypatch):
+    def load_state_dict(self, state):
+        raise ValueError("the questions have changed")
+
+    monkeypatch.setattr("released_plugin.Questions.load_state_dict", load_state_dict)
+    (named,), _ = check()
+    monkeypatch.setattr(
+        supervisor,
+        "run_job",
+        lambda job, *_: job.run_folder.secret(create=True) and rollout.main(job),
+    )
+    assert "the questions have changed" in named and run() == [named]
+
+
+def test_what_a_trainer_cannot_start_with(check):
+    (named,), said = check(
+        *("--quick", NEW, "--checkpoint.async_mode=async_with_pinned_mem"),
+        *("--rl.kl_coef=0.1", "--rl.kl_reference=absent", "--checkpoint.initial_load_path=/absent"),
+    )
+    assert "copies from an accelerator" in named and said.count("is not a directory") == 2
+
+
+def test_independent_refusals_come_at_once(scene, check):
+    scene.session_on_gpus()
+    keys = "--rollout.temperature=0.5", "--fault_tolerance.process_group=nccl"
+    named, said = check("--quick", *keys)
+    assert len(named) == 3 and said.endswith(f"{WOULD_REFUSE}: see the last 3 warnings\n")
+    assert len(check(*keys, "--rl.filter=absent:f", code=2)[0]) == 4
+
+
+@pytest.mark.parametrize("options", [[], ["--quick"], ["--gpus=0"]])
+@pytest.mark.parametrize("change", ["untouched", "without_model"])
+def test_check_says_from_which_step_run_resumes(scene, check, run, change, options):
+    getattr(scene, change)()
+    markers = Path("run/checkpoint").glob("*/commit.json")
+    step = max(json.loads(marker.read_text())["step"] for marker in markers)
+    named, said = check("--optimizer.beta2=0.5", *options)
+    assert f"would resume from step {step} " in said and "beta2 = 0.5 (was 0.95)" in said
+    assert named == run("--optimizer.beta2=0.5", code=0) == []
+
+
+def test_a_new_run_and_a_session_that_fits_are_not_refused(scene, check, run):
+    named, said = check(NEW)
+    assert not named and "would resume" not in said
+    scene.session()
+    named, said = check()
+    assert "would reuse the engines" in said and named == run(code=0) == []
+
+
+def test_rows_depend_only_on_earlier_rows():
+    names = [row.name for row in TABLE]
+    assert len(set(names)) == len(names) and set(INVALID) <= set(names)
+    for position, row in enumerate(TABLE):
+        assert set(row.after) <= set(names[:position]), row.name
