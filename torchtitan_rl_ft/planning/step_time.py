@@ -69,15 +69,15 @@ def _generation_s(
     samples, context = rl.groups_per_step * rl.samples_per_prompt / engines, mean_context(rollout)
     longest, weights = rollout.max_response_tokens, engine.device["weights"]
     room = min(engine.cache_tokens(gpu_bytes) / context, engine.most_requests(gpu_bytes))
-    running = max(1, min(samples, training_load(job.sections) / engines, room))
+    running = max(1, min(training_load(job.sections) / engines, room))
     tokens = samples * FILL * longest
     passes, prefilled = tokens / running, FILL * rollout.max_prompt_tokens * rl.groups_per_step
     prefilled /= engines
     if rl.mode == "async":  # the longest response runs beside later batches, and through installs
         passes = max(passes, longest / max(1, rl.max_policy_age))
-        prefilled += 0 if rollout.pause_mode == "in_place" else running * context
+        prefilled += 0 if rollout.pause_mode == "in_place" else tokens / passes * context
     else:
-        passes += (1 - FILL) * longest
+        passes = max(passes, FILL * longest) + (1 - FILL) * longest
     read = passes * weights * model.used_by(tokens / passes) / model.published
     read += tokens * (context * engine.token_bytes + 2 * engine.options.state_bytes)
     prefill = 2 * model.used_by(1) * prefilled / engine.options.sharding.shards
