@@ -21,6 +21,7 @@ from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.loading.toml_file import shipped
 from torchtitan_rl_ft.config.resolve import Resolved, resolve_overrides
 from torchtitan_rl_ft.config.sections import JobSection
+from torchtitan_rl_ft.config.urls import local_path, refuse_urls
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
@@ -188,7 +189,7 @@ def _report(args: argparse.Namespace, overrides: list[Override]) -> int:
     if args.run is not None:
         folder = RunFolder(args.run)
     elif overrides:
-        folder = resolve_overrides(overrides).run_folder
+        folder = refuse_urls(resolve_overrides(overrides)).run_folder
     else:
         folder = _default_run_folder()
     if not folder.path.is_dir():
@@ -229,7 +230,7 @@ def _chaos(args: argparse.Namespace, overrides: list[Override]) -> int:
         raise ConfigError("--record takes one file: torchtitan chaos --record RUN FILE")
     try:
         if args.record:
-            return command.main_record(args.run, args.lines[0])
+            return command.main_record(args.run, local_path(args.lines[0]))
         return command.main_inject(args.run, args.lines)
     except (OSError, ValueError) as e:
         _say(f"error: {args.run}: {e}")
@@ -269,7 +270,7 @@ def _session_errors() -> Generator[None]:
 
 
 def _default_run_folder() -> RunFolder:
-    return RunFolder(os.environ.get(RUN_ENV) or JobSection().dump_folder)
+    return RunFolder(local_path(os.environ.get(RUN_ENV) or JobSection().dump_folder))
 
 
 def _target(name: str | None, overrides: list[Override]) -> CommandTarget | None:
@@ -279,7 +280,7 @@ def _target(name: str | None, overrides: list[Override]) -> CommandTarget | None
     if name is not None:
         return CommandTarget.of(name)
     if overrides:
-        return CommandTarget.of_job(resolve_overrides(overrides))
+        return CommandTarget.of_job(refuse_urls(resolve_overrides(overrides)))
     default = _default_run_folder()
     return CommandTarget.of(str(default.path)) if default.resolved_config.exists() else None
 
@@ -334,7 +335,7 @@ def _resolve(
     if run_folder is not None:
         if named is not None or "job.dump_folder" in given:
             raise ConfigError("--run-folder cannot be combined with a file or --job.dump_folder")
-        return Resolved.read(run_folder).with_overrides(overrides)
+        return Resolved.read(local_path(run_folder)).with_overrides(overrides)
     if named is None and "job.module" not in given:
         raise ConfigError(
             f"no job was given: torchtitan {command} FILE "

@@ -12,6 +12,7 @@ from torchtitan_rl_ft.commands.smoke import KINDS
 from torchtitan_rl_ft.config.loading.command_line import Override, split_overrides
 from torchtitan_rl_ft.config.loading.toml_file import shipped
 from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.config.urls import local_path
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.planning.role_types import ROLE_TYPES
 
@@ -107,6 +108,10 @@ def _command(
     )
 
 
+def _path(argument: str) -> Path:
+    return Path(local_path(argument))
+
+
 def _add_file(command: argparse.ArgumentParser) -> None:
     text = "the job's TOML file: a path or the name of a shipped file (same as --job.config_file)"
     command.add_argument("file", nargs="?", metavar="FILE", help=text)
@@ -124,7 +129,7 @@ def _setup_commands(commands: Any) -> None:
         "Write job.toml, data.jsonl and reward.py to DIR. Existing files are never overwritten.",
         keys=False,
     )
-    init.add_argument("folder", metavar="DIR", type=Path, help="the folder to write to")
+    init.add_argument("folder", metavar="DIR", type=_path, help="the folder to write to")
 
     preview = _command(
         commands,
@@ -214,7 +219,7 @@ def _run_commands(commands: Any) -> None:
         "Show the state of a job and its serving session. If there is no TARGET and no default "
         "run folder, list your sessions on this machine.",
     )
-    status.add_argument("target", nargs="?", metavar="TARGET", help=target)
+    status.add_argument("target", nargs="?", metavar="TARGET", type=local_path, help=target)
     _add_json(status)
 
     scale = _command(
@@ -225,7 +230,7 @@ def _run_commands(commands: Any) -> None:
         "groups leave at a step boundary. The batch size stays the same.",
         keys=False,
     )
-    scale.add_argument("run", metavar="RUN", help="a run folder")
+    scale.add_argument("run", metavar="RUN", type=local_path, help="a run folder")
     scale.add_argument("--replica-groups", type=int, metavar="N", help="replica groups to run")
     scale.add_argument("--engines", type=int, metavar="N", help="engines to run")
 
@@ -239,7 +244,9 @@ def _run_commands(commands: Any) -> None:
         'Example: torchtitan chaos RUN "kill trainer-1" "stop rollout for 3 s"',
         keys=False,
     )
-    chaos.add_argument("run", metavar="RUN", help="a run folder; with --record also events.jsonl")
+    chaos.add_argument(
+        "run", metavar="RUN", type=local_path, help="a run folder; with --record also events.jsonl"
+    )
     chaos.add_argument("lines", nargs="+", metavar="LINE", help="a fault; with --record, a file")
     chaos.add_argument(
         "--record", action="store_true", help="write the faults of RUN to a file, for chaos.replay"
@@ -251,7 +258,7 @@ def _run_commands(commands: Any) -> None:
         "stop a job and its serving session",
         "Stop a running job as Ctrl-C does, then stop its serving session.",
     )
-    stop.add_argument("target", nargs="?", metavar="TARGET", help=target)
+    stop.add_argument("target", nargs="?", metavar="TARGET", type=local_path, help=target)
 
 
 def _result_commands(commands: Any) -> None:
@@ -261,7 +268,9 @@ def _result_commands(commands: Any) -> None:
         "summarize a run, audit its journal, or write its trace",
         "Summarize the run in RUN, whether it is running, finished or crashed.",
     )
-    report.add_argument("run", nargs="?", metavar="RUN", help=f"a run folder; {DEFAULT_RUN}")
+    report.add_argument(
+        "run", nargs="?", metavar="RUN", type=local_path, help=f"a run folder; {DEFAULT_RUN}"
+    )
     _add_json(report)
     what = report.add_mutually_exclusive_group()
     what.add_argument(
@@ -274,6 +283,7 @@ def _result_commands(commands: Any) -> None:
         "--trace",
         nargs="?",
         const="",
+        type=local_path,
         metavar="FILE",
         help="write a trace for ui.perfetto.dev, compressed if FILE ends in .gz (default: "
         "RUN/trace.json.gz)",
@@ -286,15 +296,15 @@ def _result_commands(commands: Any) -> None:
         "Write a checkpoint of a running, finished or crashed run to OUT.",
         keys=False,
     )
-    export.add_argument("run", metavar="RUN", type=Path, help="a run folder")
-    export.add_argument("out", metavar="OUT", type=Path, help="the model folder to write")
+    export.add_argument("run", metavar="RUN", type=_path, help="a run folder")
+    export.add_argument("out", metavar="OUT", type=_path, help="the model folder to write")
     export.add_argument("--step", type=int, metavar="N", help="default: the newest checkpoint")
     export.add_argument(
         "--dtype",
         choices=("float32", "bfloat16", "float16"),
         help="default: checkpoint.export_dtype if it is set, else the training dtype",
     )
-    export.add_argument("--model", type=Path, metavar="DIR", help="the initial model, if it moved")
+    export.add_argument("--model", type=_path, metavar="DIR", help="the initial model, if it moved")
     export.add_argument(
         "--adapter",
         action="store_true",
