@@ -109,9 +109,8 @@ class Scene:
         self.patch.setattr(host_check, "disk_usage", lambda _: (1 << 40, 1 << 40, 0))
 
     def in_rays_folder(self):
-        shutil.copy(
-            "job.toml", (folder := Path("working_dir_files/a")).mkdir(parents=True) or folder
-        )
+        (folder := Path("working_dir_files/a")).mkdir(parents=True)
+        shutil.copy("job.toml", folder)
         self.patch.chdir(folder)
         self.patch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}")
 
@@ -128,8 +127,10 @@ def scene(tmp_path, monkeypatch):
 
 
 def contents():
-    """SQLite's readers update the index of its log."""
-    paths = (path for path in Path().rglob("*") if not path.name.endswith("-shm"))
+    """SQLite's readers update the index of its log, and the job's reward writes a file."""
+    paths = (
+        path for path in Path().rglob("*") if not path.name.endswith(("-shm", "reward-closed"))
+    )
     return {path: path.is_file() and path.read_bytes() for path in paths}
 
 
@@ -137,10 +138,10 @@ def contents():
 def check(capsys):
     """Returns the refusals and all of stderr."""
 
-    def check(*keys, code=0):
+    def check(*keys, job=FIRST.job[1:], code=0):
         before = contents()
         capsys.readouterr()
-        found, said = cli.main(["check", *FIRST.job[1:], *keys]), capsys.readouterr().err
+        found, said = cli.main(["check", *job, *keys]), capsys.readouterr().err
         assert found == code, said
         assert contents() == before
         refusals = re.findall(f"(?:error|warning: {WOULD_REFUSE}): (.*)", said)
@@ -152,8 +153,8 @@ def check(capsys):
 
 @pytest.fixture
 def run(capsys):
-    def run(*keys, code=2):
-        found, said = cli.main([*FIRST.job, *keys]), capsys.readouterr().err
+    def run(*keys, job=FIRST.job[1:], code=2):
+        found, said = cli.main(["run", *job, *keys]), capsys.readouterr().err
         assert found == code, said
         return re.findall("torchtitan: error: (.*)", said)
 
@@ -161,7 +162,12 @@ def run(capsys):
 
 
 ANEW = "--recovery.no-auto_continue_train"
+DEBUG = ("--recovery.no-exit_signal_handler", ANEW)
 NO_DUMPS = "--rollout.load_debug_rollout_data=absent/{rollout_id}.pt"
+ROLLOUT_ONLY = "--rollout.debug_mode=rollout_only"
+MOMENTUM = [
+    {"pattern": ".*", "optimizer_name": "SGD", "optimizer_kwargs": {"lr": 0.1, "momentum": 0.9}}
+]
 SORTING = "--rl.data_source=torchtitan_rl_ft.rollout.tasks.sorting:SortDigits"
 
 
@@ -169,7 +175,7 @@ SORTING = "--rl.data_source=torchtitan_rl_ft.rollout.tasks.sorting:SortDigits"
     ("change", "keys", "words", "code"),
     [
         ("untouched", [ANEW], "from an earlier run", 0),
-        ("untouched", [NO_DUMPS, ANEW], "a debug mode must not touch", 0),
+        ("untouched", [ROLLOUT_ONLY, *DEBUG], "a debug mode must not touch", 0),
         ("untouched", [NEW, "--recovery.exit_on_missing_checkpoint"], "forbids a start", 0),
         ("without_journal", [], "but no journal", 0),
         ("locked", [], "another `torchtitan run`", 0),
@@ -177,7 +183,7 @@ SORTING = "--rl.data_source=torchtitan_rl_ft.rollout.tasks.sorting:SortDigits"
         ("without_locks", [NEW], "without working locks", 0),
         ("in_rays_folder", [], "which is temporary", 0),
         ("untouched", ["--rollout.temperature=0.5"], "earlier temperature", 0),
-        ("untouched", ["--optimizer.name=SGD", "--rollout.temperature=2"], "cannot resume", 0),
+        ("untouched", [f"--optimizer.param_groups={json.dumps(MOMENTUM)}"], "no state for", 0),
         ("untouched", [SORTING, "--rl.reward=exact_match"], "the original data", 0),
         ("untouched", ["--lora.rank=2"], "no LoRA adapter", 0),
         ("untouched", ["--model.init_seed=9"], "not the tiny model of this seed", 0),
@@ -185,7 +191,7 @@ SORTING = "--rl.data_source=torchtitan_rl_ft.rollout.tasks.sorting:SortDigits"
         ("recorded_without_model", ["--model.init_seed=9"], "differs in: weights", 0),
         ("untouched", [OWN, "--model.flavor=0.6B"], "directory does not exist", 0),
         ("untied_head", [NEW, OWN], "tie_word_embeddings", 0),
-        ("untouched", [NEW, NO_DUMPS, ANEW], "absent", 0),
+        ("untouched", [NEW, NO_DUMPS, *DEBUG], "absent", 0),
         ("session", ["--rollout.top_p=0.5"], "rollout.top_p", 0),
         ("owned_session", [], "which is alive", 0),
         ("session_on_gpus", [], "runs on GPU-a", 0),
@@ -205,7 +211,7 @@ def test_check_names_what_run_refuses(scene, check, run, change, keys, words, co
     named, _ = check(*keys, code=code)
     refused = run(*keys)
     assert words in " ".join(refused)
-    assert named[: len(refused)] == refused
+    assert named == refused
 
 
 @pytest.mark.parametrize("folder", ["job.toml", "job.toml/run"])
@@ -226,11 +232,12 @@ def test_folders_that_cannot_be_written(check, monkeypatch):
 
 def test_what_serving_refuses_as_it_starts(check, run, monkeypatch):
     monkeypatch.setattr(supervisor, "run_job", lambda job, *_: serving.main(job))
-    Path("empty").mkdir()
-    groups = [{"name": "a"}, {"name": "b", "role": "frozen", "model": "empty"}]
-    keys = f"--rollout.groups={json.dumps(groups)}", "--rollout.engines=2"
-    (named,), _ = check(*keys)
-    assert "holds no model" in named and run(*keys) == [f"serving: {named}"]
+    (make_tiny_model("bare", seed=0) / "model.safetensors").unlink()
+    groups = [{"name": "a"}, {"name": "b", "role": "frozen", "model": "bare"}]
+    Path("plain.toml").write_text("training.seq_len = 512")
+    job = ["plain.toml", f"--rollout.groups={json.dumps(groups)}"]
+    (named,), _ = check(job=job)
+    assert "holds no weights" in named and run(job=job) == [f"serving: {named}"]
 
 
 def test_a_plug_in_source_whose_data_has_changed(check, run, monkeypatch):
@@ -239,11 +246,8 @@ def test_a_plug_in_source_whose_data_has_changed(check, run, monkeypatch):
 
     monkeypatch.setattr("released_plugin.Questions.load_state_dict", load_state_dict)
     (named,), _ = check()
-    monkeypatch.setattr(
-        supervisor,
-        "run_job",
-        lambda job, *_: job.run_folder.secret(create=True) and rollout.main(job),
-    )
+    RunFolder("run").secret(create=True)
+    monkeypatch.setattr(supervisor, "run_job", lambda job, *_: rollout.main(job))
     assert "the questions have changed" in named and run() == [named]
 
 

@@ -6,7 +6,6 @@ import json
 from typing import Any
 
 from rich.console import Console
-from rich.table import Table
 from rich.text import Text
 
 from torchtitan_rl_ft.config.loading.file_values import Values
@@ -16,10 +15,12 @@ from torchtitan_rl_ft.config.registry import BASE, OWN_MODULE, registry_values
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
 
+ORIGIN_COLUMN = 52
+
 
 def show(resolved: Resolved, console: Console | None = None, *, all_keys: bool = False) -> None:
     """Print `section.key`, value and origin. A pipe gets a tab-separated line for every key. A
-    terminal gets a table of those that differ from their defaults, or of `all_keys`."""
+    terminal gets only those that differ from their defaults, unless `all_keys` is set."""
     console = console or Console()
     rows = [(path, shown(resolved.get(path)), origin) for path, origin in resolved.origins.items()]
     rows = [tuple(_encodable(cell, console.encoding) for cell in row) for row in rows]
@@ -27,16 +28,13 @@ def show(resolved: Resolved, console: Console | None = None, *, all_keys: bool =
         for row in rows:
             print("\t".join(row), file=console.file)
         return
-    table = Table("key", "value", "origin", box=None, pad_edge=False)
-    for column in table.columns:
-        column.overflow = "fold"
-    table.columns[0].no_wrap = console.width >= 80
     base = registry_values(OWN_MODULE, BASE)
-    for row in rows:
-        if (differs := _differs(resolved, row[0], base)) or all_keys:
-            table.add_row(*map(Text, row), style="" if differs else "dim")
-    console.print(table)
-    if hidden := len(rows) - table.row_count:
+    kept = [row for row in rows if all_keys or _differs(resolved, row[0], base)]
+    for path, value, origin in kept:
+        setting = f"{path} = {value}".ljust(ORIGIN_COLUMN - 2)
+        style = "" if _differs(resolved, path, base) else "dim"
+        console.print(Text.assemble((setting, style), "  ", (origin, "dim")), soft_wrap=True)
+    if hidden := len(rows) - len(kept):
         console.print(Text(f"{hidden} more keys have their defaults; --all-keys lists them", "dim"))
 
 

@@ -85,6 +85,8 @@ def capacity_report(job: Resolved, model: ModelSize | None) -> CheckReport:
         if not total:  # some network file systems report no size
             continue
         held = sum(map(_stored_bytes, {use.folder for use in uses}))
+        if not (run := job.run_folder.path).exists() and uses[0].folder.is_relative_to(run):
+            folder = run  # as `run` names it, having made it
         room = f"{folder} has {amount(free)} free"
         room += f", besides the {amount(held)} that these already take" * bool(held)
         remedy = "free some space, move job.dump_folder, or lower checkpoint.keep_latest_k"

@@ -15,7 +15,8 @@ def urls(start: Start) -> None:
 
 
 def input_rules(start: Start) -> Iterator[Finding]:
-    return checks.check_inputs(start.job).findings()
+    report = checks.check_inputs(start.job)
+    return map(refusal, report.problems) if report.problems else map(warning, report.warnings)
 
 
 def rules(start: Start) -> Iterator[Finding]:
