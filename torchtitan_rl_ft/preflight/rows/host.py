@@ -9,7 +9,6 @@ from pathlib import Path
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.loading.automatic import on_gpus
-from torchtitan_rl_ft.engines.launch import check_model_folder, interpreter_problem
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.job import transport as job_transport
 from torchtitan_rl_ft.job.session import Session
@@ -65,6 +64,8 @@ def capacity(start: Start) -> Iterator[Finding]:
 
 def serving(start: Start) -> Iterator[Finding]:
     """What the serving role refuses as it starts."""
+    from torchtitan_rl_ft.engines.launch import check_model_folder, interpreter_problem
+
     sections = start.job.sections
     if not start.plan.generates:
         return
