@@ -20,6 +20,9 @@ ROOT = Path(__file__).parents[1]
 TIMEOUT = pytest.StashKey()
 NOT_FAST = {*EXTENDED, *ALONE, *SLOW}
 
+# transformers would give the reference models of Qwen3.5 these GPU kernels, even on a CPU.
+sys.modules["fla"] = None
+
 # Show the values in these helpers' failed assertions.
 pytest.register_assert_rewrite(
     "chaos_run",

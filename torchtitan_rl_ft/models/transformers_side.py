@@ -63,6 +63,7 @@ def reply(function: str, folder: Path) -> dict[str, Any]:
 
 if __name__ == "__main__":
     _, asked, source, target = sys.argv
+    sys.modules["fla"] = None  # type: ignore[assignment]  # its import initializes CUDA
     if asked == "tokenizer":  # transformers then starts as if torch were not installed
         sys.modules["torch"] = None  # type: ignore[assignment]
     Path(target).write_text(json.dumps(reply(asked, Path(source))))

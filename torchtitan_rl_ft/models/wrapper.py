@@ -21,7 +21,7 @@ from torchtitan_rl_ft.models.float32_head import Float32Head
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.packed_layers import PackedRow, Paths, attention, follow_paths
 from torchtitan_rl_ft.models.transformers_side import text_model
-from torchtitan_rl_ft.platform import torchtitan_cpu
+from torchtitan_rl_ft.platform import delta_rule, torchtitan_cpu
 from torchtitan_rl_ft.platform.packed_attention import packed_mask
 
 ATTENTION = "torchtitan_rl_ft"
@@ -140,6 +140,8 @@ def _text_model(arch: WrappedArchitecture) -> Any:
     from transformers import AttentionInterface
 
     AttentionInterface.register(ATTENTION, attention)
+    if arch.text["model_type"].startswith("qwen3_5"):
+        delta_rule.install()
     try:
         return text_model(arch.text, attn_implementation=ATTENTION, dtype=torch.get_default_dtype())
     except (StrictDataclassError, AssertionError, KeyError, TypeError, ValueError) as e:
