@@ -107,6 +107,10 @@ def test_learned_limits(longest_s, count, stretch, limit_s):
     assert calculate(longest_s, counts, waiting=WAITING, stretch=stretch) == limit_s
 
 
+def test_a_warm_up_from_the_cache_sets_no_limit_for_one_that_compiles():
+    assert calculate({"warm_up": 1.0}, {"warm_up": 9}, waiting=WAITING) == {}
+
+
 def test_configured_limits_are_phase_and_seconds():
     assert parse_phase_timeouts(["reduce=20", "first_reduce=1.5"]) == {
         "reduce": 20.0,

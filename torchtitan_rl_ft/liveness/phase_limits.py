@@ -89,13 +89,14 @@ def calculate(
     """Learn limits from observed durations.
 
     A limit is the phase's longest duration times `LEARNED_FACTOR` and its `stretch`, and at least
-    `LEARNED_FLOOR_S`. Waiting phases and rarely seen phases get no learned limit.
+    `LEARNED_FLOOR_S`. Waiting phases and rarely seen phases get no learned limit. Nor does the
+    warm-up, which takes seconds with the compiler's cache and minutes without it.
     """
     found = {}
     for key, seconds in longest_s.items():
         phase = key.removeprefix(FIRST)
         needed = 1 if key.startswith(FIRST) or key in ONCE else LEARNED_SAMPLES
-        if phase in waiting or counts.get(key, 0) < needed:
+        if phase in (*waiting, "warm_up") or counts.get(key, 0) < needed:
             continue
         factor = LEARNED_FACTOR * (stretch or {}).get(key, 1.0)
         found[key] = round(max(LEARNED_FLOOR_S, seconds * factor), 1)
