@@ -31,7 +31,7 @@ from torch.utils._pytree import tree_map
 from torchtitan.models.common.attention import FlexAttention
 from triton.backends.compiler import GPUTarget
 
-from torchtitan_rl_ft.platform import torchtitan_cpu
+from torchtitan_rl_ft.platform import compiling, torchtitan_cpu
 from torchtitan_rl_ft.platform.packed_attention import packed_mask, row_multiple
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.warm_up import warm_up_rows
@@ -163,7 +163,7 @@ def main(lengths):
     batcher = MicroBatcher(rows=1, seq_len=SEQ_LEN, multiple=block, shortest=2 * block)
     rows = [len(row.ends_S) for row in warm_up_rows(batcher, SEQ_LEN)]
     graphs = []
-    with FakeTensorMode(allow_non_fake_inputs=True):
+    with FakeTensorMode(allow_non_fake_inputs=True), compiling.any_length():
         for length in [*rows, *map(batcher.row_length, lengths)]:
             q, k, v = (
                 torch.empty(1, length, heads, HEAD_DIM, dtype=torch.bfloat16, requires_grad=True)

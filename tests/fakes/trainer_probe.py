@@ -176,6 +176,8 @@ def probe_commits() -> None:
 
 
 def main() -> int:
+    if "TORCH_LOGS" in os.environ:  # a forked rank has imported torch without it
+        torch._logging._init_logs()
     if "PROBE_DEVICE" in os.environ:
         simulated_device.train_on_device()
     obey_orders()

@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from compile_logs import LOGGED, assert_compiled_in_the_warm_up_alone
 from family_job import assert_exported, assert_healed, assert_served, train_with_a_kill
 from job_run import Job
 from wrapped_models import PROCESSORS, make_wrapped, released_class
@@ -37,6 +38,17 @@ def test_a_job_survives_a_kill(tmp_path, variant, proof, keys):
     assert bool(before) == (variant in PROCESSORS)
     torch.testing.assert_close(after, before, rtol=0, atol=0, check_dtype=False)
     assert all((job.folder.export / name).exists() for name in PROCESSORS.get(variant, ()))
+
+
+def test_a_compiled_job_survives_a_kill(tmp_path, monkeypatch):
+    monkeypatch.setenv("TORCH_LOGS", LOGGED["TORCH_LOGS"])
+    model = make_wrapped(tmp_path / "model", "qwen3_5_text")
+    keys = "--compile.enable --compile.backend=aot_eager --activation_checkpoint.mode=full"
+    job = train_with_a_kill(tmp_path, model, *keys.split())
+    assert_healed(job)
+    assert_served(job, "witness")
+    assert not assert_exported(job, model, released_class)
+    assert_compiled_in_the_warm_up_alone(job.folder.path.rglob("*.log"))
 
 
 @pytest.mark.parametrize(

@@ -85,12 +85,16 @@ def test_samples_end_where_engines_stop_being_right(tmp_path, variant, changes, 
     [
         "parallelism.tensor_parallel_degree=2",
         "parallelism.spmd_backend=full_dtensor",
-        "compile.enable=true",
+        "debug.spmd_typechecking=true",
     ],
 )
 def test_what_needs_the_native_decoder_is_refused(tmp_path, flag):
     (problem,) = problems(make_wrapped(tmp_path / "model", "mistral"), f"--{flag}")
     assert flag.partition("=")[0] in problem and "through transformers" in problem
+
+
+def test_compiling_is_accepted(tmp_path):
+    assert not problems(make_wrapped(tmp_path / "model", "mistral"), "--compile.enable")
 
 
 def test_a_multimodal_folder_must_be_whole(tmp_path):

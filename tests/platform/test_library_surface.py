@@ -31,6 +31,7 @@ models.float32_head:Float32Head forward
 models.float32_head:_Float32Logits forward backward
 models.titan:DecoderAdapter to_hf from_hf
 models.titan_moe:AnyDtypeExperts forward
+models.titan_moe:BalanceableExperts forward
 models.titan_moe:RepeatableDispatcher _local_reorder
 models.titan_rope:ScaledRoPE _precompute_cache
 models.wrapper:WrappedDecoder.Config to_dict update_from_config get_nparams_and_flops
@@ -46,6 +47,7 @@ trainer.checkpoint.manager:RLCheckpointManager dcp_load _find_load_step _states_
 trainer.checkpoint.storage:_SyncingFiles create_stream
 trainer.checkpoint.storage:LoadPlanner commit_tensor
 trainer.losses.policy_loss:PolicyLoss __call__
+trainer.losses.recorder:Recorder __call__
 trainer.optimizers:RLOptimizers _resolve_optimizer_factory
 trainer.replica.group:ReplicaGroup enabled get_dp_info maybe_set_all_reduce_hook
 trainer.replica.manager:Manager wait_quorum
@@ -86,6 +88,7 @@ sglang/srt/models/qwen3_5.py _GDN_FUSED_QKVZBA_RATIOS fused_sigmoid_mul forward
 sglang/srt/utils/torch_memory_saver_adapter.py create
 nixl_cu13/_api.py create_backend nixlAgent
 torch/_C/_distributed_c10d.pyi _C _timeout _device_types _get_backend
+torch/_dynamo/__init__.py _dynamo
 torch/_inductor/fx_passes/mkldnn_fusion.py _linear_pointwise
 torch/_utils.py _utils _get_available_device_type _get_device_module
 torch/cuda/__init__.py synchronize
@@ -111,6 +114,7 @@ torchtitan/models/common/decoder.py _skip_lm_head
 torchtitan/models/common/moe.py _grouped_mm
 torchtitan/models/qwen3/__init__.py _EMBEDDING_SKIP_INIT _LINEAR_INIT _NORM_INIT
 transformers/modeling_utils.py _init_weights
+transformers/models/qwen3_5/modeling_qwen3_5.py torch_chunk_gated_delta_rule
 opentelemetry/exporter/otlp/proto/http/_log_exporter/__init__.py _log_exporter
 """)
 

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 import torch
+from compile_logs import LOGGED, assert_compiled_in_the_warm_up_alone
 from padded_rows import micro_batches, row_length
 from run_host import made_up_batch
 from trainer_results import TRAINED, gradient, trained
@@ -32,9 +33,12 @@ def train(folder, model, **layout):
     }
     with TrainerRun(folder, steps=2, forked=True, **layout, **keys) as run:
         run.env["PROBE_GRADIENTS"] = "1"
+        run.env |= LOGGED if "compile__enable" in layout else {}
         run.start_all(host_args=BATCH)
         for group in range(run.groups):
-            assert run.wait_exit(f"trainer-{group}") == [0] * run.ranks, run.logs()
+            assert run.wait_exit(f"trainer-{group}", 240) == [0] * run.ranks, run.logs()
+        if "compile__enable" in layout:
+            assert_compiled_in_the_warm_up_alone(folder.glob("*.log"))
         return run
 
 
@@ -76,6 +80,7 @@ SETTINGS = {
     "bfloat16_tp": TP | BFLOAT16,
     "partial_dtensor": TP | {"parallelism__spmd_backend": "partial_dtensor"},
     "full_dtensor": {"groups": 1, "ranks": 2, "parallelism__spmd_backend": "full_dtensor"},
+    "compiled_tp": TP | {"compile__enable": True, "compile__backend": "aot_eager"},
     "compiled": {
         "groups": 1,
         "compile__enable": True,

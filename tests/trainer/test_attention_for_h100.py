@@ -18,7 +18,7 @@ def test_forward_and_backward_compile_in_the_warm_up_and_fit_an_h100(tmp_path):
     command = [sys.executable, COMPILER, "1", "300", "5000", "32768"]
     subprocess.run(command, cwd=tmp_path, env=os.environ | caches, check=True)
     found = json.loads((tmp_path / "compiled.json").read_text())
-    assert found["graphs"] == [["forward", "backward"]] * 2 + [[]] * 4
+    assert found["graphs"] == [["forward", "backward"]] + [[]] * 5
     for direction in ("forward", "backward"):
         kernels = found["kernels"][direction]
         assert all(k["target"] == "sm_90a" and k["binary_bytes"] for k in kernels)

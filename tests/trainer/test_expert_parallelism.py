@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from compile_logs import LOGGED, assert_compiled_in_the_warm_up_alone
 from moe_models import make_moe
 from packed_runs import BATCH, assert_first_step_is_that_of_padded_rows, train
 from safetensors.torch import load_file
@@ -92,9 +93,12 @@ def test_two_groups_with_expert_parallelism_stay_equal(model, tmp_path, name):
     with TrainerRun(
         tmp_path, steps=2, groups=2, ranks=2, forked=True, **keys, **MODES[name]
     ) as run:
+        run.env |= LOGGED if name == "compiled" else {}
         run.start_all()
         for group in (0, 1):
             assert run.wait_exit(f"trainer-{group}", 300) == [0, 0], run.logs()
+    if name == "compiled":
+        assert_compiled_in_the_warm_up_alone(tmp_path.glob("*.log"))
     for rank in (0, 1):
         # In semi-sync, each group has an inner optimizer of its own.
         for part in ("parameters", "outer" if name == "diloco" else "optimizer"):

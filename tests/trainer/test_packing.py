@@ -23,6 +23,7 @@ from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.packed_loss import CPU_CHUNK_TOKENS, packed_loss
 from torchtitan_rl_ft.trainer.losses.packing import pack
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
+from torchtitan_rl_ft.trainer.losses.recorder import Recorder
 from torchtitan_rl_ft.trainer.losses.reference import ReferencePolicy, build_reference
 from torchtitan_rl_ft.trainer.losses.rows import REFERENCE_LOGPROB
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
@@ -123,7 +124,9 @@ def test_reference_logprobs_are_tempered_with_each_attention(tmp_path, flex):
     targets = PADDED.labels_BSC[..., :1].long().clamp(min=0)
     expected = np.zeros(BATCH.n_tokens)
     PADDED.scatter(BATCH, logprobs.gather(-1, targets)[..., 0], expected)
-    reference = ReferencePolicy(model_in(tmp_path, flex=flex), contextlib.nullcontext, 0.6)
+    reference = ReferencePolicy(
+        model_in(tmp_path, flex=flex), contextlib.nullcontext, Recorder(0.6)
+    )
     (row,) = packed(BATCH, 1024)
     assert row.input_BS.numel() > 2 * QUERY_BLOCK
     found = np.zeros(BATCH.n_tokens)
@@ -195,7 +198,7 @@ def test_every_tensor_follows_the_device_of_the_labels(tmp_path):
     (row,) = packed(BATCH, 1024)
     labels, loss = row.labels_BAC.to("meta"), PolicyLoss.Config(kl_coef=0.1).build()
     packed_loss(model, loss, row, labels).backward()
-    ReferencePolicy(model, contextlib.nullcontext).fill(row, labels)
+    ReferencePolicy(model, contextlib.nullcontext, Recorder()).fill(row, labels)
     assert len(seen) > 16 and all(t.is_meta for t in [*seen, loss.take_stats()])
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from family_gradients import BATCH, BRANCHES, ROW, SAMPLES, gradients
+from family_gradients import BATCH, BRANCHES, ROW, SAMPLES, gradients, wrapped_model
 from torch.nn.attention.flex_attention import create_block_mask
 from torchtitan.distributed.activation_checkpoint import FullAC, SelectiveAC
 from torchtitan.models.common.attention import FlexAttention
@@ -16,24 +16,9 @@ from torchtitan_rl_ft.platform.packed_attention import packed_mask
 from torchtitan_rl_ft.trainer.losses.logprobs import row_logprobs
 from torchtitan_rl_ft.trainer.losses.packing import pack
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
-from torchtitan_rl_ft.trainer.losses.reference import load_hf_weights
-from torchtitan_rl_ft.trainer.model_spec import build_model_spec
+from torchtitan_rl_ft.trainer.losses.recorder import Recorder
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
-
-
-def wrapped_model(folder, checkpointing=None, flex=False):
-    """Built as a trainer builds it."""
-    spec = build_model_spec("qwen3", "hf", str(folder))
-    if flex:
-        spec.model.inner_attention = FlexAttention.Config()
-    with torch.device("meta"):
-        model = spec.model.build()
-    unused = dict.fromkeys(("parallel_dims", "training", "parallelism", "compile_config"))
-    spec.parallelize_fn(model, ac_config=checkpointing, dump_folder="", skip_dp=True, **unused)
-    model.to_empty(device="cpu").init_states()
-    load_hf_weights([model], spec.state_dict_adapter(spec.model, str(folder)), str(folder))
-    return model.train()
 
 
 @pytest.mark.parametrize("variant", CONFIGS)
@@ -45,7 +30,7 @@ def test_log_probs_and_gradients_equal_transformers(tmp_path, variant):
         logits.append(theirs(torch.tensor([prompt + answer])).logits[0, len(prompt) - 1 : -1])
         targets += answer
     expected = torch.cat(logits).log_softmax(-1)[range(len(targets)), targets]
-    found = row_logprobs(model, ROW, ROW.labels_BAC, 1.0)
+    found = row_logprobs(model, ROW, ROW.labels_BAC, Recorder())
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-4)
 
     PolicyLoss(PolicyLoss.Config())(torch.cat(logits)[None], ROW.labels_BAC, None)[0].backward()
@@ -100,4 +85,4 @@ def test_flex_attention_gives_the_same_log_probs(tmp_path, monkeypatch):
     monkeypatch.setattr(FlexAttention, "_compiled_flex_attn", uncompiled)
     folder = make_wrapped(tmp_path / "model", "gemma3_text")
     models = (wrapped_model(folder, flex=flex) for flex in (True, False))
-    torch.testing.assert_close(*(row_logprobs(m, ROW, ROW.labels_BAC, 1.0) for m in models))
+    torch.testing.assert_close(*(row_logprobs(m, ROW, ROW.labels_BAC, Recorder()) for m in models))

@@ -1,4 +1,4 @@
-"""A wrapped model resumes in other layouts, and ends where a single rank ends."""
+"""A wrapped model resumes in other layouts, compiled or not, and ends where a single rank ends."""
 
 import pytest
 from safetensors.torch import load_file
@@ -27,7 +27,7 @@ def test_a_checkpoint_resumes_with_another_layout(tmp_path):
     model, path = make_wrapped(tmp_path / "model", "qwen3_5"), tmp_path / "resumed"
     train(tmp_path / "alone", model, 3, ranks=1)
     train(path, model, 1, ranks=2)
-    train(path, model, 2, ranks=1)
+    train(path, model, 2, ranks=1, compile__enable=True, compile__backend="aot_eager")
     run = train(path, model, 3, ranks=2, checkpoint__last_save_in_hf=True)
     assert [event["step"] for event in run.events("restore")] == [1, 2]
     assert steps_of(run) == [1, 2, 3]

@@ -63,7 +63,7 @@ class Paths:
         self._batches: list[torch.Tensor] = []
         source_S, outputs, limit = np.zeros_like(index), 0, KEPT_ROWS * len(ends)
         while paths:
-            length, batch = len(paths[-1]), []
+            length, batch = max(len(paths[-1]), 2), []  # torch.compile would specialize on 1
             while paths and 2 * len(paths[-1]) >= length and len(batch) < limit // length:
                 path = paths.pop()
                 source_S[path] = outputs + index[: len(path)]

@@ -1,13 +1,14 @@
 """TorchTitan's mixture-of-experts layer, set up to compute what transformers and SGLang compute.
 
 TorchTitan stacks a layer's experts in three tensors. Hugging Face files have three for each expert.
-Dimension key: E experts, T tokens, K experts of a token, R routed copies of tokens, D width, F an
-expert's hidden width.
+Dimension key: B rows, L their length, T tokens, E experts, K experts of a token, R routed copies of
+tokens, D width, F an expert's hidden width.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import contextlib
+from collections.abc import Generator, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -43,7 +44,7 @@ def moe_config(arch: Architecture, init: dict[str, Any]) -> MoE.Config:
             score_func="softmax",
             route_norm=arch.experts.normalized,
         ),
-        routed_experts=RoutedExperts.Config(
+        routed_experts=BalanceableExperts.Config(
             inner_experts=AnyDtypeExperts.Config(
                 dim=arch.dim,
                 hidden_dim=arch.hidden_dim,
@@ -53,6 +54,54 @@ def moe_config(arch: Architecture, init: dict[str, Any]) -> MoE.Config:
             token_dispatcher=RepeatableDispatcher.Config(num_experts=count, top_k=active),
         ),
     )
+
+
+class BalanceableExperts(RoutedExperts):
+    """Sends tokens to the experts in turn while `balanced` is true.
+
+    TorchTitan's own switch is a Python value, so a compiled layer would be compiled again for it.
+    """
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(RoutedExperts.Config):
+        pass
+
+    balanced: torch.Tensor | None = None
+
+    @override
+    def forward(
+        self,
+        x_BLD: torch.Tensor,
+        topk_scores_BLK: torch.Tensor,
+        topk_expert_ids_BLK: torch.Tensor,
+        num_local_tokens_per_expert_E: torch.Tensor,
+    ) -> torch.Tensor:
+        ids_BLK, counts_E = topk_expert_ids_BLK, num_local_tokens_per_expert_E
+        if self.balanced is not None:
+            copies, experts, device = ids_BLK.numel(), len(counts_E), ids_BLK.device
+            ids_BLK, counts_E = ids_BLK.clone(), counts_E.clone()  # these keep their SPMD types
+            with spmd.no_typecheck():
+                in_turn_R = torch.arange(copies, device=device) % experts
+                shares_E = (copies + experts - 1 - torch.arange(experts, device=device)) // experts
+                ids_BLK.copy_(in_turn_R.view_as(ids_BLK).where(self.balanced, ids_BLK))
+                counts_E.copy_(shares_E.where(self.balanced, counts_E))
+        return super().forward(x_BLD, topk_scores_BLK, ids_BLK, counts_E)
+
+
+@contextlib.contextmanager
+def balanced_routing(
+    models: list[torch.nn.Module], device: torch.device, *, compiled: bool
+) -> Generator[None]:
+    """Give all experts equal shares of the tokens, and reset their usage counts afterwards."""
+    layers: list[Any] = [m for model in models for m in model.modules() if isinstance(m, MoE)]
+    for layer in layers:
+        layer.routed_experts.balanced = torch.tensor(True, device=device)
+    try:
+        yield
+    finally:
+        for layer in layers:
+            layer.routed_experts.balanced = torch.tensor(False, device=device) if compiled else None
+            layer.tokens_per_expert_E.zero_()
 
 
 class AnyDtypeExperts(GroupedExperts):

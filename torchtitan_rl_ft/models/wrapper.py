@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, Self
 
 import torch
 from torchtitan.config import TORCH_DTYPE_MAP
+from torchtitan.distributed.compile import apply_compile
 from torchtitan.distributed.fsdp import apply_fsdp_to_decoder
 from torchtitan.protocols import BaseModel
 from torchtitan.protocols.state_dict_adapter import StateDictAdapter
@@ -175,9 +176,11 @@ def parallelize_wrapped(
     dump_folder: str,
     skip_dp: bool = False,
 ) -> Any:
-    """Activation checkpointing, and FSDP or HSDP."""
+    """Activation checkpointing, torch.compile, and FSDP or HSDP."""
     if ac_config is not None:
         ac_config.build(dump_folder=dump_folder).apply(model.model)
+    if compile_config.enable and "model" in compile_config.components:
+        apply_compile(_regions(model), compile_config=compile_config, parallel_dims=parallel_dims)
     if not skip_dp:
         axes = ["dp_replicate"] if parallel_dims.dp_replicate_enabled else []
         axes.append("dp_shard" if parallelism.spmd_backend == "spmd_types" else "fsdp")
@@ -192,6 +195,23 @@ def parallelize_wrapped(
             enable_symm_mem=parallelism.enable_fsdp_symm_mem,
         )
     return model
+
+
+def _regions(model: Any) -> torch.nn.Module:
+    """A module whose `layers` are compiled in place, as one graph each.
+
+    A recurrent layer loops over batches that differ in every row, around a kernel that cannot be
+    traced. Only its MLP and norms are compiled.
+    """
+    regions = torch.nn.ModuleList()
+    for layer in model.model.layers:
+        if hasattr(layer, "linear_attn"):
+            regions += [layer.input_layernorm, layer.post_attention_layernorm, layer.mlp]
+            regions.append(layer.linear_attn.norm)
+        else:
+            regions.append(layer)
+    # TorchTitan adapts the backend to the attention that it finds.
+    return torch.nn.ModuleDict({"layers": regions, "attention": model.inner_attention})
 
 
 class WrappedAdapter(StateDictAdapter):

@@ -40,7 +40,7 @@ class DenseBlocks:
     see. Its size grows with row length times sample length, not with the square of the row."""
 
     def __init__(self, ends_S: torch.Tensor, rule: Rule) -> None:
-        self.ends_S = ends_S
+        self.rule = rule
         keys, self.biases = [], []
         for queries in torch.arange(len(ends_S), device=ends_S.device).split(QUERY_BLOCK):
             visible = torch.nonzero(ends_S[: queries[-1] + 1] > queries[0]).flatten()
@@ -78,7 +78,7 @@ class BlockwiseAttention(ScaledDotProductAttention):
             return super().forward(q_BLNH, k_BLNH, v_BLNH, **options, **kwargs)
         if torch.compiler.is_compiling():  # blocks of varying sizes would recompile for each row
             index = torch.arange(q_BLNH.shape[1], device=q_BLNH.device)
-            mask = attends(attention_masks.ends_S, index[:, None], index[None, :])
+            mask = attention_masks.rule(index[:, None], index[None, :])
             q, k, v = (x.transpose(1, 2) for x in (q_BLNH, k_BLNH, v_BLNH))
             return F.scaled_dot_product_attention(q, k, v, mask, **options).transpose(1, 2)
         blocks = zip(

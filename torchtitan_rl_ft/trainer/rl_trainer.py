@@ -32,8 +32,9 @@ from torchtitan_rl_ft.journal.client import LedgerClient, LiveBeats
 from torchtitan_rl_ft.journal.exits import LEFT, REQUEUE
 from torchtitan_rl_ft.journal.protocol import CheckpointRef
 from torchtitan_rl_ft.liveness.phase_limits import limits_of
+from torchtitan_rl_ft.models.titan_moe import balanced_routing
 from torchtitan_rl_ft.models.wrapper import parallelize_wrapped
-from torchtitan_rl_ft.platform import torchtitan_cpu
+from torchtitan_rl_ft.platform import compiling, torchtitan_cpu
 from torchtitan_rl_ft.platform.heap import keep_heap, trim_heap
 from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator, layout_of, model_id
 from torchtitan_rl_ft.trainer.checkpoint.last_save import save_after_failure
@@ -108,6 +109,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         recovery: RecoverySection = field(default_factory=RecoverySection)
 
     config: Config
+    loss_fn: PolicyLoss
     ft_manager: ReplicaGroup
     checkpointer: RLCheckpointManager
 
@@ -192,15 +194,15 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
 
     def _build_reference(self, config: Config) -> ReferencePolicy:
         """The model of `config` has no LoRA adapter."""
-        temperature = config.loss.temperature
+        recorder = self.loss_fn.recorder
         if self._lora is not None and not config.rl.kl_reference:
-            return ReferencePolicy(self.model_parts[0], self.train_context, temperature, self._lora)
+            return ReferencePolicy(self.model_parts[0], self.train_context, recorder, self._lora)
         model = build_reference(config, self.model_config, self.parallel_dims, self.device)
         directory = config.rl.kl_reference or config.hf_assets_path
         with long_work(self.link):
             load_hf_weights([model], self._adapter, directory)
         self.turns.state.add_modules([model])
-        return ReferencePolicy(model, self.train_context, temperature)
+        return ReferencePolicy(model, self.train_context, recorder)
 
     def _build_throughput(self) -> Throughput:
         training, processor = self.config.training, self.metrics_processor
@@ -216,15 +218,21 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         compiles = config.compile.enable or self.device.type != "cpu"  # FlexAttention always does
         random_state = RandomState(self.link.rank, self.device)
         before = random_state.state_dict()
-        for row in warm_up_rows(self._batcher, config.training.seq_len if compiles else None):
-            phase.enter("warm_up")  # each row has the whole time limit
-            if config.rl.updates_per_batch > 1:
-                self._logprobs(row)
-            self.run_row(row, self.loss_fn).item()
+        models = [*self.model_parts, *([self._reference.model] if self._reference else [])]
+        with (
+            # The dummy tokens are equal, so they would all go to the experts of one rank.
+            balanced_routing(models, self.device, compiled=config.compile.enable),
+            contextlib.nullcontext() if self._batcher.fixed else compiling.any_length(),
+            long_work(self.link, compiling.finished_stages),
+        ):
+            for row in warm_up_rows(self._batcher, config.training.seq_len if compiles else None):
+                phase.enter("warm_up")
+                if config.rl.updates_per_batch > 1:
+                    self._logprobs(row)
+                self.run_row(row, self.loss_fn).item()
         phase.enter("starting")
         random_state.load_state_dict(before)
         self.discard()
-        assert isinstance(self.loss_fn, PolicyLoss)
         self.loss_fn.reset()
 
     def _connect(self) -> GroupLedger:
@@ -332,7 +340,6 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         if self.parallel_dims.dp_enabled:
             mesh = self.parallel_dims.get_mesh("batch")
             dp = DataParallel(mesh.get_local_rank(), mesh.size(), mesh.get_group())
-        assert isinstance(self.loss_fn, PolicyLoss)
         return Attempt(
             model=self,
             parameters=self._parameters(),
@@ -539,7 +546,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
     def _logprobs(self, row: MicroBatch) -> torch.Tensor:
         row, labels_BAC = self._parallelized(row), row.labels_BAC.to(self.device)
         with self.train_context():
-            return row_logprobs(self.model_parts[0], row, labels_BAC, self.config.loss.temperature)
+            return row_logprobs(self.model_parts[0], row, labels_BAC, self.loss_fn.recorder)
 
     def run_row(self, row: MicroBatch, loss_fn: BaseLoss) -> torch.Tensor:
         """The forward pass of one row, and its backward pass if gradients are enabled."""

@@ -120,13 +120,12 @@ def _check_wrapped(resolved: Resolved, model: WrappedArchitecture) -> None:
     for key, refused in {
         "parallelism.tensor_parallel_degree": get("parallelism.tensor_parallel_degree") > 1,
         "parallelism.spmd_backend": get("parallelism.spmd_backend") == "full_dtensor",
-        "compile.enable": get("compile.enable") and "model" in get("compile.components"),
         "debug.spmd_typechecking": get("debug.spmd_typechecking"),
     }.items():
         if refused:
             raise ModelConfigError(
                 f"{model.text['model_type']} models are trained through transformers, with FSDP "
-                f"alone and uncompiled: remove {resolved.where(key)}"
+                f"alone: remove {resolved.where(key)}"
             )
 
 

@@ -17,5 +17,6 @@ A user's loss needs no change here: see `rl.loss_function`. To add a built-in on
     packing.py       packs samples into a row
     packed_loss.py   runs the model and the loss on a row
     logprobs.py      the same without gradients, for the log-probs
+    recorder.py      the loss of such a pass
     warm_up.py       dummy rows that trigger compilation
 """

@@ -7,16 +7,15 @@ from typing import Any
 import torch
 
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
-from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
+from torchtitan_rl_ft.trainer.losses.recorder import Recorder
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
 
 
-@torch.no_grad()
 def row_logprobs(
-    model: Any, row: MicroBatch, labels_BAC: torch.Tensor, temperature: float
+    model: Any, row: MicroBatch, labels_BAC: torch.Tensor, recorder: Recorder
 ) -> torch.Tensor:
     """[A], and 0 for untrained tokens. The arithmetic is that of the training pass, so equal
-    weights give equal numbers."""
-    recorder = PolicyLoss(PolicyLoss.Config(temperature=temperature, record=True))
-    packed_loss(model, recorder, row, labels_BAC)
-    return recorder.take_logprobs().flatten()[: labels_BAC.shape[1]]
+    weights give equal numbers, unless a compiler fuses the two passes differently."""
+    with recorder.recording() as chunks:
+        packed_loss(model, recorder, row, labels_BAC)
+    return torch.cat(chunks)[: labels_BAC.shape[1]]

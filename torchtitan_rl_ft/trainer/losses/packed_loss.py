@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -10,16 +9,16 @@ import torch.nn.functional as F
 from torch.distributed.tensor import DTensor
 
 from torchtitan_rl_ft.models.wrapper import WrappedDecoder
+from torchtitan_rl_ft.platform.compiling import never_unfused
 from torchtitan_rl_ft.platform.packed_attention import packed_mask
 from torchtitan_rl_ft.platform.patching import patch
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.rows import (
     SAMPLE_LOG_RATIO,
-    TARGET,
     WEIGHT,
     MicroBatch,
 )
-from torchtitan_rl_ft.trainer.titan import BaseLoss, ChunkedLossWrapper, compute_logprobs
+from torchtitan_rl_ft.trainer.titan import BaseLoss, ChunkedLossWrapper
 
 # Answer tokens whose logits exist at a time. A GPU needs larger products to run at full speed.
 CPU_CHUNK_TOKENS = 256
@@ -52,28 +51,12 @@ def packed_loss(
 
     if isinstance(loss, PolicyLoss) and loss.objective.sequence_level:
         # A sample can span chunks, so its ratio takes a pass of the output layer of its own.
-        recorder = _Logprobs(loss.tempered)
-        with torch.no_grad():
-            run_head(recorder, hidden_BAD.detach())
+        with loss.recorder.recording() as logprobs:
+            run_head(loss.recorder, hidden_BAD.detach())
         labels_BAC[0, :, SAMPLE_LOG_RATIO] = _sample_log_ratios(
-            loss, torch.cat(recorder.chunks), labels_BAC[0], [*row.answer_lengths, padding]
+            loss, torch.cat(logprobs), labels_BAC[0], [*row.answer_lengths, padding]
         )
     return run_head(loss, hidden_BAD)
-
-
-class _Logprobs:
-    """A loss of 0 that keeps the log-probs of each chunk's targets."""
-
-    def __init__(self, tempered: Callable[[torch.Tensor], torch.Tensor]) -> None:
-        self._tempered = tempered
-        self.chunks: list[torch.Tensor] = []
-
-    def __call__(
-        self, logits_BAV: torch.Tensor, labels_BAC: torch.Tensor, _: None
-    ) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-        logprobs_BA = compute_logprobs(self._tempered(logits_BAV), labels_BAC[..., TARGET].long())
-        self.chunks.append(logprobs_BA[0])
-        return labels_BAC.new_zeros(()), {}
 
 
 def _sample_log_ratios(
@@ -100,7 +83,8 @@ def _hidden_states(model: Any, row: MicroBatch, device: torch.device) -> torch.T
         mask = packed_mask(model.config.first_attention.inner_attention, row.ends_S.to(device))
     patch(model, "_skip_lm_head", True)
     try:
-        return model(input_BS, positions=positions_BS, attention_masks=mask)
+        with never_unfused():
+            return model(input_BS, positions=positions_BS, attention_masks=mask)
     finally:
         patch(model, "_skip_lm_head", False)
 

@@ -70,7 +70,8 @@ def pack(batch: SealedBatch, branches: list[Branch], length: int) -> MicroBatch:
     tokens_A = np.concatenate(targets)
     return MicroBatch(
         input_BS=torch.from_numpy(inputs[None]),
-        positions_BS=torch.from_numpy(positions[None]),
+        # [None] would give a stride of 0, for which compiled layers would be compiled again.
+        positions_BS=torch.from_numpy(positions.reshape(1, -1)),
         ends_S=torch.from_numpy(ends),
         predictors_A=torch.from_numpy(np.concatenate(predictors)),
         labels_BAC=torch.from_numpy(token_labels(batch, tokens_A)[None]),

@@ -12,6 +12,7 @@ from typing_extensions import override
 from torchtitan_rl_ft.trainer.losses.entropy import logprobs_and_entropy
 from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES, TokenInputs
 from torchtitan_rl_ft.trainer.losses.own_loss import load_loss
+from torchtitan_rl_ft.trainer.losses.recorder import Recorder, tempered
 from torchtitan_rl_ft.trainer.losses.rows import (
     ADVANTAGE,
     BEHAVIOUR_LOGPROB,
@@ -95,6 +96,7 @@ class PolicyLoss(BaseLoss):
             self.objective = self.objective._replace(token_loss=load_loss(config.function))
         self.fn = self._token_losses  # type: ignore[assignment]  # typed for one loss tensor
         self._maybe_compile(compile_config)
+        self.recorder = Recorder(config.temperature, compile_config)
         self._stats: torch.Tensor | None = None
         self._logprobs: list[torch.Tensor] = []
 
@@ -132,11 +134,6 @@ class PolicyLoss(BaseLoss):
         """Drop the accumulated sums and the recorded log-probs."""
         self._stats, self._logprobs = None, []
 
-    def tempered(self, pred: torch.Tensor) -> torch.Tensor:
-        """The logits of the distribution that the engine sampled from."""
-        temperature = self.config.temperature
-        return pred if temperature == 1.0 else pred.float() / temperature
-
     def old_logprobs(self, logprob: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
         """The log-probs in the ratio's denominator, given the present ones."""
         old = labels[..., OLD_LOGPROB if self.config.decoupled else BEHAVIOUR_LOGPROB]
@@ -151,12 +148,12 @@ class PolicyLoss(BaseLoss):
         self, pred: torch.Tensor, labels: torch.Tensor
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         c = self.config
-        targets = labels[..., TARGET].long()
+        logits, targets = tempered(pred, c.temperature), labels[..., TARGET].long()
         weight, advantage = labels[..., WEIGHT], labels[..., ADVANTAGE]
         if c.entropy_coef > 0:
-            logprob, entropy = logprobs_and_entropy(self.tempered(pred), targets)
+            logprob, entropy = logprobs_and_entropy(logits, targets)
         else:
-            logprob, entropy = compute_logprobs(self.tempered(pred), targets, return_entropy=True)
+            logprob, entropy = compute_logprobs(logits, targets, return_entropy=True)
         trained = weight > 0
         # Tokens without weight keep a finite value, so that 0 * loss stays 0.
         behaviour = torch.where(trained, labels[..., BEHAVIOUR_LOGPROB], logprob.detach())

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 from pathlib import Path
-from typing import Any
 
 import torch
 import torch.distributed.checkpoint as dcp
@@ -15,6 +14,7 @@ from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.trainer.checkpoint.storage import LoadPlanner
 from torchtitan_rl_ft.trainer.lora import Adapter, without_adapter
 from torchtitan_rl_ft.trainer.losses.logprobs import row_logprobs
+from torchtitan_rl_ft.trainer.losses.recorder import Recorder
 from torchtitan_rl_ft.trainer.losses.rows import REFERENCE_LOGPROB, MicroBatch
 from torchtitan_rl_ft.trainer.titan import (
     TORCH_DTYPE_MAP,
@@ -84,17 +84,17 @@ class ReferencePolicy:
         self,
         model: torch.nn.Module,
         context: SpmdContext,
-        temperature: float = 1.0,
+        recorder: Recorder,
         lora: Adapter | None = None,
     ) -> None:
         """With `lora`, the reference is the base of the trained model."""
         self._as_base = contextlib.nullcontext if lora is None else lora.switched_off
-        self._model: Any = model
-        self._context, self._temperature = context, temperature
+        self.model = model
+        self._context, self._recorder = context, recorder
 
     @torch.no_grad()
     def fill(self, row: MicroBatch, labels_BAC: torch.Tensor) -> None:
         """Set the reference channel of the row's labels, which are on the device that computes."""
         with self._context(), self._as_base():
-            logprobs_A = row_logprobs(self._model, row, labels_BAC, self._temperature)
+            logprobs_A = row_logprobs(self.model, row, labels_BAC, self._recorder)
         labels_BAC[0, :, REFERENCE_LOGPROB] = logprobs_A

@@ -12,15 +12,14 @@ from torchtitan_rl_ft.trainer.losses.rows import CHANNELS, MicroBatch
 
 
 def warm_up_rows(batcher: MicroBatcher, longest: int | None) -> Iterator[MicroBatch]:
-    """The shortest row, and one of about `longest` tokens unless that is None.
+    """A row of about `longest` tokens unless that is None, and then the shortest row.
 
-    torch.compile specializes on the first length that it sees. The second makes it compile for any
-    length, and it tunes those kernels for that one.
+    Kernels are tuned for the first length. The second compiles whatever does not hold for both.
     """
     shortest = batcher.row_length(0)
-    yield _dummy_row(shortest)
     if longest is not None and not batcher.fixed:
         yield _dummy_row(batcher.row_length(max(longest, shortest + 1)))
+    yield _dummy_row(shortest)
 
 
 def _dummy_row(length: int) -> MicroBatch:
