@@ -16,11 +16,16 @@ from torchtitan_rl_ft.planning import memory
 from torchtitan_rl_ft.planning.engine_options import FILL, mean_context, training_load
 from torchtitan_rl_ft.planning.job_plan import JobPlan, Nodes
 from torchtitan_rl_ft.planning.shared_memory import published_dtype
+from torchtitan_rl_ft.platform import fla_package
 
 BYTES_PER_S = 2.5e12
 FLOPS = 4e14
 INSTALL_BYTES_PER_S = 4e9
 """To load weights from host memory into one GPU, and to hash them."""
+
+UNFUSED_RECURRENCE_BYTES = 320
+"""What a recurrent layer moves in one pass without flash-linear-attention, for each element of a
+token's keys and values. A fit to the operators of Qwen3.5-4B on meta tensors."""
 
 TCP_BYTES_PER_S, RDMA_BYTES_PER_S = 25e9 / 8, 200e9 / 8
 
@@ -55,10 +60,17 @@ def step_time(
     passes = 2 if model.adapter else 3
     passes += (job.get("activation_checkpoint.mode") == "full") + (rl.kl_coef > 0)
     passes += 1 - 1 / rl.updates_per_batch  # the old log-probs of the later updates
-    flops = 2 * model.used_by(1) * passes * samples * (prompt + response)
+    training_s = _token_s(model) * passes * samples * (prompt + response)
     ranks = plan.trainers.total_ranks
     transfer_s = _transfer_s(job, model, nodes or {})
-    return StepTime(len(speeds) / sum(speeds), flops / (ranks * FLOPS), transfer_s)
+    return StepTime(len(speeds) / sum(speeds), training_s / ranks, transfer_s)
+
+
+def _token_s(model: ModelSize) -> float:
+    """A trainer's time for one token in one forward pass."""
+    r = model.recurrence
+    unfused = 0 if fla_package.installed() else r.layers * r.heads * (r.key_dim + r.value_dim)
+    return 2 * model.used_by(1) / FLOPS + unfused * UNFUSED_RECURRENCE_BYTES / BYTES_PER_S
 
 
 def _generation_s(

@@ -25,6 +25,7 @@ LIBRARIES = {
     "torchtitan": ("torchtitan",),
     "torchft": ("torchft", "torchft-nightly"),
     "sglang": ("sglang",),
+    "fla-core": ("fla-core",),
     "nixl": ("nixl-cu13", "nixl-cu12", "nixl"),
 }
 """The distributions that can provide each library."""

@@ -17,6 +17,7 @@ from torchtitan_rl_ft.preflight import cluster
 from torchtitan_rl_ft.preflight.findings import Finding, refusal
 from torchtitan_rl_ft.preflight.rows import (
     host,
+    kernels,
     keys,
     model_and_data,
     run_folder,
@@ -76,6 +77,7 @@ TABLE = (
     Check("model", model_and_data.build, CHECK, slow=True),
     Check("sharding", sharding.engines, BOTH, NODES, after=("keys", "cluster")),
     Check("memory", host.memory, BOTH, NODES, after=("GPUs", "model")),
+    Check("kernels", kernels.recurrent_layers, BOTH | DOCTOR, NODES, after=("cluster", "model")),
     Check("CUDA", host.cuda, BOTH | DOCTOR, slow=True, here=True),
     Check("writable", run_folder.writable, CHECK, FOLDER, after=("URLs",), here=True),
     Check("lock", run_folder.lock, CHECK, FOLDER, after=("URLs", "writable")),
