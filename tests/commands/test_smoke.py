@@ -9,14 +9,16 @@ import pytest
 from job_run import COMMAND
 
 from torchtitan_rl_ft import cli
-from torchtitan_rl_ft.commands.smoke import checks
+from torchtitan_rl_ft.commands.smoke import KINDS, checks
 from torchtitan_rl_ft.commands.smoke.checks import CHECKS
-from torchtitan_rl_ft.commands.smoke.layout import BASE_FILE, MODEL, SmokeLayout
+from torchtitan_rl_ft.commands.smoke.layout import BASE_FILE, SmokeLayout
+from torchtitan_rl_ft.commands.smoke.models import make_model
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import resolve_overrides
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
-from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.models.size import read_dimensions
+from torchtitan_rl_ft.planning.engine_sharding import tensor_parallel_sizes
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.preflight.checks import check
 
@@ -53,6 +55,27 @@ def test_the_job_for_one_gpu_passes_and_a_wrong_result_is_a_fault(tmp_path):
     assert "loaded a checkpoint" in found["heal"]["text"]
 
 
+@pytest.mark.timeout(480)
+@pytest.mark.parametrize("kind", KINDS[1:])
+def test_each_kind_of_model_passes(tmp_path, kind):
+    """The wrapped families get the layout for one GPU, where their witness proof has no peer."""
+    one_gpu = ["--fault_tolerance.replica_groups=1", "--rollout.placement=colocated"]
+    keys = one_gpu if kind in ("sliding", "recurrent") else []
+    code, found = smoke(tmp_path, f"--smoke-model={kind}", f"--job.dump_folder={tmp_path}", *keys)
+    assert {name: found[name]["ok"] for name in CHECKS} == dict.fromkeys(CHECKS, True), found
+    assert code == ExitCode.DONE
+    (console,) = (log.read_text() for log in tmp_path.glob("smoke-*/console.log"))
+    assert "log-probs of" not in console and "was not loaded" not in console
+
+
+def test_several_kinds_are_told_apart_and_a_failure_stops_no_other(tmp_path):
+    kinds = ["--smoke-model=moe", "--smoke-model=lora"]
+    code, found = smoke(tmp_path, *kinds, "--rollout.engine_python=/no/such/python")
+    assert (
+        code == ExitCode.FAILED and found["moe train"]["ok"] is found["lora train"]["ok"] is False
+    )
+
+
 def test_a_job_that_fails_shows_its_error_and_keeps_its_files(tmp_path):
     code, found = smoke(tmp_path, "--rollout.engine_python=/no/such/python")
     assert code == ExitCode.FAILED
@@ -65,8 +88,19 @@ def test_a_job_that_fails_shows_its_error_and_keeps_its_files(tmp_path):
 
 @pytest.mark.parametrize("count", range(10))
 def test_the_job_is_valid_and_fits_any_number_of_gpus(tmp_path, count):
-    model = make_tiny_model(tmp_path / "model", seed=0, spec=MODEL)
-    keys = SmokeLayout.for_gpus(count).keys() | {"model.hf_assets_path": str(model)}
+    assert_valid(tmp_path, "dense", count)
+
+
+@pytest.mark.parametrize("count", range(1, 7))
+@pytest.mark.parametrize("kind", KINDS[1:])
+def test_the_job_of_each_kind_is_valid_on_gpus(tmp_path, kind, count):
+    assert_valid(tmp_path, kind, count)
+
+
+def assert_valid(tmp_path, kind, count):
+    model = make_model(tmp_path / "model", kind)
+    assert 2 in tensor_parallel_sizes(read_dimensions(model))
+    keys = SmokeLayout.for_gpus(count).keys(kind) | {"model.hf_assets_path": str(model)}
     keys |= {"job.config_file": BASE_FILE, "job.dump_folder": str(tmp_path / "run")}
     with assume_gpus([Gpu(str(i)) for i in range(count)]):
         job = resolve_overrides([Override(*item) for item in keys.items()])
