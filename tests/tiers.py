@@ -11,6 +11,10 @@ from pathlib import Path
 
 # Left out of `make test`. The values are estimated seconds on two cores, which balance the shards.
 EXTENDED = {
+    "test_logprob_warning_job.py": 70,
+    "test_smoke.py::test_each_kind_of_model_passes": 400,
+    "test_smoke.py::test_the_job_of_each_kind_is_valid_on_gpus": 20,
+    "test_smoke.py::test_several_kinds_are_told_apart_and_a_failure_stops_no_other": 10,
     "test_engine_options.py::test_sglang_resolves_the_options_as_the_estimates_assume": 20,
     # Optional libraries, each in its own interpreter.
     "test_text_adapters.py": 60,
@@ -214,6 +218,7 @@ ALONE = {
 
 # The other core tests that `make test-fast` leaves out.
 SLOW = {
+    "test_engine_options.py",
     "test_check_and_run.py",
     "test_unrounded.py",
     "test_library_surface.py",

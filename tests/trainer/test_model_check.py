@@ -1,6 +1,7 @@
 """The comparison of packed, separate and sampled log-probs before the first step."""
 
 import dataclasses
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -9,6 +10,8 @@ from packed_batches import model_in
 from sealed_batches import sealed
 
 from torchtitan_rl_ft.config.sections import RolloutSection
+from torchtitan_rl_ft.rpc.client import RoleUnreachable
+from torchtitan_rl_ft.trainer.guards.logprob_watch import LogprobWatch
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
 from torchtitan_rl_ft.trainer.model_check import ModelCheck, engine_precision
@@ -97,3 +100,35 @@ def test_tokens_without_weight_do_not_count(model):
 )
 def test_the_precision_of_engines(args, dtype, expected):
     assert engine_precision(RolloutSection(engine_args=args), dtype) == expected
+
+
+def warnings_of(differences, age=0, version=9, dtype="float32", **settings):
+    usual = {"precision": "float32", "tolerance": 0.0, "in_windows": False}
+    usual["serving_status"] = lambda: {"step": 4, "version": 9, "dtype": dtype}
+    watch = LogprobWatch(rollout=RolloutSection(), events=(events := Mock()), **usual | settings)
+    for difference in differences:
+        watch.observe(5, {"policy_age/max": age, "policy_version": version}, difference)
+    return [str(call) for call in events.method_calls]
+
+
+def test_later_steps_get_warnings_that_grow_rarer():
+    assert not warnings_of([9e-4, float("nan")])
+    first, _, last = warnings_of([0.1, 0.0] * 150)
+    assert "differ by 0.1 on average (limit 0.001;" in first and "100 such" in last
+
+
+@pytest.mark.parametrize(
+    "excuse",
+    [
+        {"age": 1},
+        {"in_windows": True},
+        {"version": 5},
+        {"dtype": "bfloat16"},
+        {"precision": "bfloat16"},
+        {"tolerance": 0.15},
+        {"serving_status": Mock(side_effect=RoleUnreachable)},
+    ],
+)
+def test_old_samples_and_coarse_dtypes_explain_only_a_moderate_difference(excuse):
+    assert not warnings_of([0.1] * 20, **excuse)
+    assert len(warnings_of([2.0, 0.1, 0.1], **excuse)) == 1

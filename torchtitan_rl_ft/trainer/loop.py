@@ -30,6 +30,7 @@ from torchtitan_rl_ft.journal.messages import Donor
 from torchtitan_rl_ft.journal.records import Decision, SealedBatch
 from torchtitan_rl_ft.trainer.colocation.turns import Turns
 from torchtitan_rl_ft.trainer.errors import RunStopped
+from torchtitan_rl_ft.trainer.guards.logprob_watch import LogprobWatch
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
 from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
 from torchtitan_rl_ft.trainer.step.attempt import Attempt, Result, Work
@@ -72,6 +73,7 @@ class Loop:
     dumps: TrainDumps | None = None
     turns: Turns = field(default_factory=Turns)
     check_model: Callable[[SealedBatch], None] = lambda batch: None  # before the first step
+    watch: LogprobWatch | None = None
 
     def run(self, data_iterator: Iterator[Any]) -> RunStopped:
         """Train until the ledger ends the run, and return the reason."""
@@ -163,6 +165,8 @@ class Loop:
         metrics = step_metrics(work, outcome, result.grad_norm, learning_rates, self.phases.lap())
         metrics |= guard_metrics
         self.trainer.committed(metrics)
+        if self.watch is not None and work.quorum.rank == 0:
+            self.watch.observe(work.step, work.batch.meta, metrics["logprob_diff/mean"])
         if self.dumps is not None:
             self.phases.enter("dump")
             self.dumps.write(work.batch, record, outcome.logprobs, metrics)

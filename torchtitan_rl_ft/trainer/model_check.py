@@ -8,7 +8,7 @@ trainer's with the engines'. All ranks compute the same rows, which keeps them i
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -56,12 +56,10 @@ def check_model(trainer: RLFaultTolerantTrainer, batch: SealedBatch) -> None:
     if not replayed and not config.rollout.load_debug_rollout_data:
         serving = role_client(trainer.run_folder, "serving", fail_with_job=True)
         engines = engine_precision(config.rollout, Announcer(serving, link).engine_dtype())
-    precision = config.training.mixed_precision_param
     found = ModelCheck(
         forward=forward,
         batcher=loop.attempt.batcher,
-        # GPU kernels may multiply float32 with the mantissa of float16.
-        precision="float16" if precision == "float32" and not on_cpu else precision,
+        precision=trainer_precision(trainer),
         temperature=config.loss.temperature,
         tolerance=config.recovery.logprob_tolerance,
     ).problem(batch, engines)
@@ -98,8 +96,7 @@ class ModelCheck:
         tokens = np.concatenate([np.arange(offsets[i], offsets[i + 1]) for i in samples])
         tokens = tokens[weights[tokens] > 0]
         gaps = self._logprobs(batch, samples)[tokens] - batch.arrays["logprobs"][tokens]
-        precision = max(self.precision, engines, key=TOLERANCES.__getitem__)
-        if found := self._excess("the trainer and the engines", gaps, precision):
+        if found := self._excess("the trainer and the engines", gaps, self.precision, engines):
             return f"{found}. Likely causes are rollout.engine_args and the model's config.json"
         return None
 
@@ -114,13 +111,24 @@ class ModelCheck:
             row.scatter(batch, recorder.take_logprobs(), logprobs)
         return logprobs
 
-    def _excess(self, sides: str, gaps: np.ndarray, precision: str) -> str | None:
+    def _excess(self, sides: str, gaps: np.ndarray, *precisions: str) -> str | None:
         """Non-finite values pass: they are for the numeric guards."""
         gap = float(np.abs(gaps).mean())
-        limit = self.tolerance or TOLERANCES[precision] / min(1.0, self.temperature)
+        limit = logprob_limit(precisions, self.temperature, self.tolerance)
         text = f"log-probs of {sides} differ by {gap:.2g} on average (limit {limit:.2g})"
         logger.info("Model check: %s", text)
         return text if gap > limit else None
+
+
+def logprob_limit(precisions: Iterable[str], temperature: float, tolerance: float) -> float:
+    """The user's `tolerance`, or else the mean difference that the coarsest precision explains."""
+    return tolerance or max(TOLERANCES[p] for p in precisions) / min(1.0, temperature or 1.0)
+
+
+def trainer_precision(trainer: RLFaultTolerantTrainer) -> str:
+    """GPU kernels may multiply float32 with the mantissa of float16."""
+    precision = trainer.config.training.mixed_precision_param
+    return "float16" if precision == "float32" and trainer.device.type != "cpu" else precision
 
 
 def engine_precision(rollout: RolloutSection, dtype: str | None) -> str:

@@ -45,6 +45,7 @@ from torchtitan_rl_ft.trainer.diagnostics import flight_record
 from torchtitan_rl_ft.trainer.diagnostics.step_profiles import StepProfiles
 from torchtitan_rl_ft.trainer.errors import RunStopped, leaves_state_intact
 from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.guards.logprob_watch import build_watch
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
 from torchtitan_rl_ft.trainer.loop import Loop
 from torchtitan_rl_ft.trainer.lora import Adapter
@@ -331,6 +332,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             window=window,
             updates=updates,
             check_model=functools.partial(check_model, self),
+            watch=build_watch(self),
             dumps=dumps,
             turns=self.turns,
         )
