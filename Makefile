@@ -9,39 +9,44 @@
 # make cluster-test  hosts are lost under real jobs on Ray (45 minutes; needs root)
 # make lint       check style, types and import layers; `make format` fixes the style
 # make wheel      build the wheel into dist/
+# make lock       update requirements-lock.txt after a change to the requirements in pyproject.toml
 #
 # The environment is .venv, or what VENV names. ARGS goes to the command: make run ARGS="--rl.seed 1"
+# Packages come from requirements-lock.txt, through uv or, with INSTALLER=pip, through pip.
 # AREA limits `test-fast`, `test` and `test-all` to folders of tests/: make test AREA=serving
 # They run in WORKERS processes. WORKERS=0 runs them in pytest's own, as --pdb and -s need.
 
 SHELL := /bin/bash
 VENV ?= .venv
 PYTHON ?= python3
+INSTALLER ?= uv
 ARGS ?=
 AREA ?=
 WORKERS ?= 2
 RUN_FOLDER ?= outputs/rl_ft-$(shell date +%Y%m%d-%H%M%S)
 
 # What the environment depends on: the interpreter, pyproject.toml up to its tool settings, and
-# the requirements.
+# the requirement files, which include the lock.
 KEY := $(shell ($(PYTHON) --version; sed '/^\[tool\./,$$d' pyproject.toml; cat requirements-*.txt) \
 	| sha256sum | cut -c1-16)
-INSTALLED := $(VENV)/.installed-$(KEY)
 # An editable install points at one checkout, so point a shared environment at this one.
 HERE := $(shell printf '%s' '$(CURDIR)' | sha256sum | cut -c1-16)
-POINTED := $(VENV)/.checkout-$(HERE)
+INSTALLED := $(VENV)/.installed-$(KEY)-$(HERE)
+COMPILED := $(VENV)/.compiled
 BIN := $(VENV)/bin
-PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --progress-bar off
 
 export OMP_NUM_THREADS ?= 1
 # These jobs and tests are sized for a CPU, also on a host with GPUs.
 export CUDA_VISIBLE_DEVICES =
 
 .PHONY: run demo test-fast test test-all test-extended test-left-out test-host-loss ci-plan
-.PHONY: soak slurm cluster-test lint format wheel environment environment-key clean
+.PHONY: soak slurm cluster-test lint format wheel lock environment environment-key clean
 
-run: environment
-	@$(BIN)/torchtitan run --job.config_file rl_ft.toml --job.dump_folder $(RUN_FOLDER) $(ARGS)
+# The job imports few of the installed modules. It compiles those itself, and must keep the result,
+# or each of its processes would compile torch again.
+run: $(INSTALLED)
+	@env -u PYTHONDONTWRITEBYTECODE \
+		$(BIN)/torchtitan run --job.config_file rl_ft.toml --job.dump_folder $(RUN_FOLDER) $(ARGS)
 
 demo: environment
 	@$(BIN)/python examples/demo.py --run-folder outputs/demo-$(shell date +%Y%m%d-%H%M%S) $(ARGS)
@@ -96,7 +101,7 @@ cluster-test: environment
 test-host-loss: environment
 	@$(PYTEST) -rs tests/cluster/test_host_loss.py $(ARGS)
 
-lint: environment
+lint: $(INSTALLED)
 	@twice=$$(find tests -name 'test_*.py' -printf '%f\n' | sort | uniq -d); [ -z "$$twice" ] || { \
 		echo "$$twice: two test files of one name, pytest collects neither"; exit 1; }
 	@$(BIN)/ruff check --quiet .
@@ -105,31 +110,34 @@ lint: environment
 	@$(BIN)/pyrefly check --summary=none --min-severity error --python-interpreter-path $(BIN)/python
 	@echo "lint: ruff, import-linter and pyrefly found nothing"
 
-format: environment
+format: $(INSTALLED)
 	@$(BIN)/ruff check --fix --quiet .
 	@$(BIN)/ruff format --quiet .
 
-wheel: environment
+wheel: $(INSTALLED)
 	@$(BIN)/python -m build --wheel --no-isolation --outdir dist . >$(VENV)/wheel.log || { cat $(VENV)/wheel.log; exit 1; }
 	@ls dist/*.whl
 
-environment: $(INSTALLED) $(POINTED)
+lock:
+	@$(PYTHON) -m bootstrap lock $(VENV) $(ARGS)
+
+environment: $(COMPILED)
 
 environment-key:
 	@echo $(KEY)
 
 # The stamp's name hashes the dependency files, so their modification times do not matter.
 $(INSTALLED):
-	@echo "installing into $(VENV): about 4 minutes and 11 GB the first time"
-	@$(PYTHON) -m venv $(VENV)
-	@$(PIP) -e ".[dev]" >$(VENV)/install.log 2>&1 || { tail -n 30 $(VENV)/install.log; exit 1; }
-	@rm -f $(VENV)/.installed-* $(VENV)/.checkout-*
-	@touch $@ $(POINTED)
+	@echo "installing into $(VENV): a few minutes and 11 GB the first time"
+	@rm -f $(VENV)/.installed-* $(COMPILED)
+	@$(PYTHON) -m bootstrap --installer $(INSTALLER) install $(VENV)
+	@touch $@
 
-$(POINTED): | $(INSTALLED)
-	@$(PIP) --no-deps --no-build-isolation -e . >$(VENV)/install.log 2>&1 \
-		|| { tail -n 30 $(VENV)/install.log; exit 1; }
-	@rm -f $(VENV)/.checkout-*
+# uv writes no bytecode, and the time limits of tests leave no room to compile at an import. Like pip,
+# ignore files that are not valid Python (exit code 1).
+$(COMPILED): $(INSTALLED)
+	@echo "compiling the packages in $(VENV): a few minutes the first time"
+	@$(BIN)/python -W ignore -m compileall -qq -j $$(env -u OMP_NUM_THREADS nproc) $(VENV)/lib || [ $$? = 1 ]
 	@touch $@
 
 clean:

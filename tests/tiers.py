@@ -167,6 +167,7 @@ EXTENDED = {
     "test_epochs_and_sets.py": 10,
     "test_lora_families.py": 30,
     "test_model_sizes.py": 20,
+    "test_make_install.py": 80,
     "test_wrapped_families.py": 30,
     "test_compiled_families.py": 220,
     "test_delta_rule.py": 30,
