@@ -11,6 +11,7 @@ from benchmarks.sections import (
     ettr_live,
     fault_cost,
     faults,
+    install,
     lora,
     overhead,
     scale,
@@ -70,6 +71,7 @@ SECTIONS: dict[str, Callable[[Result], list[str]]] = {
         scale.real_size,
         scale.data_loading,
         scale.simulator,
+        install.install,
     )
 }
 """By result file, in the order of the page."""
