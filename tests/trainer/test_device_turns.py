@@ -13,9 +13,9 @@ from torchtitan_rl_ft.engines.device_claims import DeviceClaim, claimants
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
-from torchtitan_rl_ft.trainer.colocation import turns as turns_module
+from torchtitan_rl_ft.trainer.colocation import device_turns as turns_module
+from torchtitan_rl_ft.trainer.colocation.device_turns import ColocatedTurns
 from torchtitan_rl_ft.trainer.colocation.offload import Offload
-from torchtitan_rl_ft.trainer.colocation.turns import ColocatedTurns
 
 RELEASED, PENDING = {"released": [0]}, {"released": [], "pending": True}
 

@@ -59,7 +59,7 @@ async def play(
 def episode_facts(
     inputs: Inputs, episode: EnvironmentEpisode, replies: Sequence[str]
 ) -> dict[str, Any]:
-    """Of a finished episode."""
+    """Return the turns, outcome and loss mask of a finished episode as JSON."""
     played, turns, row = episode.transcript, episode.state.turns, episode.sample
     assert played is not None
     more_allowed = len(replies) < inputs.resolved.sections.environment.max_turns

@@ -28,7 +28,7 @@ from typing import Any, Protocol
 
 from torchtitan_rl_ft.journal.messages import Donor
 from torchtitan_rl_ft.journal.records import Decision, SealedBatch
-from torchtitan_rl_ft.trainer.colocation.turns import Turns
+from torchtitan_rl_ft.trainer.colocation.device_turns import Turns
 from torchtitan_rl_ft.trainer.errors import RunStopped
 from torchtitan_rl_ft.trainer.guards.logprob_watch import LogprobWatch
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards

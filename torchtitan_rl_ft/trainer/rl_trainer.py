@@ -40,7 +40,7 @@ from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator, l
 from torchtitan_rl_ft.trainer.checkpoint.last_save import save_after_failure
 from torchtitan_rl_ft.trainer.checkpoint.manager import OPTIMIZER, RLCheckpointManager
 from torchtitan_rl_ft.trainer.checkpoint.random_state import RandomState, seed_all
-from torchtitan_rl_ft.trainer.colocation.turns import first_turn
+from torchtitan_rl_ft.trainer.colocation.device_turns import first_turn
 from torchtitan_rl_ft.trainer.diagnostics import flight_record
 from torchtitan_rl_ft.trainer.diagnostics.step_profiles import StepProfiles
 from torchtitan_rl_ft.trainer.errors import RunStopped, leaves_state_intact
