@@ -177,7 +177,7 @@ class NoEffect(Marker):
 
 # Conditional defaults -------------------------------------------------------------------------
 
-GROWS_WITH_MODEL = Flag("The default grows with the size of the trainer's weights.")
+GROWS_WITH_MODEL = Flag("The default grows by 10 s for each GB of the trainer's weights.")
 
 
 class Case(enum.Enum):

@@ -285,8 +285,7 @@ class RolloutSection:
     overlap schedule. abort: they are aborted, then continued from their tokens."""
 
     install_timeout_s: Annotated[PositiveFloat, GROWS_WITH_MODEL] = 120.0
-    """Seconds that one engine may take to load a policy version. The default grows by 10 s for
-    each GB of the trainer's weights."""
+    """Seconds that one engine may take to load a policy version."""
 
     publish_buffer_mb: Annotated[PositiveInt, MUTABLE] = 256
     """MiB of full tensors that a trainer gathers at a time to publish weights. A larger tensor is

@@ -44,8 +44,7 @@ class WeightsSection:
     """A transfer fails if no piece arrives for this long. Another weight server is then asked."""
 
     fetch_timeout_s: Annotated[float, GROWS_WITH_MODEL] = 60.0
-    """Time limit of one transfer between two weight servers. The default grows by 10 s for each
-    GB of the trainer's weights."""
+    """Time limit of one transfer between two weight servers."""
 
     @property
     def ucx_ports(self) -> range:
