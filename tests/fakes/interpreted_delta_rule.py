@@ -15,6 +15,7 @@ import torch
 from torchtitan.distributed.activation_checkpoint import SelectiveAC
 from triton.runtime.autotuner import Autotuner
 
+from torchtitan_rl_ft.roles import fork_server
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
 
 
@@ -35,6 +36,7 @@ def interpret_kernels():
 
 
 def main(folder):
+    fork_server.preload()
     torch.manual_seed(0)
     model = build_model_spec("qwen3", "hf", folder).model.build()
     model.layers["0"].linear_attn.A_log.data.fill_(-3)  # the state lasts beyond a chunk

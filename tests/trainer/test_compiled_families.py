@@ -7,7 +7,7 @@ import pytest
 import torch
 from bare_trainer import warmed_up
 from family_gradients import BATCH, BRANCHES, ROW, wrapped_model
-from torch._dynamo.testing import CompileCounter
+from torch._dynamo.testing import EagerAndRecordGraphs
 from torch._dynamo.utils import counters
 from torch.nn.attention import flex_attention as flex
 from torchtitan.config import CompileConfig
@@ -136,7 +136,7 @@ def test_an_own_loss_works_even_if_it_cannot_be_compiled(tmp_path, monkeypatch, 
 @pytest.mark.parametrize("enable", [False, True])
 def test_flex_attention_needs_one_variant_for_each_mask_and_pass(tmp_path, monkeypatch, enable):
     """What a GPU traces. A CPU can run it only without Inductor."""
-    backend = CompileCounter()
+    backend = EagerAndRecordGraphs()
     monkeypatch.setattr(flex, "_validate_device", lambda *_: None)
     monkeypatch.setattr(titan_compile, "_maybe_regional_inductor_backend", lambda *_: backend)
     attention = torch.compile(flex.flex_attention, backend=backend)
@@ -146,4 +146,9 @@ def test_flex_attention_needs_one_variant_for_each_mask_and_pass(tmp_path, monke
     rows = [ROW, pack(BATCH, [], 384), pack(BATCH, BRANCHES, 640)]
     found = results(trainer_of(folder, config, FullAC, on_flex=True, **KL), rows)
     assert_same(found, results(trainer_of(folder, None, FullAC, **KL), rows))
-    assert backend.frame_count == 4
+    assert len(backend.graphs) == 4
+    for graph in () if enable else backend.graphs:  # kernels know all sizes but the length
+        (call,) = (n for n in graph.graph.nodes if n.name == "flex_attention")
+        for x_BNSH in (node.meta["example_value"] for node in call.args[:3]):
+            assert [str(size).isdigit() for size in x_BNSH.shape] == [True, True, False, True]
+            assert all(str(stride).isdigit() for stride in x_BNSH.stride()[2:]), x_BNSH.stride()
