@@ -265,6 +265,7 @@ def resolve_overrides(
             draft.put(f"{section}.{key}", value, Origin(Source.FILE, file.place(section, written)))
     draft.put_overrides(overrides)
     draft.keep_run_folder()
+    draft.drop_graceful_exit()
     anchor_paths(draft.values, Path.cwd())
     draft.put_conditional_defaults()
     if draft.values["cluster"]["launcher"] == "ray":
@@ -302,6 +303,22 @@ class _Draft:
     def put_overrides(self, overrides: Sequence[Override]) -> None:
         for override in overrides:
             self.put(override.path, override.value, Origin(Source.COMMAND_LINE))
+
+    def drop_graceful_exit(self) -> None:
+        """A command line that turns off saving also overrides a file's save on SIGTERM."""
+        handler = "recovery.exit_signal_handler"
+        if not self.get(handler) or self.origins[handler].source is Source.COMMAND_LINE:
+            return
+        for path, saving in {
+            "checkpoint.enable": True,
+            "checkpoint.load_only": False,
+            "rollout.debug_mode": "none",
+            "rollout.load_debug_rollout_data": "",
+        }.items():
+            if self.origins[path].source is Source.COMMAND_LINE and self.get(path) != saving:
+                self.put(
+                    handler, False, Origin(Source.CHOSEN, f"nothing is saved with this {path}")
+                )
 
     def keep_run_folder(self) -> None:
         """Earlier releases ignored a registry function's `dump_folder`, so its run may be in the
