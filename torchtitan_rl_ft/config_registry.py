@@ -22,6 +22,7 @@ from torchtitan_rl_ft.config import overlay, registry  # noqa: E402
 from torchtitan_rl_ft.config.derived.model_folder import model_folder  # noqa: E402
 from torchtitan_rl_ft.config.loading.automatic import CPU_DTYPE, PRECISION  # noqa: E402
 from torchtitan_rl_ft.config.resolve import Resolved, resolve  # noqa: E402
+from torchtitan_rl_ft.planning.layout.choices import recorded_layout  # noqa: E402
 from torchtitan_rl_ft.run_folder import REPLICA_ENV, RUN_ENV, RunFolder  # noqa: E402
 from torchtitan_rl_ft.samples import logprob_temperature  # noqa: E402
 from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager  # noqa: E402
@@ -161,7 +162,7 @@ def _shipped(name: str) -> RLFaultTolerantTrainer.Config:
     overrides = ["--job.config_file", name]
     if folder := os.environ.get(RUN_ENV):
         overrides += ["--job.dump_folder", str(RunFolder(folder).path)]
-    job = resolve(overrides)
+    job = recorded_layout(resolve(overrides))
     # Report a missing run first, because the model that `finished` needs may be in its folder.
     find_run(str(job.run_folder.path), job.sections.rollout)
     _require_device(job)

@@ -289,7 +289,7 @@ def test_a_dead_session_is_forgotten_with_its_files(home):
         "duty": "active",
     }  # fmt: skip
     folder.engines.write_text(json.dumps({"0": record}))
-    Session(job(home, GOOD, "--rollout.session_id", "s")).forget_dead()
+    Session(job(home, GOOD, "--rollout.session_id", "s")).discard()
     assert not segment.exists() and not folder.path.exists()
 
 

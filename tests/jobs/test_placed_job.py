@@ -137,3 +137,22 @@ def test_the_default_job_runs_on_the_cpu_of_a_host_with_one_gpu(machine):
     while len(masks()) < 2 and job.poll() is None:
         time.sleep(0.1)
     assert masks() == {"0": "", "1": ""}
+
+
+@pytest.mark.timeout(120)
+def test_an_automatic_layout_follows_the_gpus_of_each_start(machine):
+    (machine.folder / "auto.toml").write_text('job.layout = "auto"\njob.dump_folder = "run"\n')
+    run = ["run", "auto.toml", "--rollout.weight_transport=disk", "--keep-serving"]
+    run += ["--recovery.auto_continue_train", "--rollout.engine_python", sys.executable]
+    first = machine.start(*run, CUDA_VISIBLE_DEVICES="5")
+    machine.until({"engine@0": [5]} | group(0, 5))
+    first.send_signal(signal.SIGINT)
+    first.wait(30)
+    machine.until({"engine@0": [5]})
+    said = machine.command(
+        "check", "--quick", *run[1:3], *run[4:], CUDA_VISIBLE_DEVICES="7,6"
+    ).stderr
+    assert "replaces the kept engines" in said and "would refuse" not in said
+    machine.until({"engine@0": [5]})
+    machine.start(*run, CUDA_VISIBLE_DEVICES="7,6")
+    machine.until({"engine@0": [7], "engine@1": [6]} | group(0, 7) | group(1, 6))

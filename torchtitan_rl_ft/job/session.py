@@ -111,7 +111,7 @@ class Session:
         if record is not None and record.serving.alive() is None:
             asyncio.run(end_if_abandoned(self.folder, limit_s))
         elif self.is_lost(cluster):
-            self.forget_dead()
+            self.discard()
 
     def _record(self) -> SessionRecord | None:
         try:
@@ -170,6 +170,18 @@ class Session:
         require_same_gpus(self.folder)
         return record
 
+    def idle(self) -> SessionRecord | None:
+        """The session, if it runs on this host alone and waits for a job."""
+        with contextlib.suppress(SessionUnreadable):  # `available` reports it
+            record = _of_this_host(self.folder)
+            if record and not (record.by_hand or self.folder.cluster()) and self.folder.living():
+                return record if record.owner is None or record.owner.alive() is False else None
+        return None
+
+    def has_same_gpus(self) -> bool:
+        """False if the session was started with other visible GPUs than this job's."""
+        return _recorded_gpus(self.folder) in (None, _identities())
+
     def _ended_with_its_job(self, record: SessionRecord) -> bool:
         """Whether the session ran on another host and cannot have outlived its job. That job is
         dead, because this one holds the lock of its run folder."""
@@ -193,8 +205,8 @@ class Session:
         finally:
             client.close()
 
-    def forget_dead(self) -> None:
-        """Remove the places, shared memory and files that a dead session has left."""
+    def discard(self) -> None:
+        """End the session, and remove the places, shared memory and files that it has left."""
         with contextlib.suppress(SessionUnreadable):
             asyncio.run(end_session(self.folder, self._resolved.sections.rollout.cleanup_timeout))
 
@@ -284,13 +296,15 @@ class Session:
         if record is None:
             return []
         engines = len(EngineRecords(self.folder.engines).read())
+        resumes = self._resolved.sections.recovery.auto_continue_train
+        flag = "" if resumes else " with --recovery.auto_continue_train"
         unreplayed = (
             "rollout.journal = false: the batches and prompts of this run cannot be replayed, so "
             "the next job resumes from the newest checkpoint alone"
         )
         return [
             f"serving session {self.folder.id} is kept for {record.retain_ttl_s:g} s "
-            f"({engines} engines): run the same command with --recovery.auto_continue_train to "
+            f"({engines} engines): run the same command{flag} to "
             f"reuse it, or `torchtitan stop {self.folder.id}` to end it",
             *([] if journaling(self._resolved.sections.rollout) else [unreplayed]),
         ]
@@ -387,9 +401,7 @@ def record_gpus(session: SessionFolder) -> None:
 def require_same_gpus(session: SessionFolder) -> None:
     """Engines are placed by position, so a job that takes over a session must number the GPUs as
     the session does. It may see more or fewer of them. Raises ConfigError."""
-    try:
-        theirs = json.loads((session.path / GPUS_FILE).read_bytes())
-    except (FileNotFoundError, ValueError):  # release 5b6c6ea did not store them
+    if (theirs := _recorded_gpus(session)) is None:
         return
     ours = _identities()
     if bool(theirs) != bool(ours) or theirs[: len(ours)] != ours[: len(theirs)]:
@@ -398,6 +410,13 @@ def require_same_gpus(session: SessionFolder) -> None:
             f"sees {', '.join(ours) or 'no GPU'}: list the same GPUs first in "
             f"CUDA_VISIBLE_DEVICES, or end the session with `torchtitan stop {session.id}`"
         )
+
+
+def _recorded_gpus(session: SessionFolder) -> list[str] | None:
+    try:
+        return json.loads((session.path / GPUS_FILE).read_bytes())
+    except (FileNotFoundError, ValueError):  # release 5b6c6ea did not store them
+        return None
 
 
 def _identities() -> list[str]:

@@ -180,7 +180,7 @@ def prepare(
         session.take_over()
         refuse_stranger(folder, session.serving)
     else:
-        session.forget_dead()
+        session.discard()
     # All other roles start anew. Remove their old addresses, which may point to another host or, in
     # a copied folder, to another run.
     for role in folder.roles():

@@ -13,6 +13,7 @@ cluster_placement.py  their nodes on a cluster, solved with integer_program.py
 cluster_plan.py       cluster.json, from which other processes read those nodes
 cluster_demand.py     what the job asks of Ray's autoscaler
 threads.py            each rank's share of the cores
+layout/               chooses the numbers and ranks of roles, for job.layout = "auto"
 
 model_sizes.py        the models' dimensions, from which the estimates start
 memory.py             one trainer rank and one engine; also shared_memory.py, disk.py, step_time.py

@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.planning.estimates import Load, loads
-from torchtitan_rl_ft.planning.job_plan import JobPlan
+from torchtitan_rl_ft.planning.job_plan import JobPlan, layout_hint
 from torchtitan_rl_ft.planning.memory import GIB, GPU_CONTEXT, EngineMemory, Memory
 from torchtitan_rl_ft.planning.text import gib
 
@@ -42,7 +42,8 @@ def shortfalls(job: Resolved, plan: JobPlan, model: ModelSize | None) -> Iterato
     """One message for each role and host of a placed `plan` that is estimated to lack memory."""
     colocated = job.sections.rollout.placement == "colocated"
     for host, own in loads(job, plan, model):
-        yield from filter(None, (_gpu_shortfall(load, colocated) for load in own))
+        for text in filter(None, (_gpu_shortfall(load, colocated) for load in own)):
+            yield text + layout_hint(job.sections)
         needed = sum(load.host_bytes + load.shared_bytes for load in own)
         if host.memory_bytes and needed > host.memory_bytes:
             where = f"node {host.name}" if plan.on_cluster else "this host"

@@ -281,7 +281,7 @@ class JobPlan:
             f"the job needs {self.devices_needed} GPUs ({', '.join(uses)}) but has {available}: "
             "lower rollout.engines, fault_tolerance.replica_groups or "
             'fault_tolerance.ranks_per_group, set rollout.placement = "colocated", or run on the '
-            "CPU with job.use_gpus = false"
+            f"CPU with job.use_gpus = false{layout_hint(self.sections)}"
         )
 
     # A cluster ------------------------------------------------------------------------------
@@ -302,6 +302,13 @@ class JobPlan:
     def left_out(self) -> list[str]:
         """The roles for which the hosts have no room."""
         return [n for roles in self.with_devices for n in roles.names if n not in self.nodes]
+
+
+def layout_hint(sections: Sections) -> str:
+    """The end of a message about roles that do not fit."""
+    if sections.job.layout == "auto":
+        return ""
+    return '. With job.layout = "auto", the sizes that you leave out are chosen to fit'
 
 
 def _sets_of(role_type: RoleType, sections: Sections) -> Iterator[RoleSet]:

@@ -31,6 +31,8 @@ def admit(start: Start, stack: contextlib.ExitStack) -> Resolved:
         stack.enter_context(local_mirror(job.run_folder.path))
         stack.enter_context(cluster.request_scope(job))
         Session(job).meet_cluster(cluster.connect(job.sections.cluster.address))
+    elif start.session_lost and (session := Session(job)).idle():
+        session.discard()
     transport.reclaim_memory(job)
     table.require(start, Need.NODES)
     if on_ray:

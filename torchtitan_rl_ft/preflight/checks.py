@@ -93,12 +93,6 @@ class CheckReport:
         yield from map(warning, self.warnings)
 
 
-def check_basics(resolved: Resolved) -> list[str]:
-    """The problems that prevent planning: values out of range, and an unusable model."""
-    job = CheckedJob(resolved, Machine())
-    return [*job.declared_ranges(), *model.model_directory(job)]
-
-
 def check_weights(resolved: Resolved) -> list[str]:
     """The problems in [weights], for `torchtitan doctor`."""
     job = CheckedJob(resolved, Machine())

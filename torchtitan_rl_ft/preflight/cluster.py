@@ -15,6 +15,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.preflight import checks
+from torchtitan_rl_ft.preflight.auto_layout import Planner
 from torchtitan_rl_ft.preflight.connection import connect, require_extra
 from torchtitan_rl_ft.preflight.findings import Finding, fact
 from torchtitan_rl_ft.preflight.rows import keys
@@ -50,6 +51,8 @@ def findings(start: Start) -> Iterator[Finding]:
         found.require()
     if found.layout is not None:
         start.cluster, start.job = found.layout, found.layout.resolved
+        if (chosen := found.layout.chosen) and chosen.fits:
+            yield Finding("layout", True, chosen.text)
         yield from keys.rules(start)
         if start.command is not Command.CHECK:  # which has this check still to come
             yield from (Finding("trainers", False, p) for p in checks.check_trainer_host(start.job))
@@ -62,13 +65,13 @@ def _survey_for(start: Start) -> Survey:
     from torchtitan_rl_ft.preflight.survey import described
 
     if not start.this_host:
-        return described(start.job, 1 if start.nodes is None else start.nodes)
+        return described(start.job, 1 if start.nodes is None else start.nodes, start.planner)
     if start.command is Command.CHECK:
         try:
             connects(start)
         except ConfigError as e:
             raise ConfigError(f"{e}. To plan without a cluster, add --nodes N --gpus N") from None
-    return survey(start.job, Session(start.job), starting=start.is_real)
+    return survey(start.job, Session(start.job), start.planner, starting=start.is_real)
 
 
 def of_session(start: Start) -> None:
@@ -91,7 +94,9 @@ def write_plan(start: Start) -> None:
     ).write(start.job.run_folder)
 
 
-def survey(resolved: Resolved, session: Session, *, starting: bool = False) -> Survey:
+def survey(
+    resolved: Resolved, session: Session, planner: Planner | None = None, *, starting: bool = False
+) -> Survey:
     """Only a job that is `starting` asks for nodes, and waits for them. Raises ConfigError if the
     cluster cannot be joined."""
     from torchtitan_rl_ft.preflight.survey import Surveyor  # a local job does not need it
@@ -101,7 +106,8 @@ def survey(resolved: Resolved, session: Session, *, starting: bool = False) -> S
     # The run has no log yet, so Python would print Ray's tracebacks beside the one error.
     logging.getLogger(cluster.__name__).addHandler(logging.NullHandler())
     settings, kept = resolved.sections.cluster, session.kept_places(cluster)
-    work = Surveyor(resolved, cluster, kept).run(settings.join_timeout_s if starting else 0.0, _say)
+    surveyor = Surveyor(resolved, cluster, kept, planner)
+    work = surveyor.run(settings.join_timeout_s if starting else 0.0, _say)
     if starting and settings.autoscale:
         work = race(work, autoscaling.keep_requested(cluster, resolved.sections))
     return asyncio.run(work)

@@ -5,9 +5,11 @@ Imports torch; `torchtitan check` calls it after the rules of `checks.py` have p
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import logging
 import tempfile
+from collections.abc import Generator
 from pathlib import Path
 from typing import Any
 
@@ -27,13 +29,24 @@ from torchtitan_rl_ft.models.size import ModelSize
 
 def run(resolved: Resolved) -> tuple[str, ModelSize]:
     """Returns the model's name and size. Raises ConfigError."""
+    with _configured(resolved) as (config, folder):
+        with model_errors(resolved):
+            size, lora = _size(resolved, config.model_spec.model, folder)
+        return _check_model(resolved, config, lora), size
+
+
+def flavor_architecture(resolved: Resolved) -> Architecture:
+    """The dimensions of the job's flavor in TorchTitan's registry. Raises ConfigError."""
+    with _configured(resolved) as (config, _):
+        return _registry_architecture(config.model_spec.model)
+
+
+@contextlib.contextmanager
+def _configured(resolved: Resolved) -> Generator[tuple[Any, Path]]:
     logging.disable(logging.WARNING)  # TorchTitan warns about configs that are not yet overlaid
     try:
         with tempfile.TemporaryDirectory(prefix="torchtitan-check-") as scratch:
-            config, folder = _trainer_config(resolved, Path(scratch))
-            with model_errors(resolved):
-                size, lora = _size(resolved, config.model_spec.model, folder)
-            return _check_model(resolved, config, lora), size
+            yield _trainer_config(resolved, Path(scratch))
     finally:
         logging.disable(logging.NOTSET)
 

@@ -11,8 +11,9 @@ from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.planning import cluster_placement
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
-from torchtitan_rl_ft.planning.job_plan import Host, JobPlan, Nodes
+from torchtitan_rl_ft.planning.job_plan import Host, JobPlan, Nodes, layout_hint
 from torchtitan_rl_ft.planning.step_time import allows_rdma, transfer_rounds
+from torchtitan_rl_ft.preflight.auto_layout import Chosen, Planner
 from torchtitan_rl_ft.preflight.node_facts import SurveyedNode
 from torchtitan_rl_ft.preflight.rules.cluster import spanning_problem
 
@@ -39,8 +40,17 @@ class ClusterLayout:
     shortage: str | None
     """Set if some role has no room."""
 
+    chosen: Chosen | None = None
+    """The planner's answer, for an automatic layout."""
+
     @classmethod
-    def of(cls, resolved: Resolved, members: Sequence[SurveyedNode], kept: Nodes) -> ClusterLayout:
+    def of(
+        cls,
+        resolved: Resolved,
+        members: Sequence[SurveyedNode],
+        kept: Nodes,
+        planner: Planner | None = None,
+    ) -> ClusterLayout:
         real = any(member.gpus and member.logical_gpus for member in members)
         logical = any(member.logical_gpus for member in members)
         wanted = resolved.sections.job.use_gpus
@@ -59,6 +69,10 @@ class ClusterLayout:
             )
             for n, m in enumerate(members)
         ]
+        if chosen := planner.on_cluster(resolved, hosts, kept) if planner else None:
+            if not chosen.fits:
+                return cls(resolved, resource, members, None, chosen.text, chosen)
+            resolved = chosen.job
         roles = JobPlan.of(resolved.sections)
         plan, shortage = cluster_placement.spread(roles, hosts, kept), None
         if plan is None or plan.left_out:
@@ -66,12 +80,15 @@ class ClusterLayout:
             total = sum(member.node.total.get(resource, 0) for member in members)
             if not kept and total > sum(host.free for host in hosts):
                 shortage += "; the rest is draining, or held by other jobs or sessions"
-        return cls(resolved, resource, members, plan, shortage)
+        return cls(resolved, resource, members, plan, shortage, chosen)
 
     def room_problem(self, *, resuming: bool = False) -> str | None:
         """A run that has started before resumes with fewer roles, down to its minimums."""
+        if self.chosen and not self.chosen.fits:
+            return self.chosen.text
         if self.plan is None or (self.shortage and not resuming):
-            return f"{self.shortage}: {MORE_ROOM}"
+            hint = layout_hint(self.resolved.sections) * self.resolved.sections.job.use_gpus
+            return f"{self.shortage}: {MORE_ROOM}{hint}"
         return spanning_problem(self.resolved, self.plan.trainers.nodes)
 
     def warnings(self) -> Iterator[str]:

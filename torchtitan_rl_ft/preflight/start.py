@@ -19,6 +19,7 @@ from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.models.size import ModelSize
+    from torchtitan_rl_ft.preflight.auto_layout import Planner
     from torchtitan_rl_ft.preflight.layout import ClusterLayout
     from torchtitan_rl_ft.weights.transports.choice import TransportChoice
 
@@ -51,11 +52,12 @@ class Start:
     extra_rules: Sequence[Callable[[Resolved], Iterable[str]]] = ()
     """Rules from packages that this one must not import."""
 
+    planner: Planner | None = None
     size: ModelSize | None = None
     cluster: ClusterLayout | None = None
     transport: TransportChoice | None = None
     session_lost: bool = False
-    """The recorded session ended with its cluster, so `run` would forget it."""
+    """`run` ends the recorded session: its cluster is gone, or a new layout replaces it."""
 
     failed: set[str] = field(default_factory=set)
     """The checks that refused the job, or were skipped because of one that did."""
@@ -80,9 +82,12 @@ class Start:
     def plan(self) -> JobPlan:
         return JobPlan.of(self.job.sections)
 
+    @property
+    def host_bytes(self) -> int | None:
+        return psutil.virtual_memory().total if self.this_host else None
+
     def placed(self) -> JobPlan:
         """The roles on their host or nodes. Raises ConfigError if there are too few GPUs."""
         if self.cluster is not None and self.cluster.plan is not None:
             return self.cluster.plan
-        host_bytes = psutil.virtual_memory().total if self.this_host else None
-        return self.plan.on_host(visible_gpus(), host_bytes)
+        return self.plan.on_host(visible_gpus(), self.host_bytes)

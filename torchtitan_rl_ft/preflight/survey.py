@@ -18,6 +18,7 @@ from torchtitan_rl_ft.engines.environment import host_problem
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.planning.job_plan import JobPlan, Nodes
 from torchtitan_rl_ft.preflight import host_check, node_facts, reachability, storage
+from torchtitan_rl_ft.preflight.auto_layout import Planner
 from torchtitan_rl_ft.preflight.connection import require_extra
 from torchtitan_rl_ft.preflight.findings import Finding
 from torchtitan_rl_ft.preflight.layout import ClusterLayout
@@ -82,10 +83,16 @@ class Survey:
 
 
 class Surveyor:
-    def __init__(self, resolved: Resolved, cluster: Any, kept: Sequence[Actor]) -> None:
+    def __init__(
+        self,
+        resolved: Resolved,
+        cluster: Any,
+        kept: Sequence[Actor],
+        planner: Planner | None = None,
+    ) -> None:
         """`cluster` is the module `ray_cluster`. `kept` are the places of the job's session."""
         self._resolved, self._cluster, self._kept = resolved, cluster, kept
-        self._settings = resolved.sections.cluster
+        self._settings, self._planner = resolved.sections.cluster, planner
         self._resuming = resolved.run_folder.resolved_config.exists()
         self._versions = node_facts.installed_versions()
         self._probes: dict[str, NodeProbe] = {}
@@ -161,7 +168,7 @@ class Surveyor:
             return Survey(problems={"nodes": _head_problem(error)})
         answers = [(node, self._answers[node.id]) for node in nodes]
         members = [replace(m, node=node) for node, m in answers if isinstance(m, SurveyedNode)]
-        layout = ClusterLayout.of(self._resolved, members, kept)
+        layout = ClusterLayout.of(self._resolved, members, kept, self._planner)
         # Ray lists a node that has rebooted twice, until it notices that the first is dead.
         names, resources = {member.node.name for member in members}, {"GPU", layout.resource}
         failed = [
@@ -244,7 +251,7 @@ def _import_problem(error: Failed) -> str | None:
     )
 
 
-def described(job: Resolved, count: int) -> Survey:
+def described(job: Resolved, count: int, planner: Planner | None = None) -> Survey:
     """A cluster whose nodes, the head among them, each have the visible GPUs and enough CPUs.
     Raises ConfigError."""
     if not 1 <= count <= MAX_NODES:
@@ -254,7 +261,7 @@ def described(job: Resolved, count: int) -> Survey:
     devices = {"GPU": len(gpus), "CPU": JobPlan.of(job.sections).devices_needed}
     names = ["head", *(f"node{n}" for n in range(1, count))]
     members = [SurveyedNode(Node(name, name, "", devices, devices), gpus) for name in names]
-    layout = ClusterLayout.of(job, members, kept={})
+    layout = ClusterLayout.of(job, members, {}, planner)
     if layout.resource == "GPU" and not gpus:
         raise ConfigError("the job needs GPUs: add --gpus N, the number on each node")
     return Survey(layout, {"room": layout.room_problem()}, list(layout.warnings()))

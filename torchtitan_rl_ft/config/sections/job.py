@@ -38,7 +38,8 @@ class JobSection:
     """Use the visible GPUs, if there are any. False: run on the CPU."""
 
     layout: Literal["manual", "auto"] = "manual"
-    """With "auto", the keys of the layout that are not set are chosen to fit the GPUs."""
+    """auto: choose colocation, engines, replica groups, their ranks and the micro-batch from the
+    GPUs, where you have not set them (docs/gpus.md). manual: such keys have their defaults."""
 
     description: str = ""
     """Free text, stored in config.resolved.json."""

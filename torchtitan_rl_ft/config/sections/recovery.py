@@ -185,7 +185,7 @@ class RecoverySection:
 
     decrease_batch_size_if_needed: bool = False
     """At startup, lower rl.groups_per_step until the batch divides evenly among the data-parallel
-    ranks. False: refuse such a batch size."""
+    ranks. False: refuse such a batch size, unless job.layout is "auto"."""
 
     rerun_mode: Literal["disabled", "validate_results", "report_stats"] = "disabled"
     """Recompute each group's share of a step on another group, to find faulty hardware.

@@ -5,16 +5,60 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.host.gpus import visible_gpus
+from torchtitan_rl_ft.job.session import Session
+from torchtitan_rl_ft.planning.job_plan import Host
+from torchtitan_rl_ft.planning.layout.choices import default_layout, is_automatic, recorded_layout
+from torchtitan_rl_ft.planning.layout.summary import summary
 from torchtitan_rl_ft.preflight import checks
-from torchtitan_rl_ft.preflight.findings import Finding, warnings_of
+from torchtitan_rl_ft.preflight.auto_layout import Planner
+from torchtitan_rl_ft.preflight.findings import Finding, fact, warnings_of
 from torchtitan_rl_ft.preflight.start import Command, Start
 
 
 def layout(start: Start) -> Iterator[Finding]:
-    """Settle the layout of a job on one host. The check of the keys reports an invalid job."""
-    if start.job.sections.job.layout != "auto" or checks.check_basics(start.job):
+    """Choose an automatic layout. On Ray, the survey of the nodes chooses again."""
+    if not is_automatic(start.job):
         return
-    yield from ()
+    job = start.job = default_layout(start.job)
+    cluster, gpus = job.sections.cluster, visible_gpus()
+    if start.command is Command.ROLE:  # it does not see the GPUs of the other roles
+        if any(role.alive() for role in job.run_folder.roles()):
+            start.job = recorded_layout(job)
+        yield fact(summary(start.job, "roles that are started by hand"))
+    elif not (job.sections.job.use_gpus and (gpus or cluster.on_ray)):
+        if not cluster.on_ray and not Session(job).has_same_gpus():
+            yield from _give_up_session(start)
+        yield fact(summary(job, "the CPU"))
+    elif cluster.on_ray and cluster.autoscale:
+        yield fact(summary(job, "a cluster that grows to the job's size"))
+    elif not checks.all_problems(start.for_rules):  # else the check of the keys reports them
+        start.planner = Planner.of(job, quick=start.quick)
+        if not cluster.on_ray:
+            host = Host("", len(gpus), True, gpus, start.host_bytes)
+            yield from _layout_on_host(start, start.planner, host)
+
+
+def _layout_on_host(start: Start, planner: Planner, host: Host) -> Iterator[Finding]:
+    session = Session(start.job)
+    kept = session.idle() if start.this_host and session.has_same_gpus() else None
+    chosen = planner.on_host(start.job, host, kept.frozen if kept else None)
+    if not chosen.fits:
+        raise ConfigError(chosen.text)
+    if not chosen.keeps_engines:
+        yield from _give_up_session(start)
+    start.job = chosen.job
+    yield fact(chosen.text)
+
+
+def _give_up_session(start: Start) -> Iterator[Finding]:
+    """A session holds nothing of the run but warm engines, so a new layout may replace it."""
+    job = start.job
+    kept = start.this_host and job.sections.recovery.auto_continue_train and Session(job).idle()
+    if kept and kept.run_folder == str(job.run_folder.path):
+        start.session_lost = True
+        yield fact(f"the new layout replaces the kept engines of serving session {kept.id}")
 
 
 def steps(start: Start) -> Iterator[Finding]:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from torchtitan_rl_ft.config.derived import experts
 from torchtitan_rl_ft.config.loading.automatic import data_parallel_parts
+from torchtitan_rl_ft.planning.layout.choices import is_automatic
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob
 
 
@@ -79,7 +80,8 @@ def batch(job: CheckedJob) -> Iterator[str]:
     parts = data_parallel_parts(ft.replica_groups, ft.ranks_per_group, degrees)
     if samples < 1 or parts < 1:
         return
-    if samples % parts:
+    # Any split gives the same gradient. An automatic layout must suit any number of GPUs.
+    if samples % parts and not is_automatic(job.resolved):
         down = samples // parts * parts
         nearest = " or ".join(str(n) for n in (down, down + parts) if n)
         yield job.broken(

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode, journaling
 from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.models.hub import is_hub_name
+from torchtitan_rl_ft.planning.layout.choices import GROUPS, is_planned
 from torchtitan_rl_ft.preflight.rules import engine_arguments
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob
 from torchtitan_rl_ft.preflight.rules.recovery import early_exit_keys
@@ -112,7 +113,7 @@ def _fault_tolerance(job: CheckedJob) -> Iterator[str]:
             "without a journal, a fault loses samples and a resumed run repeats prompts",
             "rollout.journal",
         )
-    if ft.enable and ft.replica_groups == 1:
+    if ft.enable and ft.replica_groups == 1 and not is_planned(job.resolved, GROUPS):
         yield job.broken(
             "a single replica group has no peer to heal from", "fault_tolerance.replica_groups"
         )

@@ -1,0 +1,50 @@
+"""The line that says which layout a job got, and what a trainer fault will cost."""
+
+from __future__ import annotations
+
+from torchtitan_rl_ft.config.derived.windows import in_windows
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.planning.job_plan import JobPlan
+from torchtitan_rl_ft.planning.layout.choices import MICRO_BATCH
+from torchtitan_rl_ft.planning.layout.search import Search
+from torchtitan_rl_ft.planning.memory import GIB
+
+
+def summary(job: Resolved, where: str) -> str:
+    plan = JobPlan.of(job.sections)
+    parts = [
+        _counted(roles.count, "engine") + f" of {roles.ranks} ranks" * (roles.ranks > 1)
+        for roles in plan.engines
+        if roles.count
+    ]
+    if not plan.trains:
+        return f"layout for {where}: {' and '.join(parts) or 'external engines'}"
+    groups, ranks = plan.trainers.count, plan.trainers.ranks
+    parts.insert(0, _counted(groups, "replica group") + f" of {ranks} ranks" * (ranks > 1))
+    return (
+        f"layout for {where}: {' and '.join(parts)}{', colocated' * plan.colocated}, micro-batch "
+        f"{job.get(MICRO_BATCH)}; a trainer fault {_fault_cost(job, plan)}"
+    )
+
+
+def machine(search: Search) -> str:
+    size = f"{search.gpu_bytes / GIB:.0f} GiB" if search.gpu_bytes else "unknown size"
+    model = "" if search.model else " and a model of unknown size"
+    return f"{_counted(search.gpus, 'GPU')} of {size}{model}"
+
+
+def _fault_cost(job: Resolved, plan: JobPlan) -> str:
+    if plan.trainers.count > plan.min_trainers:
+        unit = "window" if in_windows(job.sections.fault_tolerance) else "step"
+        pause = ", and a pause while the replacement loads" * plan.colocated
+        return f"costs part of a {unit}{pause}"
+    if plan.trainers.count > 1:
+        return "pauses training until the group is replaced"
+    if not job.get("checkpoint.enable"):
+        return "costs all training so far"
+    steps = _counted(job.get("checkpoint.interval"), "step")
+    return f"costs a restart and the training of up to {steps} (checkpoint.interval)"
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count} {noun}{'s' * (count != 1)}"

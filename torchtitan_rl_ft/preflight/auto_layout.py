@@ -1,0 +1,136 @@
+"""The inputs of the planner for `job.layout = "auto"`: the model, the rules and a kept session."""
+
+from __future__ import annotations
+
+import contextlib
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Self
+
+from torchtitan_rl_ft.config.derived.experts import check_experts
+from torchtitan_rl_ft.config.derived.lora import job_lora
+from torchtitan_rl_ft.config.derived.model_folder import model_errors, preview_folder
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.job.session import Session
+from torchtitan_rl_ft.models.architecture import Architecture
+from torchtitan_rl_ft.models.families import read_architecture
+from torchtitan_rl_ft.models.files import carried_parameters
+from torchtitan_rl_ft.models.hf_config import ModelConfigError
+from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.planning.job_plan import Host, Nodes
+from torchtitan_rl_ft.planning.layout.choices import (
+    default_layout,
+    fixed_by_session,
+    recorded_layout,
+)
+from torchtitan_rl_ft.planning.layout.remedies import no_layout
+from torchtitan_rl_ft.planning.layout.search import Search
+from torchtitan_rl_ft.planning.layout.summary import machine, summary
+from torchtitan_rl_ft.preflight.rules import cluster, groups, recovery, replica_groups, sizes
+from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
+from torchtitan_rl_ft.session_folder import SessionUnreadable
+
+LAYOUT_RULES = (
+    replica_groups.replica_groups,
+    sizes.parallelism,
+    sizes.expert_parallelism,
+    groups.min_engines,
+    groups.engine_gpus,
+    groups.placement,
+    cluster.on_ray,
+    recovery.standby_trainers,
+    recovery.numeric_guards,
+)
+"""The rules that some layouts of a job break, and others do not."""
+
+
+@dataclass(frozen=True)
+class Chosen:
+    job: Resolved
+    text: str
+    """One line about the layout, or about why there is none."""
+
+    fits: bool = True
+    keeps_engines: bool = False
+
+
+@dataclass(frozen=True)
+class Planner:
+    model: Architecture | None
+    carried: int = 0
+
+    @classmethod
+    def of(cls, job: Resolved, *, quick: bool = False) -> Self:
+        """Read the model's dimensions, without its weights. If `quick`, do without a model that
+        cannot be fetched, or that only TorchTitan knows. Raises ConfigError."""
+        unknown = (ModelConfigError, ConfigError) if quick else (ModelConfigError,)
+        with tempfile.TemporaryDirectory() as scratch, contextlib.suppress(*unknown):
+            folder = preview_folder(job, Path(scratch))
+            return cls(read_architecture(folder), carried_parameters(folder))
+        if quick or job.sections.model.flavor in ("tiny", "hf"):
+            return cls(None)
+        from torchtitan_rl_ft.preflight.deep_checks import flavor_architecture  # imports torch
+
+        return cls(flavor_architecture(job))
+
+    def search(self, job: Resolved, hosts: Sequence[Host]) -> Search:
+        return Search(default_layout(job), hosts, self._size, self._problems)
+
+    def on_host(self, job: Resolved, host: Host, session: Mapping[str, Any] | None) -> Chosen:
+        """Plan around the engines of a kept `session`, given its keys, or else afresh."""
+        search = self.search(job, [host])
+        return (session and _around(search, session, {})) or _afresh(search)
+
+    def on_cluster(self, job: Resolved, hosts: Sequence[Host], kept: Nodes) -> Chosen:
+        """If the nodes have no room around `kept` engines, the run's last layout stays, and starts
+        with the roles that have room."""
+        if not job.sections.job.use_gpus:
+            return Chosen(job, summary(job, "the CPU"))
+        search = self.search(job, hosts)
+        if (session := _kept_keys(job) if kept else None) is None:
+            return _afresh(search)
+        last = recorded_layout(job)
+        return _around(search, session, kept) or Chosen(last, summary(last, "the kept session"))
+
+    def _size(self, job: Resolved) -> ModelSize | None:
+        if self.model is None:
+            return None
+        with model_errors(job):
+            lora = job_lora(job, self.model.tensor_shapes())
+        return ModelSize.of(
+            self.model, carried=self.carried, adapter=lora.parameters if lora else 0
+        )
+
+    def _problems(self, job: Resolved) -> Iterator[str]:
+        checked = CheckedJob(job, Machine())
+        for rule in LAYOUT_RULES:
+            yield from rule(checked)
+        try:
+            if self.model is not None:
+                check_experts(job, self.model.experts, self.model.hidden_dim)
+        except ModelConfigError as e:
+            yield str(e)
+
+
+def _afresh(search: Search) -> Chosen:
+    if (job := search.best()) is None:
+        return Chosen(search.job, no_layout(search), fits=False)
+    return Chosen(job, summary(job, machine(search)))
+
+
+def _around(search: Search, session: Mapping[str, Any], kept: Nodes) -> Chosen | None:
+    search = replace(search, fixed=fixed_by_session(search.job, session), kept=kept)
+    if (job := search.best()) is None:
+        return None
+    where = f"{machine(search)}, with the kept session's engines"
+    return Chosen(job, summary(job, where), keeps_engines=True)
+
+
+def _kept_keys(job: Resolved) -> Mapping[str, Any] | None:
+    with contextlib.suppress(SessionUnreadable):  # the check of the session reports it
+        record = Session(job).folder.read()
+        return record.frozen if record else None
+    return None
