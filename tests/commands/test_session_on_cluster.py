@@ -105,20 +105,20 @@ def test_pids_of_nodes_mean_nothing_here_and_stop_works_without_ray(closed, caps
 @pytest.mark.parametrize("places", [0, 2])
 def test_a_session_without_serving_lasts_as_long_as_its_places(resolved, closed, places):
     folder = kept_session(closed)
-    Session(resolved).meet_cluster(Cluster(closed, places))
+    Session(resolved).forget_if_lost(Cluster(closed, places))
     assert folder.living() is bool(places)
 
 
 def test_a_session_on_another_living_cluster_is_refused(resolved, closed, listening):
     folder = kept_session(listening)
     with pytest.raises(ConfigError, match=f"runs on the Ray cluster at {listening}, but this job"):
-        Session(resolved).meet_cluster(Cluster(closed))
+        Session(resolved).forget_if_lost(Cluster(closed))
     assert folder.living()
 
 
 def test_the_session_of_a_dead_head_blocks_nothing(resolved, closed, capsys):
     folder = kept_session(closed, head="old", serving=closed)
-    Session(resolved).meet_cluster(Cluster("new:1"))
+    Session(resolved).forget_if_lost(Cluster("new:1"))
     assert not folder.path.exists()
     kept_session(closed, head="old", serving=closed)
     assert cli.main(["stop", "s"]) == ExitCode.DONE
@@ -130,7 +130,7 @@ def test_the_session_of_a_head_that_may_be_alive_is_protected(resolved, closed, 
     folder = kept_session(closed, head="old", serving=listening if sign == "port" else closed)
     session = Session(resolved)
     with open(os.devnull) if sign == "port" else getattr(folder, sign)():
-        session.meet_cluster(Cluster("new:1"))
+        session.forget_if_lost(Cluster("new:1"))
         with pytest.raises(ConfigError, match="on old.*cannot be checked from this host"):
             session.take_over()
         assert cli.main(["stop", "s"]) == ExitCode.CONFIG

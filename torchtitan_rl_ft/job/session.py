@@ -104,7 +104,7 @@ class Session:
     def outlives_job(self) -> bool:
         return retain_ttl_s(self._resolved) > 0
 
-    def meet_cluster(self, cluster: SessionCluster) -> None:
+    def forget_if_lost(self, cluster: SessionCluster) -> None:
         """Forget an earlier job's session if it was lost with its head or its cluster. Raises
         ConfigError if it runs on another cluster than this job's."""
         record, limit_s = self._record(), self._resolved.sections.rollout.cleanup_timeout
@@ -290,7 +290,7 @@ class Session:
         if problem := (await end_session(self.folder, 0.9 * limit_s)).problem:
             raise ConnectionError(problem)
 
-    def farewell(self) -> list[str]:
+    def exit_messages(self) -> list[str]:
         """Messages that tell the user about a kept session."""
         record = self.folder.read()
         if record is None:

@@ -30,7 +30,7 @@ def admit(start: Start, stack: contextlib.ExitStack) -> Resolved:
     if on_ray := job.sections.cluster.on_ray:
         stack.enter_context(local_mirror(job.run_folder.path))
         stack.enter_context(cluster.request_scope(job))
-        Session(job).meet_cluster(cluster.connect(job.sections.cluster.address))
+        Session(job).forget_if_lost(cluster.connect(job.sections.cluster.address))
     elif start.session_lost and (session := Session(job)).idle():
         session.discard()
     transport.reclaim_memory(job)

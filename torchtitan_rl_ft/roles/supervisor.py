@@ -119,7 +119,7 @@ def run_job(
         log.close()
     _report(resolved, outcome)
     if outcome.kept:
-        for line in session.farewell():
+        for line in session.exit_messages():
             _say(line)
     return outcome.exit_code
 
