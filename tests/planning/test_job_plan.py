@@ -55,6 +55,13 @@ def test_standby_engines_are_numbered_last_and_replace_the_first_regular_group()
     ]
 
 
+def test_ettr_weighs_engines_by_the_arguments_of_their_group():
+    job = with_standbys()
+    job.rollout.groups = [EngineGroup(name="a", engine_args=["--tp-size=8"])]
+    plan = JobPlan.of(job)
+    assert (plan.ettr_ranks, plan.standby_ranks) == ({"trainer": 4, "engine": 8}, 12)
+
+
 def test_rules_can_ask_the_plan_of_a_job_that_they_will_refuse():
     job = Sections()
     job.rollout.engine_args, job.fault_tolerance.replica_groups = ["--tp-size=two"], 10**12

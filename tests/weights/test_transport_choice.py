@@ -13,6 +13,7 @@ from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.host.ports import free_of, free_port
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.preflight.rules import weights as rules
+from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
 from torchtitan_rl_ft.weights.manifest import stored_parameters
 from torchtitan_rl_ft.weights.server import launch
@@ -110,7 +111,7 @@ def test_a_cluster_never_falls_back_and_is_not_judged_by_its_head():
 def test_settings_for_one_host_are_refused_on_a_cluster(values, told):
     def problems(transport):
         resolved = job(transport, cluster__launcher="ray", **values)
-        return list(rules.transport(SimpleNamespace(resolved=resolved, broken=lambda t, *_: t)))
+        return list(rules.transport(CheckedJob(resolved, Machine())))
 
     assert told in problems("auto")[0] and not problems("disk")
 

@@ -9,7 +9,9 @@ Ask the plan whether a role exists or where it runs, instead of testing the keys
 role_types.py         one entry for each type of role
 job_plan.py           a job's roles, ranks and minimums, and their GPUs on one host
 placement.py          the ranks and positions that an engine's arguments give it
-cluster_placement.py  their nodes on a cluster, solved with integer_program.py
+engine_sharding.py    how SGLang splits a model over those ranks
+engine_options.py     the SGLang options that follow from the job
+cluster_placement.py  the roles' nodes on a cluster, solved with integer_program.py
 cluster_plan.py       cluster.json, from which other processes read those nodes
 cluster_demand.py     what the job asks of Ray's autoscaler
 threads.py            each rank's share of the cores

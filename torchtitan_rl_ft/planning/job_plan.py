@@ -211,15 +211,12 @@ class JobPlan:
     @property
     def ettr_ranks(self) -> dict[str, int]:
         """The weight in ETTR of a replica group and of an engine. The event log has one for all
-        engines, so a group's own arguments do not count."""
-        engine = engine_ranks(self.sections.rollout.engine_args)
-        return {"trainer": self.trainers.ranks, "engine": engine}
+        engines, so it is that of the first group that serves the policy."""
+        return {"trainer": self.trainers.ranks, "engine": self.policy_engines[0].ranks}
 
     @property
     def standby_ranks(self) -> int:
-        """What all standbys hold, in the same weights."""
-        engine = self.ettr_ranks["engine"]
-        return sum(s.count * (engine if s.group else s.ranks) for s in self.sets if s.standby)
+        return sum(roles.total_ranks for roles in self.sets if roles.standby)
 
     @property
     def colocated(self) -> bool:
