@@ -8,7 +8,7 @@ import json
 import typing
 from collections.abc import Iterable
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, cached_property
 from importlib.metadata import entry_points
 from pathlib import Path
 from typing import Any, TypeVar
@@ -113,6 +113,11 @@ class Schema:
     def all_keys(self) -> Iterable[Key]:
         for section in self.sections.values():
             yield from section.keys.values()
+
+    @cached_property
+    def aliases(self) -> dict[str, str]:
+        """Maps "section.alias" to "section.key"."""
+        return {f"{key.section}.{alias.name}": key.path for key, alias in self.markers(Alias)}
 
     def marked(self, flag: Flag) -> list[str]:
         """The "section.key" of each key that has `flag`."""
