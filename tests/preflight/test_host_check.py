@@ -13,8 +13,7 @@ from engine_commands import prepared
 from fake_gpus import with_gpus
 
 from torchtitan_rl_ft import cli
-from torchtitan_rl_ft.commands import check, doctor
-from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.commands import doctor
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.engines.launch import SGLangCommands, has_accelerator
 from torchtitan_rl_ft.host.gpus import ON_GPUS_ENV, Gpu, assume_gpus
@@ -23,7 +22,7 @@ from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.planning.disk import disk_uses
 from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.preflight import host_check
-from torchtitan_rl_ft.preflight.start_warnings import StartWarnings
+from torchtitan_rl_ft.preflight.devices import settle_device
 from torchtitan_rl_ft.run_folder import START_NUMBER_ENV
 from torchtitan_rl_ft.weights.transports.probe import Probe
 
@@ -92,8 +91,8 @@ def test_unusable_gpus_stop_every_command(gpu_host, capsys, monkeypatch, torch, 
     assert cli.main(["run", "rl_ft_debug.toml", "--job.dump_folder=run"]) == 2
     (error,) = re.findall("error: .*", capsys.readouterr().err)
     assert message in error and not Path("run").exists()
-    with pytest.raises(ConfigError, match=re.escape(message)):
-        check.try_host(job(), MODEL, print)
+    monkeypatch.setattr("torchtitan_rl_ft.preflight.deep_checks.run", lambda job: ("tiny", MODEL))
+    assert cli.main(["check", "rl_ft_debug.toml"]) == 2 and error in capsys.readouterr().err
     monkeypatch.setattr(doctor, "probe", lambda weights: Probe(None, 0.7, "1.23.0"))
     assert cli.main(["doctor"]) == 1 and message in capsys.readouterr().out
 
@@ -156,7 +155,7 @@ def test_a_trainer_whose_gpu_has_vanished_exits_to_be_restarted(monkeypatch, bac
     monkeypatch.setattr(os, "environ", os.environ | {"CUDA_VISIBLE_DEVICES": "GPU-gone"})
     with assume_gpus([Gpu("0")]):
         resolved = job(f"--fault_tolerance.process_group={backend}")
-        host_check.admit(resolved, StartWarnings())
+        settle_device(resolved)
     resolved.write()
     folder = resolved.run_folder
     folder.register("lighthouse", "unused")
