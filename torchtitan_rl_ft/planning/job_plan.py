@@ -239,7 +239,8 @@ class JobPlan:
     @property
     def engine_reach(self) -> int:
         """The devices up to the last engine's. `--base-gpu-id` can leave gaps among them."""
-        return max((own.stop for own in self.engine_positions.values()), default=0)
+        last = (roles.numbers[-1] for roles in self.sets_of("engine") if roles.count)
+        return max((engine_positions(self.sections.rollout, n).stop for n in last), default=0)
 
     def on_host(self, gpus: Sequence[Gpu], memory_bytes: int | None = None) -> Self:
         """Place a valid job on one host, on its CPU if it has no `gpus`.

@@ -49,13 +49,14 @@ def step_time(
     for roles in plan.engines:
         if (group := roles.group) and group.role in ("regular", "decode"):
             engine = memory.engine(job, group, model, on_gpu=True)
-            engines += [engine] * engine.options.sharding.copies * roles.count
-    if not engines or rollout.external_urls or not plan.publishes:
+            engines.append((engine, engine.options.sharding.copies * roles.count))
+    total = sum(n for _, n in engines)
+    if not total or rollout.external_urls or not plan.publishes:
         return None
     samples = rl.groups_per_step * rl.samples_per_prompt
     prompt, response = FILL * rollout.max_prompt_tokens, FILL * rollout.max_response_tokens
     # The router gives faster engines more than an even share.
-    speeds = [1 / _generation_s(job, model, e, gpu_bytes, len(engines)) for e in engines]
+    speed = sum(n / _generation_s(job, model, e, gpu_bytes, total) for e, n in engines)
     # The backward pass costs as much as two forward passes, or one if the weights are frozen.
     passes = 2 if model.adapter else 3
     passes += (job.get("activation_checkpoint.mode") == "full") + (rl.kl_coef > 0)
@@ -63,7 +64,7 @@ def step_time(
     training_s = _token_s(model) * passes * samples * (prompt + response)
     ranks = plan.trainers.total_ranks
     transfer_s = _transfer_s(job, model, nodes or {})
-    return StepTime(len(speeds) / sum(speeds), training_s / ranks, transfer_s)
+    return StepTime(total / speed, training_s / ranks, transfer_s)
 
 
 def _token_s(model: ModelSize) -> float:
