@@ -2,6 +2,7 @@
 
 import re
 from itertools import product
+from types import SimpleNamespace
 
 import pytest
 
@@ -9,6 +10,7 @@ from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.models.architecture import Architecture, Experts
 from torchtitan_rl_ft.models.rope import Rope
+from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.planning import cluster_placement
 from torchtitan_rl_ft.planning.engine_sharding import tensor_parallel_sizes
 from torchtitan_rl_ft.planning.fit import shortfalls
@@ -16,6 +18,8 @@ from torchtitan_rl_ft.planning.job_plan import Host, JobPlan
 from torchtitan_rl_ft.planning.layout.choices import GROUPS, RANKS, default_layout
 from torchtitan_rl_ft.preflight.auto_layout import Planner
 from torchtitan_rl_ft.preflight.checks import check
+from torchtitan_rl_ft.preflight.layout import ClusterLayout
+from torchtitan_rl_ft.preflight.node_facts import SurveyedNode
 
 GIB = 1 << 30
 LONG = ("--rollout.max_prompt_tokens=1024", "--rollout.max_response_tokens=4096")
@@ -158,6 +162,7 @@ def test_colocation_yields_to_the_memory_of_the_host():
         ("1.7B", 1, LOAD, "with LoRA (--lora.rank 16); or on 3 such GPUs"),
         ("4B", 1, LOAD, "with LoRA (--lora.rank 16 --training.dtype bfloat16)"),
         ("0.6B", 1, ["--rollout.max_response_tokens=65536"], "shorter samples (--rollout.max_res"),
+        ("0.6B", 1, ["--training.seq_len=262144"], "with --training.seq_len 512"),
         ("0.6B", 1, ASYNC, "with --rl.mode sync --rl.max_policy_age 0; or on 2 such GPUs"),
         ("0.6B", 2, ["--rollout.engines=3"], "without rollout.engines = 3 (command line)"),
         ("0.6B", 1, ["--training.local_batch_size=512"], "without training.local_batch_size"),
@@ -212,3 +217,63 @@ def test_a_cluster_is_filled_so_that_any_node_may_be_lost(model, sizes):
     assert plan.devices_needed == sum(sizes)
     assert list(cluster_placement.single_points_of_failure(plan)) == []
     assert chosen.get("parallelism.expert_parallel_degree") == (8 if model == "30B" else 1)
+
+
+def test_no_remedy_breaks_a_rule():
+    chosen = choose("1.7B", 1, 24, *LOAD, "--checkpoint.initial_load_path=/earlier")
+    assert "on 3 such GPUs" in chosen.text and "LoRA" not in chosen.text
+
+
+def test_the_remedies_of_a_resume_suit_the_stored_run():
+    saved = job().run_folder.path / job().get("checkpoint.folder") / "step-1"
+    saved.mkdir(parents=True)
+    (saved / "commit.json").touch()
+    assert "LoRA in another job.dump_folder (--lora" in choose("1.7B", 1, 24, *LOAD).text
+    long = choose("0.6B", 1, 24, "--rollout.max_response_tokens=65536")
+    assert " --recovery.regenerate_batches)" in long.text
+
+
+def test_a_small_gpu_among_large_ones_is_named_as_the_obstacle():
+    gpus = tuple(Gpu(str(n), gb * GIB) for n, gb in enumerate((80, 4, 80)))
+    with assume_gpus(gpus):
+        text = Planner(MODELS["1.7B"]).on_host(job(), Host("", 3, True, gpus, 0), None).text
+    assert "3 GPUs of 4 GiB or more" in text and "fit with CUDA_VISIBLE_DEVICES=0,2;" in text
+
+
+def test_no_rank_is_left_without_a_sample():
+    keys = ("--rl.groups_per_step=1", "--rl.samples_per_prompt=4", "--rollout.engines=1")
+    assert shape(choose("0.6B", 8, 24, *keys).job) == "2x2 + 1x1"
+
+
+@pytest.mark.parametrize("count", [7, 8])
+def test_a_smaller_batch_does_not_count_as_speed(count):
+    keys = (*LONG, *ASYNC, "--rl.groups_per_step=5", "--recovery.decrease_batch_size_if_needed")
+    assert choose("0.6B", count, 24, *keys).job.get("rl.groups_per_step") == 5
+
+
+def on_nodes(*free):
+    alike = dict(draining=False, total={"GPU": 4})
+    nodes = [SimpleNamespace(name=f"n{n}", free={"GPU": f}, **alike) for n, f in enumerate(free)]
+    members = [SurveyedNode(node, host(4, 80).gpus) for node in nodes]
+    wanted = default_layout(job("--cluster.launcher=ray"))
+    return ClusterLayout.of(wanted, members, {}, Planner(MODELS["0.6B"]))
+
+
+def test_a_busy_cluster_is_not_called_too_small():
+    assert on_nodes(0, 0).room_problem().startswith("8 of 8 GPUs are draining, or held by other")
+
+
+def test_a_resume_before_all_nodes_have_joined_says_that_it_stays_small():
+    first = on_nodes(4, 4).resolved
+    first.run_folder.path.mkdir(parents=True)
+    first.write()
+    assert "resumes on" not in " ".join(on_nodes(4, 4).warnings())
+    assert "had 8 GPUs and resumes on 4" in " ".join(on_nodes(4).warnings())
+
+
+def test_the_line_tells_the_groups_of_engines_apart(tmp_path):
+    make_tiny_model(tmp_path / "m", 0)
+    groups = '[{"name":"a","engines":1}, {"name":"b","role":"frozen","engines":1,"model":"m"}]'
+    assert (
+        "1 engine and 1 frozen engine" in choose("0.6B", 4, 24, f"--rollout.groups={groups}").text
+    )

@@ -29,6 +29,7 @@ from torchtitan_rl_ft.planning.layout.choices import (
 from torchtitan_rl_ft.planning.layout.remedies import no_layout
 from torchtitan_rl_ft.planning.layout.search import Search
 from torchtitan_rl_ft.planning.layout.summary import machine, summary
+from torchtitan_rl_ft.preflight.checks import all_problems
 from torchtitan_rl_ft.preflight.rules import cluster, groups, recovery, replica_groups, sizes
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.session_folder import SessionUnreadable
@@ -77,7 +78,7 @@ class Planner:
         return cls(flavor_architecture(job))
 
     def search(self, job: Resolved, hosts: Sequence[Host]) -> Search:
-        return Search(default_layout(job), hosts, self._size, self._problems)
+        return Search(default_layout(job), hosts, self._size, self._problems, _is_valid)
 
     def on_host(self, job: Resolved, host: Host, session: Mapping[str, Any] | None) -> Chosen:
         """Plan around the engines of a kept `session`, given its keys, or else afresh."""
@@ -113,6 +114,10 @@ class Planner:
                 check_experts(job, self.model.experts, self.model.hidden_dim)
         except ModelConfigError as e:
             yield str(e)
+
+
+def _is_valid(job: Resolved) -> bool:
+    return not all_problems(CheckedJob(job, Machine()))
 
 
 def _afresh(search: Search) -> Chosen:

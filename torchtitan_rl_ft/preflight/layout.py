@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import msgspec
 
@@ -12,11 +12,13 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.planning import cluster_placement
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.planning.job_plan import Host, JobPlan, Nodes, layout_hint
+from torchtitan_rl_ft.planning.layout.choices import recorded_layout
 from torchtitan_rl_ft.planning.step_time import allows_rdma, transfer_rounds
 from torchtitan_rl_ft.preflight.auto_layout import Chosen, Planner
 from torchtitan_rl_ft.preflight.node_facts import SurveyedNode
 from torchtitan_rl_ft.preflight.rules.cluster import spanning_problem
 
+_BUSY = "draining, or held by other jobs or sessions"
 MORE_ROOM = (
     "add nodes or wait longer for them (cluster.join_timeout_s), or lower rollout.engines, "
     "fault_tolerance.replica_groups or fault_tolerance.ranks_per_group"
@@ -69,17 +71,21 @@ class ClusterLayout:
             )
             for n, m in enumerate(members)
         ]
+        total = sum(member.node.total.get(resource, 0) for member in members)
+        busy = 0 if kept else total - sum(host.free for host in hosts)
         if chosen := planner.on_cluster(resolved, hosts, kept) if planner else None:
             if not chosen.fits:
+                if busy > 0:
+                    text = f"{busy:g} of {total:g} GPUs are {_BUSY}, and {chosen.text}"
+                    chosen = replace(chosen, text=text)
                 return cls(resolved, resource, members, None, chosen.text, chosen)
             resolved = chosen.job
         roles = JobPlan.of(resolved.sections)
         plan, shortage = cluster_placement.spread(roles, hosts, kept), None
         if plan is None or plan.left_out:
             shortage = cluster_placement.shortage(roles, hosts, kept, resource)
-            total = sum(member.node.total.get(resource, 0) for member in members)
-            if not kept and total > sum(host.free for host in hosts):
-                shortage += "; the rest is draining, or held by other jobs or sessions"
+            if busy > 0:
+                shortage += f"; the rest is {_BUSY}"
         return cls(resolved, resource, members, plan, shortage, chosen)
 
     def room_problem(self, *, resuming: bool = False) -> str | None:
@@ -98,6 +104,18 @@ class ClusterLayout:
             yield f"{self.shortage}: {listed(self.plan.left_out)} will start when a node joins"
         yield from cluster_placement.single_points_of_failure(self.plan)
         yield from self._unused_rdma(self.plan)
+        yield from self._shrunk(self.plan)
+
+    def _shrunk(self, plan: JobPlan) -> Iterator[str]:
+        """An automatic layout fits the nodes that have joined, so it misses none of them."""
+        if self.chosen is None or not self.resolved.sections.job.use_gpus:
+            return
+        before = JobPlan.of(recorded_layout(self.resolved).sections).devices_needed
+        if plan.devices_needed < before:
+            yield (
+                f"the run had {before} GPUs and resumes on {plan.devices_needed}. It will not grow "
+                "when nodes join: to wait for them, set cluster.expected_nodes and start it again"
+            )
 
     def _unused_rdma(self, plan: JobPlan) -> Iterator[str]:
         job, used = self.resolved, {node for nodes in plan.nodes.values() for node in nodes}

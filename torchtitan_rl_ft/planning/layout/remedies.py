@@ -8,6 +8,7 @@ from dataclasses import replace
 from itertools import product
 from typing import Any
 
+from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.errors import ConfigError, listed
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -31,7 +32,8 @@ GPU_SIZES_GIB = (24, 32, 48, 80)
 
 def no_layout(search: Search) -> str:
     """The error for a job that `search` cannot fit."""
-    ways = [*_without_own_sizes(search), *map(_flags, _changes(search))]
+    ways = [*_without_small_gpus(search), *_without_own_sizes(search)]
+    ways += [_flags(search.job, change) for change in _changes(search)]
     ways = [*(ways or _lora_on_more_gpus(search)), *_more_gpus(search), *_larger_gpus(search)]
     text = f"no layout fits {machine(search)}: {_cause(search)}. "
     text += f"The job would fit {'; or '.join(ways)}" if ways else "Use more and larger GPUs"
@@ -70,7 +72,8 @@ def _changed(job: Resolved, change: Change) -> Resolved:
 
 def _has_layout(search: Search, job: Resolved) -> bool:
     with contextlib.suppress(ConfigError):  # LoRA does not suit this job
-        return any(replace(search, job=default_layout(job)).fitting())
+        job = default_layout(job)
+        return any(replace(search, job=job).fitting()) and search.is_valid(job)
     return False
 
 
@@ -100,18 +103,42 @@ def _lora(job: Resolved) -> Iterator[Change]:
 
 
 def _shorter(job: Resolved) -> Iterator[Change]:
+    """Rows without padding, and then ever shorter responses."""
     rollout = job.sections.rollout
     response = rollout.max_response_tokens
+
+    def row(response: int) -> int:
+        return -(-(rollout.max_prompt_tokens + response) // 128) * 128
+
+    if row(response) < job.get("training.seq_len"):
+        yield {"training.seq_len": row(response)}
     while (response := response // 2) >= SHORTEST_RESPONSE:
-        row = -(-(rollout.max_prompt_tokens + response) // 128) * 128
-        yield {"rollout.max_response_tokens": response, "training.seq_len": row}
+        yield {"rollout.max_response_tokens": response, "training.seq_len": row(response)}
 
 
-def _flags(change: Change) -> str:
+def _flags(job: Resolved, change: Change) -> str:
+    """A run that has begun cannot switch to LoRA, and may hold samples that would be too long."""
     kinds = {"lora.rank": "LoRA", "rollout.max_response_tokens": "shorter samples"}
     names = " and ".join(name for key, name in kinds.items() if key in change)
     flags = " ".join(f"--{key} {value}" for key, value in change.items())
+    if "lora.rank" in change and holds_run(job):
+        names += " in another job.dump_folder"
+    elif "training.seq_len" in change and holds_run(job):
+        flags += " --recovery.regenerate_batches"
     return f"with {names} ({flags})" if names else f"with {flags}"
+
+
+def _without_small_gpus(search: Search) -> Iterator[str]:
+    """Every role is planned for the smallest GPU, which may be there only to drive a display."""
+    if search.job.sections.cluster.on_ray:
+        return
+    (host,) = search.hosts
+    for size in sorted({gpu.memory_bytes or 0 for gpu in host.gpus})[1:]:
+        gpus = tuple(gpu for gpu in host.gpus if (gpu.memory_bytes or 0) >= size)
+        if any(replace(search, hosts=[replace(host, free=len(gpus), gpus=gpus)]).fitting()):
+            # CUDA may number unequal GPUs in another order than the driver.
+            yield f"with CUDA_VISIBLE_DEVICES={','.join(gpu.uuid or gpu.id for gpu in gpus)}"
+            return
 
 
 def _without_own_sizes(search: Search) -> Iterator[str]:
@@ -140,8 +167,9 @@ def _larger_gpus(search: Search) -> Iterator[str]:
 def _lora_on_more_gpus(search: Search) -> Iterator[str]:
     for change in list(_lora(search.job))[-1:]:
         with contextlib.suppress(ConfigError):
-            for more in _more_gpus(replace(search, job=_changed(search.job, change))):
-                yield f"{_flags(change)} {more}"
+            job = _changed(search.job, change)
+            for more in _more_gpus(replace(search, job=job)) if search.is_valid(job) else ():
+                yield f"{_flags(search.job, change)} {more}"
 
 
 def _on(search: Search, count: int, gpu_bytes: int) -> Search:

@@ -4,7 +4,7 @@ The goals, in order of priority:
 
 1. Fit the hosts' main memory, if any layout does.
 2. Have a replica group to spare, so that training continues through a trainer fault.
-3. Use every GPU.
+3. Give every rank a sample, use every GPU, and lower the batch as little as possible.
 4. Be about as fast as the fastest such layout.
 5. Have an engine to spare, then as few groups as 2 allows, and then separate GPUs for each side.
 """
@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from torchtitan_rl_ft.config.derived.groups import engine_groups
+from torchtitan_rl_ft.config.loading.automatic import data_parallel_parts
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.planning import cluster_placement, memory
@@ -64,6 +65,9 @@ class Search:
 
     problems: Callable[[Resolved], Iterable[str]]
     """The rules that a layout can break."""
+
+    is_valid: Callable[[Resolved], bool]
+    """Whether a job obeys all rules, as it must after a remedy."""
 
     fixed: Mapping[str, Any] = field(default_factory=dict)
     """The engine keys of a kept serving session."""
@@ -178,7 +182,7 @@ class Search:
         if not (self.model and self.gpu_bytes and plan.trains):
             return job
         samples = rl.groups_per_step * rl.samples_per_prompt / rl.updates_per_batch
-        parts = plan.trainers.total_ranks / job.get("parallelism.tensor_parallel_degree")
+        parts = _batch_parts(job, plan)
         most = min(math.ceil(samples / parts), MICRO_BATCH_TOKENS // job.get("training.seq_len"))
         for power in range(1, most.bit_length()):
             larger = assign(job, {MICRO_BATCH: 2**power})
@@ -188,9 +192,15 @@ class Search:
         return job
 
 
+def _batch_parts(job: Resolved, plan: JobPlan) -> int:
+    return data_parallel_parts(plan.trainers.count, plan.trainers.ranks, job.values["parallelism"])
+
+
 def _preferred(candidates: Sequence[Candidate]) -> Candidate:
-    def before_speed(each: Candidate) -> tuple[bool, int]:
-        return each.plan.trainers.count > each.plan.min_trainers, each.gpus
+    def before_speed(each: Candidate) -> tuple[bool, bool, int, int]:
+        plan, rl = each.plan, each.job.sections.rl
+        busy = _batch_parts(each.job, plan) <= rl.groups_per_step * rl.samples_per_prompt
+        return plan.trainers.count > plan.min_trainers, busy, each.gpus, rl.groups_per_step
 
     def after_speed(each: Candidate) -> tuple[bool, int, bool, float]:
         plan, rollout = each.plan, each.job.sections.rollout

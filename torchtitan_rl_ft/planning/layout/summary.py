@@ -13,9 +13,10 @@ from torchtitan_rl_ft.planning.memory import GIB
 def summary(job: Resolved, where: str) -> str:
     plan = JobPlan.of(job.sections)
     parts = [
-        _counted(roles.count, "engine") + f" of {roles.ranks} ranks" * (roles.ranks > 1)
+        _counted(roles.count, f"{roles.group.role} engine".removeprefix("regular "))
+        + f" of {roles.ranks} ranks" * (roles.ranks > 1)
         for roles in plan.engines
-        if roles.count
+        if roles.count and roles.group
     ]
     if not plan.trains:
         return f"layout for {where}: {' and '.join(parts) or 'external engines'}"
@@ -29,6 +30,9 @@ def summary(job: Resolved, where: str) -> str:
 
 def machine(search: Search) -> str:
     size = f"{search.gpu_bytes / GIB:.0f} GiB" if search.gpu_bytes else "unknown size"
+    largest = max((gpu.memory_bytes or 0 for host in search.hosts for gpu in host.gpus), default=0)
+    if search.gpu_bytes and largest >= search.gpu_bytes + GIB:
+        size += " or more"
     model = "" if search.model else " and a model of unknown size"
     return f"{_counted(search.gpus, 'GPU')} of {size}{model}"
 
