@@ -312,6 +312,10 @@ class SessionFolder:
     def _lock_file(self) -> Path:
         return self.path / "serving.lock"
 
+    @property
+    def _reaper_lock_file(self) -> Path:
+        return self.path / "warden.lock"
+
     def serving_lock(self) -> contextlib.AbstractContextManager[None]:
         """Lock the session for one serving process until it exits. Raises SessionBusy."""
         self._make()
@@ -319,7 +323,15 @@ class SessionFolder:
 
     def reaper_lock(self) -> contextlib.AbstractContextManager[None]:
         """Raises SessionBusy while a reaper runs, and FileNotFoundError without a session."""
-        return self._lock(self.path / "warden.lock")
+        return self._lock(self._reaper_lock_file)
+
+    def may_be_locked(self) -> bool:
+        """False if neither serving nor the reaper holds its lock. Creates nothing."""
+        for path in (self._lock_file, self._reaper_lock_file):
+            with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+                if not files.lock_if_supported(file, shared=True):
+                    return True
+        return False
 
     @contextlib.contextmanager
     def _lock(self, file: Path) -> Generator[None]:

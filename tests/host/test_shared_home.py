@@ -15,6 +15,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.host import storage
 from torchtitan_rl_ft.job import setup as job
+from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.liveness import epochs
 from torchtitan_rl_ft.roles import supervisor
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder, state_home
@@ -138,3 +139,35 @@ def test_a_job_that_resumes_by_itself_is_warned_of_nfs_3(
     assert len(list(storage.mount_warnings(tmp_path, True))) == warnings
     assert not list(storage.mount_warnings(tmp_path, False))
     assert storage.sharing_problem(tmp_path) is None
+
+
+# The kept session of a lost host ----------------------------------------------------------
+
+
+@pytest.fixture
+def preempted(tmp_path, monkeypatch):
+    mount(monkeypatch, "nfs4")
+    session = Session(resolve([f"--job.dump_folder={tmp_path}", "--rollout.session_id=s"]))
+    serving = ServingAt(1, 1.0, "other", "", "")
+    session.folder.write(SessionRecord("s", "", serving, run_folder=str(tmp_path), retain_ttl_s=60))
+    with session.folder.serving_lock(), session.folder.reaper_lock():
+        return session
+
+
+def test_a_job_on_a_new_host_forgets_a_session_whose_locks_are_free(preempted):
+    assert preempted.available() is None and preempted.folder.read() is not None
+    preempted.take_over()
+    assert preempted.serving is None and preempted.folder.read() is None
+
+
+@pytest.mark.parametrize("lock", ["serving_lock", "reaper_lock"])
+def test_a_session_that_still_runs_on_the_old_host_stays(preempted, lock):
+    with getattr(preempted.folder, lock)(), pytest.raises(ConfigError, match="served on other"):
+        preempted.take_over()
+
+
+@pytest.mark.parametrize(("kind", "options"), [("nfs", "nolock"), ("fuse.sshfs", "rw")])
+def test_locks_that_may_be_per_host_prove_nothing(preempted, monkeypatch, kind, options):
+    mount(monkeypatch, kind, options=options)
+    with pytest.raises(ConfigError, match="served on other"):
+        preempted.take_over()

@@ -258,3 +258,21 @@ def test_the_dtype_in_use_is_recorded(keys, dtype):
     )
     assert Resolved.read("new").get(PRECISION) == dtype
     assert frozen(Resolved.read("new"))[PRECISION] == "bfloat16"  # as kept sessions have it
+
+
+def test_a_complete_run_says_that_nothing_will_be_trained(capsys):
+    saved = max(int(p.parent.name.split("-")[1]) for p in Path("run").glob("*/step-*/commit.json"))
+    resume(f"--training.steps={saved + 1}")
+    assert "nothing will be trained" not in capsys.readouterr().err
+    resume(f"--training.steps={saved}", "--optimizer.lr=0.5")
+    said = capsys.readouterr().err
+    assert "warning: nothing will be trained" in said and "raise training.steps" in said
+
+
+def test_a_second_job_file_that_names_the_same_run_folder_is_told(capsys):
+    for name, told in (("a.toml", None), ("./a.toml", False), ("b.toml", True)):
+        Path(name).write_text('job.dump_folder = "run"')
+        given = resolve(["--job.config_file", name])
+        said = " ".join(job.resuming.Resume(given).warnings())
+        assert told is None or ("continues the run of" in said and "a.toml" in said) is told
+        given.write()

@@ -14,6 +14,9 @@ NETWORK_TYPES = frozenset(
     {"nfs", "nfs4", "lustre", "gpfs", "ceph", "cifs", "smb3", "beegfs", "wekafs", "fuse.glusterfs"}
 )
 
+GLOBAL_LOCK_TYPES = frozenset(
+    {"btrfs", "ceph", "ext4", "lustre", "nfs", "nfs4", "overlay", "tmpfs", "xfs", "zfs"}
+)
 LOCAL_LOCKS = frozenset(
     {"nolock", "local_lock=all", "local_lock=flock", "local_lock=posix", "localflock", "nobrl"}
 )
@@ -42,6 +45,11 @@ class Mount:
     def keeps_lost_locks(self) -> bool:
         """NFSv3 has no leases: it frees a host's locks only when that host has rebooted."""
         return self.type == "nfs" and "vers=3" in self.options and not self.local_locks
+
+    @property
+    def shows_all_locks(self) -> bool:
+        """Whether a free lock is known to be free for every host and container that mounts it."""
+        return self.type in GLOBAL_LOCK_TYPES and not self.local_locks
 
     @property
     def local_locks(self) -> str | None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import json
+import os
 import pickletools
 import tempfile
 from collections.abc import Iterator
@@ -33,6 +34,7 @@ from torchtitan_rl_ft.config.markers import (
     SHAPES_SAMPLES,
     Flag,
 )
+from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.job.model_identity import model_differences
@@ -161,8 +163,20 @@ class Resume:
         return ResumeNote(self._sampled_with, self._saved_step, first)
 
     def warnings(self) -> Iterator[str]:
-        """The changed keys that do not apply in full."""
+        """What may surprise: a complete run, another job's run, and keys that apply in part."""
         job, saved = self._job, self._saved_step
+        if job.get("training.steps") <= saved:
+            length = "rl.epochs" if job.sections.rl.epochs else "training.steps"
+            yield (
+                f"nothing will be trained: the run in {job.run_folder.path} is complete at step "
+                f"{saved}, and edits to the job or its reward do not change its model. To start "
+                f"over, set job.dump_folder to another folder; to train on, raise {length}"
+            )
+        if other := self._other_job_file():
+            yield (
+                f"this job continues the run of {other}, which has the same run folder. For a run "
+                f"of its own, change {job.where('job.dump_folder')}"
+            )
         batches = max(0, self._sealed_step - saved)
         groups = self._journal.unsealed_groups()
         if self._outdated or self._tempered:
@@ -178,6 +192,13 @@ class Resume:
             unused.append("training.steps")
         for key in unused:
             yield f"{job.where(key)} does not apply: the run resumes from step {saved}"
+
+    def _other_job_file(self) -> Path | None:
+        """The last job's file, if the folder is shared only because two files name it."""
+        was, now = (Path(job.sections.job.config_file) for job in (self.earlier, self._job))
+        named = self._job.origins["job.dump_folder"].source is Source.FILE
+        both = named and os.path.isfile(was) and os.path.isfile(now)
+        return was if both and not was.samefile(now) else None
 
     def _checkpoint_problems(self, model: Path) -> Iterator[str]:
         job = self._job
@@ -255,7 +276,7 @@ class Resume:
             keys = self._marked(SELECTS_PROMPTS)
             named = "data.path" if sections.data.path else "rl.data_source"
             where = ", ".join(map(self._change, keys)) or self._job.where(named)
-            yield f"cannot resume with {where}: {e}"
+            yield f"cannot resume with {where}: {e}. A new run needs another job.dump_folder"
 
     def _refuse(self, why: str, flag: Flag) -> Iterator[str]:
         if keys := self._marked(flag):

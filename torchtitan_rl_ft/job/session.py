@@ -23,6 +23,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.gpus import visible_gpus
+from torchtitan_rl_ft.host.storage import mount_of
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable, call
 from torchtitan_rl_ft.rpc.serving import STATUS_ROUTE, Detach
 from torchtitan_rl_ft.run_folder import ProcessId
@@ -183,11 +184,17 @@ class Session:
         return _recorded_gpus(self.folder) in (None, _identities())
 
     def _ended_with_its_job(self, record: SessionRecord) -> bool:
-        """Whether the session ran on another host and cannot have outlived its job. That job is
-        dead, because this one holds the lock of its run folder."""
+        """Whether the session ran on another host and has ended: it was not to be kept, or its
+        locks are free. Its job is dead, because this one holds the lock of its run folder."""
         elsewhere = record.serving.alive() is None and not record.by_hand
         ours = record.run_folder == str(self._resolved.run_folder.path)
-        return elsewhere and ours and record.retain_ttl_s <= 0
+        if not (elsewhere and ours):
+            return False
+        if record.retain_ttl_s <= 0:
+            return True
+        if self.folder.cluster():  # its engines can outlive their head: see `forget_if_lost`
+            return False
+        return mount_of(self.folder.path).shows_all_locks and not self.folder.may_be_locked()
 
     def transport_in_use(self) -> str | None:
         """The weight transport of the session's serving role, or None if none answers."""
