@@ -162,7 +162,7 @@ class RecoverySection:
     logprob_tolerance: NonNegativeFloat = 0.0
     """Refuse a model whose log-probs on the first batch differ by more than this on average,
     between trainer and engines or between packed and separate samples (docs/models.md). 0: a limit
-    that depends on the dtype."""
+    that depends on the dtype. A later step beyond the limit gets a warning."""
 
     check_for_nan_in_loss_and_grad: bool = True
     """Refuse a step if the loss or the gradients are NaN or infinite on any rank."""
