@@ -278,6 +278,12 @@ def test_check_says_from_which_step_run_resumes(scene, check, run, change, optio
     assert named == run("--optimizer.beta2=0.5", code=0) == []
 
 
+def test_the_same_command_resumes_without_changes(check, run):
+    run(auto := "--rollout.weight_transport=auto", code=0)
+    _, said = check(auto)
+    assert "would resume from" in said and "would resume with" not in said
+
+
 def test_a_new_run_and_a_session_that_fits_are_not_refused(scene, check, run):
     named, said = check(NEW)
     assert not named and "would resume" not in said

@@ -7,6 +7,7 @@ import contextlib
 import logging
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.concurrency.tasks import race
@@ -53,7 +54,8 @@ def findings(start: Start) -> Iterator[Finding]:
         start.cluster, start.job = found.layout, found.layout.resolved
         if (chosen := found.layout.chosen) and chosen.fits:
             yield Finding("layout", True, chosen.text)
-        yield from keys.rules(start)
+        # The nodes may have changed values. `run` has already looked for the input files.
+        yield from keys.rules(replace(start, command=Command.CHECK))
         if start.command is not Command.CHECK:  # which has this check still to come
             yield from (Finding("trainers", False, p) for p in checks.check_trainer_host(start.job))
     if start.is_real:

@@ -15,6 +15,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.storage import mount_warnings
 from torchtitan_rl_ft.job import resuming, setup
 from torchtitan_rl_ft.job.session import Session
+from torchtitan_rl_ft.job.transport import KEY as TRANSPORT
 from torchtitan_rl_ft.models.hub import is_hub_name
 from torchtitan_rl_ft.preflight.findings import Finding, fact, refusal, warning
 from torchtitan_rl_ft.preflight.start import Start
@@ -70,10 +71,12 @@ def resume(start: Start) -> Iterator[Finding]:
     job = start.job
     if not start_state.holds_run(job):
         return
-    found = resuming.Resume(job)
     if start.is_real:
-        found.check()
+        resuming.Resume(job).check()
         return
+    if job.get(TRANSPORT) == "auto":  # the run has stored what that became, which is no change
+        job = job.with_choice(TRANSPORT, resuming.earlier_job(job).get(TRANSPORT), "as before")
+    found = resuming.Resume(job)
     downloads = is_hub_name(job.sections.model.hf_assets_path) and not source_folder(job).exists()
     if start.has_model and not (start.quick and downloads):
         with tempfile.TemporaryDirectory() as scratch, contextlib.redirect_stdout(sys.stderr):
