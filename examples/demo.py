@@ -27,7 +27,8 @@ def train(folder: Path, overrides: list[str]) -> int:
     """Run the job; returns its peak memory in bytes."""
     command = [*TORCHTITAN, "run", "smollm2_135m.toml", "--job.dump_folder", str(folder)]
     # The faults need a new run, with two replica groups and two engines.
-    command += ["--job.layout", "manual", "--recovery.no-auto-continue-train"]
+    command += ["--job.layout", "manual"]
+    command += ["--recovery.no-auto-continue-train", "--recovery.no-exit-signal-handler"]
     command += ["--chaos.enable", "--chaos.faults", json.dumps(FAULTS), *overrides]
     with PeakMemory() as peak, subprocess.Popen(command) as job:
         while job.poll() is None:
