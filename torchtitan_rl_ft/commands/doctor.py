@@ -23,6 +23,7 @@ from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.host.gpus import visible_gpus
+from torchtitan_rl_ft.host.network import INFINIBAND
 from torchtitan_rl_ft.host.ports import free_of
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.preflight import host_check, table
@@ -42,7 +43,6 @@ from torchtitan_rl_ft.weights.transports.probe import Probe, probe
 PACKAGE = "torchtitan_rl_ft"
 YAMA = Path("/proc/sys/kernel/yama/ptrace_scope")
 NVIDIA_DRIVER = Path("/sys/module/nvidia/version")
-INFINIBAND = Path("/sys/class/infiniband")
 IN_MEMORY = frozenset({"tmpfs", "ramfs", "hugetlbfs"})
 
 SHOWN = ("torch", "torchtitan", "torchft", "sglang")
