@@ -152,7 +152,9 @@ class DatasetSource:
         }
         for key, problem in changes.items():
             if state.get(key) != self._identity[key]:
-                raise ValueError(f"{self._data.name}: {problem}, or start a new run")
+                raise ValueError(
+                    f"{self._data.name}: {problem}, or start a new run in another job.dump_folder"
+                )
         self._visits.load_state_dict(state)
 
     def _train_on(self, rows: np.ndarray) -> None:

@@ -276,7 +276,7 @@ class Resume:
             keys = self._marked(SELECTS_PROMPTS)
             named = "data.path" if sections.data.path else "rl.data_source"
             where = ", ".join(map(self._change, keys)) or self._job.where(named)
-            yield f"cannot resume with {where}: {e}. A new run needs another job.dump_folder"
+            yield f"cannot resume with {where}: {e}"
 
     def _refuse(self, why: str, flag: Flag) -> Iterator[str]:
         if keys := self._marked(flag):
