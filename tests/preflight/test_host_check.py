@@ -100,7 +100,7 @@ def test_unusable_gpus_stop_every_command(gpu_host, capsys, monkeypatch, torch, 
 @pytest.mark.parametrize("toolkit", [12, 13])
 def test_only_another_toolkit_gets_a_warning(gpu_host, toolkit):
     gpu_host("print('a banner')", toolkit=toolkit)
-    report = host_check.gpu_report(job().sections.rollout)
+    report = host_check.gpu_report(job().sections)
     assert report.problems == []
     assert ["to CUDA 12 and torch to CUDA 13" in w for w in report.warnings] == [True] * (
         toolkit < 13
@@ -109,9 +109,7 @@ def test_only_another_toolkit_gets_a_warning(gpu_host, toolkit):
 
 def test_the_engines_own_interpreter_is_tried_too(gpu_host):
     gpu_host()
-    (problem,) = host_check.gpu_report(
-        job("--rollout.engine_python=false").sections.rollout
-    ).problems
+    (problem,) = host_check.gpu_report(job("--rollout.engine_python=false").sections).problems
     assert problem.startswith("with rollout.engine_python = 'false', the trial")
 
 
@@ -133,10 +131,10 @@ def test_colocated_engines_need_no_cuda_runtime_of_the_system(gpu_host, tmp_path
 
 def test_a_memory_saver_that_does_not_load_is_refused(gpu_host):
     gpu_host()
-    rollout = job("--rollout.placement=colocated").sections.rollout
-    assert host_check.gpu_report(rollout).problems == []
+    sections = job("--rollout.placement=colocated").sections
+    assert host_check.gpu_report(sections).problems == []
     Path("libcudart.so.13").touch()
-    (problem,) = host_check.gpu_report(rollout).problems
+    (problem,) = host_check.gpu_report(sections).problems
     assert "cannot load torch_memory_saver" in problem and "libcudart.so.13" in problem
 
 
