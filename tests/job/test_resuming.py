@@ -263,10 +263,10 @@ def test_the_dtype_in_use_is_recorded(keys, dtype):
 def test_a_complete_run_says_that_nothing_will_be_trained(capsys):
     saved = max(int(p.parent.name.split("-")[1]) for p in Path("run").glob("*/step-*/commit.json"))
     resume(f"--training.steps={saved + 1}")
-    assert "nothing will be trained" not in capsys.readouterr().err
+    assert "trains nothing" not in capsys.readouterr().err
     resume(f"--training.steps={saved}", "--optimizer.lr=0.5")
     said = capsys.readouterr().err
-    assert "warning: nothing will be trained" in said and "raise training.steps" in said
+    assert said.count("warning: this job trains nothing") == 2 and "raise training.steps" in said
 
 
 def test_a_second_job_file_that_names_the_same_run_folder_is_told(capsys):

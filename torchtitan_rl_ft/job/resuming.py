@@ -55,6 +55,7 @@ from torchtitan_rl_ft.plugins.protocols import PluginContext
 from torchtitan_rl_ft.rollout import plugins, settings
 from torchtitan_rl_ft.rollout.outdated_samples import ResumeNote, SampledWith, exceeds_seq_len
 
+TRAINS_NOTHING = "this job trains nothing"
 REMEDY = "restore the earlier value, or set job.dump_folder to another folder"
 
 _OPTIMIZER_ENTRIES = {
@@ -168,7 +169,7 @@ class Resume:
         if job.get("training.steps") <= saved:
             length = "rl.epochs" if job.sections.rl.epochs else "training.steps"
             yield (
-                f"nothing will be trained: the run in {job.run_folder.path} is complete at step "
+                f"{TRAINS_NOTHING}: the run in {job.run_folder.path} is complete at step "
                 f"{saved}, and edits to the job or its reward do not change its model. To start "
                 f"over, set job.dump_folder to another folder; to train on, raise {length}"
             )

@@ -27,6 +27,7 @@ from torchtitan_rl_ft.host.forking.server import runs_module
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.job import setup as job
+from torchtitan_rl_ft.job.resuming import TRAINS_NOTHING
 from torchtitan_rl_ft.job.scaling import Scaler
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.job.start_warnings import StartWarnings
@@ -76,7 +77,11 @@ def main(resolved: Resolved, checked: Start | None = None) -> int:
             session = Session(resolved)
             start = job.prepare(resolved, session, warnings)
             specs = [session.role(s) for s in job.role_specs(resolved.sections, folder)]
-            return run_job(resolved, start, specs, session, warnings)
+            exit_code = run_job(resolved, start, specs, session, warnings)
+            if exit_code == ExitCode.DONE:  # the summary shows the steps of earlier jobs too
+                for cause in warnings.starting_with(TRAINS_NOTHING):
+                    _say(f"warning: {cause}")
+            return exit_code
     except OSError as e:
         _say(f"error: {describe_error(resolved, e)}")
         return ExitCode.FAILED
