@@ -131,4 +131,10 @@ def test_later_steps_get_warnings_that_grow_rarer():
 )
 def test_old_samples_and_coarse_dtypes_explain_only_a_moderate_difference(excuse):
     assert not warnings_of([0.1] * 20, **excuse)
-    assert len(warnings_of([2.0, 0.1, 0.1], **excuse)) == 1
+    assert len(warnings_of([2.0] * 10, **excuse)) in (1, 2)
+
+
+def test_old_samples_get_a_warning_only_if_the_difference_lasts():
+    assert not warnings_of([*[1.3] * 9, 0.9] * 3, age=2)
+    assert len(warnings_of([1.3] * 10, age=2)) == 1
+    assert len(warnings_of([1.3, 0.1, 0.1], dtype="bfloat16")) == 1

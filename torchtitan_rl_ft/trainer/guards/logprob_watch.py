@@ -19,9 +19,9 @@ from torchtitan_rl_ft.trainer.process.addresses import role_client
 if TYPE_CHECKING:
     from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer
 
-STALE_LIMIT = 1.0
-"""For samples from other weights, whose age explains an unknown part of the difference. Beyond
-this, the typical token's probability is off by a factor of e, which harms whatever the cause."""
+STALE_LIMIT, STALE_STEPS = 1.0, 10
+"""For samples from other weights, whose age explains an unknown part of the difference. One large
+update can exceed this limit. So many steps in a row harm training, whatever the cause."""
 
 
 @dataclass(kw_only=True)
@@ -36,6 +36,7 @@ class LogprobWatch:
 
     serving_status: Callable[[], Mapping[str, Any]]
     events: EventSink
+    _in_a_row: int = 0
     _excesses: int = 0
     _next_warning: int = 1
 
@@ -44,6 +45,7 @@ class LogprobWatch:
         step above the limit."""
         fresh = batch_meta.get("policy_age/max") == 0 and not self.in_windows
         if not difference > self._limit(self.precision, fresh):
+            self._in_a_row = 0
             return
         status: Mapping[str, Any] = {}
         with contextlib.suppress(RoleUnreachable, RoleRefused):
@@ -52,7 +54,8 @@ class LogprobWatch:
         served = (status.get("step"), status.get("version"))
         fresh &= served == (step - 1, batch_meta.get("policy_version"))
         limit = self._limit(engine_precision(self.rollout, status.get("dtype")), fresh)
-        self._excesses += difference > limit
+        self._in_a_row = self._in_a_row + 1 if difference > limit else 0
+        self._excesses += self._in_a_row >= (1 if fresh else STALE_STEPS)
         if self._excesses < self._next_warning:
             return
         self._next_warning *= 10
