@@ -30,6 +30,6 @@ Adapters of a few lines stay beside the format or the name that they adapt:
     version.py                       the name `Version.token`                    5b6c6ea
     data/prompt_source.py            a data cursor with one hub commit           0.1.0
     engines/launch.py, records.py    adopt the engines of a kept session         5b6c6ea
-    preflight/devices.py             a kept session that stored no devices       5b6c6ea
+    job/session.py                   a kept session that stored no devices       5b6c6ea
     trainer/publishing/announcer.py  publish to a kept session                   0.1.0
 """
