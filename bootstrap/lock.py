@@ -1,4 +1,4 @@
-"""The lock file: a version of every package, for all supported Pythons and architectures."""
+"""The lock file: a version of each package that `make` installs, for all supported platforms."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def update(environment: Environment, uv_options: Sequence[str]) -> None:
         if LOCK.exists():
             shutil.copy(LOCK, pins)
         environment.uv(
-            *("compile", PYPROJECT, "--all-extras", "--output-file", pins),
+            *("compile", PYPROJECT, "--extra=dev", "--output-file", pins),
             *("--universal", "--python-version", OLDEST_PYTHON),
             *("--no-header", "--no-annotate", "--no-emit-index-url", "--no-emit-find-links"),
             *uv_options,

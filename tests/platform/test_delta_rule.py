@@ -1,17 +1,19 @@
 """Qwen3.5's recurrent layers compute the same with either implementation, in linear time."""
 
 import inspect
+import os
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 import torch
+from optional_libraries import interpreter
 from torch.utils._python_dispatch import TorchDispatchMode
 from transformers.models.qwen3_5 import modeling_qwen3_5 as qwen
 from wrapped_models import make_wrapped
 
-from torchtitan_rl_ft.platform import delta_rule
+from torchtitan_rl_ft.platform import delta_rule, fla_package
 
 
 @pytest.fixture
@@ -56,4 +58,7 @@ def test_work_is_proportional_to_the_length(rule):
 def test_only_a_gpu_imports_the_kernels_and_they_give_the_same_gradients(tmp_path):
     program = Path(__file__).parents[1] / "fakes" / "interpreted_delta_rule.py"
     folder = make_wrapped(tmp_path / "model", "qwen3_5_text")
-    subprocess.run([sys.executable, program, folder], check=True)
+    python = interpreter("fla", "--no-deps", f"{fla_package.NAME}=={fla_package.VERSION}")
+    paths = [*python.parents[1].glob("lib/*/site-packages"), os.environ.get("PYTHONPATH")]
+    env = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, filter(None, paths)))}
+    subprocess.run([sys.executable, program, folder], check=True, env=env)

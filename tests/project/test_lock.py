@@ -45,6 +45,8 @@ def test_every_requirement_has_one_version_that_satisfies_it(python, machine):
     assert len(versions) == len(pins)
     project = content["project"]
     needs = project["dependencies"] + content["build-system"]["requires"]
-    for need in applying(sum(project["optional-dependencies"].values(), needs)):
+    extras = project["optional-dependencies"]
+    del extras["fla"]  # it would break users' own Qwen3.5 code on a CPU
+    for need in applying(sum(extras.values(), needs)):
         if need.name != project["name"]:
             assert need.specifier.contains(versions[canonicalize_name(need.name)], True), need
