@@ -45,7 +45,8 @@ def test_who_warns(tmp_path, monkeypatch, variant, gpus, installed, warned):
         }
     assert set(found) == warned
     for finding in found.values():
-        assert finding.ok is None and finding.text.split()[-1] in PROJECT["dependencies"]
+        assert finding.ok is None
+        assert finding.text.split()[-1] in PROJECT["optional-dependencies"]["fla"]
 
 
 def test_a_step_of_the_4b_model_takes_twice_as_long(tmp_path, monkeypatch):
