@@ -326,12 +326,12 @@ class SessionFolder:
         return self._lock(self._reaper_lock_file)
 
     def may_be_locked(self) -> bool:
-        """False if neither serving nor the reaper holds its lock. Creates nothing."""
+        """False if serving has held its lock, and neither it nor the reaper holds one now."""
         for path in (self._lock_file, self._reaper_lock_file):
             with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
                 if not files.lock_if_supported(file, shared=True):
                     return True
-        return False
+        return not self._lock_file.exists()
 
     @contextlib.contextmanager
     def _lock(self, file: Path) -> Generator[None]:
