@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from enum import StrEnum
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeAlias, TypeVar
 
 import msgspec
@@ -149,9 +150,29 @@ class Promote(TypedEvent, frozen=True):
     promote_s: Info[float] = None
 
 
-class Fault(TypedEvent, frozen=True):
-    """Something was found broken. The phase is "wedged" for a rank that hangs."""
+class Symptom(StrEnum):
+    """What is wrong with a part that keeps running. It is the phase of a `Fault`."""
 
+    WRONG_SHARE = "wrong_share"  # a trainer group computed a wrong loss or gradient
+    WRONG_STATE = "wrong_state"  # the trainer groups' weights or optimizer states differ
+    WRONG_LOGPROBS = "wrong_logprobs"  # an engine computed wrong logits
+    SLOW = "slow"  # a trainer group or an engine is much slower than its peers
+    STORAGE = "storage"  # the run's storage fails or is full
+
+
+class Verdict(StrEnum):
+    TRANSIENT = "transient_error"  # the fault is over, and the part keeps running
+    PERSISTENT = "persistent_error"  # it lasts until the part is replaced, or until CLEARED
+    UNDECIDED = "undecided"  # one of several parts is at fault
+    CLEARED = "cleared"  # ends the persistent fault with the same symptom and parts
+
+
+class Fault(TypedEvent, frozen=True):
+    """Something was found broken. The phase is "wedged" for a rank that hangs, or a `Symptom`."""
+
+    parts: list[str] = []  # those that the verdict names, such as "trainer-1" or "engine-0"
+    verdict: str = ""  # a `Verdict`, if the phase is a `Symptom`
+    lost_s: float = 0.0  # the job's time that the fault has cost since its previous event
     limit_s: float = 0.0  # how long a wedged rank had made no progress
     duty: Info[str] = None
     attempt: Info[int] = None
@@ -160,7 +181,6 @@ class Fault(TypedEvent, frozen=True):
     in_phase: Info[str] = None
     limit_of: Info[str] = None
     groups: Info[list[str]] = None
-    verdict: Info[str] = None
 
 
 class Warn(TypedEvent, frozen=True):
