@@ -24,7 +24,7 @@ OPTIONAL = {
     Kind.RUN: {"ranks", "standby_ranks", "exit_code"},
     Kind.PARK: {"delay_s", "waits_for_node"},
     Kind.PROMOTE: {"standby", "replaces"},
-    Kind.FAULT: {"limit_s"},
+    Kind.FAULT: {"limit_s", "parts", "verdict", "lost_s"},
     Kind.WARN: {"shared"},
     Kind.CHAOS: {"fault"},
     Kind.MOVE: {"refusals"},
