@@ -1,5 +1,6 @@
 """Which parameter an anomaly names, and which guards the configuration turns on."""
 
+import numpy as np
 import torch
 
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
@@ -23,6 +24,17 @@ def guards_of(**keys):
     tensors = {"w": torch.ones(2)}
     dp = DataParallel(rank=1, degree=2)
     return NumericGuards(RecoverySection(**keys), dp, [], lambda: tensors, EventList())
+
+
+def test_added_columns_come_back_by_group_and_rank():
+    quorum, guards = Quorum(2, 1, 1), guards_of()
+    guards.add_columns("one", 1, lambda: 7.0)
+    guards.add_columns("two", 2, lambda: [8.0, 9.0])
+    table = np.zeros(guards.table_shape(quorum))
+    index, table[index] = guards.table_row(1, quorum, Fingerprint(1, 1, 1), {})
+    columns = guards.compare(1, quorum, table).columns
+    assert columns["one"].tolist() == [[[0], [0]], [[0], [7]]]
+    assert columns["two"][1, 1].tolist() == [8, 9]
 
 
 def test_guards_follow_the_configuration():

@@ -3,16 +3,17 @@
 Each data-parallel rank of each group fills one row of a table, which travels in the coverage
 vector. All ranks therefore see the same table and reach the same verdict. Its columns are:
 
-    | loss | gradient norm | fingerprints (rerun.py) | hashes (state_hashes.py) |
+    | loss | gradient norm | added columns | fingerprints (rerun.py) | hashes (state_hashes.py) |
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 import torch
+from numpy.typing import ArrayLike
 
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events import types as ev
@@ -44,6 +45,8 @@ class Comparison:
     findings: Sequence[RerunFinding] = ()
     dispute: str = ""  # groups disagree on a result, and a second attempt must decide
     rerun_difference: float = 0.0  # the largest between two results for one share
+    columns: Mapping[str, np.ndarray] = field(default_factory=dict)
+    """The values of `NumericGuards.add_columns` by name, as [groups, ranks, width]."""
 
     @property
     def wrong(self) -> list[RerunFinding]:
@@ -76,6 +79,8 @@ class NumericGuards:
         self._dp, self._model_parts, self._events = dp, model_parts, events
         self._replicated, self._hash_interval = replicated, config.replica_hash_interval
         self.check_finite = config.check_for_nan_in_loss_and_grad
+        self._added: dict[str, tuple[slice, Callable[[], ArrayLike]]] = {}
+        self._added_end = FIXED_COLUMNS
         self.rerun: Rerun | None = None
         if config.rerun_mode != "disabled":
             self.rerun = Rerun(config.rerun_mode, config.rerun_interval, dp.degree)
@@ -86,6 +91,12 @@ class NumericGuards:
             warmup_steps=config.anomaly_warmup_steps,
             degree=dp.degree,
         )
+
+    def add_columns(self, name: str, width: int, values: Callable[[], ArrayLike]) -> None:
+        """Show `width` numbers of every rank to all ranks, in `Comparison.columns[name]`.
+        `values` is called once for each sum, after the pass."""
+        start, self._added_end = self._added_end, self._added_end + width
+        self._added[name] = slice(start, self._added_end), values
 
     def table_shape(self, quorum: Quorum) -> tuple[int, int]:
         """Independent of the step, so that a group at another step sends as many bytes."""
@@ -110,6 +121,8 @@ class NumericGuards:
         row, rerun_columns = np.zeros(self.table_shape(quorum)[1]), self._rerun_columns(quorum)
         if own.finite:
             row[LOSS], row[NORM] = own.loss, own.square**0.5
+        for columns, values in self._added.values():
+            row[columns] = values()
         if self.rerun is not None:
             row[rerun_columns] = self.rerun.row(quorum.participants, {**reruns, quorum.rank: own})
         if self._hashes_due(step, update):
@@ -121,14 +134,17 @@ class NumericGuards:
         if self._hashes_due(step, update):
             names = list(self._replicated())
             found = differences(table[:, rerun_columns.stop :], names, self._dp.degree)
+        by_group = table.reshape(quorum.participants, self._dp.degree, -1)
+        added = {name: by_group[..., columns] for name, (columns, _) in self._added.items()}
+        comparison = Comparison(table, found, columns=added)
         if self.rerun is None:
-            return Comparison(table, found)
+            return comparison
         try:
             findings = self.rerun.compare(step, quorum.members, table[:, rerun_columns], update)
         except Disputed as e:
-            return Comparison(table, found, dispute=str(e))
+            return replace(comparison, dispute=str(e))
         difference = self.rerun.largest_difference(table[:, rerun_columns])
-        return Comparison(table, found, findings, rerun_difference=difference)
+        return replace(comparison, findings=findings, rerun_difference=difference)
 
     def on_commit(
         self, step: int, quorum: Quorum, loss: float, grad_norm: float, comparison: Comparison
@@ -181,7 +197,7 @@ class NumericGuards:
 
     def _rerun_columns(self, quorum: Quorum) -> slice:
         count = self.rerun.columns(quorum.participants) if self.rerun else 0
-        return slice(FIXED_COLUMNS, FIXED_COLUMNS + count)
+        return slice(self._added_end, self._added_end + count)
 
     def _report_findings(self, step: int, quorum: Quorum, findings: Sequence[RerunFinding]) -> None:
         for finding in findings:
