@@ -110,7 +110,8 @@ def test_finished_groups_stay_accounted_for(tmp_path, monkeypatch):
         before, counts = LedgerReport.of(tmp_path), journal.counts()
         journal.free_through(4)
         journal.sweeper.wait()
-        assert journal._db.all("SELECT id FROM groups ORDER BY id") == [(slow,), (15,), (16,)]
+        # Group 14 was dropped after step 4, so a rollback to that step needs its prompt.
+        assert sorted(journal._db.all("SELECT id FROM groups")) == [(slow,), (14,), (15,), (16,)]
         assert before.audit.ok and (LedgerReport.of(tmp_path), journal.counts()) == (before, counts)
         assert counts["dropped"] == {
             "filter: first": 2,

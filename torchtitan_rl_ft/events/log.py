@@ -55,6 +55,7 @@ class Kind(StrEnum):
     COMMIT = "commit"
     CONFIRM = "confirm"
     SUPERSEDE = "supersede"
+    DISCARD = "discard"
     PUBLISH = "publish"
     LEND = "lend"
     MEMORY = "memory"

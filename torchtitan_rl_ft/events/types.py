@@ -445,6 +445,14 @@ class Supersede(TypedEvent, frozen=True):
     to_step: int = 0
 
 
+class Discard(TypedEvent, frozen=True):
+    """All samples after the batch of `step` were discarded, and their prompts are generated again.
+    The phase is "rollback" if the command of that name did it, between two jobs."""
+
+    step: int = 0
+    batches: Info[int] = None
+
+
 class Anomaly(TypedEvent, frozen=True):
     """A loss or gradient norm is far from those of earlier steps."""
 

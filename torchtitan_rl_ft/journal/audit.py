@@ -91,7 +91,7 @@ def audit_rows(rows: Rows, *, recent: bool = False) -> Audit:
     _batches(rows, found)
     if found.skipped:
         found.counts = group_counts(rows, found.steps)
-        found.dropped = dict(rows("SELECT reason, groups FROM drops"))
+        found.dropped = dict(rows("SELECT reason, groups FROM drops WHERE groups > 0"))
     else:
         _groups(rows, found)
     return found

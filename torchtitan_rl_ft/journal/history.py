@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sqlite3
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, cast
@@ -202,25 +203,29 @@ class History(Registry):
             if not self._freed_through <= to_step < from_step:
                 raise JournalStateError(f"cannot rewind from step {from_step} to {to_step}")
             with self._db.write() as db:
-                rewind_id = db.execute(
-                    "INSERT INTO rewinds (from_step, to_step, reason, member, at_wall_s)"
-                    " VALUES (?, ?, ?, ?, ?)",
-                    (from_step, to_step, reason, member, self._wall_s()),
-                ).lastrowid
-                db.execute(
-                    "UPDATE commits SET superseded_by = ? WHERE superseded_by IS NULL AND step > ?",
-                    (rewind_id, to_step),
-                )
-                self._outbox.put(
-                    db,
-                    ev.Supersede,
-                    cause=reason,
-                    step=to_step,
-                    from_step=from_step,
-                    to_step=to_step,
-                )
+                self._supersede(db, to_step, reason, member)
             self._chain.reload(to_step)
             self._rewinds += 1
+
+    def _supersede(self, db: sqlite3.Connection, to_step: int, reason: str, member: str) -> None:
+        from_step = self.tip.step
+        rewind_id = db.execute(
+            "INSERT INTO rewinds (from_step, to_step, reason, member, at_wall_s)"
+            " VALUES (?, ?, ?, ?, ?)",
+            (from_step, to_step, reason, member, self._wall_s()),
+        ).lastrowid
+        db.execute(
+            "UPDATE commits SET superseded_by = ? WHERE superseded_by IS NULL AND step > ?",
+            (rewind_id, to_step),
+        )
+        self._outbox.put(
+            db,
+            ev.Supersede,
+            cause=reason,
+            step=to_step,
+            from_step=from_step,
+            to_step=to_step,
+        )
 
     @property
     def known_history(self) -> bool:

@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
+import msgspec
 import numpy as np
 from safetensors.numpy import load, save
 
@@ -30,6 +31,7 @@ from torchtitan_rl_ft.journal.audit import Audit, audit_rows, group_counts
 from torchtitan_rl_ft.journal.batch_files import FOLDER_NAME, BatchFiles
 from torchtitan_rl_ft.journal.by_step import RECENT_STEPS
 from torchtitan_rl_ft.journal.database import FILE_NAME, Database
+from torchtitan_rl_ft.journal.discarding import REISSUED, Position, later_groups, make_pending
 from torchtitan_rl_ft.journal.episode_turns import TurnTable
 from torchtitan_rl_ft.journal.errors import JournalCorrupt, JournalStateError, JournalWriteError
 from torchtitan_rl_ft.journal.history import History
@@ -42,8 +44,8 @@ from torchtitan_rl_ft.journal.sweeper import Sweeper
 
 T = TypeVar("T")
 
-REISSUED = "+"
-"""Ends the key of a group that repeats the prompt of a dropped one."""
+POSITION = "position:"
+"""Followed by a batch id, the key of the `Position` after it in the table `meta`."""
 
 
 @dataclass(frozen=True)
@@ -102,6 +104,12 @@ class WrittenBatch:
     tokens: int
     group_ids: frozenset[int]
     drops: Counter[str]  # by kind, those that `meta` counts
+
+
+@dataclass(frozen=True)
+class Discarded:
+    batches: list[int]
+    groups: list[int]  # these are pending again
 
 
 class Journal(History, Partials, TurnTable):
@@ -279,6 +287,14 @@ class Journal(History, Partials, TurnTable):
             self._drop(db, group_id, reason)
             return _issue_again(db, group_id, self._wall_s())
 
+    def start_over(self, group_ids: Sequence[int]) -> None:
+        """Make groups that are in no batch pending, under their ids and without their samples."""
+        with self._change(), self._db.write() as db:
+            for group_id in group_ids:
+                _require(db, group_id, "pending", "accepted", "dropped")
+            make_pending(db, group_ids, self._wall_s())
+            self._untell_drops(db, [])
+
     def _drop(self, db: sqlite3.Connection, group_id: int, reason: str, **data: Any) -> None:
         _require(db, group_id, "pending", "accepted")
         db.execute(
@@ -351,7 +367,7 @@ class Journal(History, Partials, TurnTable):
 
     def _dropped(self) -> list[tuple[str, int]]:
         """The number of dropped groups for each reason."""
-        return self._db.all("SELECT reason, groups FROM drops")
+        return self._db.all("SELECT reason, groups FROM drops WHERE groups > 0")
 
     def _dropped_told(self) -> Counter[str]:
         """By kind, the dropped groups that the `meta` of a batch has already counted."""
@@ -364,6 +380,14 @@ class Journal(History, Partials, TurnTable):
             )
             return drop_kinds.by_kind(first)
         return Counter(told)
+
+    def _untell_drops(self, db: sqlite3.Connection, batch_ids: Sequence[int]) -> None:
+        """Forget what these batches have counted, and the drops that were taken back."""
+        told = self._dropped_told()
+        for meta in (self.batch_info(batch_id)[0] for batch_id in batch_ids):
+            told -= Counter({k: meta.get(drop_kinds.PREFIX + k, 0) for k in drop_kinds.KINDS})
+        told &= drop_kinds.by_kind(self._dropped())
+        db.execute("INSERT OR REPLACE INTO meta VALUES ('dropped_told', ?)", (json.dumps(told),))
 
     def import_batch(
         self, batch: SealedBatch | WrittenBatch, prompts: Mapping[int, Any]
@@ -431,11 +455,8 @@ class Journal(History, Partials, TurnTable):
             if step is None or step <= self.tip.step:
                 raise JournalStateError(f"batch {batch_id} is not waiting to be trained")
             now = self._wall_s()
-            meta = self.batch_info(batch_id)[0]
-            told = {k: meta.get(drop_kinds.PREFIX + k, 0) for k in drop_kinds.KINDS}
-            untold = json.dumps(self._dropped_told() - Counter(told))
             with self._db.write() as db:
-                db.execute("INSERT OR REPLACE INTO meta VALUES ('dropped_told', ?)", (untold,))
+                self._untell_drops(db, [batch_id])
                 db.execute(
                     "UPDATE batches SET state = 'dropped', reason = ? WHERE id = ?",
                     (reason, batch_id),
@@ -464,6 +485,62 @@ class Journal(History, Partials, TurnTable):
                 )
             self._plan.reload(len(self._plan) - 1)
 
+    def discard_after(self, step: int, *, reason: str, member: str) -> Discarded:
+        """Go back to the moment when the batch of `step` was sealed, so that the later prompts are
+        generated again, in the same order.
+
+        Later commits are superseded and later batches dropped. Their groups are pending again,
+        and so are those that are unsealed or were dropped since. A step before `freed_through`
+        needs `keep_position`; that moves `cursor` back, so it is not for a running job.
+        """
+        with self._change():
+            freed, rewinds = step < self._freed_through, step < self.tip.step
+            position = self._meta(f"{POSITION}{self._batch_id(step)}") if freed else None
+            if not 0 <= step <= len(self._plan) or (freed and position is None):
+                raise JournalStateError(f"cannot go back from step {self.tip.step} to {step}")
+            now = self._wall_s()
+            with self._db.write() as db:
+                if rewinds:
+                    self._supersede(db, step, reason, member)
+                query = "DELETE FROM plan WHERE step > ? RETURNING batch_id"
+                batches = sorted(batch_id for (batch_id,) in db.execute(query, (step,)))
+                db.executemany(
+                    "UPDATE batches SET state = 'dropped', reason = ? WHERE id = ?",
+                    [(reason, batch_id) for batch_id in batches],
+                )
+                if position is None:
+                    groups = later_groups(db, self._batch_id(step))
+                    make_pending(db, groups, now)
+                else:
+                    groups = msgspec.json.decode(position, type=Position).restore(db, now)
+                    db.execute("UPDATE meta SET value = ? WHERE key = 'freed_through'", (step,))
+                self._untell_drops(db, batches)
+                db.execute("DELETE FROM checkpoints WHERE step > ?", (step,))
+                db.execute(
+                    "DELETE FROM meta WHERE key GLOB ?1 || '*' AND replace(key, ?1, '') + 0 > ?2",
+                    (POSITION, self._batch_id(step)),
+                )
+                self._outbox.put(db, ev.Discard, cause=reason, step=step, batches=len(batches))
+            self._chain.reload(min(step, self.tip.step))
+            self._plan.reload(step)
+            self._rewinds += rewinds
+            self._freed_through = min(step, self._freed_through)
+            self._checkpoints = self._load_checkpoints()
+        return Discarded(batches, groups)
+
+    def keep_position(self, step: int) -> None:
+        """Let `discard_after` return to `step` even when later batches are freed. Does nothing if
+        that has happened already."""
+        with self._mutex:
+            key = f"{POSITION}{self._batch_id(step)}"
+            if step >= self._freed_through and self._meta(key) is None:
+                with self._db.write() as db:
+                    position = msgspec.json.encode(Position.after(db, self._batch_id(step)))
+                    db.execute("INSERT INTO meta VALUES (?, ?)", (key, position.decode()))
+
+    def _batch_id(self, step: int) -> int:
+        return self._plan[step].batch_id if step > 0 else 0
+
     def free_through(self, step: int) -> int:
         """Free the batches up to `step`, which a durable checkpoint covers, and return their
         number. The history up to `step` becomes final. `sweeper` then gives their space back.
@@ -473,14 +550,13 @@ class Journal(History, Partials, TurnTable):
         """
 
         def batch_id(kept_steps: int) -> int:
-            last = min(step, self.tip.step - kept_steps)
-            return self._plan[last].batch_id if last > 0 else 0
+            return self._batch_id(min(step, self.tip.step - kept_steps))
 
         with self._mutex:
             step = min(step, self.tip.step)
             if step <= self._freed_through:
                 return 0
-            freed_batch = batch_id(kept_steps=1)
+            freed_batch = max(self._freed_batch, batch_id(kept_steps=1))
             with self._db.write() as db:
                 query = "SELECT count(*) FROM batches WHERE id > ? AND id <= ?"
                 (freed,) = db.execute(query, (self._freed_batch, freed_batch)).fetchone()

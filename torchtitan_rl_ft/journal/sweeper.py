@@ -50,12 +50,14 @@ class Sweeper:
 
     def _finish_groups(self, batch_id: int) -> bool:
         """Move some rows to `finished_groups`: those of the batches up to `batch_id`, and those
-        dropped before the next batch's. The newest row stays, or SQLite would reuse its id."""
+        dropped before that was sealed. The newest row stays, or SQLite would reuse its id."""
         ids = batch_id and self._db.all(
             "SELECT id FROM (SELECT id FROM groups WHERE batch_id <= ? UNION ALL"
             " SELECT id FROM groups WHERE batch_id IS NULL AND state = 'dropped' AND id <"
-            "  (SELECT id FROM groups WHERE batch_id > ? ORDER BY batch_id, id LIMIT 1))"
+            "  (SELECT id FROM groups WHERE batch_id > ? ORDER BY batch_id, id LIMIT 1)"
+            "  AND changed_wall_s <= (SELECT sealed_wall_s FROM batches WHERE id = ?))"
             " WHERE +id < (SELECT max(id) FROM groups) LIMIT ?",
+            batch_id,
             batch_id,
             batch_id,
             GROUPS_AT_ONCE,
