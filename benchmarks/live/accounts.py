@@ -56,7 +56,7 @@ def account(arm: Arm, trace: Sequence[TraceFault], ran: Ran) -> dict[str, Any]:
         "step_s": found.step_s,
         "delay_s": found.delay_s,
         "throughput_kept": found.throughput_kept,
-        "saving": saving(SaveAdvice.of(model.segments).save_cost_s, found.step_s),
+        "saving": saving(SaveAdvice.of(model).save_cost_s, found.step_s),
         "ettr": figures(found, "ratio"),
         "ettr_after_startup": figures(found, "after_startup"),
         "ettr_fault_free": figures(found, "fault_free"),

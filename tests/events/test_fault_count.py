@@ -4,7 +4,7 @@ import pytest
 from run_events import typed
 
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.events.processes import Processes
+from torchtitan_rl_ft.events.model import JobRecord, RunModel
 
 KILLED = (Kind.EXIT, "fault", "trainer-0", "killed by SIGKILL")
 BROKEN = (Kind.FAULT, None, "engine-0", "a broken connection")
@@ -18,7 +18,7 @@ ENDED = (Kind.EXIT, "fault", "engine-0", "a broken connection")
         ([KILLED, KILLED], 2),
         ([BROKEN, ENDED], 1),
         ([BROKEN, (Kind.EXIT, "fault", "engine-0", "killed by SIGKILL")], 1),
-        ([(Kind.FAULT, None, "engine-0", "not installed", 3), ENDED], 2),
+        ([(Kind.FAULT, None, "engine-0", "not installed", 3), BROKEN, ENDED], 1),
         ([BROKEN, (Kind.SPAWN, None, "engine-0", None), ENDED], 2),
         ([(Kind.FAULT, "wedged", "trainer-0", "no sign of life"), KILLED], 1),
         ([(Kind.FAULT, "wedged", "trainer-0", "no sign of life"), KILLED, KILLED], 2),
@@ -37,7 +37,14 @@ def test_how_many_faults_were_there(events, faults):
     def event(kind, phase, subject, cause, version=None):
         return typed(kind, phase=phase, cause=cause, version=version, data={"subject": subject})
 
-    processes = Processes()
+    model = RunModel(JobRecord())
     for fields in events:
-        processes.add(event(*fields))
-    assert processes.faults == faults
+        model.add(event(*fields))
+    assert model.faults.count == faults
+
+
+def test_faults_that_are_no_longer_listed_still_count():
+    model = RunModel(JobRecord())
+    for _ in range(1100):
+        model.add(typed(Kind.EXIT, phase="fault", data={"subject": "standby-0"}))
+    assert (model.faults.count, len(model.faults.records)) == (1100, 1000)

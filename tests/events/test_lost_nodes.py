@@ -167,7 +167,7 @@ def test_leaving_a_drained_node_costs_time_but_is_no_fault():
     assert fold(log.events).node_table()["b"] == ("draining", ["engine-1"])
     log.replace_on("c")
     found, model = summary(log.events), fold(log.events)
-    assert (found.faults, found.saving.faults, model.processes.faults) == ({}, {}, 0)
+    assert (found.faults, found.saving.faults, model.faults.count) == ({}, {}, 0)
     (outage,) = found.outages
     assert (outage.cause, outage.began_s) == ("node b was drained", left_s)
     assert found.ettr.paper.lost_s["trainer"]["restart"] == pytest.approx(4.0)

@@ -48,12 +48,27 @@ def differences(old: Any, new: Any) -> dict[tuple[Any, ...], tuple[Any, Any]]:
     }
 
 
+def corrections(case):
+    """The release counted the error of a role and its exit as two faults, four times in these logs.
+    It did not count a trainer that was stopped."""
+    if case == "no commit":
+        totals = [("prometheus", "rl_ft_faults_total"), ("status", "faults"), ("report", "faults")]
+        # The release's report listed these outages, but its status did not.
+        return dict.fromkeys(totals, (8, 4)) | {("status", "measured", "outages", "length"): (0, 4)}
+    if case not in ("chaos", "chaos without sample times", "chaos during an outage"):
+        return {}
+    mtbf_s = recorded()[case]["report"]["mtbf_s"]
+    return {
+        ("prometheus", "rl_ft_faults_total"): (12, 9),
+        ("status", "faults"): (12, 9),
+        ("report", "saving", "faults", "trainer"): (1, 2),
+        ("report", "mtbf_s"): (mtbf_s, close_to(mtbf_s * 8 / 9)),
+    }
+
+
 @pytest.mark.parametrize("case", CASES)
 def test_a_released_log_keeps_its_figures(case, tmp_path):
-    corrected = {}
-    if case == "no commit":  # the release's report listed these outages, but its status did not
-        corrected = {("status", "measured", "outages", "length"): (0, 4)}
-    assert differences(recorded()[case], figures(unpack(case, tmp_path))) == corrected
+    assert differences(recorded()[case], figures(unpack(case, tmp_path))) == corrections(case)
 
 
 def test_rewording_every_cause_changes_no_figure(tmp_path):
@@ -65,4 +80,4 @@ def test_rewording_every_cause_changes_no_figure(tmp_path):
         if "cause" in line:
             line["cause"] = f"sentence {n}"
     write_lines(run, lines)
-    assert differences(recorded()["chaos"], figures(run)) == {}
+    assert differences(recorded()["chaos"], figures(run)) == corrections("chaos")

@@ -83,13 +83,13 @@ def test_an_engine_that_is_found_broken_and_then_ends_is_one_fault():
     broken = {"cause": "the detokenizer ended"}
     made = state(RUN, about(Kind.SPAWN, "engine-1"), about(Kind.FAULT, "engine-1", **broken))
     made.add(about(Kind.EXIT, "engine-1", phase="fault", **broken))
-    assert made.processes.faults == 1
+    assert made.faults.count == 1
     made.add(about(Kind.SPAWN, "engine-1"))
     made.add(about(Kind.EXIT, "engine-1", phase="fault", **broken))
-    assert made.processes.faults == 2
+    assert made.faults.count == 2
     made.add(about(Kind.FAULT, "rollout", cause="the disk is full"))
-    made.add(about(Kind.EXIT, "rollout", phase="fault", cause="killed by SIGKILL"))
-    assert made.processes.faults == 4
+    made.add(about(Kind.EXIT, "rollout", phase="fault", cause="exit code 1"))
+    assert made.faults.count == 3
 
 
 def test_a_group_is_up_when_its_process_has_started():

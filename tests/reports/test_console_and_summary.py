@@ -155,7 +155,7 @@ def test_groups_and_engines_follow_the_processes():
     made.add(line(Kind.EXIT, phase="fault", cause="x", data={"subject": "trainer-1"}))
     made.add(engine(0, "installing"))  # the next version: still counted
     made.add(engine(1, "retired"))
-    assert (made.groups_alive, made.engines_serving, made.processes.faults) == (1, 1, 1)
+    assert (made.groups_alive, made.engines_serving, made.faults.count) == (1, 1, 1)
     made.add(line(Kind.EXIT, phase="fault", cause="x", data={"subject": "serving"}))
     assert made.engines_serving == 0
 

@@ -9,6 +9,7 @@ from run_events import Log, followed
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.export.writer import RECORD_FILE
+from torchtitan_rl_ft.reports.prometheus import exposition
 from torchtitan_rl_ft.reports.report import summary_of
 from torchtitan_rl_ft.reports.status_json import status_json
 from torchtitan_rl_ft.reports.summary import render, render_brief
@@ -152,6 +153,99 @@ def status_of(run):
     run.lines()
     model = followed(run.folder.path).model
     return status_json(model, model.measure(), run.now_s)
+
+
+def the_count(run):
+    """The summary's line, once every other view has given the same total."""
+    status, model = status_of(run), followed(run.folder.path).model
+    summary, total = summary_of(run.resolved, "ended"), status["faults"]
+    metrics = exposition(model, model.measure(), run="r", healthy=True, now_mono_s=0.0).decode()
+    assert f"rl_ft_faults_total {total}.0" in metrics.splitlines()
+    count = summary.fault_count
+    assert sum([*count.survived.values(), *count.unrecovered.values()]) == total
+    assert sum(summary.saving.faults.values()) == total
+    assert status["fault_records"] == summary.fault_records and len(summary.fault_records) == total
+    return run.row("faults")
+
+
+def verdict(run, symptom, verdict, *parts, **more):
+    data = {"verdict": verdict, "parts": list(parts)} | more
+    run.emit("trainer-0", Kind.FAULT, phase=symptom, cause="found", step=run.step + 1, **data)
+
+
+def replace_engine(run):
+    run.crash("engine-0")
+    run.spawn("engine-0", by="serving")
+    run.engine("engine-0", "serving", version=run.step)
+
+
+def test_an_engine_that_is_killed_during_an_update_is_one_fault_in_every_view(run):
+    run.steps(2)
+    run.rollout(2.0)
+    run.kill_trainer(0, after_s=1.0, restart_s=4.0, reconnect_s=1.0)
+    run.train(3.0)
+    run.emit("serving", Kind.FAULT, subject="engine-0", cause="not installed", version=3)
+    run.emit("serving", Kind.FAULT, subject="engine-0", cause="the scheduler ended")
+    replace_engine(run)
+    run.emit("rollout", Kind.STOP, step=run.step, cause="SIGTERM")
+    assert the_count(run) == "2 survived (trainer 1, engine 1)"
+
+
+def test_a_lost_node_is_one_fault_in_every_view_although_probes_failed_first(run):
+    for name in ("engine-0", "engine-1"):
+        run.emit("serving", Kind.FAULT, subject=name, cause="no answer")
+    for name in ("trainer-0", "engine-0", "engine-1"):
+        run.crash(name, lost_node="b", lost_why="node b was lost")
+    assert the_count(run) == "1 not recovered (node 1)"
+
+
+def test_a_verdict_and_the_replacement_are_one_fault_of_the_named_part(run):
+    run.steps(2)
+    for n in (1, 2):
+        run.emit("chaos", Kind.CHAOS, phase="inject", subject="engine-0", fault="logits")
+        assert status_of(run)["faults"] == n - 1
+        verdict(run, "wrong_logprobs", "persistent_error", "engine-0")
+        assert the_count(run).endswith("1 not recovered (engine 1)")
+        replace_engine(run)
+        assert the_count(run) == f"{n} survived (engine {n})"
+    assert {o.name for o in summary_of(run.resolved, "ended").outages} == {"engine-0"}
+
+
+def test_a_later_verdict_decides_an_undecided_fault(run):
+    run.steps(2)
+    verdict(run, "wrong_state", "undecided", "trainer-0", "trainer-1")
+    assert run.row("incidents") == "trainer-0 or trainer-1: found"
+    run.supersede(0)
+    run.steps(2)
+    verdict(run, "wrong_state", "transient_error", "trainer-1")
+    assert (the_count(run), run.row("incidents")) == ("1 survived (trainer 1)", "trainer-1: found")
+
+
+def test_a_slow_part_is_one_fault_whose_cost_grows(run):
+    for _ in range(3):
+        verdict(run, "slow", "persistent_error", "trainer-0", lost_s=10.0)
+        run.steps(2)
+    assert the_count(run) == "1 not recovered (trainer 1)"
+    verdict(run, "slow", "cleared", "trainer-0", lost_s=2.0)
+    assert the_count(run) == "1 survived (trainer 1)"
+    assert run.row("incidents") == "trainer-0: found; cost 32 s"
+
+
+def test_errors_during_a_storage_outage_belong_to_it(run):
+    run.steps(2)
+    verdict(run, "storage", "persistent_error", "storage")
+    run.emit("trainer-0", Kind.FAULT, subject="checkpoint", cause="not written")
+    replace_engine(run)
+    assert the_count(run) == "1 not recovered (storage 1)"
+    verdict(run, "storage", "cleared", "storage", lost_s=60.0)
+    assert the_count(run) == "1 survived (storage 1)"
+
+
+def test_a_fault_that_ends_the_job_is_not_survived(run):
+    run.steps(2)
+    run.emit("rollout", Kind.FAULT, subject="batch 2", cause="not finite")
+    run.emit("supervisor", Kind.RUN, phase="end", exit_code=3)
+    assert the_count(run) == "1 not recovered (batch 1)"
 
 
 def refuse_and_start_again(run):

@@ -13,19 +13,13 @@ from msgspec.structs import replace
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.bounded import Durations, StepSet
-from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.events.metric_rows import Row
-from torchtitan_rl_ft.events.nodes import Nodes, on_nodes
-from torchtitan_rl_ft.events.processes import role_of
 
 WALL_JUMP_S = 1.0
 """If the wall clock and the monotonic clock drift apart by more, the wall clock was set."""
 
 MAX_STEPS = 1200
 """A report keeps the details of at most this many steps. A rewind changes no older sums."""
-
-SIGNAL_S = 5.0
-"""A scheduler may signal every process this long before the job reports that it stops."""
 
 
 @dataclass(frozen=True)
@@ -78,12 +72,8 @@ class Segment:
         self.overload_refusals = self.heals_without_restart = 0
         self.recoveries: list[RecoveryRecord] = []
         self.wall_jumps_s: list[float] = []
-        self._incidents: Counter[str] = Counter()
-        self._incident_of: dict[str, str] = {}  # by process name, since its start
-        self._nodes = Nodes()
+        self.incidents: Counter[str] = Counter()  # injections and refusals, by description
         self._clock_offset_s = start_wall_s - start_s
-        self._crashes: list[ev.Exit] = []
-        self._stop_s = math.inf
         self._saved_steps: set[int | None] = set()
         self._save_s: dict[int, float] = defaultdict(float)  # by step
         self._phase: dict[str, ev.Phase] = {}  # by process name
@@ -91,19 +81,6 @@ class Segment:
         self._exit_s: dict[str, tuple[float, float]] = {}  # by process name: fault and exit
         self._quorum_s: dict[ev.ProcessKey, float] = {}
         self._healing: dict[ev.ProcessKey, list[tuple[ev.Heal, float, float, float]]] = {}
-
-    @property
-    def incidents(self) -> Counter[str]:
-        """Lost nodes, faults, injections and refusals, by description."""
-        return Counter(loss.line() for loss in self._nodes.losses) + self._incidents
-
-    @property
-    def crashes(self) -> list[str]:
-        """The processes that exited unexpectedly while the job was not stopping. A lost node
-        counts once, as a trainer if it had one."""
-        found = [e.subject for e in self._crashes if e.mono_s < self._stop_s - SIGNAL_S]
-        lost = (loss.processes for loss in self._nodes.losses)
-        return found + [max(names, key=lambda n: role_of(n) == "trainer") for names in lost]
 
     @property
     def save_costs(self) -> Durations:
@@ -156,20 +133,17 @@ class Segment:
         self._save_costs = self._save_costs.plus(old[n] for n in old if n in self._saved_steps)
         self._saved_steps = {n for n in self._saved_steps if (n or 0) >= before_step}
 
-    def add(self, event: ev.TypedEvent, new_fault: bool) -> None:
+    def add(self, event: ev.TypedEvent) -> None:
         at_s = event.mono_s
         self.end_s = max(self.end_s, at_s)
         if abs(jump_s := event.wall_s - at_s - self._clock_offset_s) > WALL_JUMP_S:
             self.wall_jumps_s.append(jump_s)
             self._clock_offset_s += jump_s
-        self._count_fault(event, new_fault)
         match event:
             case ev.Phase():
                 self._enter(event)
             case ev.Run():
                 self.run = event
-                if event.bad_input and self.first_commit is None:
-                    self._crashes.clear()
             case ev.Commit():
                 self._commit(event)
             case ev.Checkpoint():
@@ -185,18 +159,16 @@ class Segment:
             case ev.Move():
                 self.overload_refusals += event.refusals
             case ev.Refuse():
-                self._incidents["refused commits"] += 1
-            case ev.Stop(replica_id=None):
-                self._stop_s = min(self._stop_s, at_s)
+                self.incidents["refused commits"] += 1
+            case ev.Fault() if event.has_symptom:
+                self._fault_s.update(dict.fromkeys(event.convicted, at_s))
             case ev.Chaos() | ev.Fault():
                 self._fault_s[event.subject] = at_s
                 if event.phase == "inject":
-                    self._incidents[f"injected: {event.cause}"] += 1
+                    self.incidents[f"injected: {event.cause}"] += 1
             case ev.Exit():
                 fault_s = self._fault_s.get(event.subject, at_s - event.silent_s)
                 self._exit_s[event.subject] = fault_s, at_s
-                if event.phase == "fault" and event.lost_node is None:
-                    self._crashes.append(event)
             case ev.Heal():
                 self.heals_without_restart += not event.restarted
                 quorum_s = self._quorum_s.get(event.writer, at_s)
@@ -204,18 +176,6 @@ class Segment:
                 self._healing.setdefault(event.writer, []).append(
                     (event, fault_s, exit_s, quorum_s)
                 )
-
-    def _count_fault(self, event: ev.TypedEvent, new_fault: bool) -> None:
-        self._nodes.add(event)
-        if isinstance(event, ev.Exit) and event.lost_node is not None:
-            if symptom := self._incident_of.pop(event.subject, None):  # such as a failed probe
-                self._incidents[symptom] -= 1
-        elif new_fault:
-            text = f"{event.subject}{on_nodes(event.nodes)}: {first_line(event.cause)}"
-            self._incidents[text] += 1
-            self._incident_of[event.subject] = text
-        elif isinstance(event, ev.Spawn | ev.Install):
-            self._incident_of.pop(event.subject, None)
 
     def _enter(self, event: ev.Phase) -> None:
         at_s, writer, last = event.mono_s, event.writer, self._phase.get(event.name)

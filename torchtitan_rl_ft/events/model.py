@@ -20,6 +20,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.accounts import Accounts, Balance, Ettr, EttrSample
 from torchtitan_rl_ft.events.bounded import Curve, Recent, StepSet
 from torchtitan_rl_ft.events.episodes import EpisodeSums, total
+from torchtitan_rl_ft.events.faults import Faults
 from torchtitan_rl_ft.events.history import Rewards, Segment
 from torchtitan_rl_ft.events.log import UPDATING, Event, Kind
 from torchtitan_rl_ft.events.metric_rows import Row
@@ -97,6 +98,7 @@ class RunModel:
         self.measures_ettr = job.groups > 0  # read at the start of each run segment
         self.processes, self.nodes = Processes(), Nodes()
         self.outages = Outages(MAX_OUTAGES if detail_s is None else None)
+        self.faults = Faults(self.outages, MAX_OUTAGES if detail_s is None else None)
         self.segments: list[Segment] = []
         self.rewards = Rewards()
         self.whole: WholeRun | None = None
@@ -110,7 +112,6 @@ class RunModel:
         self.groups_issued = self.quorum_changes = 0
         self.dropped: Counter[str] = Counter()  # prompt groups by DROP_LABELS
         self.episodes: EpisodeSums = {}  # of accepted and dropped groups
-        self.replaced_workers = 0  # of the environment
         self.metrics: Row = {}
         self.metric_keys: Recent[str, None] = Recent()  # of all rows, in order of appearance
         self.curves = {name: Curve() for name in CURVES}
@@ -125,7 +126,7 @@ class RunModel:
 
     def _reset(self, first: ev.TypedEvent | None) -> None:
         """Forget what belongs to one run segment."""
-        self.first_event, self._earlier_faults = first, self.processes.faults
+        self.first_event = first
         self.groups, self.engines = self.job.groups, self.job.engines
         self.outcome: str | None = None
         self.progress_mono_s: float | None = None
@@ -142,16 +143,16 @@ class RunModel:
             self._start_segment(event)
         if isinstance(event, ev.Warn) and event.phase == jsonl.GAP:
             self._skip_gap(event.mono_s)
-        faults = self.processes.faults
         self._count(event)
         self._remember(event)
         self.processes.add(event)
         self.nodes.add(event)
         self.outages.add(event)
+        self.faults.add(event)
         if self.whole is not None:
             self.whole.add(event)
         if self.for_report:
-            self.segments[-1].add(event, new_fault=self.processes.faults > faults)
+            self.segments[-1].add(event)
         if self._accounts is not None:
             self._accounts.add(event)
             if isinstance(event, ev.Commit):
@@ -201,12 +202,8 @@ class RunModel:
         if isinstance(event, ev.Accept | ev.Drop) and event.episodes:
             self.episodes = total([self.episodes, event.episodes])
         match event:
-            case ev.Partial(lost_worker=True):
-                self.replaced_workers += 1
             case ev.Run(phase="end"):
                 self.outcome = str(event.cause)
-                if event.bad_input and not self.commits:
-                    self.processes.faults = self._earlier_faults
             case ev.Issue():
                 self.groups_issued += len(event.group_ids)
             case ev.Seal():

@@ -2,31 +2,15 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterable
-from dataclasses import dataclass, field
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import first_line
-
-MAX_LOSSES = 1000
 
 
 def on_nodes(nodes: Iterable[str | None]) -> str:
     """Text to append to the name of a process. Empty if it runs on the supervisor's host."""
     return f" on {names}" if (names := first_line(", ".join(filter(None, nodes)))) else ""
-
-
-@dataclass
-class NodeLoss:
-    """One loss of a node. Its processes are reported one by one."""
-
-    node: str
-    cause: str
-    processes: list[str] = field(default_factory=list)
-
-    def line(self) -> str:
-        return f"{self.cause} ({', '.join(self.processes)})"
 
 
 class Nodes:
@@ -35,9 +19,7 @@ class Nodes:
     def __init__(self) -> None:
         self.states: dict[str, str] = {}
         """By name: up, drained or lost."""
-        self.losses: deque[NodeLoss] = deque(maxlen=MAX_LOSSES)
         self.total_losses = 0
-        self._latest: dict[str, NodeLoss] = {}
 
     def add(self, event: ev.TypedEvent) -> bool:
         """Returns True for the first event of a loss."""
@@ -53,9 +35,6 @@ class Nodes:
             case ev.Exit(lost_node=str(node)):
                 if is_new := self.states.get(node) != "lost":
                     self.states[node] = "lost"
-                    self._latest[node] = NodeLoss(node, first_line(event.lost_why))
-                    self.losses.append(self._latest[node])
                     self.total_losses += 1
-                self._latest[node].processes.append(event.subject)
                 return is_new
         return False

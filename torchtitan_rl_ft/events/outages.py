@@ -65,7 +65,7 @@ class Outages:
         self._earlier: deque[Outage] = deque(maxlen=limit)
         self._current: list[Outage] = []
         self._evicted: defaultdict[str, Counter[str]] = defaultdict(Counter)
-        self._open: dict[str, Outage] = {}  # by process, oldest first
+        self.open: dict[str, Outage] = {}  # by process, oldest first
         self._subjects: defaultdict[str, _Subject] = defaultdict(_Subject)
         self._replaces: dict[str, str] = {}  # promoted engine -> lost engine, until it serves
         self._costs = SampleCosts()
@@ -95,7 +95,7 @@ class Outages:
         return [replace(o) for o in sorted(outages, key=lambda o: o.began_s)]
 
     def _extend_open(self) -> None:
-        for outage in self._open.values():
+        for outage in self.open.values():
             outage.until_s = max(outage.began_s, self._last_s or 0.0)
 
     def add(self, event: ev.TypedEvent) -> None:
@@ -107,8 +107,12 @@ class Outages:
             self._version = event.version
         if event.node is None or event.mono_s > (self._last_s or 0.0):  # a node's may come late
             self._last_s = event.mono_s
-        self._costs.add(event, self._open)
-        if _stops_work(event.subject):
+        self._costs.add(event, self.open)
+        if isinstance(event, ev.Fault) and event.has_symptom:
+            for name in filter(_stops_work, event.convicted):
+                cause = first_line(event.cause)
+                _mark_detected(self._begin(name, cause, event.mono_s), cause, event.mono_s)
+        elif _stops_work(event.subject):
             self._about(event.subject, self._subjects[event.subject], event)
         from_rank = slot_role(event.name) == "trainer" and isinstance(event, FROM_RANK)
         if from_rank or event.name == "rollout":
@@ -118,14 +122,14 @@ class Outages:
         killed = self._last_s is not None and not self._ended_cleanly
         self._ended_cleanly = not event.starts_segment
         if event.bad_input and not self._trained:
-            self._open = {name: o for name, o in self._open.items() if o not in self._current}
+            self.open = {name: o for name, o in self.open.items() if o not in self._current}
             self._current.clear()
         if not event.starts_segment:
             return
         self._trained = False
         self._extend_open()
-        injected = self._open.get("supervisor")
-        self._open = {"supervisor": injected} if killed and injected else {}
+        injected = self.open.get("supervisor")
+        self.open = {"supervisor": injected} if killed and injected else {}
         self._subjects.clear()
         self._replaces.clear()
         if killed:
@@ -141,17 +145,17 @@ class Outages:
     def _begin(self, name: str, cause: str, began_s: float) -> Outage:
         """Open an outage, or return the open one if the process has not been replaced since."""
         subject = self._subjects[name]
-        if (last := self._open.get(name)) is not None:
+        if (last := self.open.get(name)) is not None:
             if not subject.respawned:
                 return last
             last.overtaken, last.until_s = True, max(last.began_s, began_s)
-            del self._open[name]
-        outage = self._open[name] = Outage(role_of(name), name, cause, began_s, until_s=began_s)
+            del self.open[name]
+        outage = self.open[name] = Outage(role_of(name), name, cause, began_s, until_s=began_s)
         outage.version_before = self._version if subject.version is None else subject.version
         subject.respawned, subject.lifted_s, outage.nodes = False, None, subject.nodes
         self._costs.begin(outage, subject.computing_step)
         self._current.append(outage)
-        if self._limit is not None and len(self._current) > self._limit + len(self._open):
+        if self._limit is not None and len(self._current) > self._limit + len(self.open):
             oldest = self._current.pop([o.closed for o in self._current].index(True))
             self._evicted[oldest.role].update(_tally(oldest))
         return outage
@@ -164,7 +168,7 @@ class Outages:
         return outage
 
     def _close(self, name: str, at_s: float) -> None:
-        if (outage := self._open.pop(name, None)) is None:
+        if (outage := self.open.pop(name, None)) is None:
             return
         subject = self._subjects[name]
         outage.done_s = outage.until_s = max(outage.began_s, at_s)
@@ -182,8 +186,10 @@ class Outages:
         if subject.drained is not None and isinstance(event, ev.Restart | ev.Park | ev.Spawn):
             self._move(subject, subject.drained)
         subject.nodes = event.nodes or subject.nodes
-        at_s, role, outage = event.mono_s, role_of(name), self._open.get(name)
+        at_s, role, outage = event.mono_s, role_of(name), self.open.get(name)
         match event:
+            case ev.Chaos() if event.fault and event.fault not in {*HARD_FAULTS, "fail"}:
+                pass  # it stops no work until a guard finds it
             case ev.Chaos(phase="lift"):
                 subject.lifted_s = at_s
                 if role not in ("trainer", "engine", "rollout"):  # those show when they work again
@@ -217,7 +223,7 @@ class Outages:
                     outage.replaced_s = at_s
             case ev.Promote(replaces=str(lost)) if lost in self._subjects:
                 self._replaces[name] = lost
-                outage = self._subjects[lost].relieved = self._open.get(lost)
+                outage = self._subjects[lost].relieved = self.open.get(lost)
                 if outage is not None:
                     outage.replaced_s = at_s
             case ev.Scale(phase="removed"):
@@ -253,8 +259,8 @@ class Outages:
         if (lost := self._replaces.pop(name, None)) is not None:
             self._subjects[lost].version = subject.version
             self._close(lost, event.mono_s)
-        elif name in self._open and (
-            _recovered(subject) or self._open[name].injected not in HARD_FAULTS
+        elif name in self.open and (
+            _recovered(subject) or self.open[name].injected not in HARD_FAULTS
         ):
             self._close(name, event.mono_s)
         self._close("serving", event.mono_s)
@@ -265,7 +271,7 @@ class Outages:
         at_s = event.mono_s
         if subject.writer not in (None, event.writer):  # a successor, even if no exit was reported
             cause = "replaced by another process"
-            outage = self._open.get(name) or self._begin(name, cause, subject.last_s)
+            outage = self.open.get(name) or self._begin(name, cause, subject.last_s)
             _mark_detected(outage, cause, at_s)
             subject.respawned = True
             if outage.replaced_s is None:
@@ -273,7 +279,7 @@ class Outages:
         subject.writer, subject.last_s = event.writer, at_s
         if isinstance(event, ev.Phase):
             subject.computing_step = event.step if event.phase in COMPUTES else None
-        if (outage := self._open.get(name)) is not None and not _overtaken(event, outage):
+        if (outage := self.open.get(name)) is not None and not _overtaken(event, outage):
             works = _rollout_works if name == "rollout" else _trainer_works
             if works(subject, outage, event):
                 self._close(name, at_s)

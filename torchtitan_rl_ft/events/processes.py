@@ -1,4 +1,4 @@
-"""The current state of each role and engine, and the count of their faults and restarts."""
+"""The current state of each role and engine, and the count of their restarts."""
 
 from __future__ import annotations
 
@@ -67,9 +67,7 @@ class Processes:
         self.roles: dict[str, ProcessRecord] = {}
         self.engines: dict[str, ProcessRecord] = {}
         self.restarts: Counter[str] = Counter()  # by role
-        self.faults = 0
         self._parked: dict[str, str] = {}  # process -> the role that parked it
-        self._condemned: set[str] = set()  # processes whose next exit is counted already
 
     @property
     def parked(self) -> list[str]:
@@ -156,7 +154,6 @@ class Processes:
             engine.restarts = 0
 
     def _spawn(self, event: ev.Spawn) -> None:
-        self._condemned.discard(event.subject)
         promoted = event.phase == "promoted"
         process = self._restarted(event) if promoted else self._process(event.subject, event)
         process.pid, process.phase, process.step, process.version = event.pid, None, None, None
@@ -166,26 +163,18 @@ class Processes:
         process.enter("starting", event)
 
     def _restarted(self, event: ev.TypedEvent) -> ProcessRecord:
-        self._condemned.discard(event.subject)
         self.restarts[role_of(event.subject)] += 1
         process = self._process(event.subject, event)
         process.restarts += 1
         return process
 
     def _fault(self, event: ev.Fault) -> None:
-        """A wedged rank or a broken engine is killed next, and that exit is the same fault. An
-        engine that only failed to install a version lives on."""
-        self.faults += 1
-        broken_engine = role_of(event.subject) == "engine" and event.version is None
-        if broken_engine or event.phase == "wedged":
-            self._condemned.add(event.subject)
-        name = event.subject.partition(".")[0]
-        if process := self.engines.get(name) or self.roles.get(name):
-            process.reason = reason_of(event)
+        for part in event.parts if event.has_symptom else [event.subject]:
+            name = part.partition(".")[0]
+            if process := self.engines.get(name) or self.roles.get(name):
+                process.reason = reason_of(event)
 
     def _exit(self, event: ev.Exit) -> None:
-        self.faults += event.phase == "fault" and event.subject not in self._condemned
-        self._condemned.discard(event.subject)
         process = self._process(event.subject, event)
         process.enter("ended", event)
         process.phase, process.reason = None, reason_of(event)

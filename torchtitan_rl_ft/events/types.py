@@ -182,6 +182,20 @@ class Fault(TypedEvent, frozen=True):
     limit_of: Info[str] = None
     groups: Info[list[str]] = None
 
+    @property
+    def has_symptom(self) -> bool:
+        return self.phase in tuple(Symptom)
+
+    @property
+    def convicted(self) -> list[str]:
+        """The parts that are replaced for this fault."""
+        wrong = self.has_symptom and self.phase not in (Symptom.SLOW, Symptom.STORAGE)
+        return self.parts if wrong and self.verdict == Verdict.PERSISTENT else []
+
+
+def name_parts(parts: Iterable[str], verdict: str) -> str:
+    return (" or " if verdict == Verdict.UNDECIDED else ", ").join(parts)
+
 
 class Warn(TypedEvent, frozen=True):
     """Something is suspicious, and the run continues. For the phase "gap", see jsonl.GAP."""

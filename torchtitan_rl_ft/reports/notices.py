@@ -57,6 +57,11 @@ def notice(event: ev.TypedEvent) -> str | None:
             return f"step {event.step} refused by {event.name}{lost}: {cause}"
         case ev.Quorum() if event.left:
             return f"step {event.step} continues without {', '.join(event.left)}"
+        case ev.Fault(phase=ev.Symptom.STORAGE):
+            return None  # the supervisor has printed it while the log could not be written
+        case ev.Fault() if event.has_symptom:
+            state = "recovered" if event.verdict == ev.Verdict.CLEARED else "fault"
+            return f"{state}: {ev.name_parts(event.parts, event.verdict) or event.phase}: {cause}"
         case ev.Fault():
             return f"fault: {subject}{where}: {cause}"
         case ev.Warn():
@@ -101,7 +106,8 @@ class Notices:
 
     def of(self, event: ev.TypedEvent) -> list[str]:
         """The lines to print for the next event."""
-        loss = [self._nodes.losses[-1].cause] if self._nodes.add(event) else []
+        is_loss = self._nodes.add(event)
+        loss = [first_line(event.lost_why)] if is_loss and isinstance(event, ev.Exit) else []
         return [*loss, *self._about_subject(event)]
 
     def _about_subject(self, event: ev.TypedEvent) -> list[str]:
@@ -117,6 +123,8 @@ class Notices:
                 topic = ("shared", pattern)
             case ev.Partial():
                 topic, pattern = ("step", str(event.kind)), _without_numbers(text)
+            case ev.Fault(parts=[part, *_]):
+                topic, pattern = ("process", part), _without_numbers(text)
             case _:
                 topic, pattern = ("process", event.subject), _without_numbers(text)
         last = self._last.get(topic)

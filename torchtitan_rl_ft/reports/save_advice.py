@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
 from dataclasses import dataclass
 
 from torchtitan_rl_ft.events.bounded import Durations
-from torchtitan_rl_ft.events.history import Segment
+from torchtitan_rl_ft.events.faults import FaultRecord
+from torchtitan_rl_ft.events.model import RunModel
+from torchtitan_rl_ft.events.processes import role_of
 
 
 def optimum_interval_s(save_cost_s: float, mtbf_s: float) -> float:
@@ -25,14 +26,15 @@ class SaveAdvice:
     """Observed over all run segments. None means that there is no observation yet."""
 
     wall_s: float  # the time that the run was up
-    faults: dict[str, int]  # crashed processes by role
+    faults: dict[str, int]  # by role; a lost node counts as a trainer if it had one
     save_cost_s: float | None  # the median time for which a save blocks training
     step_s: float | None  # the median time between commits
+    state_faults: int  # those that ended a trainer or the supervisor
 
     @classmethod
-    def of(cls, segments: Sequence[Segment]) -> SaveAdvice:
-        faults = Counter(name.partition("-")[0] for s in segments for name in s.crashes)
-        faults.update("supervisor" for s in segments[:-1] if not s.run or s.run.phase != "end")
+    def of(cls, model: RunModel) -> SaveAdvice:
+        segments, records = model.segments, model.faults.records
+        faults = Counter(map(_role, records))
         costs = sum((s.save_costs for s in segments), Durations())
         steps = sum((s.step_times for s in segments), Durations())
         return cls(
@@ -40,6 +42,7 @@ class SaveAdvice:
             faults=dict(faults),
             save_cost_s=costs.median() if costs.count else None,
             step_s=steps.median() if steps.count else None,
+            state_faults=sum(_role(r) in ("trainer", "supervisor") for r in records if r.ended),
         )
 
     @property
@@ -50,8 +53,7 @@ class SaveAdvice:
     def state_mtbf_s(self) -> float | None:
         """The mean time between faults that can lose training state. With several replica groups
         most of them lose none, so `interval_s` is a lower bound."""
-        faults = self.faults.get("trainer", 0) + self.faults.get("supervisor", 0)
-        return self.wall_s / faults if faults else None
+        return self.wall_s / self.state_faults if self.state_faults else None
 
     @property
     def interval_s(self) -> float | None:
@@ -72,3 +74,8 @@ class SaveAdvice:
                 + (f" (checkpoint.interval = {steps})" if steps else "")
             )
         return lines
+
+
+def _role(fault: FaultRecord) -> str:
+    roles = [role_of(name) for name in fault.parts] if fault.role == "node" else [fault.role]
+    return "trainer" if "trainer" in roles else roles[0]

@@ -67,7 +67,11 @@ def status_json(model: RunModel, measured: Measured, now_mono_s: float) -> dict[
         "engines": listed(processes.engines),
         **_nodes_json(model),
         "buffered_batches": model.buffered_batches,
-        "faults": processes.faults,
+        "faults": model.faults.count,
+        "fault_records": [
+            r.to_json() | {"cause": r.cause[:MAX_REASON_CHARS]}
+            for r in model.faults.records[-MAX_OUTAGES:]
+        ],
         "time_lost": asdict(lost) if (lost := TimeLost.of(model)) else None,
         "starts": model.whole.starts if model.whole else 0,
         "restarts": dict(processes.restarts),
@@ -139,6 +143,8 @@ def _event_json(n: int, event: ev.TypedEvent) -> dict[str, Any]:
     }
     if isinstance(event, ev.Transition):
         found |= {"old": event.old, "new": event.new}
+    elif isinstance(event, ev.Fault) and event.parts:
+        found |= {"name": ev.name_parts(event.parts, event.verdict), "nodes": event.nodes or None}
     elif isinstance(event, ev.Refuse):
         found["failing"] = event.failing
     return {key: value for key, value in found.items() if value is not None}

@@ -92,7 +92,7 @@ def _ettr(measured: Measured, window_s: float) -> str:
 
 def _faults(model: RunModel) -> str:
     restarts = ", ".join(f"{role} {n}" for role, n in model.processes.restarts.most_common())
-    parts = [f"{model.processes.faults}", f"restarts: {restarts}" if restarts else "no restarts"]
+    parts = [f"{model.faults.count}", f"restarts: {restarts}" if restarts else "no restarts"]
     if model.nodes.total_losses:
         parts.append(f"nodes lost: {model.nodes.total_losses}")
     for kind, text in ((Kind.REFUSE, "refused commits"), (Kind.HEAL, "heals")):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import statistics
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
@@ -62,6 +63,7 @@ class Summary:
     task_changed: bool  # the evaluations belong to several series
     episodes: EpisodeSums
     fault_count: FaultCount
+    fault_records: list[dict[str, Any]]
     heals_without_restart: int
     time_lost: TimeLost | None
     saving: SaveAdvice | None
@@ -115,6 +117,7 @@ def summarise(
     eval_sets = evaluations_of(model.segments)
     evaluations = eval_sets.pop("")
     evaluation = next((e for e in reversed(last.evaluations) if e.reward is not None), None)
+    faults = Counter(r.line() for r in model.faults.of_last_segment() if r.noticed)
     balance = model.balance()
     ettr = None if balance is None else balance.ettr()
     return Summary(
@@ -126,7 +129,7 @@ def summarise(
         phase_s=_phases(last, ettr),
         ettr=ettr,
         transport=last.transport or transport,
-        faults=dict(last.incidents),
+        faults=dict(faults + last.incidents),
         dropped=last.drops.total(),
         dropped_by_kind=dict(last.drops.most_common()),
         overload_refusals=last.overload_refusals,
@@ -141,9 +144,10 @@ def summarise(
         task_changed=len({e.series for s in model.segments for e in s.evaluations}) > 1,
         episodes=model.episodes,
         fault_count=FaultCount.of(model),
+        fault_records=[record.to_json() for record in model.faults.records],
         heals_without_restart=sum(s.heals_without_restart for s in model.segments),
         time_lost=TimeLost.of(model),
-        saving=SaveAdvice.of(model.segments) if model.segments else None,
+        saving=SaveAdvice.of(model) if model.segments else None,
         outages=model.outages.all(),
         exports=[path for path, _ in exports],
         export_steps=[step for _, step in exports],
