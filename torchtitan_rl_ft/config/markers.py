@@ -78,6 +78,7 @@ PER_START = Flag("It belongs to one start, so a resume does not report a change.
 DATA_PATH = Flag("A relative path is looked up beside the TOML file first.")
 PLUGIN = Flag("A plug-in file is looked up beside the TOML file first.")
 PROGRAM = Flag("A relative path to the program is looked up beside the TOML file first.")
+COMMAND = Flag("It runs without a shell. Its files are looked up beside the TOML file first.")
 NODE_FOLDER = Flag("On a cluster, every node needs the folder at the same path.")
 NODE_PROGRAM = Flag("On a cluster, the nodes need the program at the same path.")
 OUTPUT_PATH = Flag("The job writes there, so a URL is refused.")

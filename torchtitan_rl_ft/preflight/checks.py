@@ -76,6 +76,7 @@ RULES = (
     weights.holders,
     observing.otel,
     observing.metric_sinks,
+    observing.on_event,
     observing.profiles,
     unused_keys.problems,
 )

@@ -9,10 +9,12 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.config.derived.command import argv_of
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs, split_library
 from torchtitan_rl_ft.config.loading.file_values import Values
 from torchtitan_rl_ft.config.loading.toml_file import SHIPPED
 from torchtitan_rl_ft.config.markers import (
+    COMMAND,
     DATA_PATH,
     NODE_FOLDER,
     NODE_PROGRAM,
@@ -38,6 +40,8 @@ def anchor_paths(values: Values, folder: Path) -> None:
                 specs = reward_specs(value)
                 value = specs[0] if len(specs) == 1 else specs
             table[key.name] = _each(anchor, value, folder)
+    for _, key, table in marked_values(values, COMMAND):
+        table[key.name] = _anchored_command(table[key.name], folder)
 
 
 def anchor_models(values: Values, folder: Path) -> None:
@@ -64,6 +68,18 @@ def _each(
     anchor: Callable[[str, Path], str], value: str | list[str], folder: Path
 ) -> str | list[str]:
     return anchor(value, folder) if isinstance(value, str) else [anchor(v, folder) for v in value]
+
+
+def _anchored_command(command: str | list[str], folder: Path) -> str | list[str]:
+    """Anchor the program, and each argument that names a file, such as a script."""
+    try:
+        program, *arguments = words = argv_of(command)
+    except ValueError:  # it is empty, or a rule reports it
+        return command
+    anchored = [_anchored_program(program, folder)]
+    for word in map(os.path.expanduser, arguments):
+        anchored.append(str(folder / word) if os.path.isfile(folder / word) else word)
+    return command if anchored == words else anchored
 
 
 def _anchored_program(name: str, folder: Path) -> str:

@@ -3,8 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Annotated
 
-from torchtitan_rl_ft.config.markers import MUTABLE, READ_ONCE_BY_SERVING, every_key
+from torchtitan_rl_ft.config.markers import (
+    COMMAND,
+    MUTABLE,
+    READ_ONCE_BY_SERVING,
+    Unused,
+    every_key,
+    when,
+)
 from torchtitan_rl_ft.config.ranges import (
     NonNegativeFloat,
     Port,
@@ -28,6 +36,13 @@ class ObservabilitySection:
 
     status_port: Port = 0
     """Port of the status page. 0: any free port, printed at startup and by `torchtitan status`."""
+
+    on_event: Annotated[str | list[str], COMMAND] = ""
+    """Command to run for faults, parking, stalls, checkpoints, falling evaluations and the end of
+    the job. It reads the event as JSON on standard input (docs/alerts.md). Empty: none."""
+
+    on_event_timeout_s: Annotated[PositiveFloat, Unused(when("observability.on_event", ""))] = 30.0
+    """Seconds after which a call of on_event is killed."""
 
     trace_samples: bool = True
     """Record each sample's timings in the event log, for `torchtitan report --trace`."""

@@ -33,3 +33,5 @@ def advice(start: Start) -> Iterator[Finding]:
     if not (start.is_real and start.plan.on_cluster):  # its nodes may change them
         yield from map(fact, start.job.notes)
     yield from map(warning, checks.all_warnings(start.for_rules))
+    if start.role and start.job.sections.observability.on_event:
+        yield warning("observability.on_event has no effect with --role: the supervisor runs it")

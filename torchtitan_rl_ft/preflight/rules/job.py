@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import importlib.util
 import os
+import re
 import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from urllib.parse import urlsplit
 
+from torchtitan_rl_ft.config.derived.command import argv_of
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode
 from torchtitan_rl_ft.config.ranges import POSITIVE, Range
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -70,6 +72,25 @@ class CheckedJob:
 
     def positive(self, section: str, *keys: str) -> Iterator[str]:
         return self.within(POSITIVE, section, *keys)
+
+    def runnable(self, path: str) -> Iterator[str]:
+        """Check that this host can run the command in the key `path`, if it has one."""
+        try:
+            argv = argv_of(self.resolved.get(path))
+        except ValueError as e:
+            yield self.broken(str(e), path)
+            return
+        if argv and not self.machine.find_program(program := argv[0]):
+            if os.sep not in program:
+                rule = f"there is no program {program!r} on PATH; name a file as ./{program}"
+            elif self.machine.exists(program):
+                rule = f"{program} is not an executable file; use chmod +x, or name its interpreter"
+            else:
+                rule = f"there is no file {program}; correct the path"
+            yield self.broken(rule, path)
+        for script in argv[1:2]:
+            if re.fullmatch(r"[\w./][\w./-]*\.(py|sh)", script) and not self.machine.exists(script):
+                yield self.broken(f"there is no file {script}; correct the path", path)
 
     def declared_ranges(self, *sections: str) -> Iterator[str]:
         """Check the ranges that keys declare in their annotations; by default in all sections."""

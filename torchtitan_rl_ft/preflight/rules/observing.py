@@ -1,4 +1,4 @@
-"""Metric sinks, OpenTelemetry and profiling."""
+"""Metric sinks, OpenTelemetry, the command for events, and profiling."""
 
 from __future__ import annotations
 
@@ -31,6 +31,10 @@ def metric_sinks(job: CheckedJob) -> Iterator[str]:
         path = f"metrics.{key}"
         if job.resolved.get(path) and not job.machine.has_module(module):
             yield job.broken(f"{module} is not installed: pip install {module}", path)
+
+
+def on_event(job: CheckedJob) -> Iterator[str]:
+    return job.runnable("observability.on_event")
 
 
 def profiles(job: CheckedJob) -> Iterator[str]:
