@@ -273,8 +273,9 @@ def test_a_black_hole_puts_engines_behind_proxies(tmp_path: Path) -> None:
 
 
 def test_enable_and_faults_go_together(tmp_path: Path) -> None:
-    report = checks.check(faults_of(tmp_path))
-    assert [p for p in report.problems if "there is nothing to inject" in p]
+    for_the_command = faults_of(tmp_path)
+    assert checks.check(for_the_command).problems == []
+    assert job_faults.JobFaults.of(for_the_command.sections.chaos).needs_wrappers()
     report = checks.check(faults_of(tmp_path, "kill engine-1 at step 1", enable=False))
     assert report.problems == []
     assert [w for w in report.warnings if "no effect with chaos.enable" in w]

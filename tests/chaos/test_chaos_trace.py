@@ -126,7 +126,7 @@ def test_a_trace_is_recorded_and_replayed(tmp_path: Path, capsys: Any) -> None:
     for file, by in itertools.product((trace, path), ("time", "step")):
         plan = JobFaults.of(ChaosSection(replay=str(file), replay_by=by))
         assert plan.faults == [f.fault(by) for f in FAULTS]
-        assert plan.needs_failing_all_reduce() and not plan.needs_engine_proxies()
+        assert plan.needs_wrappers() and not plan.needs_engine_proxies()
 
 
 def test_a_replayed_run_is_recorded_alike() -> None:

@@ -7,7 +7,7 @@ import re
 import socket
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -56,6 +56,11 @@ class _Printer:
             print(f"lifted: {cause}: {fields['subject']}", flush=True)
 
 
+def _print_strike(line: Mapping[str, Any]) -> None:
+    victim = "{subject} (pid {pid})".format(**line["data"])
+    print(f"injected: {line['cause']}: {victim}, in step {line['step']}", flush=True)
+
+
 def main_inject(path: str, lines: Sequence[str]) -> int:
     """Inject `lines` into the job of a run folder and wait until the last one is over. Raises
     ConfigError, OSError."""
@@ -71,6 +76,7 @@ def main_inject(path: str, lines: Sequence[str]) -> int:
         with job_injector(
             resolved, schedule, log, printer, int.from_bytes(os.urandom(4))
         ) as injector:
+            injector.on_strike = _print_strike
             injector.catch_up()
             if late := schedule.too_late(time.monotonic()):
                 raise ConfigError([f"{fault.line!r}: that moment has passed" for fault in late])

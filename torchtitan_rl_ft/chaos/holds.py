@@ -15,6 +15,7 @@ from typing import Any
 
 from torchtitan_rl_ft.chaos import disk, engine_wrapper, failing_reduce, faults
 from torchtitan_rl_ft.chaos.injection_log import from_json, to_json
+from torchtitan_rl_ft.chaos.orders import Orders
 from torchtitan_rl_ft.chaos.plan import Fault, FaultKind
 from torchtitan_rl_ft.chaos.proxy import HOST, ProxyThread
 from torchtitan_rl_ft.chaos.targets import Victim
@@ -85,6 +86,8 @@ class Holds:
             self._restore_address(held["name"], held["aside"], held["url"])
         if "failing" in held:
             failing_reduce.withdraw(self._folder, held["failing"])
+        if "order" in held:
+            Orders(self._folder).withdraw(held["order"])
         if "ballast" in held:
             disk.free(Path(held["ballast"]))
 

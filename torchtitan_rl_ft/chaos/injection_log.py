@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from typing import Any
 
 import msgspec
@@ -47,6 +48,11 @@ class InjectionLog:
 
     def __contains__(self, key: str) -> bool:
         return key in self._content.injected
+
+    def order_name(self, key: str) -> str:
+        """A file name for a fault, which is the same after a resume, and differs in a new run."""
+        text = f"{self._path.name} {self._content.started_wall_s} {key}"
+        return hashlib.sha256(text.encode()).hexdigest()[:16]
 
     def add(self, key: str, **details: Any) -> None:
         """Record a fault that is about to be injected, or that missed its target."""

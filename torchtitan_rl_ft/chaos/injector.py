@@ -5,21 +5,24 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from torchtitan_rl_ft.chaos import faults
+from torchtitan_rl_ft.chaos import failing_reduce, faults
 from torchtitan_rl_ft.chaos.holds import Holds, NotPossible, Poll
 from torchtitan_rl_ft.chaos.injection_log import InjectionLog
-from torchtitan_rl_ft.chaos.plan import Fault, FaultKind
+from torchtitan_rl_ft.chaos.orders import Orders
+from torchtitan_rl_ft.chaos.plan import BATCH, Fault, FaultKind, When
 from torchtitan_rl_ft.chaos.schedule import Due, Schedule
+from torchtitan_rl_ft.chaos.strikes import Strikes
 from torchtitan_rl_ft.chaos.targets import Targets, Victim
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import EventSink, Kind, read_event
-from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost
 
 POLL_S = 0.02
@@ -55,6 +58,11 @@ class Injector:
         self._holding: list[threading.Thread] = []
         self._writing = threading.Lock()
         self._searched_mono_s: dict[str, float] = {}  # the last failed search for a target
+        self._orders, self._strikes = Orders(folder), Strikes()
+        self._ordered: dict[str, tuple[str, Fault]] = {}  # open orders and their names, by key
+        self._struck: set[str] = set()  # the keys of closed orders that have struck
+        self.on_strike: Callable[[Mapping[str, Any]], None] = lambda line: None
+        """Gets the event that a victim writes when an order of this injector strikes it."""
 
     def run(self, stop: threading.Event, over: Callable[[], bool] | None = None) -> None:
         """Run until `stop` is set or `over` returns True. Raises OSError."""
@@ -66,6 +74,9 @@ class Injector:
             self._ended.set()
             for thread in self._holding:
                 thread.join()
+            if self._ordered:
+                self._read_events()
+                self._close_orders(unfinished=True)
 
     def catch_up(self) -> None:
         """Read the existing events to learn about processes, without making any fault due."""
@@ -75,25 +86,33 @@ class Injector:
 
     def done(self) -> bool:
         """Whether every fault was injected or skipped, and none still lasts."""
-        injected = all(key in self._log for key in self._schedule.known())
+        injected = all(key in self._log or key in self._struck for key in self._schedule.known())
         return injected and not any(thread.is_alive() for thread in self._holding)
 
     def tick(self) -> None:
         """Read new events and inject what is due."""
+        self._read_events()
+        for due in self._schedule.due(self._clock()):
+            if not self._holds.writable.is_set():
+                return  # a fault must be logged before it is injected
+            if due.key not in self._log and due.key not in self._ordered:
+                self._inject(due)
+        if self._holds.writable.is_set():
+            self._close_orders()
+
+    def _read_events(self) -> None:
         started_s = None
         for line in self._tail:
             if line.get("kind") == Kind.RUN and line.get("phase") == "start":
                 started_s = line["wall_s"]
             self._schedule.see(line)
             self._targets.see(line)
+            self._strikes.see(line)
+            if any(line.get("data", {}).get("order") == name for name, _ in self._ordered.values()):
+                self.on_strike(line)
         if started_s is not None:
             with self._writing:
                 self._log.run_started(started_s)
-        for due in self._schedule.due(self._clock()):
-            if not self._holds.writable.is_set():
-                return  # a fault must be logged before it is injected
-            if due.key not in self._log:
-                self._inject(due)
 
     # One fault --------------------------------------------------------------------------
 
@@ -101,11 +120,18 @@ class Injector:
         now = self._clock()
         if now - self._searched_mono_s.get(due.key, -math.inf) < TARGET_POLL_S:
             return
-        victim = self._targets.resolve(due.fault.target, due.key)
+        target = "any trainer" if due.fault.target == BATCH else due.fault.target
+        victim = self._targets.resolve(target, due.key)
         if victim is None:
             self._searched_mono_s[due.key] = now
-            if now - due.planned_mono_s > TARGET_WAIT_S:
+            if due.fault.moment.when is When.IN_STEP:
+                if self._schedule.step >= due.fault.moment.number:
+                    self._skip(due, f"no live {due.fault.target} in that step")
+            elif now - due.planned_mono_s > TARGET_WAIT_S:
                 self._skip(due, f"no live {due.fault.target} within {TARGET_WAIT_S:g} s")
+            return
+        if due.fault.site is not None:
+            self._order(due, victim)
             return
         try:
             inject = self._prepare(due.key, due.fault, victim)
@@ -147,6 +173,46 @@ class Injector:
             return lambda: self._targets.nodes.call(victim.node, kill)
         held = self._holds.make(fault, victim, partial(self._note_held, key, victim.name))
         return lambda: self._hold(key, victim, fault, held)
+
+    # Faults of a computation ------------------------------------------------------------
+
+    def _order(self, due: Due, victim: Victim) -> None:
+        ask = partial(self._targets.nodes.call, victim.node)
+        try:
+            wrapped = ask(failing_reduce.is_wrapped, victim.id.pid)
+            if not wrapped and not ask(ProcessId.alive, victim.id):
+                return  # wait for its replacement
+        except PlaceLost:
+            return
+        if not wrapped:
+            why = f"{victim.name} was started without {failing_reduce.SITE} in its PYTHONPATH"
+            remedy = "with chaos.enable, and either no planned fault or one of this kind"
+            self._skip(due, f"{why}: start the job and its engines {remedy}")
+            return
+        fault = due.fault if due.fault.target == BATCH else replace(due.fault, target=victim.name)
+        name = self._log.order_name(due.key)
+        self._note_held(due.key, fault.target, order=name)
+        self._ordered[due.key] = self._orders.place(fault, name), fault
+
+    def _close_orders(self, *, unfinished: bool = False) -> None:
+        """Withdraw the orders that are over, and optionally the others. Those are not logged as
+        injected, so a resumed job continues them."""
+        for key, (name, fault) in list(self._ordered.items()):
+            over = self._strikes.over(name, fault, time.time())
+            if not (over or unfinished):
+                continue
+            self._orders.withdraw(name)
+            del self._ordered[key]
+            with self._writing:
+                if over:
+                    self._log.add(key, target=fault.target)
+                self._log.lifted(key)
+            if name in self._strikes:
+                self._struck.add(key)
+                self._lifted(self._log, key, fault.target, fault.line)
+            else:
+                why = f"{fault.target} did not get to that computation"
+                ev.emit(self._events, ev.Warn, cause=f"not injected: {fault.line}: {why}")
 
     # Faults that last -------------------------------------------------------------------
 

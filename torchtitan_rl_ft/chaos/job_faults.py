@@ -8,12 +8,12 @@ from pathlib import Path
 
 from torchtitan_rl_ft.chaos import disk
 from torchtitan_rl_ft.chaos.plan import (
+    BATCH,
     NUMBERED,
     SOURCE_OF,
     Fault,
     FaultInvalid,
     FaultKind,
-    When,
     kind_of,
     parse,
     parse_action,
@@ -21,6 +21,7 @@ from torchtitan_rl_ft.chaos.plan import (
 from torchtitan_rl_ft.chaos.schedule import Schedule, drawn, keyed
 from torchtitan_rl_ft.chaos.trace import TraceInvalid, load
 from torchtitan_rl_ft.config.derived.debug_mode import debug_mode
+from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import ChaosSection
 from torchtitan_rl_ft.planning.job_plan import JobPlan
@@ -54,8 +55,10 @@ class JobFaults:
             for f in self.faults + self.drawn_from
         )
 
-    def needs_failing_all_reduce(self) -> bool:
-        return any(f.kind is FaultKind.FAIL for f in self.faults + self.drawn_from)
+    def needs_wrappers(self) -> bool:
+        """An empty plan prepares the job for `torchtitan chaos`."""
+        faults = self.faults + self.drawn_from
+        return not faults or any(f.kind is FaultKind.FAIL or f.site for f in faults)
 
 
 def problems(resolved: Resolved) -> list[str]:
@@ -97,6 +100,7 @@ def _trace_problems(resolved: Resolved) -> Iterator[str]:
 def why_impossible(fault: Fault, resolved: Resolved) -> str | None:
     """Why this fault can never be injected into the job, or None."""
     kind, steps = kind_of(fault.target), resolved.get("training.steps")
+    kind = "trainer" if kind == BATCH else kind
     mode = debug_mode(resolved.sections.rollout)
     plan = JobPlan.of(resolved.sections)
     involved = plan.sets_of("trainer", "relay") if kind == "source" else plan.sets_of(kind)
@@ -106,11 +110,25 @@ def why_impossible(fault: Fault, resolved: Resolved) -> str | None:
         return f'{what} works only on one host, not with cluster.launcher = "ray"'
     if (problem := _absent(kind, fault.target, plan)) is not None:
         return problem
-    if fault.moment.when in (When.STEP, When.ROLLOUT) and fault.moment.number > steps:
-        return f"training.steps = {steps}, so {fault.moment.when} {fault.moment.number} never comes"
+    if fault.moment.number > steps:
+        what = fault.moment.when.removeprefix("in ")
+        return f"training.steps = {steps}, so {what} {fault.moment.number} never comes"
+    if fault.site is not None:
+        return _out_of_reach(fault, resolved) if kind == "engine" else _no_rank(fault.target, plan)
     if fault.kind is FaultKind.FAIL and not resolved.sections.fault_tolerance.enable:
         return "this job has no all-reduce across groups (fault_tolerance.enable = false)"
     return disk.too_large(disk.of(fault.target, resolved)) if fault.kind is FaultKind.FILL else None
+
+
+def _out_of_reach(fault: Fault, resolved: Resolved) -> str | None:
+    """Why the wrappers cannot run in an engine, or None."""
+    own = JobPlan.of(resolved.sections).count("engine")
+    if int(fault.target.partition("-")[2] or 0) >= own:
+        return f"{fault.kind} cannot reach into an external engine"
+    key = "rollout.engine_python"
+    if resolved.get(key) and resolved.origins[key].source is not Source.CHAOS:
+        return f"{fault.kind} needs engines that run in the job's own Python: unset {key}"
+    return None
 
 
 def _needs_wrapper(fault: Fault) -> str | None:

@@ -6,22 +6,29 @@ ACTION = "kill" TARGET
        | "slow" TARGET SHARE "%" "for" SECONDS "s"
        | "fail" TARGET "all-reduce" ["for" SECONDS "s"]
        | "fill" "disk" "of" TARGET "for" SECONDS "s"
+       | "corrupt" TARGET WRONG [SPAN] | "corrupt batch with nan"
+       | "throttle" TARGET FACTOR "x" [SPAN]
+WRONG  = "gradient with" ("nan" | "element" VALUE | "factor" VALUE)
+       | ("weights" | "optimizer" | "update") "with bit" BIT
+       | "logits with" ("noise" VALUE | "shift" N)
+SPAN   = "once" | "until replaced" | "permanently" | "for" N "steps" | "for" SECONDS "s"
 TARGET = "supervisor" | "lighthouse" | "serving" | "gateway" | "rollout" | "inspector"
        | "trainer-" G | "standby-" N | "relay-" N | "engine-" N ["." PART] | "environment"
        | "any engine" | "any trainer" | "any standby" | "any relay"
        | "source of" ("trainer-" G ["." RANK] | "any trainer")
 PART   = "server" | "scheduler" | "detokenizer"
 MOMENT = ("at step" K | "at rollout" K | "at phase" NAME ["of" WHO]) ["plus" SECONDS "s"]
-       | "after" SECONDS "s" ["of training"]
+       | "after" SECONDS "s" ["of training"] | "in step" K
 
 A "relay" is a weight server, and the "source of" a rank is the weight server that it writes to.
-The "environment" is one worker that runs an episode.
+The "environment" is one worker that runs an episode. Only "corrupt" and "throttle" take the moment
+"in step", and the target "trainer-" G "." RANK.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Literal
@@ -34,6 +41,7 @@ _TARGETS = [role for role in ROLE_TYPES.values() if role.name != "chaos"]
 ROLES = ("supervisor", *(role.name for role in _TARGETS if not role.numbered))
 NUMBERED = tuple(role.name for role in _TARGETS if role.numbered)
 SOURCE_OF = "source of "
+BATCH = "batch"
 ANY = tuple(f"any {kind}" for kind in NUMBERED)
 PARTS = ("server", "scheduler", "detokenizer")
 LOOKED_UP = ("serving", "rollout", "inspector")
@@ -47,10 +55,49 @@ class FaultKind(StrEnum):
     BLACKHOLE = "blackhole"  # connections to it are accepted, but no data passes
     FAIL = "fail"  # its all-reduce across the replica groups fails
     FILL = "fill"  # the disk that it writes to is full
+    CORRUPT = "corrupt"  # it computes wrong values
+    THROTTLE = "throttle"  # its computation takes longer, while it answers as fast as before
+
+
+class Site(StrEnum):
+    """What a fault affects inside a trainer or an engine."""
+
+    GRADIENT = "gradient"
+    WEIGHTS = "weights"
+    OPTIMIZER = "optimizer"
+    UPDATE = "update"  # a weight as the optimizer writes it; the two above change afterwards
+    LOGITS = "logits"
+    SPEED = "speed"
+
+
+EFFECTS = {
+    "trainer": {
+        Site.GRADIENT: ("nan", "element", "factor"),
+        Site.WEIGHTS: ("bit",),
+        Site.OPTIMIZER: ("bit",),
+        Site.UPDATE: ("bit",),
+    },
+    "engine": {Site.LOGITS: ("noise", "shift")},
+}
+_STRENGTHS: dict[str, tuple[str, Callable[[float], bool]]] = {
+    "element": ("a value that fits float32, like 1e9", lambda x: True),
+    "factor": ("a factor other than 1, like 1000", lambda x: x != 1),
+    "bit": ("a bit from 0 to 31", lambda x: x in range(32)),
+    "noise": ("a standard deviation above 0", lambda x: x > 0),
+    "shift": ("a number of tokens from 1 to 9999", lambda x: x in range(1, 10000)),
+    "x": ("a factor above 1 and up to 10000, like 4 x", lambda x: 1 < x <= 10000),
+}
+
+
+class Span(StrEnum):
+    ONCE = "once"
+    PROCESS = "until replaced"
+    PART = "permanently"  # also its replacements, for `steps`, `duration_s` or until it is lifted
 
 
 class When(StrEnum):
     STEP = "step"  # after the commit of the step
+    IN_STEP = "in step"  # exactly in the computation of the step
     ROLLOUT = "rollout"  # when the batch of the step is being rolled out
     PHASE = "phase"  # at an event with that kind, phase or new state
     AFTER = "after"  # seconds after the start of the job
@@ -81,6 +128,11 @@ class Fault:
     moment: Moment
     share: float = 0.0  # of the time that a slowed process is stopped
     duration_s: float | None = None
+    site: Site | None = None  # this and the rest are for `corrupt` and `throttle`
+    effect: str = ""
+    strength: float = 0.0
+    span: Span = Span.ONCE
+    steps: int = 0
 
     def action(self, target: str | None = None) -> str:
         """The line without its moment, optionally with another target."""
@@ -90,7 +142,19 @@ class Fault:
             FaultKind.FILL: f"fill disk of {name}",
             FaultKind.SLOW: f"slow {name} {100 * self.share:g} %",
         }.get(self.kind, f"{self.kind} {name}")
+        if self.site is not None:
+            words += self._computation()
         return words if self.duration_s is None else f"{words} for {self.duration_s:g} s"
+
+    def _computation(self) -> str:
+        if self.target == BATCH:
+            return " with nan"
+        strength = "" if self.effect == "nan" else f" {self.strength:.12g}"
+        wrong = f" {self.site} with {self.effect}{strength}"
+        words = f"{strength} x" if self.site is Site.SPEED else wrong
+        if self.steps:
+            return f"{words} for {self.steps} steps"
+        return words if self.duration_s else f"{words} {self.span}"
 
 
 class FaultInvalid(ValueError):
@@ -117,8 +181,8 @@ class _Parser:
 
     def __init__(self, line: str, example: str) -> None:
         self._line, self._example = line, example
-        # Accept "50%" and "3s" without a space.
-        spaced = re.sub(r"(?<=\d)(%|s\b)", r" \1", line)
+        # Accept "50%", "4x" and "3s" without a space.
+        spaced = re.sub(r"(?<=\d)(%|[sx]\b)", r" \1", line)
         self._words = spaced.split()
 
     def fault(self, *, moment: Literal["required", "optional", "forbidden"]) -> Fault:
@@ -129,10 +193,14 @@ class _Parser:
             fault = replace(fault, moment=self._moment())
         if self._words:
             raise self._error(f"nothing may follow the moment, found {self._words[0]!r}")
+        if fault.moment.when is When.IN_STEP and fault.site is None:
+            raise self._error("only corrupt and throttle strike 'in step K'; use 'at step K'")
         return fault
 
     def _action(self) -> Fault:
         kind = FaultKind(self._one_of(list(FaultKind), "a kind of fault"))
+        if kind in (FaultKind.CORRUPT, FaultKind.THROTTLE):
+            return self._computation(kind)
         if kind is FaultKind.FILL:
             self._take("disk")
             self._take("of")
@@ -141,6 +209,56 @@ class _Parser:
             self._take("all-reduce")
         share = self._share() if kind is FaultKind.SLOW else 0.0
         return Fault(self._line, kind, target, NOW, share, self._duration(kind))
+
+    def _computation(self, kind: FaultKind) -> Fault:
+        corrupt = kind is FaultKind.CORRUPT
+        example = "corrupt trainer-1 gradient with nan" if corrupt else "throttle engine-1 4 x"
+        self._example = example + " for 9 steps" + " in step 2" * (self._example == EXAMPLE)
+        target = self._next("a target")
+        if target == "any":
+            target += f" {self._next('trainer or engine')}"
+        if corrupt and target == BATCH:
+            self._take("with")
+            self._take("nan")
+            return Fault(self._line, kind, target, NOW, site=Site.GRADIENT, effect="nan")
+        number = "(0|[1-9][0-9]*)"
+        known = rf"trainer-{number}(\.{number})?|engine-{number}|any (trainer|engine)"
+        if not re.fullmatch(known, target):
+            raise self._error(f"{kind} cannot target {target!r}, only a trainer or an engine")
+        site, effect = Site.SPEED, "x"
+        if corrupt:
+            sites = EFFECTS[kind_of(target)]
+            site = Site(self._one_of(list(sites), f"something that {target} computes"))
+            self._take("with")
+            effect = self._one_of(sites[site], f"a fault of the {site}")
+        strength = 0.0 if effect == "nan" else self._strength(effect)
+        if not corrupt:
+            self._take("x")
+        fault = Fault(self._line, kind, target, NOW, site=site, effect=effect, strength=strength)
+        return self._with_span(fault)
+
+    def _strength(self, effect: str) -> float:
+        wanted, valid = _STRENGTHS[effect]
+        word = self._next(wanted)
+        number = re.fullmatch(r"-?\d+(\.\d+)?(e[-+]?\d+)?", word)
+        if not number or abs(float(word)) > 3e38 or not valid(float(word)):
+            raise self._error(f"expected {wanted}, found {word!r}")
+        return float(word)
+
+    def _with_span(self, fault: Fault) -> Fault:
+        if self._words[:1] in ([], ["at"], ["after"], ["in"]):
+            return fault
+        word = self._one_of(["once", "until", "permanently", "for"], "a span")
+        if word == "until":
+            self._take("replaced")
+            return replace(fault, span=Span.PROCESS)
+        if word != "for":
+            return replace(fault, span=Span(word))
+        if self._words[1:2] not in (["steps"], ["step"]):
+            return replace(fault, span=Span.PART, duration_s=self._seconds())
+        steps = self._count("a span")
+        self._next("steps")
+        return replace(fault, span=Span.PART, steps=steps)
 
     def _target(self, kind: FaultKind) -> str:
         word = self._next("a target")
@@ -199,6 +317,9 @@ class _Parser:
         return self._seconds()
 
     def _moment(self) -> Moment:
+        if self._words[:2] == ["in", "step"]:
+            del self._words[:2]
+            return Moment(When.IN_STEP, number=self._count("step"))
         if self._one_of(["at", "after"], "a moment") == "after":
             return self._after()
         when = When(self._one_of(["step", "rollout", "phase"], "step, rollout or phase"))
@@ -208,10 +329,13 @@ class _Parser:
                 self._take("of")
                 of = self._next("the name of a process")
             return Moment(when, phase=phase, of=of, plus_s=self._plus())
+        return Moment(when, number=self._count(when), plus_s=self._plus())
+
+    def _count(self, what: str) -> int:
         word = self._next("a number")
-        if not word.isdigit() or int(word) < 1:
-            raise self._error(f"{when} needs a number of at least 1, found {word!r}")
-        return Moment(when, number=int(word), plus_s=self._plus())
+        if not word.isdecimal() or int(word) < 1:
+            raise self._error(f"{what} needs a number of at least 1, found {word!r}")
+        return int(word)
 
     def _after(self) -> Moment:
         after_s = self._seconds()

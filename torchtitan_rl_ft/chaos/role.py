@@ -90,13 +90,13 @@ def job_injector(
 def made_ready(resolved: Resolved) -> Resolved:
     """Prepare a job for its faults, and return its adjusted configuration. Raises OSError.
 
-    A blackhole of an engine needs engines behind proxies. A failing all-reduce needs a wrapper,
+    A blackhole of an engine needs engines behind proxies. Faults inside a process need wrappers,
     which the roles inherit through this process's environment.
     """
     if not resolved.sections.chaos.enable:
         return resolved
     plan = JobFaults.of(resolved.sections.chaos)
-    if plan.needs_failing_all_reduce():
+    if plan.needs_wrappers():
         failing_reduce.install(os.environ)
     return _behind_proxies(resolved) if plan.needs_engine_proxies() else resolved
 

@@ -13,6 +13,9 @@ from torchtitan_rl_ft.chaos.plan import Fault, Moment, When, parse
 from torchtitan_rl_ft.chaos.training_clock import SEGMENT_STARTS, TrainingClock
 from torchtitan_rl_ft.events.log import Kind
 
+LEAD_STEPS = 10
+"""A fault "in step K" is ordered this many steps earlier. Its victim then waits for the step."""
+
 
 @dataclass(frozen=True)
 class Planned:
@@ -72,7 +75,7 @@ class Schedule:
         self._next_drawn = next(self._drawn, None)
         self._clock = TrainingClock()
         self._triggered: dict[str, float] = {}
-        self._sealed = self._step = 0
+        self._sealed = self.step = 0
 
     def see(self, line: Mapping[str, Any]) -> None:
         """Take the next line of events.jsonl."""
@@ -82,6 +85,8 @@ class Schedule:
         if kind == Kind.RUN and line.get("phase") in SEGMENT_STARTS:
             self._triggered.clear()
             self._started_mono_s = mono_s
+        if kind == Kind.COMMIT or (kind, line.get("phase")) == (Kind.RUN, "start"):
+            self.step = int(line.get("step") or 0)
         if kind == Kind.CHAOS:
             return
         for p in self._planned:
@@ -101,14 +106,15 @@ class Schedule:
         if line.get("kind") == Kind.SEAL:
             self._sealed = int(line.get("step") or self._sealed)
         if line.get("kind") == Kind.COMMIT:
-            self._step = int(line.get("step") or 0)
+            self.step = int(line.get("step") or 0)
 
     def too_late(self, now_mono_s: float) -> list[Fault]:
         """The faults whose moment came before this schedule existed."""
         found = []
         for fault in (p.fault for p in self._planned):
             moment = fault.moment
-            reached = {When.STEP: self._step, When.ROLLOUT: self._sealed}.get(moment.when, -1)
+            steps = {When.STEP: self.step, When.IN_STEP: self.step, When.ROLLOUT: self._sealed}
+            reached = steps.get(moment.when, -1)
             training_s = self._clock.training_s(now_mono_s)
             if moment.when is When.TRAINING and training_s is not None:
                 late = moment.after_s < training_s
@@ -144,6 +150,8 @@ class Schedule:
             return self._started_mono_s + moment.after_s
         if moment.when is When.TRAINING:
             return self._clock.mono_s(moment.after_s)
+        if moment.when is When.IN_STEP:
+            return self._started_mono_s if moment.number <= self.step + LEAD_STEPS else None
         triggered = self._triggered.get(planned.key)
         return triggered + moment.plus_s if triggered is not None else None
 

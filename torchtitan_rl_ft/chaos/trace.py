@@ -37,7 +37,9 @@ class Recorded(msgspec.Struct, frozen=True):
     def fault(self, by: str) -> Fault:
         """The fault for a replay `by` "time" of training or by "step". A fault from before the
         first commit is timed from the start of the job. Raises FaultInvalid."""
-        if self.after_s is None:
+        if (by == "step" or self.after_s is None) and parse_command(self.action).site:
+            moment = f"in step {self.step + 1}"
+        elif self.after_s is None:
             moment = f"after {self.start_s:.3f} s"
         elif by == "step":
             moment = f"at step {self.step} plus {self.step_s:.3f} s"

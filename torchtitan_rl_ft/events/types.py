@@ -210,7 +210,8 @@ class Warn(TypedEvent, frozen=True):
 class Chaos(TypedEvent, frozen=True):
     """A fault was injected on purpose. Phase: inject, lift."""
 
-    fault: str = ""  # kill, stop, slow, blackhole, fail or fill
+    fault: str = ""  # kill, stop, slow, blackhole, fail, fill, corrupt or throttle
+    order: Info[str] = None  # identifies a fault of the last two kinds
     pid: Info[int] = None
     start_time: Info[float] = None
     listed: Info[str] = None

@@ -1,7 +1,7 @@
-"""Applies `failing_reduce.wrap` to torchft's process groups when they are imported.
+"""Applies the wrappers that inject faults to their modules, when those are imported.
 
 This runs in every Python process of the job, even in other environments, so it imports only the
-standard library until torchft is loaded.
+standard library until such a module is loaded.
 """
 
 import importlib.abc
@@ -10,26 +10,42 @@ import importlib.util
 import os
 import sys
 
-TARGET = "torchft.process_group"
+WRAPPERS = {
+    "torchft.process_group": "failing_reduce:wrap",
+    "torchtitan_rl_ft.trainer.rl_trainer": "in_roles:wrap_trainer",
+    "sglang.srt.layers.sampler": "in_roles:wrap_sampler",
+    "sglang.srt.model_executor.model_runner": "in_roles:wrap_model_runner",
+}
 HERE = os.path.dirname(os.path.abspath(__file__))
 
 
 class Finder(importlib.abc.MetaPathFinder):
     """Finds the module as usual, and extends its loader to patch it."""
 
+    def __init__(self):
+        self.finding = set()
+
     def find_spec(self, name, path, target=None):
-        if name != TARGET:
+        if name not in WRAPPERS or name in self.finding:
             return None
-        sys.meta_path.remove(self)  # so that the regular finders answer the next line
-        spec = importlib.util.find_spec(name)
+        self.finding.add(name)  # so that the other finders answer
+        try:
+            spec = importlib.util.find_spec(name)
+        finally:
+            self.finding.remove(name)
         if spec is not None and spec.loader is not None:
             load = spec.loader.exec_module
 
             def exec_module(module):
                 load(module)
-                from torchtitan_rl_ft.chaos.failing_reduce import wrap
-
-                wrap(module)
+                file, function = WRAPPERS[name].split(":")
+                try:
+                    wrappers = importlib.import_module(f"torchtitan_rl_ft.chaos.{file}")
+                except (ImportError, SyntaxError):
+                    if name.startswith("sglang"):  # rollout.engine_python, which takes no orders
+                        return
+                    raise
+                getattr(wrappers, function)(module)
 
             spec.loader.exec_module = exec_module
         return spec

@@ -100,7 +100,8 @@ def numeric_guards(job: CheckedJob) -> Iterator[str]:
 def chaos(job: CheckedJob) -> Iterator[str]:
     """The command parses the faults themselves, because this layer cannot import `chaos`."""
     section = job.resolved.sections.chaos
-    if section.enable and not (section.faults or section.mtbf_s or section.replay):
+    planned = section.faults or section.mtbf_s or section.replay
+    if section.enable and section.mtbf_faults and not planned:
         yield job.broken(
             "there is nothing to inject; set chaos.faults, chaos.mtbf_s or chaos.replay",
             "chaos.enable",
