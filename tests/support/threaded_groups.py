@@ -151,6 +151,7 @@ class Trainer:
             link=GroupLink(),
             outer=self.outer,
             inner_update=self.update,
+            step_size=lambda: 0.02,
             optimizer_tensors=self.state.optimizer_tensors,
         )
 

@@ -5,8 +5,8 @@ import torch
 
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events.log import EventList
+from torchtitan_rl_ft.trainer.guards.fingerprints import Fingerprint
 from torchtitan_rl_ft.trainer.guards.numeric import FIXED_COLUMNS, NumericGuards, largest_gradient
-from torchtitan_rl_ft.trainer.guards.rerun import COLUMNS, Fingerprint
 from torchtitan_rl_ft.trainer.replica.group import Quorum
 from torchtitan_rl_ft.trainer.replica.shards import DataParallel
 
@@ -31,21 +31,23 @@ def test_added_columns_come_back_by_group_and_rank():
     guards.add_columns("one", 1, lambda: 7.0)
     guards.add_columns("two", 2, lambda: [8.0, 9.0])
     table = np.zeros(guards.table_shape(quorum))
-    index, table[index] = guards.table_row(1, quorum, Fingerprint(1, 1, 1), {})
+    for rank in (0, 1):
+        index, row = guards.table_row(1, Quorum(2, rank, 1), Fingerprint(1, 1, 1), {})
+        table[index] = row
     columns = guards.compare(1, quorum, table).columns
-    assert columns["one"].tolist() == [[[0], [0]], [[0], [7]]]
+    assert columns["one"].tolist() == [[[0], [7]], [[0], [7]]]
     assert columns["two"][1, 1].tolist() == [8, 9]
 
 
 def test_guards_follow_the_configuration():
     quorum = Quorum(3, 2, 1)
     guards = guards_of(check_for_nan_in_loss_and_grad=False)
-    assert not guards.check_finite and guards.rerun is None
-    assert guards.table_shape(quorum) == (6, FIXED_COLUMNS)
+    assert not guards.check_finite and guards.rerun.mode == "disabled"
+    assert guards.table_shape(quorum) == (6, FIXED_COLUMNS + guards.rerun.columns(3))
     guards = guards_of(rerun_mode="report_stats", rerun_interval=3, replica_hash_interval=5)
     assert guards.check_finite
-    assert (guards.rerun.mode, guards.rerun.interval, guards.rerun.degree) == ("report_stats", 3, 2)
-    assert guards.table_shape(quorum) == (6, FIXED_COLUMNS + 3 * COLUMNS + 1)
+    assert (guards.rerun.mode, guards.rerun.interval) == ("report_stats", 3)
+    assert guards.table_shape(quorum) == (6, FIXED_COLUMNS + guards.rerun.columns(3) + 1)
     rows = {step: guards.table_row(step, quorum, Fingerprint(1, 1, 1), {}) for step in range(1, 12)}
     assert {index for index, _ in rows.values()} == {5}
     assert [step for step, (_, row) in rows.items() if row[-1]] == [1, 6, 11]

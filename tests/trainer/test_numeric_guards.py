@@ -8,19 +8,13 @@ import torch
 
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events.log import EventList, Kind
+from torchtitan_rl_ft.events.types import Verdict
 from torchtitan_rl_ft.trainer.errors import WrongResult
+from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.anomalies import AnomalyDetector
+from torchtitan_rl_ft.trainer.guards.fingerprints import Fingerprint, fingerprint
 from torchtitan_rl_ft.trainer.guards.numeric import Comparison, NumericGuards
-from torchtitan_rl_ft.trainer.guards.rerun import (
-    Disputed,
-    Fingerprint,
-    Rerun,
-    RerunFinding,
-    RerunVerdict,
-    fingerprint,
-    judge,
-    read,
-)
+from torchtitan_rl_ft.trainer.guards.rerun import Rerun, RerunFinding, Ruling, judge
 from torchtitan_rl_ft.trainer.guards.state_hashes import differences, hashes, tensor_hash
 from torchtitan_rl_ft.trainer.replica.group import Quorum
 from torchtitan_rl_ft.trainer.replica.shards import DataParallel
@@ -109,13 +103,13 @@ NAN = Fingerprint(math.nan, math.nan, math.nan, finite=False)
     ("first", "again", "verdicts"),
     [
         # share 0 computed by groups 0 and 1, then by all
-        ((RIGHT, WRONG), (RIGHT, RIGHT, RIGHT), [(RerunVerdict.TRANSIENT, (1,))]),
-        ((WRONG, RIGHT), (RIGHT, RIGHT), [(RerunVerdict.TRANSIENT, (0,))]),
-        ((WRONG, RIGHT), (WRONG, RIGHT, RIGHT), [(RerunVerdict.PERSISTENT, (0,))]),
-        ((RIGHT, WRONG), (RIGHT, OTHER, RIGHT), [(RerunVerdict.PERSISTENT, (1,))]),
-        ((NAN, RIGHT), (NAN, RIGHT, RIGHT), [(RerunVerdict.PERSISTENT, (0,))]),
-        ((NAN, RIGHT), (RIGHT, RIGHT), [(RerunVerdict.TRANSIENT, (0,))]),
-        ((WRONG, RIGHT), (WRONG, RIGHT), [(RerunVerdict.UNDECIDED, (0, 1))]),
+        ((RIGHT, WRONG), (RIGHT, RIGHT, RIGHT), [(Verdict.TRANSIENT, (1,))]),
+        ((WRONG, RIGHT), (RIGHT, RIGHT), [(Verdict.TRANSIENT, (0,))]),
+        ((WRONG, RIGHT), (WRONG, RIGHT, RIGHT), [(Verdict.PERSISTENT, (0,))]),
+        ((RIGHT, WRONG), (RIGHT, OTHER, RIGHT), [(Verdict.PERSISTENT, (1,))]),
+        ((NAN, RIGHT), (NAN, RIGHT, RIGHT), [(Verdict.PERSISTENT, (0,))]),
+        ((NAN, RIGHT), (RIGHT, RIGHT), [(Verdict.TRANSIENT, (0,))]),
+        ((WRONG, RIGHT), (WRONG, RIGHT), [(Verdict.UNDECIDED, (0, 1))]),
         ((RIGHT, RIGHT), (RIGHT, RIGHT), []),
     ],
 )
@@ -134,57 +128,60 @@ def test_another_summation_order_is_the_same_result():
 class Groups:
     """Groups that compute shares on a table, wrong where `wrong(group, share)` says so."""
 
-    def __init__(self, count: int, mode="validate_results", interval=1):
+    def __init__(self, count: int, mode="validate_results", interval=1, exact=True):
         self.members = [f"g{i}:x" for i in range(count)]
-        self.reruns = [Rerun(mode, interval, 1) for _ in self.members]
+        config = RecoverySection(rerun_mode=mode, rerun_interval=interval)
+        self.reruns = [Rerun(config, GroupLink(), exact=exact) for _ in self.members]
 
-    def attempt(self, step: int, wrong=lambda group, share: False):
-        table = np.zeros((len(self.members), self.reruns[0].columns(len(self.members))))
+    def attempt(self, step: int, wrong=lambda group, share: False, result=WRONG, ranks=1):
+        count, rows = len(self.members), []
+        quorums = [Quorum(count, rank, 1, self.members) for rank in range(count)]
         for rank, rerun in enumerate(self.reruns):
-            shares = [rank, *rerun.shares(step, self.members, rank)]
-            made = {s: WRONG if wrong(rank, s) else RIGHT for s in shares}
-            table[rank] = rerun.row(len(self.members), made)
-        results = []
-        for rerun in self.reruns:
-            try:
-                results.append(rerun.compare(step, self.members, table))
-            except Disputed as e:
-                results.append(str(e))
+            rerun.begin(step, quorums[rank])
+            shares = [rank, *rerun.shares(step, count, rank)]
+            made = {s: result if wrong(rank, s) else RIGHT for s in shares}
+            rows.append([rerun.row(step, count, made, RIGHT.square)] * ranks)
+        results = [self.reruns[q.rank].compare(step, q, np.array(rows)) for q in quorums]
         assert all(t == results[0] for t in results), "all groups come to the same end"
-        return results[0]
+        return [(f.verdict, f.groups) for f in results[0].findings] or results[0].dispute
 
 
 def test_each_share_is_computed_twice_and_disputed_ones_by_all():
     groups = Groups(3)
-    assert groups.attempt(1) == []
+    assert not groups.attempt(1)
     assert "groups [1, 2] disagree" in groups.attempt(2, lambda g, s: (g, s) == (1, 1))
-    (found,) = groups.attempt(2)
-    assert found == RerunFinding(RerunVerdict.TRANSIENT, 1, (1,))
+    assert groups.attempt(2) == [(Verdict.TRANSIENT, (1,))]
     assert "disagree" in groups.attempt(3, lambda g, s: g == 2)
-    found = groups.attempt(3, lambda g, s: g == 2)
-    assert {(f.verdict, f.groups) for f in found} == {(RerunVerdict.PERSISTENT, (2,))}
+    assert groups.attempt(3, lambda g, s: g == 2) == [(Verdict.PERSISTENT, (2,))]
+
+
+def test_the_rounding_of_bfloat16_is_no_disagreement():
+    rounded = Fingerprint(0.51, 4.1, 1.05)
+    assert Groups(2).attempt(1, lambda g, s: g == 1, rounded)
+    assert not Groups(2, exact=False).attempt(1, lambda g, s: g == 1, rounded)
+    assert Groups(2, exact=False).attempt(1, lambda g, s: g == 1)
 
 
 def test_reports_only_count_and_one_group_has_nobody_to_ask():
     groups = Groups(2, mode="report_stats")
-    assert groups.attempt(1, lambda g, s: g == 1) == []
-    table = np.zeros((2, 10))
-    table[0] = groups.reruns[0].row(2, {0: RIGHT, 1: RIGHT})
-    table[1] = groups.reruns[1].row(2, {1: WRONG, 0: RIGHT})
-    assert groups.reruns[0].largest_difference(table) == pytest.approx(1 / 3)
-    assert Groups(1).reruns[0].shares(1, ["g0"], 0) == []
-    assert Groups(2, interval=5).reruns[0].shares(4, ["a", "b"], 0) == []
+    assert not groups.attempt(1, lambda g, s: g == 1)
+    assert groups.reruns[0].case.difference == pytest.approx(1 / 3)
+    assert Groups(1).reruns[0].shares(1, 1, 0) == []
+    assert Groups(2, interval=5).reruns[0].shares(4, 2, 0) == []
 
 
 def test_other_members_are_no_arbitration():
     groups = Groups(3)
     groups.attempt(2, lambda g, s: g == 1)
-    assert groups.reruns[0].shares(2, ["g0:x", "g2:x"], 0) == [1]
+    groups.reruns[0].begin(2, Quorum(2, 0, 1, ["g0:x", "g2:x"]))
+    assert not groups.reruns[0].case.disputes and groups.reruns[0].shares(2, 2, 0) == [1]
 
 
 def test_ranks_of_a_group_add_up():
-    rows = [Rerun("validate_results", 1, 2).row(1, {0: s}) for s in (RIGHT, RIGHT)]
-    assert read(np.stack(rows), 2)[0][0] == Fingerprint(1.0, 8.0, 2.0)
+    groups = Groups(1)
+    groups.reruns[0].link.gather = lambda table: [table] * 4  # and two tensor-parallel tables
+    groups.attempt(1, ranks=2)
+    assert groups.reruns[0].case.norms == {0: [2 * RIGHT.norm]}
 
 
 def test_the_fingerprint_of_a_rank():
@@ -205,14 +202,14 @@ def guards():
 
 
 def test_the_group_that_is_wrong_goes_and_the_others_stay():
-    bad = [RerunFinding(RerunVerdict.PERSISTENT, 0, (1,))]
+    bad = Ruling([RerunFinding(Verdict.PERSISTENT, (1,), "a wrong result")])
     w, events = guards()
-    assert w.on_refusal(3, QUORUM, Comparison(findings=bad)) is False
+    assert w.on_refusal(3, QUORUM, Comparison(ruling=bad)) is False
     assert events.events[0]["verdict"] == "persistent_error"
     assert events.events[0]["subject"] == "b"
     other, silent = guards()
-    with pytest.raises(WrongResult, match="persistent_error of b"):
-        other.on_refusal(3, Quorum(2, 1, 1, QUORUM.members), Comparison(findings=bad))
+    with pytest.raises(WrongResult, match="persistent_error: b computed"):
+        other.on_refusal(3, Quorum(2, 1, 1, QUORUM.members), Comparison(ruling=bad))
     assert not silent.events, "the first group of the quorum reports"
 
 

@@ -29,6 +29,7 @@ def test_a_spike_is_told_with_its_rank_and_a_flipped_bit_is_found_and_healed(tmp
     keys = {
         "recovery__check_for_spiky_loss": True,
         "recovery__check_for_large_grads": True,
+        "recovery__suspect_gradient_factor": 0,  # or the spike would be computed again
         "recovery__replica_hash_interval": 5,
     }
     with TrainerRun(tmp_path / "run", steps=90, groups=2, forked=True, **keys) as run:
@@ -100,7 +101,9 @@ def test_a_nan_on_one_rank_stops_all_ranks_of_its_group_before_the_update(tmp_pa
         assert steps_of(run) == [1, 2]
         assert max(run.probe(0, rank=0)) == max(run.probe(0, rank=1)) == NAN_STEP - 1
         refused = [e for e in run.events("refuse") if e["step"] == NAN_STEP]
-        assert refused and all("1 rank(s) are not finite" in e["cause"] for e in refused)
+        suspicion, *counted = (e["cause"] for e in refused)
+        assert "computed again" in suspicion and len(counted) == 2
+        assert all("1 rank(s) are not finite" in cause for cause in counted)
 
 
 def test_without_the_guard_what_is_not_finite_is_not_published_all_the_same(tmp_path):

@@ -12,9 +12,9 @@ import torch
 from threaded_groups import BATCH, Killed, Meeting, assert_equal, work
 
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
+from torchtitan_rl_ft.events.types import Verdict
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
-from torchtitan_rl_ft.trainer.guards.rerun import RerunVerdict
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss, Stat
 from torchtitan_rl_ft.trainer.losses.rows import SAMPLE_LOG_RATIO
 from torchtitan_rl_ft.trainer.replica import peers
@@ -152,6 +152,7 @@ def test_a_refused_vote_undoes_the_updates():
 def test_a_non_finite_update_refuses_the_whole_batch():
     a, b = Trainer(), Trainer()
     before, a.poisoned, b.poisoned = a.held(), {IN_THIRD_UPDATE}, {IN_THIRD_UPDATE}
+    assert together(a, b).comparison.arbitrating
     result = together(a, b)
     assert result.numeric and not result.committed and "update 3 of 4" in result.cause
     assert_equal(a.held(), before)
@@ -176,17 +177,17 @@ def test_an_update_without_a_gradient_is_the_same_with_and_without_skipping(zero
     assert len(work(Trainer(entropy_coef=0.1), ALONE, batch=batch).skipped) == 0
 
 
-@pytest.mark.parametrize("verdict", [RerunVerdict.TRANSIENT, RerunVerdict.PERSISTENT])
+@pytest.mark.parametrize("verdict", [Verdict.TRANSIENT, Verdict.PERSISTENT])
 def test_a_wrong_result_in_a_later_update_is_judged_on_that_update(verdict):
     recovery = RecoverySection(rerun_mode="validate_results", rerun_interval=1)
     trainers = [Trainer(recovery=recovery) for _ in range(3)]
     trainers[1].wrong_in = 2
     assert together(*trainers).cause.startswith("update 2 of 4: groups [0, 1, 2] disagree")
-    if verdict is RerunVerdict.TRANSIENT:
+    if verdict is Verdict.TRANSIENT:
         trainers[1].wrong_in = None
     result = together(*trainers)
-    assert {(f.verdict, f.groups) for f in result.comparison.findings} == {(verdict, (1,))}
-    assert result.committed == (verdict is RerunVerdict.TRANSIENT)
+    assert {(f.verdict, f.groups) for f in result.comparison.ruling.findings} == {(verdict, (1,))}
+    assert result.committed == (verdict is Verdict.TRANSIENT)
 
 
 def test_state_hashes_are_compared_before_the_first_update():

@@ -159,12 +159,12 @@ def test_a_group_whose_numbers_are_bad_is_left_out_healed_and_equal_again():
     assert b.group.steps_set == [0] and a.group.steps_set == []
     assert_equal(b.parameters(), base)
     heal(b, a)
+    b.poisoned = set()  # a group that stays wrong is in test_wrong_shares.py
     results = together(a, b, step=4, healed=(b,))
     assert all(r.committed for r in results)
     assert b.steps_done == [] and len(a.steps_done) > 0
     assert_equal(a.parameters(), b.parameters())
     assert all(torch.isfinite(p).all() for p in a.parameters().values())
-    b.poisoned = set()  # in the next window it works again
     assert all(r.committed for r in together(a, b, step=5))
     assert len(b.steps_done) == SYNC_STEPS
 

@@ -47,6 +47,7 @@ from torchtitan_rl_ft.trainer.errors import RunStopped, leaves_state_intact
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.logprob_watch import build_watch
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
+from torchtitan_rl_ft.trainer.guards.rerun import Rerun
 from torchtitan_rl_ft.trainer.loop import Loop
 from torchtitan_rl_ft.trainer.lora import Adapter
 from torchtitan_rl_ft.trainer.losses.logprobs import row_logprobs
@@ -60,7 +61,7 @@ from torchtitan_rl_ft.trainer.losses.reference import (
 from torchtitan_rl_ft.trainer.losses.row_shapes import build_batcher
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
 from torchtitan_rl_ft.trainer.losses.warm_up import warm_up_rows
-from torchtitan_rl_ft.trainer.model_check import check_model
+from torchtitan_rl_ft.trainer.model_check import check_model, trainer_precision
 from torchtitan_rl_ft.trainer.process import addresses, heartbeat, identity, signals, standby
 from torchtitan_rl_ft.trainer.process.fence import Fence
 from torchtitan_rl_ft.trainer.process.long_work import long_work
@@ -306,6 +307,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
                 link=self.link,
                 outer=self._outer,
                 inner_update=self.optimizers.step,
+                step_size=self._step_size,
                 optimizer_tensors=self.state.optimizer_tensors,
             )
         if (template := config.rollout.save_debug_train_data) and self.link.is_leader:
@@ -342,6 +344,12 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         if self.parallel_dims.dp_enabled:
             mesh = self.parallel_dims.get_mesh("batch")
             dp = DataParallel(mesh.get_local_rank(), mesh.size(), mesh.get_group())
+        rerun = Rerun(
+            config.recovery,
+            self.link,
+            exact=trainer_precision(self) == "float32",
+            groups=config.fault_tolerance.replica_groups if config.fault_tolerance.enable else 1,
+        )
         return Attempt(
             model=self,
             parameters=self._parameters(),
@@ -350,7 +358,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             group=self.ft_manager,
             dp=dp,
             guards=NumericGuards(
-                config.recovery, dp, self.model_parts, self._replicated_tensors, self.events
+                config.recovery, dp, self.model_parts, self._replicated_tensors, self.events, rerun
             ),
             phases=phases,
             skip_zero_gradient=config.rl.skip_zero_gradient,
@@ -588,6 +596,11 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self.optimizers.zero_grad()
         return rates
 
+    def _step_size(self) -> float:
+        """About how far an optimizer step can move one weight."""
+        rate = max(float(g["lr"]) for o in self.optimizers for g in o.param_groups)
+        return rate and rate * max(1.0, self.config.training.max_norm)
+
     def _step_optimizer(self) -> None:
         self.checkpointer.maybe_wait_for_staging()
         self.optimizers.step()
@@ -646,10 +659,11 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
                 group["lr"] = rate
 
     def progress(self) -> dict[str, Any]:
-        return self.train_state.to_json()
+        return self.train_state.to_json() | {"usual_norm": self.loop.guards.rerun.scale.usual}
 
     def load_progress(self, progress: dict[str, Any]) -> None:
         self.train_state.load(progress)
+        self.loop.guards.rerun.scale.usual = progress.get("usual_norm", 0.0)
         self._copy_counters()
         if self.loop.window is not None:
             self.loop.window.reset()

@@ -29,6 +29,7 @@ from torchtitan_rl_ft.config.ranges import (
 )
 
 _ABOVE_ONE = Range(lambda x: x > 1, "be above 1", "> 1")
+_ZERO_OR_FROM_TWO = Range(lambda x: x == 0 or x >= 2, "be 0, or at least 2", "0 or >= 2")
 
 # An episode's replies are short, so the plain interval would keep nothing of an open one.
 _EPISODE_INTERVAL = Computed(
@@ -170,6 +171,10 @@ class RecoverySection:
     max_numeric_refusals: PositiveInt = 3
     """Times that one batch may be refused for bad numbers before the job stops with exit code 3."""
 
+    suspect_gradient_factor: Annotated[float, _ZERO_OR_FROM_TWO] = 20.0
+    """All groups compute a group's gradient again if its norm exceeds this multiple of the recent
+    maximum. It counts if they agree (docs/silent-faults.md). 0: only if it is not finite."""
+
     check_for_spiky_loss: bool = False
     """Report a loss spike (see anomaly_factor). The step still counts."""
 
@@ -189,7 +194,7 @@ class RecoverySection:
 
     rerun_mode: Literal["disabled", "validate_results", "report_stats"] = "disabled"
     """Recompute each group's share of a step on another group, to find faulty hardware.
-    validate_results: refuse a step whose results differ, and stop a group that stays wrong.
+    validate_results: refuse a step whose results differ, and replace a group that stays wrong.
     report_stats: only record the largest difference."""
 
     rerun_interval: PositiveInt = 1

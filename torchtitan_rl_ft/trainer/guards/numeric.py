@@ -9,7 +9,7 @@ vector. All ranks therefore see the same table and reach the same verdict. Its c
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import numpy as np
 import torch
@@ -19,14 +19,10 @@ from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventList, EventSink
 from torchtitan_rl_ft.trainer.errors import WrongResult
+from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.anomalies import AnomalyDetector
-from torchtitan_rl_ft.trainer.guards.rerun import (
-    Disputed,
-    Fingerprint,
-    Rerun,
-    RerunFinding,
-    RerunVerdict,
-)
+from torchtitan_rl_ft.trainer.guards.fingerprints import Fingerprint
+from torchtitan_rl_ft.trainer.guards.rerun import Rerun, RerunFinding, Ruling, in_words, names
 from torchtitan_rl_ft.trainer.guards.state_hashes import Difference, differences, hashes
 from torchtitan_rl_ft.trainer.replica.gradients import local_gradients
 from torchtitan_rl_ft.trainer.replica.group import Quorum
@@ -42,26 +38,22 @@ class Comparison:
 
     table: np.ndarray = field(default_factory=lambda: np.zeros((0, FIXED_COLUMNS)))
     differences: Sequence[Difference] = ()
-    findings: Sequence[RerunFinding] = ()
-    dispute: str = ""  # groups disagree on a result, and a second attempt must decide
-    rerun_difference: float = 0.0  # the largest between two results for one share
+    ruling: Ruling = field(default_factory=Ruling)
     columns: Mapping[str, np.ndarray] = field(default_factory=dict)
     """The values of `NumericGuards.add_columns` by name, as [groups, ranks, width]."""
 
     @property
-    def wrong(self) -> list[RerunFinding]:
-        """The findings that the second attempt did not clear."""
-        return [f for f in self.findings if f.verdict is not RerunVerdict.TRANSIENT]
+    def arbitrating(self) -> bool:
+        """The refusal is for a second computation or its verdict, and so spends no budget."""
+        return bool(self.ruling.dispute)
 
     @property
     def objection(self) -> str:
         """Why the step must not be committed, or an empty string."""
-        if self.dispute:
-            return self.dispute
         if self.differences:
             more = len(self.differences) - 1
             return f"{self.differences[0]}{f' (and {more} more)' if more else ''}"
-        return "; ".join(map(str, self.wrong))
+        return self.ruling.dispute
 
 
 class NumericGuards:
@@ -74,6 +66,7 @@ class NumericGuards:
         model_parts: Sequence[torch.nn.Module],
         replicated: Callable[[], Mapping[str, torch.Tensor]],
         events: EventSink,
+        rerun: Rerun | None = None,
     ) -> None:
         """`replicated` returns the local tensors that must be equal in all groups, by name."""
         self._dp, self._model_parts, self._events = dp, model_parts, events
@@ -81,9 +74,7 @@ class NumericGuards:
         self.check_finite = config.check_for_nan_in_loss_and_grad
         self._added: dict[str, tuple[slice, Callable[[], ArrayLike]]] = {}
         self._added_end = FIXED_COLUMNS
-        self.rerun: Rerun | None = None
-        if config.rerun_mode != "disabled":
-            self.rerun = Rerun(config.rerun_mode, config.rerun_interval, dp.degree)
+        self.rerun = rerun or Rerun(config, GroupLink())
         self._anomalies = AnomalyDetector(
             loss=config.check_for_spiky_loss,
             gradients=config.check_for_large_grads,
@@ -106,7 +97,7 @@ class NumericGuards:
     def shares_to_rerun(self, step: int, quorum: Quorum, update: int = 0) -> list[int]:
         """Quorum ranks of the groups whose samples this group computes too."""
         assert quorum.rank is not None
-        return self.rerun.shares(step, quorum.members, quorum.rank, update) if self.rerun else []
+        return self.rerun.shares(step, quorum.participants, quorum.rank, update)
 
     def table_row(
         self,
@@ -115,36 +106,34 @@ class NumericGuards:
         own: Fingerprint,
         reruns: Mapping[int, Fingerprint],
         update: int = 0,
+        sum_square: float = 0.0,
     ) -> tuple[int, np.ndarray]:
-        """The index and the values of this rank's row."""
+        """The index and the values of this rank's row. `sum_square` is the squared norm of its
+        gradients after the sum over groups."""
         assert quorum.rank is not None
         row, rerun_columns = np.zeros(self.table_shape(quorum)[1]), self._rerun_columns(quorum)
         if own.finite:
             row[LOSS], row[NORM] = own.loss, own.square**0.5
         for columns, values in self._added.values():
             row[columns] = values()
-        if self.rerun is not None:
-            row[rerun_columns] = self.rerun.row(quorum.participants, {**reruns, quorum.rank: own})
+        computed = {**reruns, quorum.rank: own}
+        row[rerun_columns] = self.rerun.row(step, quorum.participants, computed, sum_square)
         if self._hashes_due(step, update):
             row[rerun_columns.stop :] = hashes(self._replicated())
         return quorum.rank * self._dp.degree + self._dp.rank, row
 
     def compare(self, step: int, quorum: Quorum, table: np.ndarray, update: int = 0) -> Comparison:
+        """Collective over the group."""
         rerun_columns, found = self._rerun_columns(quorum), []
         if self._hashes_due(step, update):
             names = list(self._replicated())
             found = differences(table[:, rerun_columns.stop :], names, self._dp.degree)
         by_group = table.reshape(quorum.participants, self._dp.degree, -1)
         added = {name: by_group[..., columns] for name, (columns, _) in self._added.items()}
-        comparison = Comparison(table, found, columns=added)
-        if self.rerun is None:
-            return comparison
-        try:
-            findings = self.rerun.compare(step, quorum.members, table[:, rerun_columns], update)
-        except Disputed as e:
-            return replace(comparison, dispute=str(e))
-        difference = self.rerun.largest_difference(table[:, rerun_columns])
-        return replace(comparison, findings=findings, rerun_difference=difference)
+        if found:
+            return Comparison(table, found, columns=added)
+        ruling = self.rerun.compare(step, quorum, by_group[..., rerun_columns], update)
+        return Comparison(table, ruling=ruling, columns=added)
 
     def on_commit(
         self, step: int, quorum: Quorum, loss: float, grad_norm: float, comparison: Comparison
@@ -164,10 +153,18 @@ class NumericGuards:
                 place=anomaly.location,
                 parameter=name,
             )
-        self._report_findings(step, quorum, comparison.findings)
-        if self.rerun is not None and self.rerun.mode == "report_stats":
-            return {"rerun/largest_difference": comparison.rerun_difference}
-        return {}
+        self._report_findings(step, quorum, comparison.ruling.findings)
+        case = self.rerun.on_commit(quorum)
+        if case.genuine and quorum.participants == 1:
+            cause = (
+                f"{in_words(case.genuine)} is unusually large. It counts, because it came back "
+                "when it was computed again, but no other group could check it"
+            )
+            ev.emit(self._events, ev.Warn, cause=cause, step=step)
+        metrics = {"rerun/suspicions": float(case.suspicions)}
+        if self.rerun.mode == "report_stats":
+            metrics["rerun/largest_difference"] = case.difference
+        return metrics
 
     def on_refusal(self, step: int, quorum: Quorum, comparison: Comparison) -> bool:
         """Report the findings. Returns whether this group's state is corrupt and must be healed.
@@ -184,11 +181,10 @@ class NumericGuards:
                 groups=[quorum.replica_names[g] for g in difference.groups],
                 rank=difference.rank,
             )
-        self._report_findings(step, quorum, comparison.findings)
-        for finding in comparison.wrong:
-            if quorum.rank in finding.groups:
-                who = _suspects(quorum, finding)
-                raise WrongResult(f"step {step}: {finding.verdict} of {who}: {finding}")
+        self._report_findings(step, quorum, comparison.ruling.findings)
+        for finding in comparison.ruling.findings:
+            if finding.lasts and quorum.rank in finding.groups:
+                raise WrongResult(f"step {step}: {finding.verdict}: {finding.describe(quorum)}")
         return any(quorum.rank in d.groups for d in comparison.differences)
 
     def _hashes_due(self, step: int, update: int) -> bool:
@@ -196,7 +192,7 @@ class NumericGuards:
         return bool(self._hash_interval) and not update and (step - 1) % self._hash_interval == 0
 
     def _rerun_columns(self, quorum: Quorum) -> slice:
-        count = self.rerun.columns(quorum.participants) if self.rerun else 0
+        count = self.rerun.columns(quorum.participants)
         return slice(self._added_end, self._added_end + count)
 
     def _report_findings(self, step: int, quorum: Quorum, findings: Sequence[RerunFinding]) -> None:
@@ -204,7 +200,10 @@ class NumericGuards:
             ev.emit(
                 self._sink(quorum),
                 ev.Fault,
-                cause=str(finding),
+                phase=ev.Symptom.WRONG_SHARE,
+                parts=names(quorum, finding.groups),
+                cause=f"{'one of them ' if len(finding.groups) > 1 else ''}computed {finding.what}",
+                lost_s=round(self.rerun.case.take_lost_s(), 3),
                 step=step,
                 subject=_suspects(quorum, finding),
                 verdict=str(finding.verdict),
@@ -227,4 +226,4 @@ def largest_gradient(model_parts: Sequence[torch.nn.Module], dp: DataParallel) -
 
 
 def _suspects(quorum: Quorum, finding: RerunFinding) -> str:
-    return " or ".join(quorum.replica_names[g] for g in finding.groups)
+    return " or ".join(name for g, name in enumerate(quorum.replica_names) if g in finding.groups)

@@ -15,14 +15,15 @@ once, in every fragment, and a group that is lost takes no committed update with
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass
 
 import torch
 
 from torchtitan_rl_ft.trainer.replica.gradients import BUCKET_BYTES
 from torchtitan_rl_ft.trainer.replica.group import ReplicaGroup
-from torchtitan_rl_ft.trainer.replica.shards import all_finite, local_shard
+from torchtitan_rl_ft.trainer.replica.shards import local_shard
+from torchtitan_rl_ft.trainer.semi_sync.inner_screen import within_reach
 from torchtitan_rl_ft.trainer.semi_sync.outer_optimizer import OuterOptimizer
 from torchtitan_rl_ft.trainer.semi_sync.outer_sum import PendingSum
 
@@ -63,10 +64,12 @@ class FragmentStream:
         base: list[torch.Tensor],
         share: float,
         start_sum: Callable[[torch.Tensor], PendingSum],
+        reach: float,
     ) -> Iterator[int]:
         """Yield the index of each inner step of a window, and sync fragments between them.
 
         The parameters must equal `base` at the start. `share` is this group's weight in the mean.
+        A mean that moves a weight further than `reach` is not merged.
         """
         for shard in self._shards:
             shard.local.add_(shard.offset)
@@ -88,7 +91,10 @@ class FragmentStream:
             yield from range(halfway, due)
             for pending in sums:
                 pending.wait()
-            self._merge_mean(fragment, to_base, flat)
+            means = flat.split([d.numel() for d in to_base])
+            # Healthy groups must stay healthy, so that the end of the window finds the faulty one.
+            if within_reach(means, [base[s.index] for s in fragment], reach):
+                self._merge_mean(fragment, to_base, means)
             yield from range(due, first + self._period)
 
     def exclude_offsets(self, pseudo_gradients: list[torch.Tensor], share: float) -> None:
@@ -117,11 +123,8 @@ class FragmentStream:
             shard.offset.zero_()
 
     def _merge_mean(
-        self, fragment: list[_Shard], to_base: list[torch.Tensor], flat: torch.Tensor
+        self, fragment: list[_Shard], to_base: list[torch.Tensor], means: Sequence[torch.Tensor]
     ) -> None:
-        if not all_finite([flat]):
-            return  # healthy groups stay finite, so the end of the window finds the faulty one
-        means = flat.split([d.numel() for d in to_base])
         for shard, distance, mean in zip(fragment, to_base, means, strict=True):
             change = self._outer.preview(shard.parameter, mean.view_as(distance))
             self._merge(shard, distance.add_(change))

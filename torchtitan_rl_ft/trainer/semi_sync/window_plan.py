@@ -19,10 +19,15 @@ from torchtitan_rl_ft.trainer.step.coverage import StepClaim
 RETRIES = coverage.Entry.BATCH_HASH + 1
 HEAD = RETRIES + 1
 """A status vector has the claim's slots, the number of groups that have already started this
-window, non-finite flags [P], and masks of trained samples [P, N]."""
+window, non-finite flags [P], and a mark for each sample [P, N]."""
+
+DONE, DOUBTED = 1, 2
 
 UNEVEN = 1.15
 """How far a run of samples may exceed the mean number of tokens."""
+
+Doubts = tuple[tuple[int, np.ndarray], ...]
+"""Groups that left out an implausible inner step, each with its samples (inner_screen.py)."""
 
 
 @dataclass(frozen=True)
@@ -32,6 +37,7 @@ class WindowStatus:
     done: np.ndarray  # bool [P, N]
     non_finite: np.ndarray  # bool [P]: its numbers were not finite in this window
     retry: bool = False  # some group has worked on this window before, or knows of a slow one
+    doubts: Doubts = ()
 
 
 def status_size(n_samples: int, participants: int) -> int:
@@ -47,6 +53,7 @@ def status_vector(
     non_finite: bool,
     leader: bool,
     retry: bool = False,
+    doubted: np.ndarray | None = None,
 ) -> torch.Tensor:
     """This rank's status. Only the group's `leader` fills it in. `done` is bool [N]."""
     vector = np.zeros(status_size(claim.n_samples, participants))
@@ -55,7 +62,9 @@ def status_vector(
         vector[RETRIES] = float(retry)
         vector[HEAD + rank] = float(non_finite)
         masks = vector[HEAD + participants :].reshape(participants, claim.n_samples)
-        masks[rank] = done
+        masks[rank] = DONE * done
+        if doubted is not None:
+            masks[rank, doubted] += DOUBTED
     return torch.from_numpy(vector)
 
 
@@ -63,8 +72,10 @@ def read_status(total: torch.Tensor, claim: StepClaim, participants: int) -> Win
     """Raises CoverageError unless `participants` groups made the same claim."""
     v = total.cpu().numpy()
     coverage.require_same_claim(v, claim, participants)
-    masks = v[HEAD + participants :].reshape(participants, claim.n_samples)
-    return WindowStatus(masks > 0, v[HEAD : HEAD + participants] > 0, bool(v[RETRIES]))
+    marks = v[HEAD + participants :].reshape(participants, claim.n_samples).astype(np.int64)
+    doubts = tuple((g, np.flatnonzero(row)) for g, row in enumerate(marks & DOUBTED) if row.any())
+    non_finite = v[HEAD : HEAD + participants] > 0
+    return WindowStatus(marks & DONE > 0, non_finite, bool(v[RETRIES]), doubts)
 
 
 @dataclass(frozen=True)
@@ -74,6 +85,7 @@ class Plan:
     keeps: np.ndarray  # bool [P]: whether the group keeps its earlier inner steps
     owner: np.ndarray  # int [N]: the group that trains the sample next; -1 if it is done
     retry: bool = False
+    doubts: Doubts = ()
 
     def workers(self) -> list[int]:
         """Ranks of the groups that have something to do."""
@@ -100,7 +112,7 @@ def plan(status: WindowStatus, lengths: np.ndarray) -> Plan:
     owner = np.full(n, -1, dtype=np.int64)
     left = np.flatnonzero(~taken)
     owner[left] = workers[_split(lengths[left], len(workers))]
-    return Plan(keeps, owner, status.retry)
+    return Plan(keeps, owner, status.retry, status.doubts)
 
 
 def inner_batches(

@@ -20,18 +20,21 @@ import logging
 import math
 import time
 from collections.abc import Callable
+from typing import NamedTuple
 
 import numpy as np
 import torch
 
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.trainer.group_link import GroupLink
-from torchtitan_rl_ft.trainer.guards.rerun import fingerprint
+from torchtitan_rl_ft.trainer.guards.fingerprints import fingerprint
+from torchtitan_rl_ft.trainer.guards.numeric import Comparison
+from torchtitan_rl_ft.trainer.guards.rerun import Ruling, in_words, names
 from torchtitan_rl_ft.trainer.replica.gradients import local_gradients, sum_over_groups
 from torchtitan_rl_ft.trainer.replica.group import Quorum
-from torchtitan_rl_ft.trainer.replica.shards import all_finite
 from torchtitan_rl_ft.trainer.semi_sync import window_plan
 from torchtitan_rl_ft.trainer.semi_sync.fragment_stream import FragmentStream, fragment_stream
+from torchtitan_rl_ft.trainer.semi_sync.inner_screen import InnerScreen, within_reach
 from torchtitan_rl_ft.trainer.semi_sync.outer_optimizer import OuterOptimizer
 from torchtitan_rl_ft.trainer.semi_sync.outer_sum import PendingSum, start_sum
 from torchtitan_rl_ft.trainer.semi_sync.window_plan import Plan
@@ -44,6 +47,14 @@ from torchtitan_rl_ft.version import Version
 logger = logging.getLogger(__name__)
 
 PEERS_LOST = "another rank of this group lost its peers"
+REACH = 100  # step sizes in one inner step; momentum and Adam can exceed one, but not by this much
+
+
+class _Pass(NamedTuple):
+    norm: float  # before clipping; infinite if the loss or a gradient is not finite on any rank
+    loss: float  # in the batch's weights
+    stats: torch.Tensor
+    logprobs: np.ndarray | None
 
 
 class WindowAttempt:
@@ -55,11 +66,14 @@ class WindowAttempt:
         outer: OuterOptimizer,
         inner_update: Callable[[], None],
         optimizer_tensors: Callable[[], list[torch.Tensor]],
+        step_size: Callable[[], float],
     ) -> None:
-        """`inner_update` steps the inner optimizer, and `optimizer_tensors` returns its state."""
+        """`inner_update` steps the inner optimizer, and `optimizer_tensors` returns its state.
+        `step_size` returns about how far it can move one weight."""
         self._attempt, self._group, self._config = attempt, attempt.group, attempt.group.config
         self._link, self._outer = link, outer
-        self._inner_update = inner_update
+        self._inner_update, self._step_size = inner_update, step_size
+        self._screen = InnerScreen(attempt.guards.rerun)
         self._window = WindowWork(attempt.parameters, optimizer_tensors)
         self._stream = fragment_stream(attempt.parameters, outer, self._config)
         self._started_window: object = None  # the last window in which this group began to train
@@ -73,6 +87,8 @@ class WindowAttempt:
             # There was no peer to heal from. At step 0, torchft would prefer an older state.
             self._group.set_step(work.claim.version.step)
         self._heal_requested = False
+        if self._screen.window != _key(work):
+            self._screen = InnerScreen(self._attempt.guards.rerun, _key(work))
         self._window.open(_key(work), work.batch.n_samples, work.claim.n_logprobs)
         try:
             result = self._train(work)
@@ -118,6 +134,9 @@ class WindowAttempt:
         plan, cause = self._agree_on_plan(work)
         if plan is None:
             return self._attempt.vote(Result(cause=cause))
+        for suspect, samples in plan.doubts:
+            if (result := self._arbitrate(work, suspect, samples)).cause:
+                return self._attempt.vote(result)
         self._repeats, self._started_window = self._started_window == _key(work), _key(work)
         if not plan.keeps[work.rank]:
             logger.warning(
@@ -134,26 +153,25 @@ class WindowAttempt:
             if not plan.retry:
                 return self._train_streamed(self._stream, work, plan, batches)
             self._stream.reset()
-        non_finite = ""
         for samples in batches:
-            non_finite = self._inner_step(work, samples) or non_finite
-        return self._sync(work, plan, non_finite)
+            self._inner_step(work, samples)
+        return self._sync(work, plan)
 
     def _train_streamed(
         self, stream: FragmentStream, work: Work, plan: Plan, batches: list[np.ndarray]
     ) -> Result:
         """A group with fewer batches than inner steps still takes part in every fragment's sync."""
         share = sum(map(len, batches)) / work.claim.n_samples
-        non_finite, started_s = "", time.monotonic()
-        for i in stream.steps(self._window.base(), share, functools.partial(self._start_sum, work)):
+        started_s, start = time.monotonic(), functools.partial(self._start_sum, work)
+        for i in stream.steps(self._window.base(), share, start, self._reach()):
             if not self._link.all_agree(self._group.errored() is None):
                 result = self._attempt.vote(Result(cause=self._attempt.failure() or PEERS_LOST))
                 break
             if i < len(batches):
-                non_finite = self._inner_step(work, batches[i]) or non_finite
+                self._inner_step(work, batches[i])
             self._attempt.phases.enter("reduce")
         else:
-            result = self._sync(work, plan, non_finite)
+            result = self._sync(work, plan)
         if not result.committed:
             self._group.find_slow(work.quorum, started_s)
             logger.warning("the streamed window was refused; restarting it from its base")
@@ -171,6 +189,7 @@ class WindowAttempt:
             done=self._window.totals.done,
             non_finite=self._non_finite_window == _key(work),
             retry=self._started_window == _key(work) or slow_peer,
+            doubted=self._screen.doubted,
             leader=self._attempt.dp.is_leader,
         )
         total = self._attempt.sum_over_ranks(vector)
@@ -185,48 +204,93 @@ class WindowAttempt:
             return None, cause or PEERS_LOST
         return window_plan.plan(status, work.batch.lengths()), ""
 
-    def _inner_step(self, work: Work, samples: np.ndarray) -> str:
-        """Train on `samples`. If the loss or gradients are not finite, change nothing and return a
-        description; the samples then remain to be trained."""
-        attempt, totals, batch = self._attempt, self._window.totals, work.batch
-        weight = float(_sum_by_sample(batch, batch.arrays["weights"])[samples].sum())
-        if weight > 0:  # otherwise all their tokens are masked
-            attempt.model.seed_step(totals.inner_steps)
-            attempt.model.discard()
-            attempt.phases.enter("forward_backward")
-            # Weights that sum to 1 give the gradient the same scale as in synchronous training.
-            arrays = {**batch.arrays, "weights": batch.arrays["weights"] / weight}
-            views = work.views(samples, attempt.dp.degree)
-            loss, logprobs = attempt.accumulate(dataclasses.replace(batch, arrays=arrays), views)
-            stats = attempt.loss.take_stats()
-            assert stats is not None
-            norm = float(attempt.model.clip_grad_norm())
-            if not self._link.all_agree(math.isfinite(loss) and math.isfinite(norm)):
-                attempt.model.discard()
-                return f"an inner step's loss ({loss}) or gradients (norm {norm}) are not finite"
+    def _arbitrate(self, work: Work, suspect: int, samples: np.ndarray) -> Result:
+        """All groups compute the gradient of a suspect's `samples` from the base."""
+        attempt = self._attempt
+        self._window.stash()
+        try:
+            norm = self._pass(work, samples, inner_step=0).norm
+        finally:
+            self._window.open(_key(work), work.batch.n_samples, work.claim.n_logprobs)
+        attempt.model.discard()
+        attempt.phases.enter("reduce")
+        vector = torch.zeros(work.quorum.participants + 1, dtype=torch.float64)
+        if attempt.dp.is_leader:
+            vector[work.rank] = norm
+            vector[-1] = self._screen.doubted_norm if work.rank == suspect else 0.0
+        with self._group.around_sum(work.quorum, last=False):
+            *norms, seen = attempt.sum_over_ranks(vector).tolist()
+        if not self._link.all_agree(self._group.errored() is None):
+            return Result(cause=attempt.failure() or PEERS_LOST)
+        ruling = self._screen.judge(work.quorum, suspect, seen, norms)
+        return Result(cause=ruling.dispute, comparison=Comparison(ruling=ruling))
+
+    def _pass(self, work: Work, samples: np.ndarray, inner_step: int) -> _Pass:
+        """Leave the clipped gradient of `samples` in the parameters."""
+        attempt, batch, weight = self._attempt, work.batch, _weight(work.batch, samples)
+        attempt.model.seed_step(inner_step)
+        attempt.model.discard()
+        attempt.phases.enter("forward_backward")
+        # Weights that sum to 1 give the gradient the same scale as in synchronous training.
+        arrays = {**batch.arrays, "weights": batch.arrays["weights"] / weight}
+        views = work.views(samples, attempt.dp.degree)
+        loss, logprobs = attempt.accumulate(dataclasses.replace(batch, arrays=arrays), views)
+        stats = attempt.loss.take_stats()
+        assert stats is not None
+        norm = float(attempt.model.clip_grad_norm())
+        norm = max(self._link.gather(norm if math.isfinite(loss + norm) else math.inf))
+        return _Pass(norm, loss * weight, stats.cpu(), logprobs)
+
+    def _inner_step(self, work: Work, samples: np.ndarray) -> None:
+        """Train on `samples`. If the result is implausible, change nothing; the samples then remain
+        to be trained."""
+        totals, passes = self._window.totals, []
+
+        def compute() -> float:
+            passes.append(self._pass(work, samples, totals.inner_steps))
+            return passes[-1].norm
+
+        if _weight(work.batch, samples) > 0:  # otherwise all their tokens are masked
+            if not self._screen.admits(samples, compute):
+                self._attempt.model.discard()
+                return
             self._inner_update()
-            totals.loss += loss * weight
-            totals.stats += stats.cpu()
+            _, loss, stats, logprobs = passes[-1]
+            totals.loss += loss
+            totals.stats += stats
             if totals.logprobs is not None and logprobs is not None:
                 totals.logprobs += logprobs
         totals.done[samples] = True
         totals.inner_steps += 1
-        return ""
 
-    def _sync(self, work: Work, plan: Plan, non_finite: str) -> Result:
+    def _sync(self, work: Work, plan: Plan) -> Result:
         """The outer sync: all-reduce, proof and vote."""
-        if not self._link.all_agree(all_finite(self._attempt.parameters)):
-            non_finite = "parameters are not finite after the inner steps"
+        attempt, screen, rerun = self._attempt, self._screen, self._attempt.guards.rerun
+        left_out, what = screen.doubted_norm, ""
+        if not self._link.all_agree(self._write_pseudo_gradients(work)):
+            left_out, what = math.inf, "parameters that are not finite or have moved too far"
+            screen.discarded(left_out)
+        if what or (math.isfinite(left_out) and rerun.scale.is_absurd(left_out)):
             self._window.discard()
-        vector, diverged = self._all_reduce(work, non_finite=bool(non_finite))
-        # The samples of a non-finite inner step are missing from the proof, so report that first.
-        cause = ""
-        if diverged.any():
-            cause = f"{int(diverged.sum())} group(s): {non_finite or 'numbers are not finite'}"
-        result = self._attempt.vote(self._attempt.check(work, vector, clip=False, non_finite=cause))
-        # `numeric` implies that the sums succeeded on this rank. Rank 0 decides for its group.
+        rerun.inner = screen.account()
+        vector, norms = self._all_reduce(work, left_out)
+        # The samples of an inner step that was left out are missing from the proof.
+        failed, diverged, cause = np.flatnonzero(norms).tolist(), np.isinf(norms), ""
+        if failed:
+            cause = f"{len(failed)} group(s): inner steps gave {what or in_words(norms.max())}"
+        result = attempt.check(work, vector, clip=False, non_finite=cause)
+        if result.comparison.ruling.findings:
+            screen.reported()
+        # `numeric` implies that the sums succeeded on all ranks of this group.
+        if result.numeric and failed:
+            result = dataclasses.replace(result, numeric=bool(diverged.any()))
+            if screen.is_news(names(work.quorum, failed)) or not result.numeric:
+                rerun.case.suspect()
+                comparison = Comparison(ruling=Ruling(dispute=cause))
+                result = dataclasses.replace(result, comparison=comparison)
+        result = attempt.vote(result)
         peers_finite = any(not diverged[r] for r in plan.workers() if r != work.rank)
-        if self._link.ask(lambda: result.numeric and bool(diverged[work.rank]) and peers_finite):
+        if result.numeric and diverged[work.rank] and peers_finite:
             # Suspect the machine before the samples: heal, and leave this window to the peers.
             logger.warning("only this group's numbers are not finite; healing it from a peer")
             self._non_finite_window, self._heal_requested = _key(work), True
@@ -234,19 +298,29 @@ class WindowAttempt:
             self._group.set_step(0)
         return result
 
-    def _all_reduce(self, work: Work, *, non_finite: bool) -> tuple[torch.Tensor, torch.Tensor]:
+    def _write_pseudo_gradients(self, work: Work) -> bool:
+        """Leave this group's contribution in the gradients. Returns whether it is plausible."""
+        self._attempt.phases.enter("reduce")
+        self._attempt.model.discard()
+        gradients = local_gradients(self._attempt.parameters)
+        # The shares of all groups sum to 1, or else the proof fails.
+        share = float(self._window.totals.done.sum()) / work.claim.n_samples
+        self._window.write_pseudo_gradients(gradients, share)
+        if self._stream is not None:
+            self._stream.exclude_offsets(gradients, share)
+        return within_reach(gradients, self._window.base(), self._reach(), share)
+
+    def _reach(self) -> float:
+        """How far the inner steps of this window can have moved a weight."""
+        steps = max(self._config.sync_steps, self._window.totals.inner_steps)
+        screens = self._attempt.guards.rerun.scale.factor
+        return REACH * steps * self._step_size() if screens else math.inf
+
+    def _all_reduce(self, work: Work, left_out: float) -> tuple[torch.Tensor, np.ndarray]:
         """Leave the mean pseudo-gradient in the gradients. Returns the summed coverage vector, and
-        for each group whether its numbers are not finite."""
+        each group's `left_out`: the norm of a result that it did not apply, or 0."""
         attempt, totals, leader = self._attempt, self._window.totals, self._attempt.dp.is_leader
-        attempt.phases.enter("reduce")
-        attempt.model.discard()
         gradients = local_gradients(attempt.parameters)
-        if not non_finite:
-            # The shares of all groups sum to 1, or else the proof fails.
-            share = float(totals.done.sum()) / work.claim.n_samples
-            self._window.write_pseudo_gradients(gradients, share)
-            if self._stream is not None:
-                self._stream.exclude_offsets(gradients, share)
         own = fingerprint(totals.loss, gradients, with_total=False)
         # A slow group that has kept its work is on time for the retry, and still slow.
         with self._group.around_sum(work.quorum, last=not self._repeats):
@@ -259,16 +333,16 @@ class WindowAttempt:
             rank=work.rank,
             nonce=work.nonce,
             leader=leader,
-            nonfinite=non_finite,
+            nonfinite=math.isinf(left_out),
             loss=totals.loss,
             stats=totals.stats,
             logprobs=totals.logprobs,
-            row=attempt.guards.table_row(work.step, work.quorum, own, {}),
+            row=attempt.table_row(work, own, {}),
         )
         flags = torch.zeros(work.quorum.participants, dtype=torch.float64)
-        flags[work.rank] = float(non_finite and leader)
+        flags[work.rank] = left_out if leader else 0.0
         total = attempt.sum_over_ranks(torch.cat([vector, flags]))
-        return total[: len(vector)], total[len(vector) :] > 0
+        return total[: len(vector)], total[len(vector) :].numpy()
 
     def _start_sum(self, work: Work, flat: torch.Tensor) -> PendingSum:
         quantize = self._config.should_quantize
@@ -279,7 +353,7 @@ def _key(work: Work) -> tuple[Version, str]:
     return work.claim.version, work.claim.digest
 
 
-def _sum_by_sample(batch: SealedBatch, values: np.ndarray) -> np.ndarray:
-    """`values` [T] summed over each sample, [N]."""
-    samples = np.split(values, batch.arrays["sample_offsets"][1:])[:-1]
-    return np.array([sample.sum(dtype=np.float64) for sample in samples])
+def _weight(batch: SealedBatch, samples: np.ndarray) -> float:
+    """The sum of the loss weights of `samples`."""
+    weights, at = batch.arrays["weights"], batch.arrays["sample_offsets"]
+    return float(np.sum([weights[at[i] : at[i + 1]].sum(dtype=np.float64) for i in samples]))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Protocol
 
@@ -13,8 +13,8 @@ import torch
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.views import prefix_views
 from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.guards.fingerprints import Fingerprint, fingerprint, squared_norm
 from torchtitan_rl_ft.trainer.guards.numeric import Comparison, NumericGuards
-from torchtitan_rl_ft.trainer.guards.rerun import Fingerprint, fingerprint
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.rows import OLD_LOGPROB, WEIGHT, MicroBatch
@@ -125,12 +125,14 @@ class Attempt:
     loss of the other group then changes no bit, at the cost of a second copy of the gradients."""
 
     keeps_gradients: bool = False
+    before_sum: Callable[[], None] = lambda: None
     _unsummed: Computed | None = None  # of this attempt, if its sum failed before any result
     _refused: tuple[Work, Computed | None] | None = None  # the previous attempt (shares.py)
 
     def plan(
         self, version: Version, batch: SealedBatch, digest: str, quorum: Quorum, nonce: int
     ) -> Work:
+        self.guards.rerun.begin((version, batch.batch_id, digest), quorum)
         table = self.guards.table_shape(quorum)
         claim = StepClaim(version, digest, batch.n_samples, self._n_logprobs(batch), table)
         config = self.loss.config
@@ -149,8 +151,9 @@ class Attempt:
         self.phases.enter("forward_backward")
         reruns = {}
         for rank in self.guards.shares_to_rerun(work.step, work.quorum, work.update.index):
-            _, loss, _ = self._compute(work, self._shares(work, rank))
-            reruns[rank] = fingerprint(loss, local_gradients(self.parameters), with_total=True)
+            shares = self._shares(work, rank)
+            _, loss, _ = self._compute(work, shares)
+            reruns[rank] = self._fingerprint(loss, shares)
             self.loss.take_stats()
             self.model.discard()
             self.model.seed_step(work.update.index)
@@ -170,8 +173,9 @@ class Attempt:
 
     def all_reduce(self, work: Work, local: Local) -> torch.Tensor:
         """Sum the gradients over all groups, in place. Returns the sum of the coverage vectors."""
+        self.before_sum()
         gradients = local_gradients(self.parameters)
-        own = fingerprint(local.loss, gradients, with_total=self.guards.rerun is not None)
+        own = self._fingerprint(local.loss, local.shares)
         self.phases.enter("reduce")
         summed, stats = True, self.loss.take_stats()
         if work.quorum.participants > 1:
@@ -190,9 +194,17 @@ class Attempt:
             loss=local.loss,
             stats=stats,
             logprobs=local.logprobs,
-            row=self.guards.table_row(work.step, work.quorum, own, local.reruns, work.update.index),
+            row=self.table_row(work, own, local.reruns),
         )
         return self.sum_over_ranks(vector)
+
+    def table_row(
+        self, work: Work, own: Fingerprint, reruns: dict[int, Fingerprint]
+    ) -> tuple[int, np.ndarray]:
+        """This rank's row of the guards' table, once the gradients hold the sum over groups."""
+        alone = work.quorum.participants == 1
+        square = own.square if alone else squared_norm(local_gradients(self.parameters))
+        return self.guards.table_row(work.step, work.quorum, own, reruns, work.update.index, square)
 
     def check(
         self, work: Work, totals: torch.Tensor, *, clip: bool = True, non_finite: str = ""
@@ -205,7 +217,7 @@ class Attempt:
         # A collective inside the group: a rank whose all-reduce has failed must join it too.
         failed = self.group.errored() is not None
         norm = float(self.model.clip_grad_norm(None if clip and not failed else math.inf))
-        if failed:
+        if not self.guards.rerun.link.all_agree(not failed):  # all ranks judge, or none
             return Result()
         if non_finite:
             return Result(cause=non_finite, numeric=True)
@@ -234,9 +246,9 @@ class Attempt:
     def keep(self, work: Work, link: GroupLink) -> None:
         """Remember a refused attempt, before its gradients are dropped. Collective over the group.
 
-        Nothing is kept with recomputation, which compares the groups' even shares.
+        Nothing is kept with `recovery.rerun_mode`, which compares the groups' even shares.
         """
-        if not self.keeps_gradients or self.guards.rerun is not None:
+        if not self.keeps_gradients or self.guards.rerun.mode != "disabled":
             return
         kept = self._unsummed if link.all_agree(self._unsummed is not None) else None
         if kept is not None:
@@ -305,6 +317,14 @@ class Attempt:
             if logprobs is not None:
                 logprobs += more_logprobs
         return np.concatenate([share[self.dp.rank] for share in shares]), loss, logprobs
+
+    def _fingerprint(self, loss: float, shares: list[Views]) -> Fingerprint:
+        return fingerprint(
+            loss,
+            local_gradients(self.parameters),
+            with_total=self.guards.rerun.validates,
+            samples=np.concatenate([share[self.dp.rank] for share in shares]),
+        )
 
     def _reuse(self, share: Views) -> tuple[float, np.ndarray | None] | None:
         """Stands in for `accumulate` if the refused attempt has computed this share."""

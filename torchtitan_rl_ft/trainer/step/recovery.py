@@ -31,6 +31,7 @@ from torchtitan_rl_ft.trainer.train_state import TrainState
 logger = logging.getLogger(__name__)
 
 SLOW_HEAL_S = 1.0  # a shorter transfer gets no warning, whatever its share of the heal
+FREE_REFUSALS = 16  # of one batch, for second computations; more than any verdict needs
 
 
 @dataclass(kw_only=True)
@@ -46,8 +47,9 @@ class Recovery:
     phases: PhaseClock
     events: EventSink
     flight: FlightRecord | None = None
-    _last_refusal: tuple[int, list[str]] | None = None  # its step and members
-    _refusals: int = 0  # in a row, with that step and those members
+    _last_refusal: tuple[int, int, list[str]] | None = None  # its step, batch and members
+    _refusals: int = 0  # in a row, with those three
+    _free_refusals: int = 0  # likewise
     _refused_members: list[str] = field(default_factory=list)  # until the next quorum
     _joined: bool = False  # this process has been in a quorum
 
@@ -136,10 +138,21 @@ class Recovery:
         corrupt = self.guards.on_refusal(work.step, work.quorum, result.comparison)
         if not self.link.all_agree(not corrupt):  # one corrupt rank heals its whole group
             self.request_heal()
+        if pause_s := result.comparison.ruling.pause_s:
+            time.sleep(pause_s)
+            return
+        # The counts start over when the members change, so that a flapping joiner cannot end
+        # healthy groups. torchft's own counter ignores the members.
+        if (refusal := (work.step, work.batch.batch_id, work.quorum.members)) != self._last_refusal:
+            self._last_refusal, self._refusals, self._free_refusals = refusal, 0, 0
+        if result.comparison.arbitrating and self._free_refusals < FREE_REFUSALS:
+            self._free_refusals += 1
+            return
         if self.link.ask(lambda: result.numeric):
             action = self.ledger.report_non_finite(work.step, work.batch.batch_id, result.cause)
             if action == "stop":
                 raise NumericStop(f"step {work.step}: {result.cause}")
+            return  # the ledger counts these
         self._count_refusal(work.step, work.quorum.members, result.cause)
 
     def dead_groups(self) -> set[int]:
@@ -150,10 +163,7 @@ class Recovery:
             return set()
 
     def _count_refusal(self, step: int, members: list[str], cause: str) -> None:
-        # The count starts over when the members change, so that a flapping joiner cannot end
-        # healthy groups. torchft's own counter ignores the members.
-        self._refusals = self._refusals + 1 if (step, members) == self._last_refusal else 1
-        self._last_refusal = step, members
+        self._refusals += 1
         if self._refusals > (limit := self.group.config.max_commit_retries):
             raise TooManyRefusals(
                 f"step {step} was refused {self._refusals} times by the same {len(members)} "

@@ -135,12 +135,9 @@ def _combined(parts: list[Work], results: list[Result]) -> Result:
 
 def _with_findings(result: Result, results: list[Result]) -> Result:
     """`result` with what the numeric guards found in all of `results`."""
-    comparison = replace(
-        result.comparison,
-        findings=[finding for r in results for finding in r.comparison.findings],
-        rerun_difference=max(r.comparison.rerun_difference for r in results),
-    )
-    return replace(result, comparison=comparison)
+    findings = [finding for r in results for finding in r.comparison.ruling.findings]
+    ruling = replace(result.comparison.ruling, findings=findings)
+    return replace(result, comparison=replace(result.comparison, ruling=ruling))
 
 
 @torch.no_grad()

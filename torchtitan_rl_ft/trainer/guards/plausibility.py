@@ -1,0 +1,61 @@
+"""How large a gradient may be before it is computed again. A size alone convicts nobody."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from statistics import median_low
+
+NOISE = 1e-4
+"""A smaller norm says nothing about the next one: its samples had no advantage."""
+
+ORDINARY = 1.0, 100.0
+"""Without a history, the usual norm is taken from the peers, within this range."""
+
+DECAY = 0.99  # per step with a gradient
+ABSURD = 1000.0  # times the limit
+
+
+@dataclass
+class Scale:
+    """The usual gradient norm of a share: a maximum over the committed steps that slowly decays.
+
+    Peers alone are poor evidence, because sparse rewards leave many shares without a gradient.
+    """
+
+    factor: float  # 0: every finite norm is plausible
+    usual: float = 0.0  # 0: no history
+    _outlier: float = 0.0  # the previous step's largest norm, if it was beyond the limit
+
+    def limit(self, norms: Sequence[float] = ()) -> float:
+        """Norms below this are plausible. `norms` are those of all shares, if they are known."""
+        return self.factor * self._reference(norms) if self.factor else math.inf
+
+    def is_absurd(self, norm: float) -> bool:
+        """Whether `norm` is far beyond both this job's history and that of any ordinary job."""
+        return norm >= ABSURD * max(self.limit(), ABSURD)
+
+    def learn(self, norms: Sequence[float]) -> None:
+        """Take in a committed step. One outlier changes nothing, and two in a row set the level."""
+        largest, reference = max(norms, default=0.0), self._reference(norms)
+        if not NOISE < largest < math.inf:
+            return
+        if largest >= self.limit(norms):
+            self.usual, self._outlier = min(largest, self._outlier) or self.usual, largest
+        else:
+            self.usual = max(largest, DECAY * reference) if self.usual else min(largest, reference)
+            self._outlier = 0.0
+
+    def _reference(self, norms: Sequence[float]) -> float:
+        low, high = ORDINARY
+        peers = median_low([n for n in norms if n > NOISE] or [math.inf])
+        # The peers also overrule a history that outliers have raised.
+        return min(self.usual, max(high, peers)) if self.usual else min(high, max(low, peers))
+
+
+def sum_is_plausible(norm: float, shares: Sequence[float]) -> bool:
+    """The triangle inequality for the norm of a sum, with a factor of two for rounding."""
+    largest, bound = max(shares), sum(shares)
+    may_overflow = bound > 1e18
+    return may_overflow or largest / 2 - (bound - largest) - NOISE <= norm <= 2 * bound + NOISE
