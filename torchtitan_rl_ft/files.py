@@ -13,6 +13,8 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import IO, Any
 
+from torchtitan_rl_ft.storage.pause import patiently
+
 NO_LOCKS = (errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK)
 
 _AT_FDCWD, _RENAME_EXCHANGE = -100, 2
@@ -21,13 +23,17 @@ _AT_FDCWD, _RENAME_EXCHANGE = -100, 2
 def read_if_exists(path: Path) -> bytes | None:
     """Raises OSError for a file that exists and cannot be read."""
     try:
-        return path.read_bytes()
+        return patiently(path, path.read_bytes)
     except FileNotFoundError:
         return None
 
 
 def write_atomic(path: Path, data: bytes) -> None:
     """Replace `path` by `data`: a reader sees the old or the new bytes, also after a crash."""
+    patiently(path, lambda: _write_atomic(path, data))
+
+
+def _write_atomic(path: Path, data: bytes) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     fd, temp = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
     try:
@@ -96,10 +102,12 @@ def replacing_folder(target: Path, *, first_wins: bool = False) -> Generator[Pat
     """Yield an empty folder that replaces `target` if the block succeeds. Unlike `atomic_folder`
     it takes no lock, so a frozen replica group cannot block the next one. With `first_wins`, a
     `target` that exists by then stays. Raises OSError."""
-    target.parent.mkdir(parents=True, exist_ok=True)
-    temp = Path(tempfile.mkdtemp(dir=target.parent, prefix=f".{target.name}."))
-    try:
-        yield temp
+
+    def create() -> Path:
+        target.parent.mkdir(parents=True, exist_ok=True)
+        return Path(tempfile.mkdtemp(dir=target.parent, prefix=f".{target.name}."))
+
+    def replace() -> None:
         temp.chmod(0o755)
         fsync_dir(temp)
         if target.exists() and not first_wins:
@@ -109,7 +117,12 @@ def replacing_folder(target: Path, *, first_wins: bool = False) -> Generator[Pat
         except OSError:
             if not (first_wins and target.exists()):
                 raise
-        fsync_dir(target.parent)
+
+    temp = patiently(target, create)
+    try:
+        yield temp
+        patiently(target, replace)
+        patiently(target, lambda: fsync_dir(target.parent))
     finally:
         shutil.rmtree(temp, ignore_errors=True)
 

@@ -37,6 +37,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.storage.errors import unless_storage_fails
+from torchtitan_rl_ft.storage.pause import patiently
 
 SECRET_ENV = "TORCHTITAN_RL_FT_TOKEN"
 RUN_ENV = "TORCHTITAN_RL_FT_RUN"
@@ -232,15 +234,16 @@ class RunFolder:
         write_atomic(path, json.dumps(asdict(address), indent=1).encode())
 
     def unregister(self, name: str) -> None:
-        self._role_file(name).unlink(missing_ok=True)
+        with unless_storage_fails():  # readers see that its process has ended
+            self._role_file(name).unlink(missing_ok=True)
 
     def role(self, name: str) -> RoleAddress | None:
         """The registered address of `name`, dead or alive. None if it has not registered, or if its
         file is damaged or comes from another version."""
-        try:
-            return RoleAddress(**json.loads(self._role_file(name).read_bytes()))
-        except (FileNotFoundError, ValueError, TypeError):
-            return None
+        path = self._role_file(name)
+        with contextlib.suppress(FileNotFoundError, ValueError, TypeError), unless_storage_fails():
+            return RoleAddress(**json.loads(patiently(path, path.read_bytes)))
+        return None
 
     def role_url(self, name: str) -> str | None:
         """The URL that `name` registered last, if any."""
@@ -283,7 +286,8 @@ class RunFolder:
             ) from None
 
     def forget_secret(self) -> None:
-        self._secret_file().unlink(missing_ok=True)
+        with unless_storage_fails():
+            self._secret_file().unlink(missing_ok=True)
 
     def set_secret(self, secret: str) -> None:
         """Reuse the secret of an earlier run, and store it for roles that are started by hand."""

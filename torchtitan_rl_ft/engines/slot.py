@@ -21,6 +21,7 @@ from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, Process
 from torchtitan_rl_ft.supervisor.process import ROOM_RETRY_S, SupervisedProcess
 from torchtitan_rl_ft.supervisor.restarts import RestartPolicy, Retry
@@ -262,6 +263,9 @@ class Slot(SupervisedProcess):
         self._refused = engine.process.returncode == ExitCode.CONFIG and not self.was_ready
         self._excused = engine.evicted or engine.incident.excused
         self._served |= engine.has_served
+        if pause.excuses_failure():
+            self._refused, self._excused = False, True
+            return reason
         if engine.has_served or (engine.up.is_set() and not engine.install_failures):
             self._futile_starts = 0
         elif engine.incident.fatal:

@@ -12,7 +12,6 @@ import json
 import logging
 import math
 import secrets
-import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,6 +20,7 @@ from typing import Any
 from torchtitan_rl_ft.environments.pool import EnvironmentPool, InstanceLost
 from torchtitan_rl_ft.environments.protocol import Message
 from torchtitan_rl_ft.files import read_if_exists, write_atomic
+from torchtitan_rl_ft.storage.pause import clock
 
 logger = logging.getLogger(__name__)
 
@@ -91,9 +91,9 @@ class Controls:
             return
         old = self._kept.get(operation, [])
         new = [control, *(each for each in old if each.seed != control.seed)][:PER_OPERATION]
-        self._kept[operation], self._added_s[operation] = new, time.monotonic()
-        if len(new) > len(old) or time.monotonic() - self._saved_s > SAVE_INTERVAL_S:
-            self._saved_s = time.monotonic()
+        self._kept[operation], self._added_s[operation] = new, clock()
+        if len(new) > len(old) or clock() - self._saved_s > SAVE_INTERVAL_S:
+            self._saved_s = clock()
             async with self._saving:
                 await asyncio.to_thread(self._save, dict(self._kept))
 

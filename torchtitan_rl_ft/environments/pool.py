@@ -8,7 +8,6 @@ import hashlib
 import logging
 import os
 import shutil
-import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -31,6 +30,7 @@ from torchtitan_rl_ft.plugins.workers.channel import WorkerTimeout
 from torchtitan_rl_ft.plugins.workers.process import Worker, WorkerDied, WorkerRefused, kill
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.run_folder import ProcessId, is_supervised, start_count
+from torchtitan_rl_ft.storage.pause import clock
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
@@ -86,10 +86,10 @@ class Instance:
 
     async def reset(self, row: dict[str, Any], seed: int) -> tuple[list[Message], list[Tool]]:
         """Waits while the environment is busy."""
-        pool, began_s, pause_s = self._pool, time.monotonic(), BUSY_RETRY_S
+        pool, began_s, pause_s = self._pool, clock(), BUSY_RETRY_S
         try:
             while "busy" in (answer := await self._ask("reset", row=row, seed=seed)):
-                if time.monotonic() - max(began_s, pool._progress_s) > self._timeout_s:
+                if clock() - max(began_s, pool._progress_s) > self._timeout_s:
                     raise InstanceLost(
                         f"reset: the environment stayed busy for {self._timeout_s:g} s "
                         f"(environment.timeout_s) while no episode advanced: {answer['busy']}"
@@ -99,7 +99,7 @@ class Instance:
                 pause_s = min(2 * pause_s, MAX_BUSY_RETRY_S)
         finally:
             pool._waiting.pop(self, None)
-        pool._progress_s = time.monotonic()
+        pool._progress_s = clock()
         return answer["messages"], answer["tools"]
 
     async def restore(self, snapshot: str) -> None:
@@ -118,9 +118,9 @@ class Instance:
             request["file"] = str(self._file)
             if self._file in pool._inherited:
                 answer = await self._ask("collect", self._timeout_s + OVERTIME_S, **request)
-        pool._progress_s = time.monotonic()
+        pool._progress_s = clock()
         answer = answer or await self._ask("step", job=pool._job, **request)
-        pool._progress_s = time.monotonic()
+        pool._progress_s = clock()
         for name, failure in answer.pop("calls"):
             pool._count_call(name, failure)
         return Step(**answer)

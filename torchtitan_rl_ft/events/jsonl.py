@@ -12,6 +12,7 @@ from typing import Any, Generic, TypeVar
 
 from torchtitan_rl_ft.events import json_text
 from torchtitan_rl_ft.events.parts import STRIDE, LogPart, parts_of
+from torchtitan_rl_ft.storage import pause
 
 BLOCK_BYTES = 2**17
 """A block is decoded at once, and its events take about 15 times its size."""
@@ -41,13 +42,17 @@ class JsonlTail(Generic[T]):
     ) -> None:
         """`parse` returns None or raises ValueError for a line that it cannot read."""
         self._path, self._parse = path, parse
-        self.offset = self.size() if from_end else offset
+        self.offset = offset
+        if from_end:
+            self.offset = self.size()
         self.unreadable = 0
 
     def size(self) -> int:
         """The offset of the end of the file, or 0 if it does not exist."""
-        last = parts_of(self._path)[-1]
-        return last.base + last.size()
+        with pause.skippable():
+            last = pause.patiently(self._path, lambda: parts_of(self._path)[-1])
+            return last.base + pause.patiently(self._path, last.size)
+        return self.offset
 
     def __iter__(self) -> Iterator[T]:
         """Like `read`, with one block in memory at a time."""
@@ -58,9 +63,10 @@ class JsonlTail(Generic[T]):
 
     def blocks(self, until: int | None = None) -> Iterator[list[T]]:
         """Like `read`, one block of the file at a time, and not past byte `until`."""
-        for block, end in log_blocks(self._path, self.offset, until):
-            self.offset = end
-            yield list(self._values(block))
+        with pause.skippable():
+            for block, end in log_blocks(self._path, self.offset, until):
+                self.offset = end
+                yield list(self._values(block))
 
     def last(self, count: int) -> list[T]:
         """The last `count` values of the file. Reads only its end."""

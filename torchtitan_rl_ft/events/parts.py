@@ -12,20 +12,30 @@ before the part's limit. A writer whose line started later writes it again in th
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import sys
 import threading
+import time
 from pathlib import Path
 from typing import NamedTuple
 
 from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.storage import pause
+from torchtitan_rl_ft.storage.board import Board
+from torchtitan_rl_ft.storage.errors import unless_storage_fails
 
 PART_BYTES = 2**23
 """Part of the format: readers and writers must agree on it."""
 
 STRIDE = 2**44
 """Byte B of part N has the offset N * STRIDE + B in the log. events.jsonl is part 0."""
+
+MAX_WAITING_BYTES = 2**22
+"""A role with this much on the board blocks until the storage works again."""
+
+_PART, _FIRST = "part", "first"  # a line goes to the newest part, and if it lasts, to part 0 too
 
 
 class LogPart(NamedTuple):
@@ -82,29 +92,79 @@ def _start(log: Path, number: int, ahead: int = 0) -> None:
 
 
 class Appender:
-    """Appends lines for the threads of one process. Raises an OSError that names the file."""
+    """Appends lines for the threads of one process. While the storage fails, they wait on the
+    job's board, where they outlive the process. Otherwise raises an OSError that names the file."""
 
     def __init__(self, log: Path) -> None:
-        log.parent.mkdir(parents=True, exist_ok=True)
         self.log, self._lock = log, threading.RLock()
-        self._number = parts_of(log)[-1].number
-        self._fds = {n: _open(part_path(log, n)) for n in {0, self._number}}
+        self._files = pause.patiently(log, lambda: _Files(log))
+        self._newest_waiting: Path | None = None
+        self._waiting_bytes = 0
 
     def append(self, line: bytes, lasting: bool) -> None:
         with self._lock:
-            also_first = lasting and self._number > 0
-            while self._write(self._number, line) >= self._limit():
-                self._advance()
-            if also_first:
-                self._write(0, line)
+            todo = [_PART, _FIRST] if lasting else [_PART]
+            board = pause.board_for(self.log.parent)
+            if board is None:
+                return self._files.append(line, todo)
+            if self._waiting_bytes >= MAX_WAITING_BYTES:
+                pause.wait()
+            if self._newest_waiting is None or not self._newest_waiting.exists():
+                self._newest_waiting, self._waiting_bytes = None, 0
+                if not pause.cause():  # or it would pass the lines of other processes
+                    with unless_storage_fails():
+                        return self._files.append(line, todo)
+            name = f"event.{time.monotonic_ns():020}.{os.getpid()}.{'+'.join(todo)}"
+            self._newest_waiting = board.put(name, line)
+            self._waiting_bytes += max(len(line), 4096)
 
     def close(self) -> None:
         with self._lock:
-            for fd in self._fds.values():
-                os.close(fd)
+            self._files.close()
+
+
+def write_waiting(board: Board, log: Path) -> None:
+    """Move the lines that wait on the board to the log. Raises OSError."""
+    if not (waiting := board.events()):
+        return
+    with contextlib.closing(_Files(log)) as files:
+        for path in waiting:
+            todo = path.suffix[1:].split("+")
+            try:
+                files.append(path.read_bytes(), todo)
+            except OSError:
+                path.rename(path.with_suffix(f".{'+'.join(todo)}"))
+                raise
+            path.unlink()
+
+
+class _Files:
+    """The open files of one writer."""
+
+    def __init__(self, log: Path) -> None:
+        log.parent.mkdir(parents=True, exist_ok=True)
+        self.log, self._number = log, parts_of(log)[-1].number
+        self._fds = {n: _open(part_path(log, n)) for n in {0, self._number}}
+
+    def append(self, line: bytes, todo: list[str]) -> None:
+        """After an error, `todo` has the writes that remain."""
+        also_first = _FIRST in todo and self._number > 0
+        if _PART in todo:
+            while self._write(self._number, line) >= self._limit():
+                self._advance()
+            todo.remove(_PART)
+        if also_first:
+            self._write(0, line)
+
+    def close(self) -> None:
+        while self._fds:
+            with unless_storage_fails():
+                os.close(self._fds.popitem()[1])
 
     def _limit(self) -> int:
-        return PART_BYTES if self._number else parts_of(self.log)[0].limit
+        with unless_storage_fails():
+            return PART_BYTES if self._number else parts_of(self.log)[0].limit
+        return sys.maxsize  # the line is written, and a cut is rare
 
     def _advance(self) -> None:
         number = max(self._number + 1, parts_of(self.log)[-1].number)
@@ -116,13 +176,20 @@ class Appender:
 
     def _write(self, number: int, line: bytes) -> int:
         """Returns the byte at which the line starts."""
-        fd = self._fds[number]
+        path = part_path(self.log, number)
         try:
-            if os.write(fd, line) != len(line):  # the disk has just become full
+            if number not in self._fds:
+                self._fds[number] = _open(path)
+            written = os.write(self._fds[number], line)
+            start = os.lseek(self._fds[number], 0, os.SEEK_CUR) - written
+            if written < len(line):  # the disk has just become full
+                with open(path, "r+b") as file:  # blanks before the next line are valid JSON
+                    os.pwrite(file.fileno(), b" " * written, start)
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-            return os.lseek(fd, 0, os.SEEK_CUR) - len(line)
+            return start
         except OSError as e:
-            raise OSError(e.errno, e.strerror, str(part_path(self.log, number))) from None
+            self.close()  # a stale handle stays stale
+            raise OSError(e.errno, e.strerror, str(path)) from None
 
 
 def _open(path: Path) -> int:

@@ -26,6 +26,7 @@ from torchtitan_rl_ft.export.merging import Factors
 from torchtitan_rl_ft.export.writer import ExportError, write_export
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS, peft_key
+from torchtitan_rl_ft.storage.pause import patiently
 from torchtitan_rl_ft.version import Version
 
 
@@ -48,6 +49,7 @@ def export(run: Path, out: Path, record: Mapping[str, Any]) -> None:
 
 if __name__ == "__main__":
     try:
-        export(Path(sys.argv[1]), Path(sys.argv[2]), json.loads(sys.argv[3]))
+        run, out, record = sys.argv[1:]
+        patiently(out, lambda: export(Path(run), Path(out), json.loads(record)))
     except (ConfigError, ExportError, ModelConfigError, OSError) as e:
         sys.exit(str(e))

@@ -21,6 +21,7 @@ from torchtitan_rl_ft.models.hf_config import (
     read_json,
 )
 from torchtitan_rl_ft.models.served_model import text_config
+from torchtitan_rl_ft.storage.pause import patiently
 from torchtitan_rl_ft.weights.dtype_casts import CastUnknown, cast
 from torchtitan_rl_ft.weights.image import Image
 from torchtitan_rl_ft.weights.tensor_files import has_non_finite
@@ -82,7 +83,7 @@ def export_folder(target: Path, dtype: str, record: Mapping[str, Any]) -> Genera
 def read_record(folder: Path) -> dict[str, Any] | None:
     """The record of the export in `folder`, or None if it holds no export."""
     try:
-        record = json.loads((folder / RECORD_FILE).read_bytes())
+        record = json.loads(patiently(folder, (folder / RECORD_FILE).read_bytes))
     except (OSError, ValueError):
         return None
     return record if isinstance(record, dict) and record.get("written_by") == _WRITER else None

@@ -13,6 +13,7 @@ from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.rollout.starvation import NothingToLearn, RolloutStalled
 from torchtitan_rl_ft.run_folder import RunFolder, start_count
 from torchtitan_rl_ft.session_folder import Owner
+from torchtitan_rl_ft.storage.errors import storage_failure
 from torchtitan_rl_ft.supervisor import fatal
 from torchtitan_rl_ft.supervisor.exits import note_of
 
@@ -23,7 +24,7 @@ def end_job_if_deterministic(folder: RunFolder, error: Exception, step: int) -> 
     """An error is deterministic if its type says so, or if the previous start of the role met
     the same one at the same step. I/O errors may pass, so they are always retried."""
     note = note_of(folder, Owner.from_environment(), ".rollout_error.json")
-    if note is None:
+    if note is None or storage_failure(error):
         return
     message = (
         str(error) if isinstance(error, ConfigError | RolloutStalled) else describe_error(error)

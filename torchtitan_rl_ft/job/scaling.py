@@ -35,6 +35,8 @@ from torchtitan_rl_ft.rpc.client import (
     call,
 )
 from torchtitan_rl_ft.rpc.serving import ScaleRequest
+from torchtitan_rl_ft.storage import pause
+from torchtitan_rl_ft.storage.errors import unless_storage_fails
 from torchtitan_rl_ft.supervisor.autoscaling import keep_requested
 from torchtitan_rl_ft.supervisor.crowding import warn_of_crowding
 from torchtitan_rl_ft.supervisor.job_supervisor import JobSupervisor
@@ -85,11 +87,17 @@ class Scaler:
         url, runner = await server.start(app, grace_s=0.5)
         if self._supervisor.job.cluster is not None:
             self._watch_cluster()
+        control = self._job.run_folder.control
+
+        async def announce() -> None:
+            write_atomic(control, url.encode())
+
         try:
-            write_atomic(self._job.run_folder.control, url.encode())
+            self._supervisor.start_task(pause.patiently_async(control, announce))
             yield
         finally:
-            self._job.run_folder.control.unlink(missing_ok=True)
+            with unless_storage_fails():
+                control.unlink(missing_ok=True)
             await runner.cleanup()
 
     def _watch_cluster(self) -> None:

@@ -17,6 +17,7 @@ from pathlib import Path
 from torchtitan_rl_ft.files import fsync_dir
 from torchtitan_rl_ft.journal.errors import JournalCorrupt, JournalWriteError
 from torchtitan_rl_ft.journal.protocol import BatchRef
+from torchtitan_rl_ft.storage.pause import patiently
 
 FOLDER_NAME = "batches"
 
@@ -83,11 +84,15 @@ class BatchFiles:
 
     def remove(self, unwanted: Callable[[int, Path], bool]) -> None:
         """Remove the files for which `unwanted(batch id, path)` holds. Raises JournalWriteError."""
-        try:
+
+        def remove() -> None:
             for path in self.folder.iterdir():
                 number = path.name.partition("-")[0]
                 if number.isdecimal() and unwanted(int(number), path):
                     path.unlink(missing_ok=True)
+
+        try:
+            patiently(self.folder, remove)
         except OSError as e:
             raise JournalWriteError(f"cannot remove {e.filename}: {e.strerror}") from e
 

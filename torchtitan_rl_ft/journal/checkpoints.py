@@ -11,6 +11,7 @@ import hashlib
 import json
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,8 @@ from torchtitan_rl_ft.files import fsync_dir, lock_if_supported, write_atomic
 from torchtitan_rl_ft.host.storage import refresh
 from torchtitan_rl_ft.journal.protocol import BatchRef, CheckpointRef
 from torchtitan_rl_ft.liveness import progress
+from torchtitan_rl_ft.storage.errors import storage_failure
+from torchtitan_rl_ft.storage.pause import patiently
 
 MARKER = "commit.json"
 FORMAT = 1
@@ -95,7 +98,7 @@ def file_names(path: Path) -> list[str]:
 def write_marker(path: Path, marker: Marker) -> None:
     """Declare the checkpoint folder complete."""
     for folder in (path, path.parent):
-        fsync_dir(folder)
+        patiently(folder, partial(fsync_dir, folder))
     write_atomic(path / MARKER, json.dumps({"format": FORMAT, **asdict(marker)}).encode())
 
 
@@ -130,6 +133,10 @@ def flaw(path: Path, step: int, history_id: str) -> str | None:
 
     This checks only names and sizes. `damage` checks the contents before they are loaded.
     """
+    return patiently(path, lambda: _flaw(path, step, history_id))
+
+
+def _flaw(path: Path, step: int, history_id: str) -> str | None:
     refresh(path.parent, path)
     if not path.is_dir():
         return "the folder is gone"
@@ -156,12 +163,23 @@ def damage(path: Path, files: Mapping[str, FileMark]) -> str | None:
     """Describe the first of `files` whose content has changed; None if all are intact."""
     for name, mark in files.items():
         try:
-            found = mark_files(path, [name])[name]
+            found = _mark_of(path, name)
         except OSError as e:
             return f"{name} cannot be read: {e.strerror}"
         if found != mark:
             return f"{name} is not what was written: its SHA-256 differs"
     return None
+
+
+def _mark_of(path: Path, name: str) -> FileMark:
+    """One unreadable file is damage. If the marker is unreadable too, the storage has failed."""
+    try:
+        return mark_files(path, [name])[name]
+    except OSError as e:
+        if not storage_failure(e):
+            raise
+    patiently(path, (path / MARKER).read_bytes)
+    return mark_files(path, [name])[name]
 
 
 @dataclass(frozen=True)
@@ -209,14 +227,14 @@ def finder(folder: Path) -> Callable[[], list[CheckpointFolder]]:
                 continue
             refresh(path)
             try:
-                data = json.loads((path / MARKER).read_bytes())
+                data = json.loads(patiently(path, (path / MARKER).read_bytes))
                 step, history_id, batch = int(data["step"]), str(data["token"]), _batch_of(data)
                 found.append(CheckpointFolder(step, history_id, str(path), batch))
             except (OSError, ValueError, KeyError, TypeError):
                 found.append(CheckpointFolder(int(number), None, str(path)))
         return found
 
-    return find
+    return lambda: patiently(folder, find)
 
 
 def checker(run: Path) -> Callable[[CheckpointRef], str | None]:

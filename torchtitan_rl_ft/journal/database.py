@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 import sqlite3
 import threading
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from torchtitan_rl_ft.files import fsync_dir
 from torchtitan_rl_ft.journal import readers, schema, stored_run
@@ -17,6 +17,8 @@ from torchtitan_rl_ft.journal.errors import (
     JournalFenced,
     JournalWriteError,
 )
+from torchtitan_rl_ft.storage.errors import probe, storage_failure
+from torchtitan_rl_ft.storage.pause import patiently
 
 FILE_NAME = stored_run.FILE_NAME
 BUSY_TIMEOUT_S = 30.0
@@ -36,6 +38,58 @@ _WRITE_CODES = {
     sqlite3.SQLITE_NOMEM,
     sqlite3.SQLITE_PERM,
 }
+
+
+T = TypeVar("T")
+
+
+class _Connection(sqlite3.Connection):
+    """Waits for storage that fails. SQLite may roll a transaction back at such an error, so all of
+    its statements are repeated. They give the same results, because there is only one writer."""
+
+    path: Path | None = None
+    transaction: list[Callable[[], object]] | None = None
+    """What the open `Database.write` has done so far."""
+
+    def execute(self, sql: str, values: Any = (), /) -> sqlite3.Cursor:
+        return self.statement(lambda: sqlite3.Connection.execute(self, sql, values))
+
+    def executemany(self, sql: str, rows: Any, /) -> sqlite3.Cursor:
+        rows = list(rows)
+        return self.statement(lambda: sqlite3.Connection.executemany(self, sql, rows))
+
+    def statement(self, run: Callable[[], T]) -> T:
+        if self.transaction is None:
+            return run()
+        result = self.patiently(run)
+        self.transaction.append(run)
+        return result
+
+    def patiently(self, run: Callable[[], T]) -> T:
+        again = False
+
+        def attempt() -> T:
+            nonlocal again
+            try:
+                if again and self.transaction is not None:
+                    self.rollback()
+                    for earlier in self.transaction:
+                        if isinstance(cursor := earlier(), sqlite3.Cursor):
+                            cursor.fetchall()
+                again = True
+                return run()
+            except sqlite3.DatabaseError as e:
+                _blame_storage(e, self.path)
+                raise
+
+        return patiently(self.path or "the temporary journal", attempt)
+
+
+def _blame_storage(error: sqlite3.Error, path: Path | None) -> None:
+    """SQLite reports a file that it cannot read as damaged, and hides why it cannot open one.
+    Raises OSError if the storage is the reason."""
+    if path is not None and not storage_failure(error):
+        probe(path.parent)
 
 
 class Database:
@@ -62,7 +116,9 @@ class Database:
                 isolation_level=None,
                 check_same_thread=False,
                 timeout=BUSY_TIMEOUT_S,
+                factory=_Connection,
             )
+        self._db.path = path
         try:
             with self._errors("open"):
                 if path is not None:
@@ -118,16 +174,19 @@ class Database:
         Raises JournalFenced, JournalWriteError, JournalCorrupt.
         """
         with self._lock, self._errors("write"):
-            self._db.execute("BEGIN IMMEDIATE")
+            self._db.transaction = []
             try:
-                self._check_fence()
+                self._db.execute("BEGIN IMMEDIATE")
+                self._db.statement(self._check_fence)
                 yield self._db
                 self._db.execute("COMMIT")
             except BaseException:
                 if self._db.in_transaction:
                     with contextlib.suppress(sqlite3.Error):  # report the first error
-                        self._db.execute("ROLLBACK")
+                        self._db.rollback()
                 raise
+            finally:
+                self._db.transaction = None
             if self._shared_folder is not None:
                 self._apply_log(self._shared_folder)
 
@@ -149,7 +208,7 @@ class Database:
     def _check_fence(self) -> None:
         if self._fence is None:
             return
-        row = self._db.execute("SELECT value FROM meta WHERE key = 'owner'").fetchone()
+        row = self._db.cursor().execute("SELECT value FROM meta WHERE key = 'owner'").fetchone()
         if row is None or row[0] != self._fence:
             raise JournalFenced(
                 f"{self.where} was taken over by a newer process; this one must stop"
@@ -157,11 +216,11 @@ class Database:
 
     def all(self, sql: str, *values: Any) -> list[tuple[Any, ...]]:
         with self._lock, self._errors("read"):
-            return self._db.execute(sql, values).fetchall()
+            return self._db.patiently(lambda: self._db.cursor().execute(sql, values).fetchall())
 
     def one(self, sql: str, *values: Any) -> tuple[Any, ...] | None:
         with self._lock, self._errors("read"):
-            return self._db.execute(sql, values).fetchone()
+            return self._db.patiently(lambda: self._db.cursor().execute(sql, values).fetchone())
 
     def reclaim(self) -> bool:
         """Give RECLAIM_PAGES free pages back to the file system. False if there are fewer."""

@@ -15,6 +15,7 @@ from safetensors import SafetensorError
 from safetensors.numpy import load, save
 
 from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.storage.pause import patiently
 
 DUMP_FORMAT = 1
 SAMPLE_INDICES = "sample_indices"
@@ -56,7 +57,7 @@ def read_head(path: Path, kind: str) -> dict[str, Any]:
 def read_dump(path: Path, kind: str) -> tuple[dict[str, Any], dict[str, np.ndarray]]:
     """The metadata and arrays of a dump. Raises DumpInvalid."""
     try:
-        data = path.read_bytes()
+        data = patiently(path, path.read_bytes)
         arrays = load(data)
     except OSError as e:
         raise DumpInvalid(f"cannot read the dump {path}: {e.strerror or e}") from e

@@ -6,6 +6,7 @@ import json
 import math
 import os
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -14,6 +15,7 @@ from torchtitan_rl_ft.journal.drop_kinds import KINDS, PREFIX
 from torchtitan_rl_ft.journal.errors import JournalWriteError
 from torchtitan_rl_ft.journal.history import Commit
 from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.storage.pause import patiently
 
 # Every line has these keys. A value is null if neither the report nor the batch has it.
 REQUIRED = (
@@ -71,7 +73,8 @@ class StepMetrics:
         """`of_run` returns run-wide values and must not block. Raises JournalWriteError."""
         self._path, self._journal, self._of_run = path, journal, of_run
         self._evaluations = evaluations
-        self._written = self._repair()
+        self._written = patiently(path, self._repair)
+        self._torn_at: int | None = None
         if self._written > journal.last_commit_id():
             self._written = 0  # the file is older than this journal
 
@@ -108,7 +111,8 @@ class StepMetrics:
             for commit in self._journal.commits_after(self._written, COMMITS_AT_ONCE):
                 if commit.commit_id == newest and not final and self._incomplete(commit):
                     return
-                self._append(json.dumps(self._line(commit)).encode() + b"\n")
+                line = json.dumps(self._line(commit)).encode() + b"\n"
+                patiently(self._path, partial(self._append, line))
                 self._written = commit.commit_id
 
     def _incomplete(self, commit: Commit) -> bool:
@@ -135,7 +139,9 @@ class StepMetrics:
     def _append(self, line: bytes) -> None:
         fd = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
-            size = os.fstat(fd).st_size
+            if self._torn_at is not None:
+                os.ftruncate(fd, self._torn_at)
+            size = self._torn_at = os.fstat(fd).st_size
             try:
                 written = os.write(fd, line)
                 if written != len(line):
@@ -145,6 +151,7 @@ class StepMetrics:
                 raise JournalWriteError(f"cannot append to {self._path}: {e.strerror}") from e
         finally:
             os.close(fd)
+        self._torn_at = None  # NFS reports an error only at the close
 
 
 def _commit_of(line: bytes) -> int | None:

@@ -41,6 +41,7 @@ from torchtitan_rl_ft.journal.protocol import BatchRef
 from torchtitan_rl_ft.journal.records import BatchCorrupt, SealedBatch, StreamedBatch
 from torchtitan_rl_ft.journal.snapshot import Rows
 from torchtitan_rl_ft.journal.sweeper import Sweeper
+from torchtitan_rl_ft.storage.pause import patiently
 
 T = TypeVar("T")
 
@@ -325,7 +326,9 @@ class Journal(History, Partials, TurnTable):
             by_kind = {drop_kinds.PREFIX + kind: drops[kind] for kind in drop_kinds.KINDS}
             meta = {"dropped_groups": drops.total()} | by_kind | batch.meta
             batch = dataclasses.replace(batch, meta=meta)
-        ref = self._files.write(batch_id, batch.chunks(batch_id))
+        ref = patiently(
+            self._files.folder, lambda: self._files.write(batch_id, batch.chunks(batch_id))
+        )
         groups = frozenset(i for part in batch.parts("group_ids") for i in np.unique(part).tolist())
         samples, tokens = batch.sizes["prompt_lens"], batch.sizes["tokens"]
         return WrittenBatch(ref, batch.meta, samples, tokens, groups, drops)
@@ -585,7 +588,7 @@ class Journal(History, Partials, TurnTable):
             raise JournalStateError(f"there is no batch {batch_id}")
         try:
             if batch_id > self._freed_batch:
-                return read(BatchRef(*row))
+                return patiently(self._files.folder, lambda: read(BatchRef(*row)))
         except JournalCorrupt:
             if batch_id > self._freed_batch:  # or else it was freed meanwhile
                 raise

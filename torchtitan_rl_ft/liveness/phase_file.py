@@ -25,6 +25,8 @@ from typing import Any
 
 from torchtitan_rl_ft.host.local_folder import mirror_folder
 from torchtitan_rl_ft.run_folder import ProcessId
+from torchtitan_rl_ft.storage import pause
+from torchtitan_rl_ft.storage.errors import unless_storage_fails
 
 RECORD_BYTES = 2048
 """Less than one page, so that a single write replaces the record."""
@@ -124,8 +126,8 @@ class PhaseFile:
     def __init__(self, folder: Path, name: str, rank: str = "", generation: int = 0) -> None:
         me = ProcessId.current()
         self._path = path_of(folder, me.pid)
-        folder.mkdir(parents=True, exist_ok=True)
-        self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        self._fd = pause.patiently(self._path, self._open)
+        self._paused_s = pause.paused_s()  # when the phase was entered
         self._lock = threading.Lock()
         self._closed = False
         self._now: dict[str, Any] = dict(
@@ -194,8 +196,13 @@ class PhaseFile:
         with self._lock:
             if not self._closed:
                 self._closed = True
-                os.close(self._fd)
-                self._path.unlink(missing_ok=True)
+                with unless_storage_fails():
+                    os.close(self._fd)
+                    self._path.unlink(missing_ok=True)
+
+    def _open(self) -> int:
+        self._path.parent.mkdir(parents=True, exist_ok=True)
+        return os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
 
     def _mark(self) -> None:
         self._marks += 1
@@ -204,7 +211,8 @@ class PhaseFile:
     def _leave(self, now_s: float) -> None:
         old = str(self._now["phase"])
         key = key_of(old, self._settled)
-        took_s = now_s - self._now["since_mono_s"]
+        before_s, self._paused_s = self._paused_s, pause.paused_s()
+        took_s = now_s - self._now["since_mono_s"] - (self._paused_s - before_s)
         self._longest_s[key] = round(max(took_s, self._longest_s.get(key, 0.0)), 3)
         self._counts[key] = self._counts.get(key, 0) + 1
         self._settled |= old == LAST_OF_A_STEP
@@ -220,8 +228,12 @@ class PhaseFile:
             "longest_s": self._longest_s,
             "counts": self._counts,
         }
-        with contextlib.suppress(OSError):
+        try:
             os.pwrite(self._fd, encode(self._now), 0)
+        except OSError:
+            with contextlib.suppress(OSError):  # a stale handle stays stale
+                stale, self._fd = self._fd, self._open()
+                os.close(stale)
 
 
 def path_of(folder: Path, pid: int) -> Path:
@@ -238,19 +250,26 @@ def read(path: Path) -> PhaseRecord | None:
 
 def records(folder: Path) -> Iterator[PhaseRecord]:
     """The records of all living processes on this host. Removes the files of dead ones."""
-    for path in sorted(folder.glob(f"{socket.gethostname()}.*")):
+    for path in _files(folder, f"{socket.gethostname()}.*"):
         record = read(path)
         if record is None:
             continue
         if record.id.alive():
             yield record
         else:
-            path.unlink(missing_ok=True)
+            with unless_storage_fails():
+                path.unlink(missing_ok=True)
+
+
+def _files(folder: Path, pattern: str) -> list[Path]:
+    with pause.skippable():
+        return pause.patiently(folder, lambda: sorted(folder.glob(pattern)))
+    return []
 
 
 def mirrored_records(folder: Path) -> Iterator[PhaseRecord]:
     """The latest records of the living processes on other nodes."""
-    return filter(None, map(read, sorted(_copies(folder).glob("*"))))
+    return filter(None, map(read, _files(_copies(folder), "*")))
 
 
 def anyone_saves(folder: Path) -> bool:

@@ -10,6 +10,7 @@ import contextlib
 import faulthandler
 import os
 import sys
+import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,6 +19,8 @@ from typing import NoReturn
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.plugins.stacks import intercept_exit, real_exit
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
+from torchtitan_rl_ft.storage import pause
+from torchtitan_rl_ft.storage.errors import unless_storage_fails
 
 SLOT_BYTES = 64
 
@@ -70,6 +73,9 @@ class CallLog:
         self._undo.callback(self.disarm)
         faulthandler.enable(self._stack)
         self._undo.enter_context(intercept_exit(self._on_exit))
+        closed = threading.Event()
+        self._undo.callback(closed.set)
+        threading.Thread(target=self._disarm_in_pauses, args=[closed], daemon=True).start()
 
     def begin(self, key: str) -> int:
         """Returns the slot to pass to `end`."""
@@ -93,6 +99,12 @@ class CallLog:
     def disarm(self) -> None:
         faulthandler.cancel_dump_traceback_later()
 
+    def _disarm_in_pauses(self, closed: threading.Event) -> None:
+        """The timer that calls `arm` again stands still while the job waits for its storage."""
+        while not closed.wait(pause.POLL_S):
+            if pause.cause():
+                self.disarm()
+
     def abort(self, cause: str) -> NoReturn:
         """Write `cause` and the stacks, and end the process."""
         with contextlib.suppress(OSError):
@@ -101,7 +113,8 @@ class CallLog:
         real_exit(ExitCode.FAILED)
 
     def close(self) -> None:
-        self._undo.close()
+        with unless_storage_fails():
+            self._undo.close()
         self._calls = self._stack = -1  # a call may end later
 
     def _on_exit(self, status: int) -> None:

@@ -26,6 +26,7 @@ from torchtitan_rl_ft.liveness.leases import Leases
 from torchtitan_rl_ft.liveness.phase_file import PhaseFile
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.run_folder import RunFolder, start_count
+from torchtitan_rl_ft.storage import output, pause
 from torchtitan_rl_ft.supervisor.lease_heartbeats import INTERVAL_S, LeaseWatch, server_timeout_ms
 
 if TYPE_CHECKING:
@@ -100,7 +101,7 @@ def start_at_former_port(section: FaultToleranceSection, port: int) -> tuple[Any
 def _send_heartbeats(url: str, watch: LeaseWatch, phase: PhaseFile, stop: threading.Event) -> None:
     """Run until `stop`. The hang detector kills a lighthouse whose `phase` stands still."""
     client = load_extension().LighthouseClient(url, _CONNECT_TIMEOUT)
-    clock = AwakeClock()  # no group can renew its lease while this process is stalled
+    clock = AwakeClock(pause.clock)  # no lease is renewed while this process is stalled
     while not stop.is_set():
         clock.tick()
         phase.enter("running")
@@ -108,12 +109,14 @@ def _send_heartbeats(url: str, watch: LeaseWatch, phase: PhaseFile, stop: thread
             for member in watch.poll(clock()):
                 client.heartbeat(member)
         except (OSError, RuntimeError) as e:
-            print(f"torchtitan: warning: lighthouse: heartbeat not sent: {e}", file=sys.stderr)
+            if not pause.cause():
+                print(f"torchtitan: warning: lighthouse: heartbeat not sent: {e}", file=sys.stderr)
         stop.wait(INTERVAL_S)
 
 
 def main(resolved: Resolved) -> int:
     """Serve until SIGTERM. Returns the exit code."""
+    output.relay_native_errors()
     stop = stop_event()
     folder = RunFolder(resolved.sections.job.dump_folder)
     events = EventLog(

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import logging
 import signal
-import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -71,6 +70,7 @@ from torchtitan_rl_ft.rollout.transcript_log import TranscriptLog
 from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.run_folder import RunFolder, is_supervised, start_count
 from torchtitan_rl_ft.session_folder import Owner
+from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.supervisor.exits import exits_of, note_of
 
 if TYPE_CHECKING:
@@ -97,7 +97,7 @@ def main(resolved: Resolved) -> int:
     export_events(events, resolved.sections.otel, folder.secret(), metrics=folder.metrics)
     sinks = sinks_of(resolved, events)
     try:
-        return asyncio.run(_interruptible(resolved, folder, events))
+        return pause.run(_interruptible(resolved, folder, events))
     except DumpInvalid as e:
         raise ConfigError(str(e)) from e
     except (JournalError, RolloutStalled, DumpWriteError, OSError) as e:
@@ -133,7 +133,9 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
             plugged = await _load_plugins(
                 resolved, codec, events, stack, step=lambda: journal.tip.step
             )
-        journal = stack.enter_context(_journal(resolved, events))
+        journal = stack.enter_context(
+            pause.patiently(folder.journal, lambda: _journal(resolved, events))
+        )
         if journaling(sections.rollout):
             reissue_outdated(journal, resolved, events)
         evaluations = _evaluations(resolved, journal, plugged, events)
@@ -313,11 +315,11 @@ def _loop(
 async def _linger(ledger: Ledger, timeout_s: float) -> None:
     """Wait until all trainers have exited, because they report their last checkpoint to the
     ledger. A trainer without heartbeats counts as exited."""
-    end = time.monotonic() + timeout_s
+    end = pause.clock() + timeout_s
     while phases := [m["phase"] for m in ledger.status()["members"] if m["alive"]]:
         if "checkpoint" in phases:  # the hang detector bounds a save
-            end = time.monotonic() + timeout_s
-        if time.monotonic() >= end:
+            end = pause.clock() + timeout_s
+        if pause.clock() >= end:
             return
         await asyncio.sleep(_LINGER_POLL_S)
 

@@ -66,6 +66,8 @@ from torchtitan_rl_ft.session_folder import (
     SessionFolder,
     SessionUnreadable,
 )
+from torchtitan_rl_ft.storage import pause
+from torchtitan_rl_ft.storage.board import BOARD_ENV, Board
 from torchtitan_rl_ft.supervisor import fatal
 from torchtitan_rl_ft.supervisor.launchers.selection import serving_launcher
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
@@ -112,7 +114,7 @@ def main(resolved: Resolved) -> int:
     export_events(events, resolved.sections.otel, folder.secret())
     gc.freeze()  # the imports make up most of a full collection
     try:
-        return asyncio.run(_serve(resolved, commands, events))
+        return pause.run(_serve(resolved, commands, events))
     except (
         PoolFailed,
         SidecarFailed,
@@ -199,6 +201,8 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
 
         async def serve(claim: Claim) -> None:
             run = RunFolder(claim.owner.run_folder)
+            os.environ[BOARD_ENV] = str(Board.of(run.path).path)
+            pause.follow(Board.of(run.path))
             await service.versions.move(run)
             service.judge_by(claim.health)
             events.move(run.events, run.path.name)

@@ -46,6 +46,7 @@ from torchtitan_rl_ft.run_folder import (
     is_supervised,
     start_count,
 )
+from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.supervisor import library_env
 from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, job_limits
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, Place, Process, ProcessSpec
@@ -78,7 +79,7 @@ def wait_for_role(
     name: str,
     timeout_s: float,
     *,
-    clock: Callable[[], float] = time.monotonic,
+    clock: Callable[[], float] = pause.clock,
     sleep: Callable[[float], None] = time.sleep,
 ) -> str:
     """The url of role `name` once it is up. Raises RoleMissing at the deadline."""
@@ -278,7 +279,9 @@ class RankGroup:
     async def _start(self, place: Place, rank: int, extra_env: Mapping[str, str]) -> None:
         log = self._folder.log_file(f"{self._name}.{rank}", start_count(self._env))
         spec = ProcessSpec(self._command, {**rank_env(self._env, rank), **extra_env}, log)
-        self._ranks[rank] = await self._launcher.start(place, spec)
+        self._ranks[rank] = await pause.patiently_async(
+            log, lambda: self._launcher.start(place, spec)
+        )
 
     async def _first_failure(self, place: Place, stop: asyncio.Event) -> int | None:
         """Return the group's exit code once it has failed, or None once all ranks have finished."""

@@ -29,6 +29,7 @@ from torchtitan_rl_ft.rollout.deadlock import DeadlockGuard
 from torchtitan_rl_ft.rollout.evaluation.evaluator import Evaluator
 from torchtitan_rl_ft.rollout.group_pool import GroupPool
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled
+from torchtitan_rl_ft.storage import pause
 
 
 class RolloutLoop:
@@ -57,6 +58,7 @@ class RolloutLoop:
             if self._batches.dumps is not None:
                 background.keep_running(self._batches.dumps.run())
             while self._ledger.outcome is None:
+                await pause.wait_async()
                 self._groups.collect_finished()
                 self._context.starvation.check(self._groups.in_flight)
                 self._ledger.try_exit()

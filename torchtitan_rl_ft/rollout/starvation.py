@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import statistics
-import time
 from collections.abc import Callable
 
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
@@ -11,6 +10,7 @@ from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.journal.drop_kinds import FILTER
+from torchtitan_rl_ft.storage.pause import clock
 
 FIRST_WARNING_S = 5.0
 
@@ -46,7 +46,7 @@ class Starvation:
     """
 
     def __init__(
-        self, config: Sections, events: EventSink, mono_s: Callable[[], float] = time.monotonic
+        self, config: Sections, events: EventSink, mono_s: Callable[[], float] = clock
     ) -> None:
         self._rl, self._events, self._mono_s = config.rl, events, mono_s
         self._serving_timeout_s = serving_timeout_s(config)

@@ -16,6 +16,7 @@ from torchtitan_rl_ft.events.log import EventSink, warn
 from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.storage.pause import patiently
 
 
 class TranscriptLog:
@@ -29,7 +30,7 @@ class TranscriptLog:
     async def add(
         self, group_id: int, prompt: Prompt, episodes: Sequence[Episode], dropped: str | None = None
     ) -> None:
-        """A disk error is only a warning."""
+        """An error that does not pause the job is only a warning."""
         lines = [
             {
                 "wall_s": round(time.time(), 3),
@@ -58,12 +59,19 @@ class TranscriptLog:
 
     def _append(self, lines: Sequence[dict[str, Any]]) -> None:
         path = self._folder.transcripts
-        with self._writing:
-            if path.exists() and 0 < self._limit_bytes <= path.stat().st_size:
+        end: int | None = None  # another attempt replaces the lines of a failed one
+
+        def append() -> None:
+            nonlocal end
+            if end is None and path.exists() and 0 < self._limit_bytes <= path.stat().st_size:
                 path.replace(self._folder.older_transcripts)
             with open(path, "a+b") as f:
-                f.truncate(_end_of_last_line(f.fileno(), f.tell()))
+                end = _end_of_last_line(f.fileno(), f.tell() if end is None else min(end, f.tell()))
+                f.truncate(end)
                 f.writelines(text_of(line, compact=True).encode() + b"\n" for line in lines)
+
+        with self._writing:
+            patiently(path, append)
 
 
 def _end_of_last_line(fd: int, end: int) -> int:

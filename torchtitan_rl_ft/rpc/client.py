@@ -12,8 +12,13 @@ import httpx
 import msgspec
 
 from torchtitan_rl_ft.liveness import epochs, progress
+from torchtitan_rl_ft.storage import pause
 
 Answer = TypeVar("Answer", covariant=True)
+
+PAUSES_FROM_S = 5.0
+"""A deadline of this length starts over after a pause for the storage. A caller with a shorter one
+can do without the answer."""
 
 
 class Request(Protocol[Answer]):
@@ -79,10 +84,11 @@ class RoleClient:
 
         Raises RoleUnreachable, or RoleRefused for an error response, which is never retried.
         """
-        end = time.monotonic() + deadline_s
+        clock = pause.clock if deadline_s >= PAUSES_FROM_S and pause.waits() else time.monotonic
+        end = clock() + deadline_s
         last = "no address registered"
         while True:
-            left = end - time.monotonic()
+            left = end - clock()
             url = self._find_url()
             if url is not None and left > 0:
                 try:
@@ -94,7 +100,10 @@ class RoleClient:
                     last = f"{type(e).__name__}: {e}"
                 else:
                     raise RoleRefused(response.status_code, _message(response))
-            if end - time.monotonic() <= self._retry_delay_s:
+            if clock is pause.clock and pause.cause():
+                pause.wait()
+                end = clock() + deadline_s
+            if end - clock() <= self._retry_delay_s:
                 raise RoleUnreachable(
                     f"{self._name} did not answer {method} {path} within {deadline_s:g} s ({last})"
                 )

@@ -12,6 +12,7 @@ from dataclasses import asdict, dataclass
 
 from torchtitan_rl_ft.files import read_if_exists, write_atomic
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.storage import pause
 
 FILE = ".fatal.json"
 
@@ -32,10 +33,12 @@ def declare(folder: RunFolder, exit_code: int, cause: str) -> bool:
 
 
 def declared(folder: RunFolder) -> Fatal | None:
-    if (content := read_if_exists(folder.live / FILE)) is None:
-        return None
-    return Fatal(**json.loads(content))
+    with pause.skippable():
+        if (content := read_if_exists(folder.live / FILE)) is not None:
+            return Fatal(**json.loads(content))
+    return None
 
 
 def clear(folder: RunFolder) -> None:
-    (folder.live / FILE).unlink(missing_ok=True)
+    with pause.skippable():
+        (folder.live / FILE).unlink(missing_ok=True)

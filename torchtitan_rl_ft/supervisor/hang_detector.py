@@ -40,6 +40,7 @@ from torchtitan_rl_ft.liveness.phase_limits import (
 from torchtitan_rl_ft.liveness.rank_stacks import STACKS_SIGNAL
 from torchtitan_rl_ft.liveness.stragglers import Stragglers
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
+from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.supervisor.launchers.base import Place, PlaceLost
 
 logger = logging.getLogger(__name__)
@@ -161,6 +162,8 @@ class HangDetector:
             now_s = time.monotonic()
             # If this process was stalled itself, do not count that time against the others.
             passed_s, last_s = min(now_s - last_s, 2 * self._interval_s), now_s
+            if pause.cause():
+                continue
             try:
                 await self.look(passed_s)
             except OSError as e:  # a full disk; keep polling

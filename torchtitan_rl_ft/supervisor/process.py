@@ -22,6 +22,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.supervisor.launchers.base import (
     Needs,
     NoRoom,
@@ -120,16 +121,23 @@ class SupervisedProcess(ABC):
         """Start an incarnation now. Returns None if the launch fails."""
         if not await self._reserve():
             return None
-        self.start_number = self._folder().next_start_number(self.name)
-        self.log = self._folder().log_file(self.name, self.start_number)
+        if pause.cause():
+            await pause.wait_async()
+            if not self.wanted:
+                return None
         try:
-            process = await self.launch(self.log)
+            process = await pause.patiently_async(self._folder().path / "logs", self._launch_next)
         except OSError as e:
             self.launch_failed(e)
             return None
         self.attach(process)
         self.spawned()
         return process
+
+    async def _launch_next(self) -> Process:
+        self.start_number = self._folder().next_start_number(self.name)
+        self.log = self._folder().log_file(self.name, self.start_number)
+        return await self.launch(self.log)
 
     async def _reserve(self) -> bool:
         """Keep the last places if they are still good. Otherwise wait for new ones, parked, so that
@@ -186,7 +194,8 @@ class SupervisedProcess(ABC):
         """Report the end of the current incarnation. `phase` is "fault" unless it was expected."""
         assert self.process is not None
         if phase == "fault":
-            self._blame_nodes()
+            if any(place.lost for place in self.places) or not pause.excuses_failure():
+                self._blame_nodes()
             if lost := [place for place in self.places if place.lost]:
                 silent_s = round(time.monotonic() - lost[0].heard_mono_s, 3)
                 fields |= {

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 
 from torchtitan_rl_ft.concurrency.tasks import wait_up_to
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
+from torchtitan_rl_ft.storage import pause
 
 START_BACKOFF_S = 0.5
 """The first pause between two restarts of an engine or sidecar."""
@@ -114,8 +115,10 @@ class RestartPolicy:
         self._wake: asyncio.Event | None = None
 
     def failed(self, now_s: float) -> Retry:
-        """Record a failure and decide on the next start."""
+        """Record a failure and decide on the next start. One that the storage explains is free."""
         limits = self.limits
+        if limits.max_restarts and not self.parked and pause.excuses_failure():
+            return Retry(limits.backoff_s)
         recent = limits.recent(now_s, self._restarts_s)
         self._restarts_s = [*self._restarts_s, now_s][-recent - 1 :]
         if not self.parked and not recent:
@@ -194,13 +197,13 @@ class Minimum:
         if self._enough([m for m in members if not m.parked]):
             self.reset()
             return False
-        self._below_since_s = min(self._below_since_s, now_s)
+        self._below_since_s = min(self._below_since_s, now_s - pause.paused_s())
         if self.timed_out(now_s):
             self._too_late.update(m for m in members if m.waiting)
         return not self._enough([m for m in members if not self._lost(m)])
 
     def timed_out(self, now_s: float) -> bool:
-        return now_s - self._below_since_s >= self.timeout_s
+        return now_s - pause.paused_s() - self._below_since_s >= self.timeout_s
 
     def _lost(self, member: RestartPolicy) -> bool:
         late = member.parked and member in self._too_late

@@ -16,6 +16,7 @@ from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.plugins.call_log import died_in_call
 from torchtitan_rl_ft.run_folder import START_NUMBER_ENV, RunFolder
+from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.supervisor import fatal
 from torchtitan_rl_ft.supervisor.borrowing import EngineDevices
 from torchtitan_rl_ft.supervisor.devices import TrainerDevices
@@ -169,6 +170,7 @@ class Role(SupervisedProcess):
             return self.wanted
         if verdict.action not in (Action.RESTART, Action.MOVE, Action.PARK):
             return False
+        await pause.wait_async()
         if verdict.action is not Action.PARK and await self._promote_standby():
             return True
         delay_s = verdict.delay_s
@@ -278,6 +280,8 @@ class Role(SupervisedProcess):
         if not ending and job.limits.max_restarts > 0 and died_in_call(job.folder, process.id):
             # Not charged to the budget: the next start finds the prompt and drops it.
             return ExitVerdict(Action.RESTART, "it died in a reward or filter call")
+        if returncode == ExitCode.CONFIG and pause.excuses_failure():
+            returncode = ExitCode.FAILED  # it may have taken an unreadable file for a wrong one
         return after_exit(self.kind, returncode, self.policy, ending=ending, now_s=time.monotonic())
 
 

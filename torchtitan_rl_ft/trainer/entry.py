@@ -22,6 +22,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.platform.patching import patch
 from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder
+from torchtitan_rl_ft.storage import output
 from torchtitan_rl_ft.trainer.process import heartbeat
 
 
@@ -42,6 +43,7 @@ def import_libraries(*more: str) -> None:
 
 
 def main() -> int:
+    output.relay_native_errors()
     heartbeat.begin_early()
     import_libraries()
     import torchtitan.train

@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 
 from torchtitan_rl_ft.liveness import progress
+from torchtitan_rl_ft.storage import pause
 
 T = TypeVar("T")
 
@@ -39,12 +40,15 @@ class GroupLink:
         if self._alone:
             return call()
         if not self.is_leader:
-            ok, value = self._broadcast(None)
+            while (answer := self._broadcast(None)) is None:  # rank 0 waits for the storage
+                pass
+            ok, value = answer
             if not ok:
                 raise PeerRankFailed(value)
             return value
         try:
-            value = call()
+            with pause.while_waiting(lambda: self._broadcast(None)):
+                value = call()
         except BaseException as e:
             self._broadcast((False, f"{type(e).__name__}: {e}"))
             raise

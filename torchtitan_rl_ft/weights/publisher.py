@@ -20,6 +20,7 @@ from torch.distributed.tensor import DTensor
 
 from torchtitan_rl_ft.files import replacing_folder
 from torchtitan_rl_ft.liveness.progress import SyncingWriter
+from torchtitan_rl_ft.storage.pause import patiently
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.folder import copy_assets
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, Image
@@ -77,17 +78,29 @@ class _FolderWriter:
 
     def __init__(self, target: Path, stack: ExitStack) -> None:
         self._target, self._stack = target, stack
+        self._size = 0  # of the file's durable part
         self._entries: dict[str, TensorEntry] = {}
 
     def begin(self, assets: Path, header: bytes) -> None:
         self._folder = self._stack.enter_context(replacing_folder(self._target))
-        copy_assets(assets, self._folder)
-        self._file = self._stack.enter_context(open(self._folder / WEIGHTS_FILE, "wb"))  # noqa: SIM115
-        self._file.write(header)
+        patiently(self._target, lambda: copy_assets(assets, self._folder))
+        self._append([header])
+
+    def _append(self, pieces: list[Any]) -> None:
+        def write() -> int:
+            with open(self._folder / WEIGHTS_FILE, "r+b" if self._size else "wb") as file:
+                file.seek(self._size)
+                for piece in pieces:
+                    SyncingWriter(file).write(piece)
+                file.flush()
+                os.fsync(file)
+                return file.tell()
+
+        self._size = patiently(self._target, write)
 
     def add(self, batch: Mapping[str, torch.Tensor]) -> str | None:
         """Append a batch durably, or return the name of a tensor that is not finite."""
-        hashing = {}
+        hashing, pieces = {}, []
         with ThreadPoolExecutor(HASH_THREADS, thread_name_prefix="hash") as threads:
             for name, tensor in batch.items():
                 if not is_finite(tensor):
@@ -95,14 +108,12 @@ class _FolderWriter:
                 raw = tensor.cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data
                 dtype = DTYPES[tensor.dtype]
                 hashing[name] = threads.submit(tensor_entry, dtype, tensor.shape, raw, WEIGHTS_FILE)
-                SyncingWriter(self._file).write(raw)
-            self._file.flush()
-            os.fsync(self._file.fileno())
+                pieces.append(raw)
+            self._append(pieces)
         self._entries |= {name: entry.result() for name, entry in hashing.items()}
         return None
 
     def finish(self, version: Version) -> str:
-        self._file.close()
         digest = write_manifest(self._folder, Manifest(version, self._entries))
         self._stack.close()
         return digest

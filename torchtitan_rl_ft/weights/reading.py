@@ -9,7 +9,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import ParamSpec, TypeVar
+
+from torchtitan_rl_ft.storage.pause import patiently
 
 READERS = 8
 """If all of them hang, every further read runs into its caller's timeout."""
@@ -22,5 +25,6 @@ T = TypeVar("T")
 
 async def read_in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Like `asyncio.to_thread`. A read continues after its caller's timeout."""
+    where = next((arg for arg in args if isinstance(arg, Path)), "the weights")
     loop = asyncio.get_running_loop()
-    return await loop.run_in_executor(_readers, lambda: work(*args, **kwargs))
+    return await loop.run_in_executor(_readers, patiently, where, lambda: work(*args, **kwargs))

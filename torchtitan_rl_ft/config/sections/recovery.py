@@ -70,6 +70,10 @@ class RecoverySection:
     """Seconds that parked processes may keep the job below fault_tolerance.min_replica_size or
     rollout.min_engines, or without a required role. Then the job saves and exits."""
 
+    storage_timeout_s: NonNegativeFloat = 1800.0
+    """Seconds that the job pauses while its storage fails or is full. Then it exits with code 75,
+    and can be resumed. 0: it does not pause."""
+
     batch_wait_timeout_s: Annotated[PositiveFloat, Default(3600.0, Case.REAL_SIZE)] = 600.0
     """Seconds that a trainer waits for its next batch while rollout receives no samples, before it
     fails. It also limits the wait for an unreachable serving role, and for a step boundary after

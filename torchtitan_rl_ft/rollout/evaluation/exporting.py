@@ -7,7 +7,6 @@ import json
 import os
 import subprocess
 import sys
-import time
 from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import dataclass
@@ -25,6 +24,7 @@ from torchtitan_rl_ft.rollout.serving_client import ServedPolicy, pause
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.rpc.serving import WEIGHTS_ROUTE
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.storage.pause import clock, patiently
 from torchtitan_rl_ft.weights.manifest import WeightsInvalid
 from torchtitan_rl_ft.weights.messages import Location
 from torchtitan_rl_ft.weights.version_reader import open_version
@@ -64,13 +64,15 @@ class PolicyExporter:
         versions, so training must not advance meanwhile. Raises ExportError."""
         record = {**(extra or {}), "run": str(self.run.path), "version": policy.number}
         record |= policy.version.to_json()
-        deadline, failures = time.monotonic() + self.timeout_s, 0
+        deadline, failures = clock() + self.timeout_s, 0
         while True:
             try:
-                return await asyncio.to_thread(self._copy, policy, target, record)
+                return await asyncio.to_thread(
+                    patiently, target, lambda: self._copy(policy, target, record)
+                )
             except (RoleRefused, RoleUnreachable, WeightsInvalid, OSError) as e:
                 final = isinstance(e, RoleRefused) and e.status != 503
-                if final or time.monotonic() >= deadline:
+                if final or clock() >= deadline:
                     raise ExportError(f"cannot export step {policy.version.step}: {e}") from e
             await pause(failures, longest_s=REQUEST_TIMEOUT_S)
             failures += 1

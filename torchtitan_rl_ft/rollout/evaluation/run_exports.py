@@ -15,6 +15,7 @@ from torchtitan_rl_ft.export import adapters
 from torchtitan_rl_ft.export.writer import ExportError, read_record
 from torchtitan_rl_ft.rollout.evaluation.exporting import PolicyExporter
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
+from torchtitan_rl_ft.storage.pause import patiently
 from torchtitan_rl_ft.version import Version
 
 if TYPE_CHECKING:
@@ -37,7 +38,7 @@ class RunExports:
         """Export `policy` if its evaluation is the best of its series. Raises OSError."""
         if not self._wanted.best:
             return
-        best = self._select_series(record["series"])
+        best = patiently(self._folder.export_best, lambda: self._select_series(record["series"]))
         floor = record["reward/floor"]
         # The prompts that failed in either evaluation get the same reward.
         correction = best.get("eval_failed_share", 0) * (floor - best.get("eval_floor", 0))
@@ -83,13 +84,12 @@ class RunExports:
         remedy = f"use `torchtitan export {run} OUT` to export a checkpoint"
         # First, because the merged export's record tells a restarted role that both are done.
         if self._exporter.lora:
+            folder = adapters.beside(target)
             try:
                 await asyncio.to_thread(
-                    adapters.export_published,
-                    self._job,
-                    policy.version,
-                    adapters.beside(target),
-                    extra,
+                    patiently,
+                    folder,
+                    lambda: adapters.export_published(self._job, policy.version, folder, extra),
                 )
             except ExportError as e:
                 ev.emit(self._events, ev.Warn, cause=f"{e}; {remedy}, with --adapter")

@@ -24,6 +24,7 @@ from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.storage.pause import patiently
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
@@ -87,9 +88,13 @@ def close_unlisted_series(earlier: Resolved, resolved: Resolved) -> None:
 
 def stored_figures(path: Path) -> dict[str, Any]:
     """An evaluation without its answers. Empty if the file is missing or damaged."""
-    try:
+
+    def read() -> dict[str, Any]:
         with open(path, "rb") as file:
             return evaluation_file.figures(file)
+
+    try:
+        return patiently(path, read)
     except (OSError, ValueError):
         return {}
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 
 import msgspec
 
 from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.storage.pause import patiently
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import MANIFEST_FILE, Manifest
 from torchtitan_rl_ft.weights.transports.base import NumberedVersion
@@ -92,7 +94,7 @@ class VersionStore:
         for path in map(Path, {v.path for v in gone} - {"", *(v.path for v in self._recent)}):
             if path.parent == self._folder:
                 # The manifest goes first, so that a half-removed folder counts as incomplete.
-                (path / MANIFEST_FILE).unlink(missing_ok=True)
+                patiently(path, partial((path / MANIFEST_FILE).unlink, missing_ok=True))
                 shutil.rmtree(path, ignore_errors=True)
         return gone
 

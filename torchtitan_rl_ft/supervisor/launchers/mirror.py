@@ -4,8 +4,8 @@ Network file systems cache directory listings and lose concurrent appends. So a 
 node keeps these files in a private folder (`RunFolder.live`), and each poll of its place exchanges
 them:
 
-    notice, to the node     addresses of the head's roles, ended leases, the job's fatal error
-    report, to the head     events, phases, leases, the address of a standby
+    notice, to the node     addresses of the head's roles, ended leases, the fatal error, a pause
+    report, to the head     events, phases, leases, the address of a standby, a storage error
 
 Both carry the whole state, so a lost message needs no repair. The head keeps its copies of phases
 and leases on its own disk (host/local_folder.py).
@@ -13,6 +13,7 @@ and leases on its own disk (host/local_folder.py).
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Collection
 from dataclasses import dataclass, replace
@@ -23,6 +24,8 @@ from torchtitan_rl_ft.liveness import phase_file
 from torchtitan_rl_ft.liveness.leases import Lease, Leases
 from torchtitan_rl_ft.liveness.phase_file import PhaseRecord
 from torchtitan_rl_ft.run_folder import RoleAddress, RunFolder
+from torchtitan_rl_ft.storage import pause
+from torchtitan_rl_ft.storage.board import Board
 from torchtitan_rl_ft.supervisor import fatal
 
 HEAD_ROLES = ("lighthouse", "serving", "rollout")
@@ -44,6 +47,9 @@ class Notice:
     events_offset: int = 0
     """The bytes of the node's event log that the head already has."""
 
+    paused: str | None = None
+    """Why the job waits for its storage. Empty if it does not, and None if it never does."""
+
 
 @dataclass(frozen=True)
 class Report:
@@ -51,12 +57,18 @@ class Report:
     roles: list[RoleAddress]
     phases: list[PhaseRecord]
     leases: dict[str, Lease]
+    complaint: str = ""  # about the storage
 
 
 # On the node --------------------------------------------------------------------------------
 
 
 def receive_notice(live: RunFolder, notice: Notice) -> None:
+    if notice.paused is not None:
+        board = Board.of(live.path)
+        with contextlib.suppress(OSError):  # without a board, a storage error ends the trainer
+            if (state := board.state() or board.open("")).cause != notice.paused:
+                board.publish(state.with_cause(notice.paused))
     for name, address in notice.roles.items():
         if address is None:
             live.unregister(name)
@@ -76,6 +88,7 @@ def report(live: RunFolder, events_offset: int) -> Report:
         [r for r in live.roles() if r.name not in HEAD_ROLES and r.alive()],
         list(phase_file.records(live.phases)),
         {m: lease for m in leases.members() if (lease := leases.read(m)) and not lease.ended},
+        min(Board.of(live.path).complaints(), default=""),
     )
 
 
@@ -102,6 +115,7 @@ class RunMirror:
                 {name: role if role and role.alive() else None for name, role in roles.items()},
                 [member for member in self.leases.members() if self.leases.has_ended(member)],
                 error,
+                paused=pause.cause() if pause.board_for(self.folder.path) else None,
             )
         return self._notice
 
@@ -113,6 +127,7 @@ class PlaceMirror:
         self._run, self._node = run, node
         self._events_offset, self._last_event_s = 0, float("-inf")
         self._last = Report(b"", [], [], {})
+        self._complaint = contextlib.ExitStack()
 
     def notice(self) -> Notice:
         return replace(self._run.notice(), events_offset=self._events_offset)
@@ -121,6 +136,10 @@ class PlaceMirror:
         """`clock_offset_s` is the node's monotonic clock minus this host's."""
         run, last, self._last = self._run, self._last, report
         self._events_offset += len(report.events)
+        if report.complaint != last.complaint:
+            self._complaint.close()
+            if report.complaint and (board := pause.board_for(run.folder.path)):
+                self._complaint.enter_context(board.complaint(f"{self._node}:{report.complaint}"))
         for member in last.leases.keys() - report.leases.keys():
             run.leases.mirror(member, ended=True)
         for member, lease in report.leases.items():

@@ -21,6 +21,7 @@ from torchtitan_rl_ft.concurrency.tasks import in_background
 from torchtitan_rl_ft.host.local_folder import private_folder
 from torchtitan_rl_ft.host.network import ADDRESS_ENV, interface_of
 from torchtitan_rl_ft.run_folder import LIVE_ENV, ProcessId, RunFolder
+from torchtitan_rl_ft.storage.board import BOARD_ENV, Board
 from torchtitan_rl_ft.supervisor.launchers import mirror
 from torchtitan_rl_ft.supervisor.launchers.base import Inspection, Process, ProcessSpec
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher, LocalPlace
@@ -101,7 +102,7 @@ class PlaceActor:
         self._exit = exit
         self._launcher, self._place = LocalLauncher(), LocalPlace()
         self._live = RunFolder(private_folder())
-        self._leaves = {self._live.path}
+        self._leaves = {self._live.path, Board.of(self._live.path).path}
         self._started: dict[str, asyncio.Task[ProcessId]] = {}
         self._processes: dict[ProcessId, Process] = {}
         self._changes = Changes()
@@ -197,6 +198,7 @@ class PlaceActor:
         env = {"GLOO_SOCKET_IFNAME": interface}
         env |= {k: v for k, v in os.environ.items() if k not in start.unset}
         env |= {**spec.env, **self._env, ADDRESS_ENV: address, LIVE_ENV: str(self._live.path)}
+        env[BOARD_ENV] = str(Board.of(self._live.path).path)
         if spec.preload is not None:
             spec = replace(spec, preload=replace(spec.preload, argv=start.here(spec.preload.argv)))
         with spec.log.open("a") as log:

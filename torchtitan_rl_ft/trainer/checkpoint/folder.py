@@ -17,6 +17,7 @@ from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.host.storage import refresh
 from torchtitan_rl_ft.journal.checkpoints import MARKER
 from torchtitan_rl_ft.liveness import progress
+from torchtitan_rl_ft.storage.pause import patiently
 from torchtitan_rl_ft.trainer.errors import FoldersDiffer
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 
@@ -27,10 +28,10 @@ LOCK_FILE = ".commit.lock"  # not listed in the marker, like all names with this
 def require_same_folder(folder: Path, link: GroupLink) -> None:
     """Rank 0 puts a random id in the folder, and every rank must find it there. Collective over the
     group. Raises FoldersDiffer, OSError."""
-    written = link.ask(lambda: _folder_id(folder))
+    written = link.ask(lambda: patiently(folder, lambda: _folder_id(folder)))
     refresh(folder.parent, folder)
     try:
-        found = (folder / ID_FILE).read_text()
+        found = patiently(folder, (folder / ID_FILE).read_text)
     except OSError:
         found = ""
     seen = link.gather((f"{socket.gethostname()}:{folder}", found))

@@ -9,6 +9,7 @@ from pathlib import Path
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.checkpoints import MARKER, Marker, folder_name
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.storage.pause import clock
 from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator
 from torchtitan_rl_ft.trainer.checkpoint.folder import WriteLock
 from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager
@@ -57,7 +58,7 @@ class _LockCoordinator(LedgerCoordinator):
     wait_s: float
 
     def claim(self) -> bool:
-        deadline_s = time.monotonic() + self.wait_s
+        deadline_s = clock() + self.wait_s
         while (granted := self.ledger.link.ask(lambda: self._try_claim(deadline_s))) is None:
             self.ledger.phases.enter("checkpoint")  # this wait has its own limit
             time.sleep(POLL_S)
@@ -71,7 +72,7 @@ class _LockCoordinator(LedgerCoordinator):
             locked = False
         if any(self.path.parent.glob(f"{self.path.name}*/{MARKER}")):
             return False
-        return locked if locked or time.monotonic() > deadline_s else None
+        return locked if locked or clock() > deadline_s else None
 
     def saved(self, marker: Marker, path: str) -> list[str]:
         events = self.ledger.events

@@ -34,6 +34,7 @@ from typing_extensions import override
 from torchtitan_rl_ft.export.dcp import checkpoint_adapter, checkpoint_weights
 from torchtitan_rl_ft.export.merging import PREFIX
 from torchtitan_rl_ft.export.writer import ExportError, Weights, write_export
+from torchtitan_rl_ft.files import read_if_exists
 from torchtitan_rl_ft.journal.checkpoints import (
     MARKER,
     NOT_PINNABLE,
@@ -51,6 +52,7 @@ from torchtitan_rl_ft.journal.checkpoints import (
 )
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
+from torchtitan_rl_ft.storage.pause import patiently
 from torchtitan_rl_ft.trainer.checkpoint import storage
 from torchtitan_rl_ft.trainer.checkpoint.folder import Remover, WriteLock, require_same_folder
 from torchtitan_rl_ft.trainer.checkpoint.random_state import RandomState
@@ -194,6 +196,7 @@ class RLCheckpointManager(CheckpointManager):
         Raises CheckpointDamaged if a file's hash is wrong, CheckpointUnusable if this job cannot
         resume from it, or FileNotFoundError.
         """
+        self._link.ask(lambda: read_if_exists(path / MARKER))  # waits for storage that fails
         with reading(path):
             marker = read_marker(path)
             here = self._coordinator.marker()
@@ -386,18 +389,20 @@ class RLCheckpointManager(CheckpointManager):
         def name() -> str:
             free = True
             with contextlib.suppress(OSError):  # the write reports it
-                free = self.write_lock.acquire(usual)  # a frozen group may hold it
+                # A frozen group may hold it.
+                free = patiently(usual, lambda: self.write_lock.acquire(usual))
             if not free or (self.fence is not None and self.write_lock.created != usual):
                 return f"{usual.name}-{secrets.token_hex(4)}"
             (usual / MARKER).unlink(missing_ok=True)  # it must not look complete while overwritten
             return usual.name
 
-        return usual.with_name(self._link.ask(name))
+        return usual.with_name(self._link.ask(lambda: patiently(usual, name)))
 
     def _save_in_hf(self, marker: Marker, path: Path) -> None:
         assert self.sd_adapter and self.sd_adapter.hf_assets_path
         model = Path(self.sd_adapter.hf_assets_path)
-        try:
+
+        def export() -> None:
             write_export(
                 path.with_name(f"hf-step-{marker.step}"),
                 self._weights_of(path, model),
@@ -405,6 +410,9 @@ class RLCheckpointManager(CheckpointManager):
                 dtype=self._hf_dtype,
                 record={"step": marker.step, "token": marker.token},
             )
+
+        try:
+            patiently(path.parent, export)
         except (ExportError, ModelConfigError, OSError) as e:
             self._coordinator.save_failed(marker.step, f"only its Hugging Face copy failed: {e}")
 
@@ -415,10 +423,10 @@ class RLCheckpointManager(CheckpointManager):
         own, others = f"__{self._link.rank}_", "__"
         names = [
             name
-            for name in file_names(path)
+            for name in patiently(path, lambda: file_names(path))
             if name.startswith(own) or (self._link.is_leader and not name.startswith(others))
         ]
-        return mark_files(path, names)
+        return patiently(path, lambda: mark_files(path, names))
 
     def finish(self, wait: bool) -> None:
         """Report the save in flight, if it has ended or `wait` is set. Collective
@@ -465,7 +473,7 @@ class RLCheckpointManager(CheckpointManager):
         if self.fence is not None:
             self.fence.confirm()
         try:
-            metadata = FileSystemReader(path).read_metadata()
+            metadata = patiently(path, FileSystemReader(path).read_metadata)
             # A file that was removed before it was hashed would be missing from the marker too.
             written = {info.relative_path for info in (metadata.storage_data or {}).values()}
             if gone := sorted(written - files.keys()):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Generator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from torch.distributed.checkpoint.filesystem import FileSystem, _FileSystemWrite
 from typing_extensions import override
 
 from torchtitan_rl_ft.liveness import progress
+from torchtitan_rl_ft.storage.pause import patiently
 
 
 class Writer(_FileSystemWriter):
@@ -23,13 +25,32 @@ class Writer(_FileSystemWriter):
         super().__init__(path)
         self.fs = _SyncingFiles()
 
+    # Each rank waits for the storage by itself, so the ranks need not agree on another attempt.
+
+    @override
+    def prepare_local_plan(self, plan: dcp.SavePlan) -> dcp.SavePlan:
+        return patiently(str(self.path), partial(super().prepare_local_plan, plan))
+
+    @override
+    def write_data(self, plan: dcp.SavePlan, planner: dcp.SavePlanner) -> Any:
+        return patiently(str(self.path), partial(super().write_data, plan, planner))
+
+    @override
+    def finish(self, metadata: dcp.Metadata, results: Any) -> None:
+        patiently(str(self.path), partial(super().finish, metadata, results))
+
 
 class _SyncingFiles(FileSystem):
     @contextlib.contextmanager
     @override
     def create_stream(self, path: str | os.PathLike, mode: str) -> Generator[Any]:
-        with super().create_stream(path, mode) as file, progress.SyncingWriter(file) as stream:
-            yield stream
+        try:
+            with super().create_stream(path, mode) as file, progress.SyncingWriter(file) as stream:
+                yield stream
+        except Exception:
+            with contextlib.suppress(OSError):  # leave the space to the journal and the logs
+                os.unlink(path)
+            raise
 
 
 class LoadPlanner(dcp.DefaultLoadPlanner):

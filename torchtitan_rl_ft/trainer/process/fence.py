@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import os
-import time
 from collections.abc import Sequence
 
 from torchtitan_rl_ft.liveness.epochs import EPOCH_ENV
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.rpc.serving import STATUS_ROUTE
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.storage.pause import clock
 from torchtitan_rl_ft.supervisor import fatal
 from torchtitan_rl_ft.trainer.process.addresses import role_client
 
@@ -36,8 +36,8 @@ class Fence:
     def confirm(self) -> None:
         """Return once the head has accepted this process's epoch, or has told it that the job has
         failed. Exits if the epoch is revoked. Raises RoleUnreachable, RoleRefused."""
-        deadline_s = time.monotonic() + CONFIRM_TIMEOUT_S
-        while time.monotonic() < deadline_s:
+        deadline_s = clock() + CONFIRM_TIMEOUT_S
+        while clock() < deadline_s:
             for role, route in _ROUTES.items():
                 with contextlib.suppress(RoleUnreachable):
                     self._clients[role].get(route, deadline_s=REQUEST_TIMEOUT_S)

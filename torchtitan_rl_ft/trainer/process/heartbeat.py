@@ -19,6 +19,7 @@ from torchtitan_rl_ft.liveness.phase_limits import PhaseLimits
 from torchtitan_rl_ft.liveness.rank_stacks import STACKS_SIGNAL
 from torchtitan_rl_ft.liveness.regroup import GENERATION_ENV
 from torchtitan_rl_ft.run_folder import REPLICA_ENV, RUN_ENV, STANDBY_ENV, RunFolder
+from torchtitan_rl_ft.storage import pause
 
 BEAT_S = 1.0
 
@@ -74,12 +75,14 @@ class Heartbeat(threading.Thread):
         self.limits: PhaseLimits | None = None
 
     def run(self) -> None:
-        pause = threading.Event()
+        never = threading.Event()
         while True:
             self.file.beat()
+            if pause.cause():
+                self.file.progress()
             if (limits := self.limits) is not None:
                 self._enforce(limits)
-            pause.wait(BEAT_S)
+            never.wait(BEAT_S)
 
     def _enforce(self, limits: PhaseLimits) -> None:
         # If a held GIL keeps this call from being repeated, it dumps all stacks and exits with 1.

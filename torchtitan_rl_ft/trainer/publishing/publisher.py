@@ -24,6 +24,7 @@ from torchtitan_rl_ft.export.merging import Factors
 from torchtitan_rl_ft.liveness.epochs import EPOCH_ENV
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.storage.pause import patiently
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.lora import Adapter, without_adapter
 from torchtitan_rl_ft.trainer.publishing.announcer import Announcer
@@ -153,7 +154,10 @@ class PolicyPublisher:
 
     def _store_adapter(self, version: Version, factors: Factors) -> None:
         try:
-            store_published(self._run, version, factors.in_peft_format())
+            patiently(
+                self._run.adapters,
+                lambda: store_published(self._run, version, factors.in_peft_format()),
+            )
         except OSError as e:  # only an export needs it, and that reports its absence
             logger.warning("the adapter of step %d was not stored: %s", version.step, e)
 

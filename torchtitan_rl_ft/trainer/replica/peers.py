@@ -13,6 +13,7 @@ from collections.abc import Callable, Generator, Iterable, Mapping
 from typing import Any
 
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.storage import pause
 
 POLL_S = 0.5
 LONG_POLL_S = 5.0
@@ -79,7 +80,7 @@ class QuorumDeadline:
     step without this one."""
 
     def __init__(
-        self, peers: Peers, timeout_s: float, mono_s: Callable[[], float] = time.monotonic
+        self, peers: Peers, timeout_s: float, mono_s: Callable[[], float] = pause.clock
     ) -> None:
         self._peers, self._timeout_s, self._mono_s = peers, timeout_s, mono_s
         self._since_s = self._asked_s = mono_s()

@@ -14,6 +14,7 @@ from torchtitan_rl_ft.compat.holders.app import HolderApp
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.run_folder import SECRET_ENV
+from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.weights.server.agent import NixlError, NixlUnavailable
 from torchtitan_rl_ft.weights.server.launch import ServerSettings
 
@@ -29,6 +30,7 @@ async def serve(settings: ServerSettings, secret: str) -> None:
 
 def main() -> int:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+    pause.follow(None)  # if shared memory is full, the trainers publish to the disk instead
     settings = msgspec.json.decode(sys.argv[1], type=ServerSettings)
     try:
         asyncio.run(serve(settings, os.environ[SECRET_ENV]))

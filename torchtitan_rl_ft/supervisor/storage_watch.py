@@ -1,0 +1,194 @@
+"""Begins and ends the pauses of a job whose storage fails, and limits them (see storage/)."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import sys
+import threading
+import time
+from collections.abc import Callable, Generator
+
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink, warn
+from torchtitan_rl_ft.events.parts import write_waiting
+from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host.writable import writable
+from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.storage import output, pause
+from torchtitan_rl_ft.storage.board import BOARD_ENV, Board, State
+from torchtitan_rl_ft.storage.errors import probe, storage_failure
+from torchtitan_rl_ft.supervisor.outcome import JobOutcome
+
+logger = logging.getLogger(__name__)
+
+KEY = "recovery.storage_timeout_s"
+POLL_S = 0.1
+PROBE_S = 0.5
+QUIET_S = 1.0
+"""A pause ends after this long without a failure, so that one outage is one pause."""
+
+STALL_S = 20.0
+"""A probe that takes this long has failed. A role may be silent for at least 30 s."""
+
+
+class StorageWatch:
+    """Runs in threads, because storage that stalls also blocks the supervisor's event loop."""
+
+    def __init__(self, folder: RunFolder, limit_s: float) -> None:
+        self._folder, self._limit_s, self._board = folder, limit_s, Board.of(folder.path)
+        self._state: State | None = None
+        self._stop = threading.Event()
+        self._probed: tuple[str, int] = ("", 0)  # the last probe's failure, and at which poll
+        self._polls = 0
+        self._failure, self._failed_s = "", 0.0
+        self._start_failed_s: float | None = None
+        self.started = False
+        self.outcome: JobOutcome | None = None
+        """Set once a pause has exceeded its limit."""
+
+    @property
+    def env(self) -> dict[str, str]:
+        """For the job's processes."""
+        return {BOARD_ENV: str(self._board.path)}
+
+    def start_job(self, start: Callable[[], int]) -> int:
+        """Return the exit code of `start`, which checks, prepares and runs the job. Repeat it while
+        it fails for the storage before it is `watching`."""
+        output.protect()
+        while True:
+            try:
+                if self._limit_s:
+                    probe(self._folder.path)
+                return start()
+            except Exception as e:
+                if self.started or not self._limit_s or not (why := storage_failure(e)):
+                    raise
+                self._failure = f"{getattr(e, 'filename', None) or self._folder.path}: {why}"
+            if self._start_failed_s is None:
+                self._start_failed_s = time.monotonic()
+                _say(f"warning: {self._waits()}")
+            if (waited_s := time.monotonic() - self._start_failed_s) >= self._limit_s:
+                _say(f"error: {self._gives_up()}")
+                return ExitCode.REQUEUE
+            time.sleep(min(PROBE_S + waited_s / 10, pause.MAX_RETRY_S))
+
+    @contextlib.contextmanager
+    def watching(self, events: EventSink, begin: Callable[[], None]) -> Generator[None]:
+        """Watch during the block. `begin` emits the job's first events. Raises OSError."""
+        if self._folder.events.stat().st_size:
+            write_waiting(self._board, self._folder.events)  # of the run's previous job
+        for path in self._board.events():  # of a run that was removed
+            path.unlink()
+        begin()
+        self.started = True
+        if self._start_failed_s is not None:
+            _emit(events, ev.Verdict.PERSISTENT, self._waits())
+            _report_end(events, time.monotonic() - self._start_failed_s)
+        try:
+            self._state = self._board.open(str(self._folder.path)) if self._limit_s else None
+        except OSError as e:
+            warn(events, f"the job cannot pause if its storage fails: {e}")
+        if self._state is None:
+            yield
+            return
+        pause.follow(self._board, waits=False)
+        threads = [
+            threading.Thread(target=self._keep_probing, name="storage-probe", daemon=True),
+            threading.Thread(target=self._keep_polling, args=[events], name="storage", daemon=True),
+        ]
+        for thread in threads:
+            thread.start()
+        try:
+            yield
+        finally:
+            self._stop.set()
+            for thread in threads:
+                thread.join(STALL_S)
+            self._probe()
+            pause.follow(None)
+            self._board.close()
+
+    def _keep_probing(self) -> None:
+        """Heartbeats and logs drop their errors, so an idle job would not notice an outage."""
+        while not self._stop.wait(PROBE_S):
+            self._probed = self._probe(), self._polls
+
+    def _probe(self) -> str:
+        try:
+            write_waiting(self._board, self._folder.events)
+            probe(self._folder.path)
+        except OSError as e:
+            return f"{e.filename or self._folder.path}: {e.strerror}"
+        return ""
+
+    def _keep_polling(self, events: EventSink) -> None:
+        while not self._stop.wait(POLL_S) and self.outcome is None:
+            try:
+                self._poll(events)
+            except OSError as e:
+                logger.warning("cannot watch the storage: %s", e)
+
+    def _poll(self, events: EventSink) -> None:
+        assert self._state is not None
+        self._polls += 1  # unlike the clock, this stands still while the supervisor is stopped
+        failure, probed_at = self._probed
+        if (self._polls - probed_at) * POLL_S > STALL_S:
+            failure = f"{self._folder.path}: no answer for {STALL_S:g} s"
+        now_s, began_s = time.monotonic(), self._state.changed_mono_s
+        if failure := failure or min(self._board.complaints(), default=""):
+            self._failure, self._failed_s = failure, now_s
+        if not self._state.cause:
+            if failure:
+                self._publish(self._state.with_cause(self._waits()))
+                _say(f"warning: {self._waits()}")
+                _emit(events, ev.Verdict.PERSISTENT, self._waits())
+        elif failure and now_s - began_s >= self._limit_s:
+            try:
+                _emit(events, ev.Verdict.PERSISTENT, self._gives_up(), now_s - began_s)
+            finally:
+                self.outcome = JobOutcome(ExitCode.REQUEUE, self._gives_up())
+        elif now_s - self._failed_s >= QUIET_S:
+            _report_end(events, now_s - began_s)
+            self._publish(self._state.with_cause(""))
+
+    def _publish(self, state: State) -> None:
+        self._board.publish(state)
+        self._state = state
+
+    def _waits(self) -> str:
+        return (
+            f"the storage fails ({self._failure}). The job is paused, and waits up to "
+            f"{self._limit_s:g} s ({KEY}) for free space or a repair"
+        )
+
+    def _gives_up(self) -> str:
+        return (
+            f"the storage has failed for {self._limit_s:g} s ({KEY}): {self._failure}. Free space "
+            "or repair it, then resume the run"
+        )
+
+
+def _report_end(events: EventSink, lost_s: float) -> None:
+    cause = f"the storage works again, and the job continues after {lost_s:.0f} s"
+    _say(cause)
+    _emit(events, ev.Verdict.CLEARED, cause, lost_s)
+
+
+def _emit(events: EventSink, verdict: ev.Verdict, cause: str, lost_s: float = 0.0) -> None:
+    ev.emit(
+        events,
+        ev.Fault,
+        phase=ev.Symptom.STORAGE,
+        verdict=verdict,
+        parts=["storage"],
+        cause=cause,
+        lost_s=round(lost_s, 3),
+    )
+
+
+def _say(line: str) -> None:
+    """The console follows the event log, which may be what fails."""
+    if writable(sys.stderr):
+        with contextlib.suppress(OSError):
+            print(f"torchtitan: {line}", file=sys.stderr, flush=True)
