@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from torchtitan_rl_ft.chaos import disk, engine_wrapper, failing_reduce, faults
+from torchtitan_rl_ft.chaos import broken_disk, disk, engine_wrapper, failing_reduce, faults
 from torchtitan_rl_ft.chaos.injection_log import from_json, to_json
 from torchtitan_rl_ft.chaos.orders import Orders
 from torchtitan_rl_ft.chaos.plan import Fault, FaultKind
@@ -72,6 +72,10 @@ class Holds:
                 return self._failing(fault, victim, note)
             case FaultKind.FILL:
                 return self._filled(victim, note)
+            case FaultKind.BREAK:
+                if (problem := broken_disk.why_impossible(self._folder)) is not None:
+                    raise NotPossible(problem)
+                return self._broken(victim, fault.effect)
             case FaultKind.BLACKHOLE:
                 return self._black_hole(victim, note)
         raise ValueError(f"{fault.kind} does not last")
@@ -205,6 +209,11 @@ class Holds:
             failing_reduce.withdraw(self._folder, pid)
 
     # The disk ---------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def _broken(self, victim: Victim, error: str) -> Iterator[Poll]:
+        with broken_disk.broken(self._folder, self._disks(victim.name), error):
+            yield _never_ends
 
     def _filled(self, victim: Victim, note: Note) -> AbstractContextManager[Poll]:
         where = self._disks(victim.name)

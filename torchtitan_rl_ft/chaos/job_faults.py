@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from torchtitan_rl_ft.chaos import disk
+from torchtitan_rl_ft.chaos import broken_disk, disk
 from torchtitan_rl_ft.chaos.plan import (
     BATCH,
     NUMBERED,
@@ -21,6 +22,7 @@ from torchtitan_rl_ft.chaos.plan import (
 from torchtitan_rl_ft.chaos.schedule import Schedule, drawn, keyed
 from torchtitan_rl_ft.chaos.trace import TraceInvalid, load
 from torchtitan_rl_ft.config.derived.debug_mode import debug_mode
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import ChaosSection
@@ -59,6 +61,21 @@ class JobFaults:
         """An empty plan prepares the job for `torchtitan chaos`."""
         faults = self.faults + self.drawn_from
         return not faults or any(f.kind is FaultKind.FAIL or f.site for f in faults)
+
+
+def preload_broken_disk(resolved: Resolved) -> None:
+    """Run this command again with the library of `break disk`, if the job may need it. Raises
+    ConfigError."""
+    if resolved.sections.cluster.on_ray:
+        return
+    with contextlib.suppress(FaultInvalid, TraceInvalid):  # the start checks report them
+        plan = JobFaults.of(resolved.sections.chaos)
+        kinds = {fault.kind for fault in plan.faults + plan.drawn_from}
+        if FaultKind.BREAK in kinds:
+            broken_disk.preload(resolved.run_folder)
+        elif not kinds:
+            with contextlib.suppress(ConfigError):  # other faults need no compiler
+                broken_disk.preload(resolved.run_folder)
 
 
 def problems(resolved: Resolved) -> list[str]:
@@ -117,6 +134,8 @@ def why_impossible(fault: Fault, resolved: Resolved) -> str | None:
         return _out_of_reach(fault, resolved) if kind == "engine" else _no_rank(fault.target, plan)
     if fault.kind is FaultKind.FAIL and not resolved.sections.fault_tolerance.enable:
         return "this job has no all-reduce across groups (fault_tolerance.enable = false)"
+    if fault.kind is FaultKind.BREAK and not broken_disk.can_build():
+        return "it needs a C compiler: install one as `cc`"
     return disk.too_large(disk.of(fault.target, resolved)) if fault.kind is FaultKind.FILL else None
 
 
@@ -135,6 +154,8 @@ def _needs_wrapper(fault: Fault) -> str | None:
     """The name of the fault, if its victim must be started in a wrapper."""
     if fault.kind is FaultKind.FAIL:
         return "a failing all-reduce"
+    if fault.kind is FaultKind.BREAK:
+        return "a broken disk"
     engine = fault.kind is FaultKind.BLACKHOLE and kind_of(fault.target) == "engine"
     return "a blackhole of an engine" if engine else None
 

@@ -6,6 +6,7 @@ ACTION = "kill" TARGET
        | "slow" TARGET SHARE "%" "for" SECONDS "s"
        | "fail" TARGET "all-reduce" ["for" SECONDS "s"]
        | "fill" "disk" "of" TARGET "for" SECONDS "s"
+       | "break" "disk" "of" TARGET ["with" ERROR] "for" SECONDS "s"
        | "corrupt" TARGET WRONG [SPAN] | "corrupt batch with nan"
        | "throttle" TARGET FACTOR "x" [SPAN]
 WRONG  = "gradient with" ("nan" | "element" VALUE | "factor" VALUE)
@@ -42,6 +43,7 @@ ROLES = ("supervisor", *(role.name for role in _TARGETS if not role.numbered))
 NUMBERED = tuple(role.name for role in _TARGETS if role.numbered)
 SOURCE_OF = "source of "
 BATCH = "batch"
+DISK_ERRORS = ("EIO", "ENOSPC", "EDQUOT", "EROFS", "ESTALE")
 ANY = tuple(f"any {kind}" for kind in NUMBERED)
 PARTS = ("server", "scheduler", "detokenizer")
 LOOKED_UP = ("serving", "rollout", "inspector")
@@ -55,6 +57,7 @@ class FaultKind(StrEnum):
     BLACKHOLE = "blackhole"  # connections to it are accepted, but no data passes
     FAIL = "fail"  # its all-reduce across the replica groups fails
     FILL = "fill"  # the disk that it writes to is full
+    BREAK = "break"  # the folder that it writes to gives the error `effect`
     CORRUPT = "corrupt"  # it computes wrong values
     THROTTLE = "throttle"  # its computation takes longer, while it answers as fast as before
 
@@ -140,6 +143,7 @@ class Fault:
         words = {
             FaultKind.FAIL: f"fail {name} all-reduce",
             FaultKind.FILL: f"fill disk of {name}",
+            FaultKind.BREAK: f"break disk of {name} with {self.effect}",
             FaultKind.SLOW: f"slow {name} {100 * self.share:g} %",
         }.get(self.kind, f"{self.kind} {name}")
         if self.site is not None:
@@ -201,14 +205,21 @@ class _Parser:
         kind = FaultKind(self._one_of(list(FaultKind), "a kind of fault"))
         if kind in (FaultKind.CORRUPT, FaultKind.THROTTLE):
             return self._computation(kind)
-        if kind is FaultKind.FILL:
+        if kind in (FaultKind.FILL, FaultKind.BREAK):
             self._take("disk")
             self._take("of")
         target = self._target(kind)
         if kind is FaultKind.FAIL:
             self._take("all-reduce")
         share = self._share() if kind is FaultKind.SLOW else 0.0
-        return Fault(self._line, kind, target, NOW, share, self._duration(kind))
+        effect = self._disk_error() if kind is FaultKind.BREAK else ""
+        return Fault(self._line, kind, target, NOW, share, self._duration(kind), effect=effect)
+
+    def _disk_error(self) -> str:
+        if self._words[:1] != ["with"]:
+            return DISK_ERRORS[0]
+        self._take("with")
+        return self._one_of(DISK_ERRORS, "an error of a disk")
 
     def _computation(self, kind: FaultKind) -> Fault:
         corrupt = kind is FaultKind.CORRUPT
@@ -308,7 +319,7 @@ class _Parser:
 
     def _duration(self, kind: FaultKind) -> float | None:
         if not self._words or self._words[0] != "for":
-            if kind in (FaultKind.SLOW, FaultKind.FILL):
+            if kind in (FaultKind.SLOW, FaultKind.FILL, FaultKind.BREAK):
                 raise self._error(f"{kind} needs a duration, like: for 5 s")
             return None
         if kind is FaultKind.KILL:
