@@ -51,6 +51,7 @@ def own_names(tmp_path) -> set[str]:
         log.emit(kind, **fields)
         log.close()
     model = followed(tmp_path, 8).model
+    model.add_metrics({"step": 2, "logprob_diff/engine/engine-0": 0.01})
     text = exposition(model, model.measure(), run="run", healthy=True, now_mono_s=0.0).decode()
     return {s.name for family in text_string_to_metric_families(text) for s in family.samples}
 

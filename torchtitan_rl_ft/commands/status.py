@@ -49,7 +49,9 @@ def status(target: CommandTarget, run: Run | None = None) -> dict[str, Any]:
         "roles": _roles(folder) if folder is not None else [],
         "last_step": _last_step(folder) if folder is not None else None,
         "note": target.note or _elsewhere(folder),
-        "run": None if run is None else status_json(run.model, run.measured, run.now_mono_s),
+        "run": None
+        if run is None
+        else status_json(run.model, run.measured, run.now_mono_s, run.running),
         **(_session(target.session, record) if record is not None else {"state": "none"}),
     }
 
@@ -209,7 +211,7 @@ def show(found: dict[str, Any], run: Run | None = None) -> list[str]:
         _line("state", "no session" if found["state"] == "none" else found["state"]),
     ]
     if run is not None:
-        rows = run_rows(run.model, run.measured, run.now_mono_s)
+        rows = run_rows(run.model, run.measured, run.now_mono_s, run.running)
         lines += [_line(label, text) for label, text in rows]
     if "serving" in found:
         lines += _session_lines(found)

@@ -82,6 +82,11 @@ class Faults:
     def count(self) -> int:
         return self._evicted.total() + len(self.records)
 
+    @property
+    def lasting(self) -> list[FaultRecord]:
+        """The faults of parts that are still wrong or slow, or of storage that still fails."""
+        return [record for record in self.of_last_segment() if record.symptom and record.down]
+
     def by_role(self, *, recovered: bool) -> Counter[str]:
         listed = Counter(r.role for r in self.records if recovered != bool(r.down))
         return listed + self._evicted if recovered else listed

@@ -20,6 +20,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.accounts import Accounts, Balance, Ettr, EttrSample
 from torchtitan_rl_ft.events.bounded import Curve, Recent, StepSet
 from torchtitan_rl_ft.events.episodes import EpisodeSums, total
+from torchtitan_rl_ft.events.eval_trend import EvalTrend
 from torchtitan_rl_ft.events.faults import Faults
 from torchtitan_rl_ft.events.history import Rewards, Segment
 from torchtitan_rl_ft.events.log import UPDATING, Event, Kind
@@ -27,7 +28,9 @@ from torchtitan_rl_ft.events.metric_rows import Row
 from torchtitan_rl_ft.events.nodes import Nodes
 from torchtitan_rl_ft.events.order import in_order, starts_segment
 from torchtitan_rl_ft.events.outages import Outages
+from torchtitan_rl_ft.events.pace import Pace
 from torchtitan_rl_ft.events.processes import Processes, role_of
+from torchtitan_rl_ft.events.vitals import Vitals
 from torchtitan_rl_ft.events.whole_run import WholeRun
 
 MAX_SAMPLES = 200
@@ -117,6 +120,7 @@ class RunModel:
         self.curves = {name: Curve() for name in CURVES}
         self.eval_curve, self._eval_series = Curve(), 0
         self.set_curves: dict[str, Curve] = {}
+        self.vitals, self.eval_trend = Vitals(), EvalTrend()
         # The last events, numbered from 1. Routine ones must not push out the others.
         self.notable: deque[tuple[int, ev.TypedEvent]] = deque(maxlen=MAX_NOTABLE)
         self.routine: deque[tuple[int, ev.TypedEvent]] = deque(maxlen=MAX_ROUTINE)
@@ -131,7 +135,7 @@ class RunModel:
         self.outcome: str | None = None
         self.progress_mono_s: float | None = None
         self.commits = self.batches_sealed = 0
-        self.dumped = StepSet()
+        self.dumped, self._pace = StepSet(), Pace()
         self.training_began = False
         self.quorum: ev.Quorum | None = None
         self.quorum_since_mono_s = 0.0
@@ -145,6 +149,7 @@ class RunModel:
             self._skip_gap(event.mono_s)
         self._count(event)
         self._remember(event)
+        self._pace.add(event, self.done)
         self.processes.add(event)
         self.nodes.add(event)
         self.outages.add(event)
@@ -175,6 +180,8 @@ class RunModel:
         self.metrics = row
         if self.for_report:
             self.rewards.add(row)
+        else:
+            self.vitals.add(row)
         for segment in self.segments[-1:]:
             segment.add_row(row)
         self.metric_keys.update((key, None) for key in row if key not in self.metric_keys)
@@ -220,6 +227,7 @@ class RunModel:
                 if event.series != self._eval_series:
                     self.eval_curve, self._eval_series = Curve(), event.series
                     self.set_curves = {}
+                self.eval_trend.add(event)
                 self.eval_curve.add(event.step, reward)
                 for name, score in event.sets.items():
                     if score.reward is not None:
@@ -323,6 +331,15 @@ class RunModel:
     def under_way(self) -> bool:
         """Whether this run segment has committed a step, or dumped one if nothing is trained."""
         return self.commits > 0 or (not self.groups and len(self.dumped) > 0)
+
+    @property
+    def done(self) -> int:
+        """Committed steps, or dumped batches if nothing is trained."""
+        return self.step if self.groups else len(self.dumped)
+
+    def time_left_s(self, now_mono_s: float) -> float | None:
+        """An estimate of the time until the last step. None if unknown, or after the end."""
+        return None if self.outcome else self._pace.time_left_s(self.job.total_steps, now_mono_s)
 
     def elapsed_s(self, now_mono_s: float) -> float:
         """The duration of this run segment so far."""

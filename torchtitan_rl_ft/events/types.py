@@ -357,6 +357,7 @@ class SetScore(msgspec.Struct, frozen=True):
     """The fields of `Eval`, for one named evaluation set."""
 
     reward: float | None = None
+    reward_stderr: float | None = None
     accuracy: float | None = None
     prompts: int = 0
     unjudged: int = 0
@@ -369,6 +370,7 @@ class Eval(TypedEvent, frozen=True):
 
     step: int = 0
     reward: float | None = None
+    reward_stderr: float | None = None  # the standard error of the mean over the prompts
     accuracy: float | None = None  # if the reward tells right from wrong
     prompts: int = 0
     unjudged: int = 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.model import RunModel
 
 NOT_UP = frozenset({"starting", "retired", "ended", "restarting", "parked", "lent"})
@@ -52,6 +53,14 @@ class HealthLimits:
     start_s: float  # until the first progress
     stall_s: float  # between two events that show progress
 
+    @classmethod
+    def of(cls, resolved: Resolved) -> HealthLimits:
+        recovery = resolved.sections.recovery
+        stall_s = max(recovery.batch_wait_timeout_s, recovery.phase_timeout_s)
+        if (environment := resolved.sections.environment).key:  # a turn leaves no event
+            stall_s += environment.max_turns * environment.timeout_s
+        return cls(resolved.sections.rollout.engine_start_timeout_s + stall_s, stall_s)
+
 
 def health(model: RunModel, now_mono_s: float, limits: HealthLimits) -> JobHealth:
     """Progress is an accepted prompt group, a sealed or dumped batch, a commit, a publish, a
@@ -66,8 +75,10 @@ def health(model: RunModel, now_mono_s: float, limits: HealthLimits) -> JobHealt
         reason = f"no progress for {idle_s:.0f} s, at step {model.step}"
     if idle_s > limit_s:
         return JobHealth(False, "stalled", "; ".join([reason, *_missing(model)]))
-    working = "degraded" if model.processes.parked else "ok"
-    return JobHealth(True, working if model.under_way else "starting", activity(model))
+    lasting = [record.line() for record in model.faults.lasting]
+    working = "degraded" if model.processes.parked or lasting else "ok"
+    reason = "; ".join([activity(model), *lasting])
+    return JobHealth(True, working if model.under_way else "starting", reason)
 
 
 def _missing(model: RunModel) -> list[str]:

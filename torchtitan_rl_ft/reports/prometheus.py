@@ -20,6 +20,8 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.events.model import Measured, RunModel
 from torchtitan_rl_ft.events.outage import PHASES
 from torchtitan_rl_ft.events.processes import role_of
+from torchtitan_rl_ft.events.types import Symptom
+from torchtitan_rl_ft.events.vitals import ENGINE_GAP, engine_gaps
 from torchtitan_rl_ft.reports.metric_names import PREFIX, MetricNames, exported_name
 
 MAX_ROW_KEYS = 300
@@ -42,10 +44,12 @@ def _gauges(model: RunModel, now_mono_s: float) -> Iterator[Spec]:
     alive = {name: role.alive for name, role in sorted(processes.roles.items())}
     idle_s = None if progress_s is None else max(0.0, now_mono_s - progress_s)
     open_outages = sum(t["open"] for t in model.outages.totals().values())
+    lasting = Counter(record.symptom for record in model.faults.lasting)
     yield "degraded", "1 while a role or engine is parked", bool(processes.parked)
     yield "step", "Last committed step", model.step
     yield "target_steps", "Steps of the whole job", model.job.total_steps
     yield "elapsed_seconds", "Time since the job last started", model.elapsed_s(now_mono_s)
+    yield "time_left_seconds", "Estimated time until the last step", model.time_left_s(now_mono_s)
     yield "progress_age_seconds", "Time since the job last made progress", idle_s
     yield "published_version", "Newest policy version", model.version
     yield "checkpoint_step", "Step of the last checkpoint", model.checkpoint_step
@@ -57,6 +61,9 @@ def _gauges(model: RunModel, now_mono_s: float) -> Iterator[Spec]:
     yield "engines state", "Engines by state", {state: states[state] for state in ENGINE_STATES}
     yield "role_up role", "1 while the role's process is alive", alive
     yield "outages_open", "Outages that have not ended", open_outages
+    yield "faults_lasting symptom", "Faults that last", {s.value: lasting[s] for s in Symptom}
+    yield "evaluation_fallen", "1 while a held-out reward has fallen", model.eval_trend.fallen
+    yield "logprob_diff_engine engine", "Log-prob gap in the last step", engine_gaps(model.metrics)
     if quorum is not None:
         yield "quorum_id", "Id of the current quorum", quorum.quorum_id
         yield "quorum_participants", "Groups that train in the quorum", quorum.participants
@@ -139,7 +146,8 @@ def exposition(
     for spec in _counters(model):
         scrape.add(CounterMetricFamily, spec)
     names = MetricNames(model.metric_keys)
-    for key, value in list(model.metrics.items())[:MAX_ROW_KEYS]:
+    row = [item for item in model.metrics.items() if not item[0].startswith(ENGINE_GAP)]
+    for key, value in row[:MAX_ROW_KEYS]:
         name = names.of(key).removeprefix(PREFIX)
         scrape.add(GaugeMetricFamily, (name, f"{key} of the last committed step", value))
     return generate_latest(scrape)

@@ -18,7 +18,9 @@ MAX_OUTAGES = 100
 START_ORDER = ("supervisor", "lighthouse", "serving", "rollout", "trainer", "standby")
 
 
-def status_json(model: RunModel, measured: Measured, now_mono_s: float) -> dict[str, Any]:
+def status_json(
+    model: RunModel, measured: Measured, now_mono_s: float, running: bool = True
+) -> dict[str, Any]:
     def age_s(mono_s: float | None) -> float | None:
         return None if mono_s is None else round(max(0.0, now_mono_s - mono_s), 1)
 
@@ -32,6 +34,9 @@ def status_json(model: RunModel, measured: Measured, now_mono_s: float) -> dict[
         ]
 
     processes, quorum, held = model.processes, model.quorum, model.held_versions
+    left_s = model.time_left_s(now_mono_s) if running else None
+    curves = {**model.curves, **model.vitals.curves}
+    gaps = sorted(model.vitals.engine_gaps.items(), key=lambda item: (len(item[0]), item[0]))
     return {
         "phase": activity(model),
         "outcome": model.outcome,
@@ -39,6 +44,7 @@ def status_json(model: RunModel, measured: Measured, now_mono_s: float) -> dict[
         "parked": processes.parked,
         "started_wall_s": model.first_event and model.first_event.wall_s,
         "elapsed_s": round(model.elapsed_s(now_mono_s), 1),
+        "time_left_s": left_s and round(left_s, 1),
         "progress_age_s": age_s(model.progress_mono_s),
         "step": model.step,
         "total_steps": model.job.total_steps,
@@ -81,7 +87,8 @@ def status_json(model: RunModel, measured: Measured, now_mono_s: float) -> dict[
         "dropped": dict(model.dropped),
         **({"episodes": model.episodes} if model.episodes else {}),
         "metrics": model.metrics,
-        "curves": {name: curve.points for name, curve in model.curves.items()},
+        "curves": {name: curve.points for name, curve in curves.items()},
+        "engine_gap_curves": {name: points for name, curve in gaps if (points := curve.points)},
         "eval_curve": model.eval_curve.points,
         "eval_set_curves": {name: curve.points for name, curve in model.set_curves.items()},
         "last_event": model.last_number,

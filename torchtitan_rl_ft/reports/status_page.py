@@ -145,8 +145,10 @@ class StatusPage:
         return web.Response(body=body, headers={"Content-Type": content_type})
 
     async def _health(self, request: web.Request) -> web.Response:
-        """200 while the job starts or makes progress, else 503."""
+        """200 while the job starts or makes progress, else 503. With `?strict`, degraded is 503."""
         verdict = self._check()
+        if verdict.state == "degraded" and request.query.get("strict", "0") not in ("0", "false"):
+            verdict = dataclasses.replace(verdict, ok=False)
         return _json(dataclasses.asdict(verdict), status=200 if verdict.ok else 503)
 
     def _check(self) -> JobHealth:
@@ -204,12 +206,7 @@ def _text(status: int, text: str) -> web.Response:
 
 
 def page_of(resolved: Resolved, follower: RunFollower, events: EventSink) -> StatusPage:
-    recovery = resolved.sections.recovery
-    stall_s = max(recovery.batch_wait_timeout_s, recovery.phase_timeout_s)
-    if (environment := resolved.sections.environment).key:  # a turn leaves no event
-        stall_s += environment.max_turns * environment.timeout_s
-    limits = HealthLimits(resolved.sections.rollout.engine_start_timeout_s + stall_s, stall_s)
-    return StatusPage(follower, limits, events)
+    return StatusPage(follower, HealthLimits.of(resolved), events)
 
 
 @contextlib.asynccontextmanager

@@ -14,7 +14,9 @@ CURVE_WIDTH = 48
 LAST_OUTAGES = 3
 
 
-def run_rows(model: RunModel, measured: Measured, now_mono_s: float) -> list[tuple[str, str]]:
+def run_rows(
+    model: RunModel, measured: Measured, now_mono_s: float, running: bool = True
+) -> list[tuple[str, str]]:
     """Labels and lines. What is unknown has no row."""
     if model.first_event is None:
         return []
@@ -22,6 +24,7 @@ def run_rows(model: RunModel, measured: Measured, now_mono_s: float) -> list[tup
     drops = ", ".join(f"{k.split(' N times')[0]} {n}" for k, n in model.dropped.most_common())
     rows = [
         ("run", _progress(model, now_mono_s)),
+        ("time left", _time_left(model.time_left_s(now_mono_s)) if running else ""),
         ("reward", f"{rewards[-1]:.3f}  {sparkline(rewards, CURVE_WIDTH)}" if rewards else ""),
         *labeled("episodes", episode_lines(model.episodes)),
         ("versions", _versions(model)),
@@ -61,6 +64,17 @@ def _progress(model: RunModel, now_mono_s: float) -> str:
     if model.buffered_batches:
         parts.append(f"batches buffered {model.buffered_batches}")
     return ", ".join(parts)
+
+
+def _time_left(seconds: float | None) -> str:
+    if not seconds:
+        return ""
+    if seconds < 100:
+        return f"about {seconds:.0f} s"
+    hours, minutes = divmod(round(seconds / 60), 60)
+    if hours >= 48:
+        return f"about {hours // 24} d {hours % 24} h"
+    return f"about {hours} h {minutes} min" if hours else f"about {minutes} min"
 
 
 def _versions(model: RunModel) -> str:

@@ -101,7 +101,7 @@ def _headline(figures: dict[str, Any]) -> dict[str, Any]:
         found |= {"k": k, "pass_at_k": figures[f"pass@{k}"]}
     if sets := figures.get("sets"):
         found["sets"] = {name: _headline(each) for name, each in sets.items()}
-    return {"reward": figures["reward/mean"], **found}
+    return {"reward": figures["reward/mean"], "reward_stderr": figures["reward_stderr"], **found}
 
 
 def _warnings(record: dict[str, Any]) -> list[str]:

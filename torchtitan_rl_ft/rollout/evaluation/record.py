@@ -8,6 +8,8 @@ wrong and gets the lowest reward. One that the reward declined to judge is left 
 from __future__ import annotations
 
 import itertools
+import math
+import statistics
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -60,6 +62,7 @@ def _figures(
     marks = _marks([by_set[each.name] for each in sets]) if rewards else []
     figures = {
         "reward/mean": _mean_of_means(rewards),
+        "reward_stderr": _standard_error(rewards),
         "accuracy": _mean_of_means(marks),
         "prompts": len(prompts),
         "failed": sum(any(a.failed for a in p) for p in unjudged),
@@ -105,6 +108,11 @@ def _mean(values: Sequence[float]) -> float | None:
 
 def _mean_of_means(prompts: Sequence[Sequence[float]]) -> float | None:
     return _mean([sum(values) / len(values) for values in prompts])
+
+
+def _standard_error(prompts: Sequence[Sequence[float]]) -> float | None:
+    means = list(map(statistics.mean, prompts))
+    return statistics.stdev(means) / math.sqrt(len(means)) if len(means) > 1 else None
 
 
 def _line(answer: Answer, of: EvaluationSet, version_number: int) -> dict[str, Any]:

@@ -1,0 +1,88 @@
+"""The part of the run model that tells a falling held-out reward from noise."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from dataclasses import dataclass
+
+from torchtitan_rl_ft.events import types as ev
+
+STANDARD_ERRORS = 2.5
+MIN_PROMPTS = 8
+"""With fewer, the standard error is itself noise."""
+
+MAX_BESTS = 64
+
+
+@dataclass(frozen=True)
+class HeldOutScore:
+    step: int
+    reward: float
+    stderr: float
+
+
+@dataclass(frozen=True)
+class Fall:
+    eval_set: str  # empty for all prompts together
+    best: HeldOutScore
+    now: HeldOutScore
+
+
+class SetTrend:
+    """The evaluations of one set. A fall lasts until the reward is near its best again."""
+
+    def __init__(self, name: str) -> None:
+        self.fall: Fall | None = None
+        self._name, self._count = name, 0
+        self._bests: deque[HeldOutScore] = deque(maxlen=MAX_BESTS)  # earlier ones are for rewinds
+
+    def add(self, now: HeldOutScore) -> Fall | None:
+        """Returns the fall that begins with this score. It replaces those from its step on."""
+        while self._bests and self._bests[-1].step >= now.step:
+            self._bests.pop()
+        if not self._bests or now.reward > self._bests[-1].reward:
+            self._bests.append(now)
+        best = self._bests[-1]
+        # The best of n equally good evaluations is too high by up to sqrt(2 ln n) errors.
+        luck = math.sqrt(2 * math.log(max(1, self._count))) * best.stderr
+        noise = luck + STANDARD_ERRORS * math.hypot(best.stderr, now.stderr)
+        noise = max(noise, 1e-6 * abs(best.reward))  # rounding, if all prompts score alike
+        self._count += 1
+        if best.reward - now.reward <= noise / 2:
+            self.fall = None
+        elif best.reward - now.reward > noise and self.fall is None:
+            self.fall = Fall(self._name, best, now)
+            return self.fall
+        return None
+
+
+class EvalTrend:
+    """Compares each evaluation with the best of its series, in all prompts and in each set."""
+
+    def __init__(self) -> None:
+        self.new: list[Fall] = []  # the falls that the last evaluation has begun
+        self._series = 0
+        self._sets: dict[str, SetTrend] = {}
+
+    @property
+    def fallen(self) -> bool:
+        return any(trend.fall for trend in self._sets.values())
+
+    def add(self, event: ev.Eval) -> None:
+        if event.series != self._series:
+            self._series, self._sets = event.series, {}
+        self.new = []
+        for name, figures in {**event.sets, "": event}.items():
+            trend = self._sets.setdefault(name, SetTrend(name))
+            if (score := _score(event.step, figures)) and (fall := trend.add(score)):
+                self.new.append(fall)
+
+
+def _score(step: int, figures: ev.Eval | ev.SetScore) -> HeldOutScore | None:
+    reward, stderr = figures.reward, figures.reward_stderr
+    if reward is None or (prompts := figures.prompts - figures.unjudged) < MIN_PROMPTS:
+        return None
+    if stderr is None and 0 <= reward <= 1:  # an earlier release; assume rewards of 0 and 1
+        stderr = math.sqrt(reward * (1 - reward) / (prompts - 1))
+    return None if stderr is None else HeldOutScore(step, reward, stderr)
