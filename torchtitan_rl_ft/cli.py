@@ -80,7 +80,8 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
     command = Command.RUN if args.role is None else Command.ROLE
     start = Start(resolved, command, args.role, extra_rules=[_chaos_problems])
     try:
-        table.require(start)
+        with _reporting_refusal(resolved) if args.role is None else contextlib.nullcontext():
+            table.require(start)
         if args.role is not None:
             start.job = setup.join(start.job)
             settle_device(start.job)
@@ -94,6 +95,18 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
     if args.role is None:
         return _role_main("supervisor", start.job, start)
     return _role_main(args.role, start.job)
+
+
+@contextlib.contextmanager
+def _reporting_refusal(resolved: Resolved) -> Generator[None]:
+    """A scheduler may start the job while nobody watches, so a refusal is an end for `on_event`."""
+    try:
+        yield
+    except (Exception, KeyboardInterrupt):
+        from torchtitan_rl_ft.reports.alerts.notifier import Notifier
+
+        with Notifier(resolved):
+            raise
 
 
 def role_module(role: str) -> str:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from itertools import chain
 
 from torchtitan_rl_ft.events import snapshot
 from torchtitan_rl_ft.events.jsonl import JsonlTail
+from torchtitan_rl_ft.events.log import Event
 from torchtitan_rl_ft.events.metric_rows import Row, read_row
 from torchtitan_rl_ft.events.model import RunModel
 from torchtitan_rl_ft.events.order import DISORDER_S, in_order, last_segment_offset
@@ -27,6 +29,7 @@ class RunFollower:
         self._events = JsonlTail(folder.events, parse=decode_line)
         self._metrics = JsonlTail(folder.metrics, parse=read_row)
         self._listeners: list[tuple[Callable[[TypedEvent], None], Callable[[Row], None]]] = []
+        self._unwritten: set[tuple[int, float]] = set()  # pid and time
 
     @property
     def unreadable(self) -> int:
@@ -73,10 +76,21 @@ class RunFollower:
 
     def _read_events(self, until: int) -> Iterator[None]:
         for event in in_order(chain.from_iterable(self._events.blocks(until)), self._disorder_s):
-            self.model.add(event)
-            for on_event, _ in self._listeners:
-                on_event(event)
+            if (event.writer_pid, event.mono_s) not in self._unwritten:
+                self._apply(event)
             yield
+
+    def add_unwritten(self, event: Event) -> None:
+        """Apply an event that the log lacks. Its line is skipped if it is written later."""
+        self._unwritten.add((event.pid, event.mono_s))
+        with suppress(ValueError):  # as for a line
+            if (typed := decode_line(event.to_line())) is not None:
+                self._apply(typed)
+
+    def _apply(self, event: TypedEvent) -> None:
+        self.model.add(event)
+        for on_event, _ in self._listeners:
+            on_event(event)
 
     def skip_to_last_segment(self) -> None:
         """Before the first poll: ignore earlier run segments, and the rows of earlier steps."""

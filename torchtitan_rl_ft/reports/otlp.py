@@ -45,6 +45,7 @@ from torchtitan_rl_ft.events.log import Event, EventLog, Kind, first_line, warn
 from torchtitan_rl_ft.events.metric_rows import read_row
 from torchtitan_rl_ft.events.types import decode_all
 from torchtitan_rl_ft.reports.metric_names import MetricNames
+from torchtitan_rl_ft.reports.redaction import Redactor
 from torchtitan_rl_ft.reports.spans import ProcessSpans, RecoverySpans, TimeSpan, ids_of
 
 if TYPE_CHECKING:
@@ -55,8 +56,6 @@ CLOSE_TIMEOUT_S = 1.0
 MAX_QUEUED = 4096
 
 _SCOPE = InstrumentationScope("torchtitan_rl_ft")
-_SECRET_NAMES = ("TOKEN", "SECRET", "PASSWORD", "API_KEY", "ACCESS_KEY", "CREDENTIALS", "HEADERS")
-_MIN_SECRET_CHARS = 8
 _STANDARD_FIELDS = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
 _WARNINGS = (Kind.WARN, Kind.ANOMALY, Kind.REFUSE, Kind.DROP, Kind.SUPERSEDE, Kind.CHAOS)
 
@@ -109,9 +108,7 @@ class Exporter:
                 **{f"rl_ft.{key}": value for key, value in about.items()},
             }
         )
-        named = (v for k, v in os.environ.items() if k.upper().endswith(_SECRET_NAMES))
-        secrets = (s for s in {secret, *named} if len(s) >= _MIN_SECRET_CHARS)
-        self._secrets = sorted(secrets, key=len, reverse=True)
+        self._redact = Redactor(secret)
         self._process_spans, self._lock = ProcessSpans(), threading.RLock()
         self._recoveries = RecoverySpans(all_events) if all_events else None
         self._names = MetricNames()
@@ -279,11 +276,6 @@ class Exporter:
             scope = otel_metrics.ScopeMetrics(_SCOPE, gauges, "")
             resource = otel_metrics.ResourceMetrics(self._resource, [scope], "")
             self._metrics.export(otel_metrics.MetricsData([resource]))
-
-    def _redact(self, text: str) -> str:
-        for secret in self._secrets:
-            text = text.replace(secret, "(hidden)")
-        return text.encode(errors="replace").decode()  # file names need not be UTF-8
 
     def _attributes(self, fields: Mapping[str, Any]) -> dict[str, Any]:
         """OpenTelemetry takes floats, 64-bit integers and strings. Other values become JSON."""

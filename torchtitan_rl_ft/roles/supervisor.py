@@ -36,6 +36,7 @@ from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.preflight.admission import admit
 from torchtitan_rl_ft.preflight.rows.run_folder import describe_error
 from torchtitan_rl_ft.preflight.start import Command, Start
+from torchtitan_rl_ft.reports.alerts.notifier import Notifier
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR as NAME
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.reports.report import summary_of
@@ -71,13 +72,17 @@ def main(resolved: Resolved, checked: Start | None = None) -> int:
     folder, warnings = resolved.run_folder, checked.warnings
     wait = resolved.sections.recovery.auto_continue_train
     try:
-        with job.exclusive(folder, wait=wait), contextlib.ExitStack() as stack:
+        with (
+            Notifier(resolved) as notifier,
+            job.exclusive(folder, wait=wait),
+            contextlib.ExitStack() as stack,
+        ):
             checked.job = ray_job.settle(resolved)
             resolved = admit(checked, stack)
             session = Session(resolved)
             start = job.prepare(resolved, session, warnings)
             specs = [session.role(s) for s in job.role_specs(resolved.sections, folder)]
-            exit_code = run_job(resolved, start, specs, session, warnings)
+            exit_code = run_job(resolved, start, specs, session, warnings, notifier)
             if exit_code == ExitCode.DONE:  # the summary shows the steps of earlier jobs too
                 for cause in warnings.starting_with(TRAINS_NOTHING):
                     _say(f"warning: {cause}")
@@ -93,6 +98,7 @@ def run_job(
     specs: Sequence[RoleSpec],
     session: Session,
     warnings: StartWarnings,
+    notifier: Notifier,
 ) -> int:
     """Run `specs` in the prepared run folder until the job ends, then print the summary."""
     folder = resolved.run_folder
@@ -104,6 +110,7 @@ def run_job(
     try:
         secret = session.secret() or folder.secret(create=True)
         export_events(events, resolved.sections.otel, secret, all_events=folder.events)
+        notifier.follow(resolved, events, secret)
         process.adopt_orphans()
         folder.register(NAME, "", start_number)
         phase = "start" if start is start_state.JobStart.FRESH else start.value
@@ -111,7 +118,8 @@ def run_job(
         ranks, held = plan.ettr_ranks, plan.standby_ranks
         ev.emit(events, ev.Run, phase=phase, roles=roles, ranks=ranks, standby_ranks=held)
         warnings.record(events)
-        outcome = asyncio.run(_supervise(resolved, specs, session, events))
+        outcome = asyncio.run(_supervise(resolved, specs, session, events, notifier))
+        notifier.set_outcome(outcome.exit_code, outcome.cause)
         try:
             ev.emit(events, ev.Run, phase="end", cause=outcome.cause, exit_code=outcome.exit_code)
         except OSError as e:  # a full disk; still print the outcome
@@ -130,7 +138,11 @@ def run_job(
 
 
 async def _supervise(
-    resolved: Resolved, specs: Sequence[RoleSpec], session: Session, events: EventLog
+    resolved: Resolved,
+    specs: Sequence[RoleSpec],
+    session: Session,
+    events: EventLog,
+    notifier: Notifier,
 ) -> JobOutcome:
     sections, folder = resolved.sections, resolved.run_folder
     plan, recovery = JobPlan.of(sections), sections.recovery
@@ -157,7 +169,11 @@ async def _supervise(
     )
     minimums = Minimums(plan.min_trainers, recovery.below_minimum_timeout_s)
     supervisor = JobSupervisor(
-        state, minimums, worker_end_timeout_s=recovery.batch_wait_timeout_s, session=session
+        state,
+        minimums,
+        worker_end_timeout_s=recovery.batch_wait_timeout_s,
+        session=session,
+        spared=notifier.processes,
     )
     learned = LearnedLimits.of(resolved) if recovery.calc_ft_timeouts else None
     detector = HangDetector(

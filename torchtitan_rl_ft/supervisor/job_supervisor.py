@@ -6,7 +6,7 @@ import asyncio
 import math
 import signal
 import time
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
 from torchtitan_rl_ft.events import types as ev
@@ -15,6 +15,7 @@ from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.liveness import phase_file
 from torchtitan_rl_ft.planning.role_types import RoleKind
+from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.supervisor import fatal
 from torchtitan_rl_ft.supervisor.lifecycle import COMPLETE
 from torchtitan_rl_ft.supervisor.minimums import Minimums
@@ -36,15 +37,16 @@ class JobSupervisor:
         worker_end_timeout_s: float,
         session: ServingSession | None = None,
         inspect_interval_s: float = INSPECT_INTERVAL_S,
+        spared: Callable[[], set[ProcessId]] = set,
     ) -> None:
         """`worker_end_timeout_s` bounds how long the job may continue after all trainers have
-        finished, and how long they may take to save when the job fails."""
+        finished, and how long they may take to save when the job fails. `Shutdown` has `spared`."""
         self.job, self._minimums = job, minimums
         self._worker_end_timeout_s = worker_end_timeout_s
         self._inspect_interval_s = inspect_interval_s
         # If SIGTERM asks a role for a graceful exit, SIGINT must stop it.
         stop_signal = signal.SIGTERM if job.graceful is None else signal.SIGINT
-        self._shutdown = Shutdown(job.folder, session, job.cleanup_timeout_s, stop_signal)
+        self._shutdown = Shutdown(job.folder, session, job.cleanup_timeout_s, stop_signal, spared)
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def run(self, specs: Sequence[RoleSpec]) -> JobOutcome:

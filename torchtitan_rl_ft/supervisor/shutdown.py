@@ -38,16 +38,18 @@ class Shutdown:
         session: ServingSession | None,
         timeout_s: float,
         stop_signal: signal.Signals,
+        spared: Callable[[], set[ProcessId]] = set,
     ) -> None:
+        """`spared` gives the descendants that the caller ends itself, afterwards."""
         self._folder, self._session, self._stop_signal = folder, session, stop_signal
-        self._footprint = Footprint()
+        self._footprint, self._spared = Footprint(), spared
         self.timeout_s = timeout_s
         self.hurry = False
         """Set to end every grace period."""
 
     def observe(self) -> set[ProcessId]:
         """Record the run's processes and what they hold. Call it periodically."""
-        present = {*process.descendants(), *self._session_processes()}
+        present = {*process.descendants(), *self._session_processes()} - self._spared()
         self._footprint.processes -= {p for p in self._footprint.processes if not p.alive()}
         self._footprint.observe(present)
         return present
@@ -115,5 +117,5 @@ class Shutdown:
         return self._session.processes() if self._session is not None else set()
 
     def _to_kill(self, found: set[ProcessId], kept: bool) -> set[ProcessId]:
-        found = {p for p in found if p.alive()}
+        found = {p for p in found - self._spared() if p.alive()}
         return found - self._session_processes() if kept else found

@@ -1,0 +1,147 @@
+"""Decides which changes of a run model are worth an alert, and words them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.eval_trend import Fall
+from torchtitan_rl_ft.events.faults import SIGNAL_S, FaultRecord
+from torchtitan_rl_ft.events.log import first_line
+from torchtitan_rl_ft.events.model import RunModel
+from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.reports.health import HealthLimits, health
+from torchtitan_rl_ft.reports.notices import notice
+
+
+@dataclass(frozen=True)
+class Alert:
+    """Users' programs read these names and those in `data`, so they stay."""
+
+    event: Literal["fault", "parked", "stall", "recovered", "checkpoint", "evaluation_fell", "end"]
+    severity: Literal["info", "warning", "error"]
+    text: str
+    step: int | None
+    data: dict[str, Any] = field(default_factory=dict)
+
+
+class AlertSelection:
+    """Call `add` after the model has applied an event, and `due` from time to time."""
+
+    def __init__(self, model: RunModel, limits: HealthLimits) -> None:
+        self._model, self._limits = model, limits
+        self._alerts: list[Alert] = []
+        self._faults: list[FaultRecord] = []  # without an alert so far
+        self._parked: set[str] = set()
+        self._saved_step = model.checkpoint_step
+        self._stalled = False
+
+    def add(self, event: ev.TypedEvent) -> None:
+        if self._model.faults.new is not None:
+            self._faults.append(self._model.faults.new)
+        if alert := self._alert_of(event):
+            self._alerts.append(alert)
+
+    def due(self, now_mono_s: float, final: bool = False) -> list[Alert]:
+        """The alerts since the last call. A fault comes before what follows from it."""
+        alerts, self._alerts = self._alerts, []
+        named = {part for alert in alerts for part in alert.data.get("parts", ())}
+        counted = set(self._model.faults.records) if self._faults else set()
+        faults = [
+            record
+            for record in self._faults
+            if record in counted
+            and (final or named.intersection(record.parts) or _settled(record, now_mono_s))
+        ]
+        self._faults = [record for record in self._faults if record not in faults]
+        return [*map(_fault, faults), *alerts, *([] if final else self._stall(now_mono_s))]
+
+    def _alert_of(self, event: ev.TypedEvent) -> Alert | None:
+        name, step = event.subject, self._model.done
+        match event:
+            case ev.Park(phase="parked") if name not in self._parked:  # a failed retry parks again
+                self._parked.add(name)
+                data = {"parts": [name], "cause": first_line(event.cause), "retry_s": event.delay_s}
+                return Alert("parked", "error", str(notice(event)), step, data)
+            case ev.Park(phase="recovered") if name in self._parked:
+                self._parked.remove(name)
+                return recovered("parked", [name], str(notice(event)), step)
+            case ev.Park(phase="removed"):
+                self._parked.discard(name)
+            case ev.Fault(verdict=ev.Verdict.CLEARED):
+                text = f"{', '.join(event.parts)} has recovered: {first_line(event.cause)}"
+                return recovered("fault", event.parts, text, step)
+            case ev.Checkpoint() if event.step != self._saved_step:  # two roles may report it
+                self._saved_step = event.step
+                text = f"saved the checkpoint of step {event.step}"
+                return Alert("checkpoint", "info", text, event.step, {"path": event.path})
+            case ev.Supersede() if event.to_step < (self._saved_step or 0):
+                self._saved_step = None
+            case ev.Eval(reward=float()) if self._model.eval_trend.new:
+                return _fell(self._model.eval_trend.new)
+        return None
+
+    def _stall(self, now_mono_s: float) -> list[Alert]:
+        found, step = health(self._model, now_mono_s, self._limits), self._model.done
+        if found.state == "stalled" and not self._stalled:
+            self._stalled = True
+            return [stall(found.reason, step)]
+        if found.ok and self._stalled:
+            self._stalled = False
+            return [recovered("stall", [], "the job makes progress again", step)]
+        return []
+
+
+def _settled(record: FaultRecord, now_mono_s: float) -> bool:
+    """An exit may yet turn out to belong to a lost node or to a preemption. An injected fault
+    waits until the job has found it, or until it is over."""
+    known = record.noticed or not record.down
+    return bool(record.symptom) or (known and now_mono_s - record.mono_s >= SIGNAL_S)
+
+
+def _fault(record: FaultRecord) -> Alert:
+    data = {"role": record.role, "parts": list(record.parts), "nodes": list(record.nodes)}
+    found = {"cause": record.cause, "symptom": record.symptom, "verdict": record.verdict}
+    severity = "error" if record.symptom == ev.Symptom.STORAGE else "warning"
+    text = f"fault in step {record.step}: {record.line()}"
+    return Alert("fault", severity, text, record.step, {**data, **found})
+
+
+def _fell(falls: list[Fall]) -> Alert:
+    falls = [fall for fall in falls if fall.eval_set] or falls
+    text = "; ".join(
+        f"the held-out reward{f.eval_set and f' of {f.eval_set}'} fell from {f.best.reward:.3f} "
+        f"at step {f.best.step} to {f.now.reward:.3f} at step {f.now.step}"
+        for f in falls
+    )
+    sets = [
+        {
+            "name": f.eval_set,
+            "reward": f.now.reward,
+            "best": f.best.reward,
+            "best_step": f.best.step,
+        }
+        for f in falls
+    ]
+    return Alert("evaluation_fell", "error", text, falls[0].now.step, {"sets": sets})
+
+
+def stall(cause: str, step: int | None) -> Alert:
+    return Alert("stall", "error", f"the job is stalled: {cause}", step, {"cause": cause})
+
+
+def recovered(after: str, parts: list[str], text: str, step: int | None) -> Alert:
+    return Alert("recovered", "info", text, step, {"after": after, "parts": parts})
+
+
+def end(exit_code: int | None, cause: str, step: int | None, faults: int | None) -> Alert:
+    """`exit_code` is None if the supervisor was killed, and `step` if no role was started."""
+    data = {"exit_code": exit_code, "cause": (cause := first_line(cause)), "faults": faults}
+    when = "during its start" if step is None else f"after step {step}"
+    code = "" if exit_code is None else f" with exit code {exit_code:d}"
+    text = f"the job ended {when}{code}: {cause}"
+    text += f" (faults in the run: {faults})" if faults else ""
+    if exit_code in (ExitCode.REQUEUE, ExitCode.INTERRUPTED):
+        return Alert("end", "warning", text, step, data)
+    return Alert("end", "info" if exit_code == ExitCode.DONE else "error", text, step, data)
