@@ -138,6 +138,10 @@ class Sample(Struct):
     omitted: Count = 0
     """The number of leading tokens that a packed response leaves out, as the caller has them."""
 
+    sources: list[tuple[int, int, str]] = []
+    """(start, end, source) for the tokens that this request has added. A source names one
+    incarnation of an engine, such as "engine-0@1f2e3d4c", or a pair of them joined by "+"."""
+
     def __post_init__(self) -> None:
         _make_columns(self)
 

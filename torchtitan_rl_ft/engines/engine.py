@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 import time
+import zlib
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -57,6 +60,9 @@ class Engine:
         self.slot, self.plan, self.group = plan.slot, plan, plan.group
         self.process, self.client = process, client
         self.name = client.name
+        self.source = f"{self.name}@{_incarnation_id(process)}"
+        self.convicted = False
+        """It has computed wrong log-probs."""
         self._machine = StateMachine(self.name, events)
         self._pool_changes, self.changes = changes, changes.scope()
         self.role = EngineRole.ACTIVE
@@ -153,6 +159,11 @@ class Engine:
         self.attention.set()
         return True
 
+    def convict(self, reason: str) -> bool:
+        """Like `mark_dead`, for an engine that answers, but wrongly."""
+        self.convicted = True
+        return self.mark_dead(reason)
+
     def made_progress(self) -> None:
         """A token, or a finished answer, of any request is proof of life."""
         self.history.progress_mono_s = time.monotonic()
@@ -195,3 +206,16 @@ class Engine:
             "bootstrap_port": self.process.bootstrap_port,
             "released": bool(self.client.released),
         }
+
+
+def source_of(engines: Iterable[Engine]) -> str:
+    """The name in `Sample.sources` of the engines that work on one request."""
+    return "+".join(engine.source for engine in engines)
+
+
+def _incarnation_id(process: EngineProcess) -> str:
+    """It stays the same when another serving role adopts the engine."""
+    shown = process.shown
+    if shown["pid"] is None:  # an external engine
+        return secrets.token_hex(4)
+    return f"{zlib.crc32(repr((shown['pid'], shown['start_time'])).encode()):08x}"

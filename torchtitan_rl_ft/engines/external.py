@@ -163,6 +163,8 @@ class ExternalSlot(Slot):
             self._incarnation = ExternalIncarnation(engine, self._shared, self)
             self.starts += 1
             self.last_failure = await self._run_incarnation(self._incarnation)
+            if (retry := self._give_up_if_wrong()) is not None:
+                await self.back_off(retry)
             if engine.version is not None:  # it has served, and may be back already
                 self._missing_mono_s = time.monotonic()
                 continue

@@ -151,6 +151,23 @@ class EnginePool:
         return (s.engine for s in self.slots if s.engine is not None)
 
     @property
+    def starting(self) -> bool:
+        """Whether a further engine of the policy is about to serve."""
+        wanted = [s for s in self.members if s.plan.takes_versions and s.role is EngineRole.ACTIVE]
+        return any(s.wanted and not s.up and s.parked_reason is None for s in wanted)
+
+    @property
+    def adopting(self) -> bool:
+        """Whether `engines` may lack one that an earlier serving role has started."""
+        launching = self._shared.launching
+        return self._assigning is None or any(
+            s.index in launching and not s.starts for s in self.slots
+        )
+
+    async def wait_until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
+        return await self._shared.changes.wait_until(condition, timeout_s)
+
+    @property
     def target(self) -> Target | None:
         return self._shared.target
 

@@ -23,6 +23,10 @@ class AnswerInvalid(Exception):
     """An engine's response is malformed or inconsistent, and is discarded."""
 
 
+class NotFinite(AnswerInvalid):
+    """An engine has computed a log-prob that is NaN or infinite."""
+
+
 class Draft(Sample):
     """A sample that engines are still writing. `max_version` is the newest version seen so far."""
 
@@ -39,6 +43,7 @@ class Draft(Sample):
         if removed or self.finish_reason is not None:
             self.revised.append(length)
         del self.output_ids[length:], self.logprobs[length:], self.versions[length:]
+        self.sources = [(a, min(b, length), by) for a, b, by in self.sources if a < length]
         self.finish_reason = None
         return removed
 
@@ -47,6 +52,7 @@ class Draft(Sample):
         assert self.finish_reason is not None
         sample = Sample(finish_reason=self.finish_reason, engine=self.engine, legs=self.legs)
         sample.share_tokens(self)
+        sample.sources = self.sources
         sample.min_version, sample.max_version = self.versions.bounds(self.max_version)
         return sample
 
@@ -82,6 +88,11 @@ class Leg:
         except _MALFORMED as e:
             cause = f"answer not understood: {type(e).__name__}: {e}"
             raise AnswerInvalid(f"{self.engine}: {cause}") from e
+
+    def credit(self, source: str) -> None:
+        """Record the source of this leg's tokens, once it is over."""
+        if self.tokens > 0:
+            self.draft.sources.append((self._start, len(self.draft.output_ids), source))
 
     def undo(self) -> int:
         """Remove this engine's tokens and return their number."""
@@ -138,8 +149,8 @@ class Leg:
             or given == [*self.draft.output_ids[self._start :], *ids]
         ):
             raise AnswerInvalid(f"{self.engine}: the log-probs do not match the output tokens")
-        if not math.isfinite(sum(logprobs)):
-            raise AnswerInvalid(f"{self.engine}: a log-prob is not finite")
+        if None in logprobs or not math.isfinite(sum(logprobs)):  # SGLang sends NaN as null
+            raise NotFinite(f"{self.engine}: a log-prob is not finite")
         pack_ids, pack_logprobs = _packers(new)
         return new, pack_ids(*ids), pack_logprobs(*logprobs)
 

@@ -31,6 +31,9 @@ PARKED_LOG_LINES = 4
 
 ADDRESS_TRIES = 16
 
+TRUSTED_VERSIONS = 50
+"""Convictions of a slot's engines that are this many versions apart are unrelated."""
+
 
 class Slot(SupervisedProcess):
     """Runs one engine after another until `close` or `leave`. The first may be an adopted one."""
@@ -65,6 +68,8 @@ class Slot(SupervisedProcess):
         self._served = False  # an engine that has ended did, or one was adopted
         self._futile_starts = 0  # engines in a row that did not start, or could not take weights
         self._charged: list[tuple[float, Incident]] = []  # deaths that counted as restarts
+        self._convictions: list[int] = []  # the version at each
+        self._always_wrong = False
         self._lost: RefillGate | None = None  # None until an engine has been lost
         self._task: asyncio.Task[None] | None = None
 
@@ -261,7 +266,7 @@ class Slot(SupervisedProcess):
         engine = self._incarnation.engine
         reason = await self._run_incarnation(self._incarnation)
         self._refused = engine.process.returncode == ExitCode.CONFIG and not self.was_ready
-        self._excused = engine.evicted or engine.incident.excused
+        self._excused = (engine.evicted or engine.incident.excused) and not engine.convicted
         self._served |= engine.has_served
         if pause.excuses_failure():
             self._refused, self._excused = False, True
@@ -276,6 +281,8 @@ class Slot(SupervisedProcess):
 
     def next_retry(self) -> Retry:
         """The first death that a prompt causes is excused only later, once the prompt is found."""
+        if (retry := self._give_up_if_wrong()) is not None:
+            return retry
         since_s = time.monotonic() - self.policy.limits.window_s
         for died_s, incident in self._charged:
             if incident.excused:
@@ -287,6 +294,24 @@ class Slot(SupervisedProcess):
         # Slow starts never fill the budget of a window.
         why = f"was started {starts} times without serving (rollout.engine_max_restarts)"
         return self.policy.park(f"{why}; last: {self.last_failure}")
+
+    def _count_conviction(self) -> None:
+        """Versions take the place of the budget's window, which long steps would never fill."""
+        version = self._shared.version
+        self._convictions = [
+            v for v in (*self._convictions, version) if v > version - TRUSTED_VERSIONS
+        ]
+        self._always_wrong = len(self._convictions) >= self.policy.limits.max_restarts
+
+    def _give_up_if_wrong(self) -> Retry | None:
+        """Such a slot is not retried by itself, because each retry would spoil a batch."""
+        always_wrong, self._always_wrong = self._always_wrong, False
+        why = (
+            f"computed wrong log-probs {len(self._convictions)} time(s) "
+            "(rollout.engine_max_restarts); "
+            "check its device, and retry it with `torchtitan scale`"
+        )
+        return self.policy.give_up(why) if always_wrong else None
 
     def _blame_nodes(self) -> None:
         incident = self.engine.incident if self.engine is not None else Incident()
@@ -342,5 +367,7 @@ class Slot(SupervisedProcess):
             return await incarnation.run()
         finally:
             unparking.cancel()
+            if incarnation.engine.convicted:
+                self._count_conviction()
             self._incarnation, self._lost = None, incarnation.lost
             self._shared.changes.notify()

@@ -154,6 +154,8 @@ class EpisodeState:
         """All tokens after the prompt. `trailing`: also an observation after the last reply."""
         row = Sample()
         for turn in self.turns:
+            at = len(row.output_ids)
+            row.sources += [(at + start, at + end, by) for start, end, by in turn.reply.sources]
             row.output_ids += turn.reply.output_ids
             row.logprobs += turn.reply.logprobs
             row.versions += turn.reply.versions

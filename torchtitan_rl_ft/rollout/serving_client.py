@@ -17,7 +17,15 @@ from torchtitan_rl_ft.concurrency.fairness import turn
 from torchtitan_rl_ft.liveness.stall_limit import stall_limit
 from torchtitan_rl_ft.rpc.client import Answer, Request
 from torchtitan_rl_ft.rpc.json_body import JsonBody
-from torchtitan_rl_ft.rpc.serving import VERSION_ROUTE, Profile, ReleaseRequest, TimedRequest
+from torchtitan_rl_ft.rpc.serving import (
+    VERSION_ROUTE,
+    Examine,
+    Examined,
+    Profile,
+    ReleaseRequest,
+    RetireWrong,
+    TimedRequest,
+)
 from torchtitan_rl_ft.samples import (
     MANY_HELD_TOKENS,
     NDJSON,
@@ -116,6 +124,12 @@ class ServingClient:
     async def check(self, timeout_s: float) -> list[int]:
         """Probe all engines. Returns the slots of the dead ones."""
         return (await self._call(TimedRequest(timeout_s), timeout_s + CHECK_GRACE_S)).retired
+
+    async def examine(self, request: Examine) -> Examined:
+        return await self._call(request, request.timeout_s + GRACE_S)
+
+    async def retire_wrong(self, sources: list[str]) -> None:
+        await self._call(RetireWrong(sources), GRACE_S)
 
     async def free_memory(self, timeout_s: float, wait_s: float) -> None:
         """Make colocated engines free their device memory, and wait up to `wait_s` for that.

@@ -51,6 +51,44 @@ class TimedRequest(msgspec.Struct):
     timeout_s: Seconds
 
 
+class Continuation(msgspec.Struct):
+    source: str  # as in `Sample.sources`
+    prompt: int
+    output_ids: list[int]
+    logprobs: list[float]
+
+
+class Examined(msgspec.Struct):
+    continuations: list[Continuation]
+    starting: bool
+    """A further engine is about to serve."""
+
+
+class Examine(msgspec.Struct):
+    """Make every engine continue the same prompts. 503 until they serve these weights."""
+
+    route = "/v1/examine"
+    answer = Examined
+
+    history_id: str
+    prompts: list[list[int]]
+    samples: int
+    """For all engines together. Each gets at least the first prompt."""
+    tokens: int
+    max_length: int
+    temperature: float
+    timeout_s: Seconds
+
+
+class RetireWrong(msgspec.Struct):
+    """End these engines, and forget the cached samples. 503 until they are gone."""
+
+    route = "/v1/retire_wrong"
+    answer = object
+
+    sources: list[str]
+
+
 class ReleaseRequest(msgspec.Struct):
     route = "/v1/release"
     answer = Freed

@@ -24,6 +24,7 @@ from torchtitan_rl_ft.rpc.serving import (
     VersionQuery,
 )
 from torchtitan_rl_ft.samples import GenerateRequest
+from torchtitan_rl_ft.serving import wrong_engines
 from torchtitan_rl_ft.serving.sampling.route import GenerateRoute
 from torchtitan_rl_ft.serving.service import ServingService
 from torchtitan_rl_ft.serving.session.ownership import Ownership
@@ -65,6 +66,7 @@ class Routes:
             web.post(GenerateRequest.route, self._generate.handle),
             web.get(STATUS_ROUTE, self.status),
             web.post(TimedRequest.route, self.check),
+            *wrong_engines.routes(self._service, self._generate.forget),
             web.post(ReleaseRequest.route, self.release),
             web.post(ScaleRequest.route, self.scale),
             web.post("/v1/shutdown", self.shutdown),

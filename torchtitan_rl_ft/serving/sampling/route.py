@@ -51,6 +51,10 @@ class GenerateRoute:
         del request  # its held samples are large, and the generation has a copy
         return await responder.respond()
 
+    def forget(self) -> None:
+        """Let no later request share the samples of an earlier one."""
+        self._generations.clear()
+
     def _join(self, request: GenerateRequest) -> Generation:
         """The generation of an equal request, or a new one."""
         request_id = request.request_id

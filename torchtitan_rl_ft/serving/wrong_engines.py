@@ -1,0 +1,95 @@
+"""Serving's routes for rollout/wrong_engines/: make every engine sample, and retire one."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+from aiohttp import web
+
+from torchtitan_rl_ft.config.derived.groups import POLICY
+from torchtitan_rl_ft.engines.engine import source_of
+from torchtitan_rl_ft.engines.external import NO_ANSWER
+from torchtitan_rl_ft.engines.pair import Server
+from torchtitan_rl_ft.engines.samples import Draft, Leg
+from torchtitan_rl_ft.rpc.server import RequestError, read_body
+from torchtitan_rl_ft.rpc.serving import Continuation, Examine, Examined, RetireWrong
+from torchtitan_rl_ft.serving.service import ServingService
+
+WAIT_S = 5.0
+"""For the engines to reach a state. The caller repeats its request after that."""
+
+
+def routes(service: ServingService, forget_samples: Callable[[], None]) -> list[web.RouteDef]:
+    pool = service.pool
+
+    async def examine(request: web.Request) -> web.Response:
+        body = await read_body(request, Examine)
+
+        def ready() -> bool:
+            current = service.versions.current
+            served = current is not None and current.version.history_id == body.history_id
+            return served and pool.all_current(service.version)
+
+        pool.take_memory_back()
+        if not await pool.wait_until(ready, WAIT_S):
+            raise RequestError(503, "the engines do not serve these weights yet")
+        servers = pool.servers(POLICY)
+        prompts = body.prompts[: max(1, body.samples // max(1, len(servers)))]
+        answers = await asyncio.gather(*(_continue(each, prompts, body) for each in servers))
+        found = Examined([each for some in answers for each in some], pool.starting)
+        return web.json_response(msgspec.to_builtins(found))
+
+    async def retire(request: web.Request) -> web.Response:
+        body = await read_body(request, RetireWrong)
+        wanted = {part for source in body.sources for part in source.split("+")}
+        if pool.adopting:
+            raise RequestError(503, "the engines are being adopted")
+        for engine in (wrong := [engine for engine in pool.engines if engine.source in wanted]):
+            engine.convict("it computed wrong log-probs")
+        if not await pool.wait_until(lambda: set(wrong).isdisjoint(pool.engines), WAIT_S):
+            raise RequestError(503, "the engine has not ended yet")
+        forget_samples()
+        return web.json_response({})
+
+    return [web.post(Examine.route, examine), web.post(RetireWrong.route, retire)]
+
+
+async def _continue(server: Server, prompts: list[list[int]], asked: Examine) -> list[Continuation]:
+    """An engine that fails gives no evidence. The health checks deal with it."""
+    legs = [Leg(Draft(), server.name, server.version or 0) for _ in prompts]
+    sampling = {"temperature": asked.temperature, "ignore_eos": True}
+    body = {
+        "input_ids": prompts,
+        "sampling_params": [
+            sampling | {"max_new_tokens": max(1, min(asked.tokens, asked.max_length - len(prompt)))}
+            for prompt in prompts
+        ],
+        "return_logprob": True,
+        "stream": False,
+    }
+
+    def take(message: dict[str, Any]) -> None:
+        legs[message.get("index", 0)].take(message)
+
+    answer = asyncio.create_task(server.client.generate(body, take, asked.timeout_s))
+    gone = asyncio.create_task(server.gone.wait())
+    server.begin(len(legs))
+    try:
+        await asyncio.wait({answer, gone}, return_when=asyncio.FIRST_COMPLETED)
+        if answer.done():
+            with contextlib.suppress(*NO_ANSWER):
+                answer.result()
+    finally:
+        answer.cancel()
+        gone.cancel()
+        server.end(len(legs))
+    source = source_of(server.engines)
+    return [
+        Continuation(source, i, leg.draft.output_ids.tolist(), leg.draft.logprobs.tolist())
+        for i, leg in enumerate(legs)
+        if leg.tokens
+    ]
