@@ -46,6 +46,25 @@ def test_uneven_steps_without_faults_lose_nothing():
     assert (found.delay_s, found.throughput_kept) == (0.0, 1.0)
 
 
+def test_a_part_that_is_slow_from_the_start_costs_what_it_reports():
+    log = job()
+    for _ in range(4):
+        steps(log, 1, train_s=8.0)
+        slow = {"parts": ["trainer-1"], "verdict": "persistent_error", "lost_s": 6.0}
+        log.emit("rollout", Kind.FAULT, phase="slow", **slow)
+    assert delay_s(log) == delay_s(log, whole_run=True) == pytest.approx(24.0)
+    assert ettr_rows(measure(log.events))[0] == ("throughput", "40.0 % of the fault-free rate")
+
+
+def test_a_pause_without_an_outage_is_compared_with_the_steps_near_it():
+    log = job()
+    steps(log, 4)
+    log.now_s += 20.0
+    log.emit("rollout", Kind.FAULT, phase="storage", verdict="cleared", lost_s=19.0)
+    steps(log, 4)
+    assert delay_s(log) == pytest.approx(20.0)
+
+
 def test_a_kill_is_compared_with_the_steps_near_it():
     log = job()
     steps(log, 20, rollout_s=12.0)

@@ -49,7 +49,7 @@ class ScriptedEngine:
         self.gone = asyncio.Event()
         self.client = self
         self.group = SimpleNamespace(name="policy")
-        self.engines, self.plan = (self,), SimpleNamespace(unit=self.slot)
+        self.engines, self.plan = (self,), SimpleNamespace(unit=self.slot, external_url=None)
         self.state, self.incident = EngineState.SERVING, Incident()
         self.history = SimpleNamespace(watched_mono_s=0.0)
 

@@ -1,7 +1,8 @@
 """The wall time by which faults delayed a run.
 
 ETTR counts a busy slot as useful even if it works more slowly than usual. This measure uses only
-the time between commits, so it includes every slowdown.
+the time between commits, so it includes every slowdown around a fault. A slow part may leave
+no step to compare with, so its cost is taken from its events.
 """
 
 from __future__ import annotations
@@ -63,6 +64,7 @@ class Delay:
         self._last_event_s = start_s
         self._down_since_s: float | None = None  # from a job's failure until it can generate again
         self._downtimes: list[Interval] = []
+        self._slow_s = 0.0
         # What `_compact` has summed up:
         self._compacted_s: float | None = 0.0
         self._earlier: list[_Step] = []  # the last undisturbed steps
@@ -86,6 +88,10 @@ class Delay:
                 self._disturbances.append(Interval(at_s, math.nextafter(at_s, math.inf)))
             case ev.Partial(phase="recover"):
                 self._disturbances.append(Interval(at_s - event.took_s, at_s))
+            case ev.Fault(phase=ev.Symptom.SLOW):
+                self._slow_s += event.lost_s
+            case ev.Fault() if event.lost_s > 0:
+                self._disturbances.append(Interval(at_s - event.lost_s, at_s))
             case ev.Promote(standby=str(standby)):
                 self._lost.add(standby)
             case ev.Spawn() if subject in self._lost:
@@ -169,7 +175,8 @@ class Delay:
         steps = list(self._steps)
         if self._since_s is not None and end_s > self._since_s:  # an outage after the last commit
             steps.append(_Step(self._since_s, end_s, frozenset(self._extras)))
-        return self._sum(steps, end_s, len(steps))[0]
+        total_s, _ = self._sum(steps, end_s, len(steps))
+        return None if total_s is None else total_s + self._slow_s
 
     def _sum(
         self, steps: Sequence[_Step], now_s: float, count: int

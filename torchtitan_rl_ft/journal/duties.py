@@ -109,6 +109,10 @@ class Duties:
         """The versions for which a duty of this kind is leased."""
         return {state for held, state, _ in self._leases if held == kind}
 
+    def holders(self, kind: str) -> set[str]:
+        """The members that have an unfinished duty of this kind."""
+        return {lease.holder for (held, *_), lease in self._leases.items() if held == kind}
+
     def _key(self, kind: str, version: Version) -> DutyKey:
         """A version must be published again after a rewind, because serving has a later policy by
         then. So the key of a publish includes the number of rewinds, and that of a save does not.

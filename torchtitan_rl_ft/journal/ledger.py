@@ -24,6 +24,7 @@ from torchtitan_rl_ft.journal.checkpoint_register import CheckpointRegister
 from torchtitan_rl_ft.journal.checkpoints import CheckpointFolder
 from torchtitan_rl_ft.journal.duties import LEASE_S, Duties
 from torchtitan_rl_ft.journal.exits import LEFT, REQUEUE, Exits
+from torchtitan_rl_ft.journal.group_pace import GroupPace
 from torchtitan_rl_ft.journal.joiners import Joiners
 from torchtitan_rl_ft.journal.members import LIVE_TTL_S, Members, process_gone
 from torchtitan_rl_ft.journal.messages import (
@@ -110,6 +111,7 @@ class Ledger:
         self._answered: dict[str, tuple[str, RefusedAction]] = {}  # uuid -> (attempt, action)
         self._last_begin: dict[str, str] = {}
         self._joiners = Joiners(self._members)
+        self._pace = GroupPace(events)
         self._attendance = Attendance(self._members, join_timeout_s)
         self._outcome: Outcome | None = None
         self._exits = exits or Exits()
@@ -398,6 +400,7 @@ class Ledger:
     ) -> BeginAnswer:
         """Decide whether the member may train the next batch."""
         self._joiners.begins(member.uuid)
+        self._pace.step_begins(saving=self._duties.holders(SAVE))
         self._members.holds(member, state, "begin")
         answer = protocol.decide_begin(self.view(), member.uuid, state, tail)
         for effect in answer.effects:
@@ -458,6 +461,7 @@ class Ledger:
             self.journal.confirm(record, reporter=member.uuid, metrics=metrics)
         else:
             return CommitAnswer(status, reason, ())
+        self._pace.committed(member, record, metrics)
         self._metrics.flush()
         if status == "committed":
             self._exit_if_due()

@@ -51,6 +51,9 @@ def known_peak_flops(device_name: str, titan_peak: float, dtype: str) -> float |
 class _Work:
     tokens: int = 0
     flops: int = 0
+    padded_tokens: int = 0
+    samples: int = 0
+    rows: int = 0
 
 
 class Throughput:
@@ -69,6 +72,9 @@ class Throughput:
         for work in (self._step, self._unlogged):
             work.tokens += row.n_tokens
             work.flops += flops
+        self._step.padded_tokens += row.input_BS.numel()
+        self._step.samples += len(row.samples)
+        self._step.rows += 1
 
     def end_step(self, step: int, metrics: dict[str, float]) -> dict[str, float]:
         """Log a step with these `metrics`, and return the keys to add to them. A collective.
@@ -88,6 +94,11 @@ class Throughput:
             "perf/tokens_per_second": sum(work.tokens for work in works) / device_s,
             "perf/tflops": flops / 1e12,
             "memory/peak_gib": max(peaks_gib),
+            # The ranks run in lockstep, so the busiest sets the pace (journal/group_pace.py).
+            "perf/rank_tokens": max(work.padded_tokens for work in works),
+            "perf/rank_flops": float(max(work.flops for work in works)),
+            "perf/rank_samples": max(work.samples for work in works),
+            "perf/rank_micro_batches": max(work.rows for work in works),
         }
         if self._peak is not None:
             found["perf/mfu_percent"] = 100 * flops / self._peak

@@ -31,16 +31,20 @@ class Affinity:
         self._choices = itertools.count(1)
 
     def choose(
-        self, prefixes: Sequence[int], servers: Sequence[Server], has_room: Callable[[Server], bool]
+        self,
+        prefixes: Sequence[int],
+        servers: Sequence[Server],
+        has_room: Callable[[Server], bool],
+        load: Callable[[Server], float],
     ) -> Server | None:
         """The engine with the longest of the prefixes, or else the least busy one. Equally busy
         ones take turns, because episodes that are in their tools will come back."""
         if not (free := {(s.slot, s.version): s for s in servers if has_room(s)}):
             return None
-        least = min(free.values(), key=lambda s: (s.in_flight, self._chosen_at.get(s.slot, 0)))
-        limit = OVERLOAD_FACTOR * least.in_flight + OVERLOAD_SAMPLES
+        least = min(free.values(), key=lambda s: (load(s), self._chosen_at.get(s.slot, 0)))
+        limit = OVERLOAD_FACTOR * load(least) + OVERLOAD_SAMPLES
         for home in map(self._homes.get, prefixes):
-            if home in free and free[home].in_flight <= limit:
+            if home in free and load(free[home]) <= limit:
                 return free[home]
         self._chosen_at[least.slot] = next(self._choices)
         return least

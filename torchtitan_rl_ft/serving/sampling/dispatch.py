@@ -25,17 +25,19 @@ def choose(
     serving: Sequence[Server],
     avoid: Collection[int],
     has_room: Callable[[Server], object] = lambda server: True,
+    load: Callable[[Server], float] = lambda server: server.in_flight,
 ) -> Server | None:
-    """The engine with room and the fewest samples in flight; ties go to the lowest slot. Slots in
-    `avoid` are used only if no other serves."""
+    """The engine with room and the least `load`; ties go to the lowest slot. Slots in `avoid` are
+    used only if no other serves."""
     fresh = [e for e in serving if e.slot not in avoid] or serving
-    return next(filter(has_room, sorted(fresh, key=lambda e: (e.in_flight, e.slot))), None)
+    return next(filter(has_room, sorted(fresh, key=lambda e: (load(e), e.slot))), None)
 
 
 class Dispatcher:
     """Each engine group has one line per isolation, and a change wakes only the first in each.
 
-    `installing` tells whether an engine of a group is installing a version.
+    `installing` tells whether an engine of a group is installing a version. `weight` is above 1
+    for a slow engine.
     """
 
     def __init__(
@@ -45,6 +47,7 @@ class Dispatcher:
         gateway: Gateway | None,
         clock: Callable[[], float],
         installing: Callable[[str], bool],
+        weight: Callable[[Server], float],
     ) -> None:
         self._pool, self._changes, self._gateway, self._clock = pool, changes, gateway, clock
         self._wake = changes.scope().notify  # leaves the engines' own waiters asleep
@@ -52,10 +55,14 @@ class Dispatcher:
         self._lines: dict[tuple[str, Isolation], asyncio.Lock] = defaultdict(asyncio.Lock)
         self._lanes: dict[int | None, Lane] = defaultdict(Lane)  # by unit; None is the gateway
         self._reserved: dict[str, Lane] = {}  # runs empty, for a suspect of that group
-        self._affinity = Affinity()
+        self._affinity, self._weight = Affinity(), weight
         self.waiting: Counter[tuple[str, Isolation]] = Counter()
         self.heard_s: dict[str, float] = defaultdict(float)
         """The time of the last token for each group."""
+
+    @property
+    def idle(self) -> bool:
+        return not (any(lane.attempts for lane in self._lanes.values()) or self.waiting.total())
 
     async def admit(
         self,
@@ -124,7 +131,8 @@ class Dispatcher:
         now, version = self._clock(), max((e.version or 0 for e in servers), default=0)
         if version > self._newest_version:
             self._newest_version, self._grace_end = version, now + INSTALL_GRACE_S
-        if now < self._grace_end and all(e.in_flight for e in servers) and self._installing(group):
+        busy = all(e.in_flight or self._weight(e) > 1 for e in servers)
+        if now < self._grace_end and busy and self._installing(group):
             return self._grace_end - now
         return 0.0
 
@@ -148,15 +156,21 @@ class Dispatcher:
                 taken = lane.trial is not None
             return not taken and lane.room(samples, now_s) > 0
 
+        def load(server: Server) -> float:
+            """The new samples count too, so that a slow engine is not chosen for being idle."""
+            return (server.in_flight + samples) * self._weight(server) - samples
+
         found: Destination | None
         if isolation is Isolation.NONE:
-            if suspect is None and (gateway := self._usable_gateway(group, now_s)):
+            if suspect is None and (gateway := self._usable_gateway(group, servers, now_s)):
                 listed = gateway.listed_of(e for server in servers for e in server.engines)
                 found = gateway.route(listed, *prefixes[-1:]) if listed else None
             elif prefixes and suspect is None:
-                found = self._affinity.choose(prefixes, servers, has_room)
+                found = self._affinity.choose(prefixes, servers, has_room, load)
             else:
-                found = choose(servers, avoid, has_room) or choose(servers, (), has_room)
+                found = choose(servers, avoid, has_room, load) or choose(
+                    servers, (), has_room, load
+                )
         elif any(lane.trial and lane.trial.suspect is suspect for lane in self._lanes.values()):
             found = None  # another request has the same prompt
         elif isolation is Isolation.APART:
@@ -174,13 +188,15 @@ class Dispatcher:
         self._remember(attempt)
         return attempt
 
-    def _usable_gateway(self, group: str, now_s: float) -> Gateway | None:
+    def _usable_gateway(
+        self, group: str, servers: Sequence[Server], now_s: float
+    ) -> Gateway | None:
         """The gateway cannot be told to spare an engine, so it is bypassed while one needs that."""
         gateway = self._gateway
         if gateway is None or group != POLICY or gateway.policy.parked or self._reserved:
             return None
         spared = any(lane.trial or lane.window(now_s) for lane in self._lanes.values())
-        return None if spared else gateway
+        return None if spared or any(self._weight(server) > 1 for server in servers) else gateway
 
     def _emptied(
         self, group: str, servers: Sequence[Server], avoid: Collection[int]

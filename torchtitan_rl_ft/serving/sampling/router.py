@@ -37,6 +37,7 @@ from torchtitan_rl_ft.serving.sampling.continuation import (
     request_body,
 )
 from torchtitan_rl_ft.serving.sampling.dispatch import Dispatcher
+from torchtitan_rl_ft.serving.sampling.engine_pace import EnginePace
 from torchtitan_rl_ft.serving.sampling.lanes import LaneRequest
 from torchtitan_rl_ft.serving.sampling.progress import Progress
 from torchtitan_rl_ft.serving.sampling.suspects import Isolation, SuspectPrompt, Suspects
@@ -123,7 +124,8 @@ class Router:
     ) -> None:
         self._pool, self._events, self._stops, self._clock = pool, events, stops, clock
         self._engine_timeout_s, self._interval_tokens = engine_timeout_s, interval_tokens
-        self._dispatcher = Dispatcher(pool, changes, gateway, clock, installing)
+        self._pace = EnginePace(events, clock)
+        self._dispatcher = Dispatcher(pool, changes, gateway, clock, installing, self._pace.weight)
         self._suspects = Suspects()
         self._reported_refusals, self._reported_s = 0, -math.inf
         self.refused_requests = 0
@@ -174,6 +176,7 @@ class Router:
                     await self._attempt(work, attempt)
             finally:
                 dispatcher.release(attempt)
+                self._pace.request_ended(dispatcher.idle)
         self._suspects.finished(work.prompt)
 
     def _suspect(self, work: RoutedWork) -> SuspectPrompt | None:
@@ -297,6 +300,7 @@ class Router:
         or nothing advances. Later messages of a retired engine are ignored."""
         engine, lane, progress = attempt.destination, attempt.lane, work.progress
         heard_s, group = self._dispatcher.heard_s, work.request.group
+        measure = self._pace.listen(attempt, len(work.request.input_ids))
 
         def take(message: dict[str, Any]) -> None:
             if engine.gone.is_set():
@@ -310,6 +314,7 @@ class Router:
                 self.drawn_tokens += new
                 engine.made_progress()
                 heard_s[group] = lane.heard_s = attempt.heard_s = self._clock()
+                measure(leg, new, message["meta_info"])
                 if attempt.queued and new == leg.tokens:
                     self._dispatcher.started(attempt)
             if leg.times is not None:

@@ -1,0 +1,163 @@
+"""Decides which of several equal parts, trainer groups or engines, is slow, and what that costs.
+
+Parts get unequal work, and nobody knows what a token or a pass costs. So work is counted in several
+units, and a suspect is judged by the unit that favors it most. If time is a weighted sum of those
+units, then unequal work alone cannot make a part look slow, whatever the weights are.
+
+Noise can. So steps are pooled into *rounds* that outlast a scheduler's time slices, and a verdict
+takes several rounds.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from itertools import zip_longest
+from statistics import median_low
+from typing import NamedTuple
+
+SLOW, NORMAL = 2.0, 1.5
+"""A part is named at the first multiple of its peers' time, and cleared below the second."""
+
+ROUND_S = 0.25
+SLOW_ROUNDS, AMONG_ROUNDS, NORMAL_ROUNDS = 5, 8, 3
+
+COMPARABLE = 4.0
+"""If the bounds of a slowdown are further apart than this factor, their mean says nothing."""
+
+
+class Effort(NamedTuple):
+    """How long a part was busy, and what it did. The first unit of `work` is tokens."""
+
+    seconds: float = 0.0
+    work: tuple[float, ...] = ()
+
+    def plus(self, other: Effort) -> Effort:
+        work = zip_longest(self.work, other.work, fillvalue=0)
+        return Effort(self.seconds + other.seconds, tuple(map(sum, work)))
+
+
+class Slowdown(NamedTuple):
+    """Bounds on a part's time divided by the time that its peers would take for its work."""
+
+    least: float
+    most: float
+
+    @classmethod
+    def of(cls, own: Effort, peers: Collection[Effort]) -> Slowdown:
+        """Relative to the median peer, so that one fast device does not make the others slow."""
+        by_peer = [
+            [
+                own.seconds / peer.seconds * max(theirs, 1) / max(ours, 1)
+                for ours, theirs in zip(own.work, peer.work, strict=True)
+            ]
+            for peer in peers
+        ]
+        return cls(median_low(map(min, by_peer)), median_low(map(max, by_peer)))
+
+    @property
+    def likely(self) -> float:
+        comparable = self.most <= COMPARABLE * self.least
+        return math.sqrt(self.least * self.most) if comparable else self.least
+
+    @property
+    def normal(self) -> bool:
+        comparable = self.most <= COMPARABLE * self.least
+        return (self.likely if comparable else self.most) < NORMAL
+
+
+class Finding(NamedTuple):
+    """A part is slow, is still slow, or has recovered."""
+
+    part: str
+    factor: float
+    lost_s: float  # since the last finding
+    cleared: bool = False
+
+
+class Round(NamedTuple):
+    efforts: Mapping[str, Effort]
+    slowdowns: Mapping[str, Slowdown]
+    findings: list[Finding]
+
+
+@dataclass
+class _Part:
+    incarnation: object
+    evidence: deque[float] = field(default_factory=lambda: deque(maxlen=AMONG_ROUNDS))
+    """The slowdown in each recent round, or 0 if that proved nothing."""
+    named: bool = False
+    normal_rounds: int = 0
+    factor: float = 1.0
+    lost_s: float = 0.0
+
+    def weigh(self, seconds: float, slowdown: Slowdown) -> None:
+        slow = slowdown.least >= (NORMAL if self.named else SLOW) and seconds >= ROUND_S / 2
+        self.evidence.append(slowdown.likely if slow else 0.0)
+        if slow:
+            self.normal_rounds, self.factor = 0, median_low(filter(None, self.evidence))
+            self.named |= sum(map(bool, self.evidence)) >= SLOW_ROUNDS
+        elif slowdown.normal:
+            self.normal_rounds += 1
+            self.evidence.clear()
+        if not (self.named or any(self.evidence)):
+            self.lost_s = 0.0
+
+
+class Pace:
+    """Compares parts that should be equally fast."""
+
+    def __init__(self) -> None:
+        self._parts: dict[str, _Part] = {}
+        self._pooled: dict[str, Effort] = {}
+        self._healthy_s_per_token = 0.0
+
+    def add(self, name: str, incarnation: object, effort: Effort) -> None:
+        """Count a step. The first of an incarnation is left out, because it warms up."""
+        if name not in self._parts or self._parts[name].incarnation != incarnation:
+            self._parts[name] = _Part(incarnation)
+            self._pooled.pop(name, None)
+        elif effort.seconds > 0:
+            self._pooled[name] = self._pooled.get(name, Effort()).plus(effort)
+
+    def judge(self, excused: Collection[str] = ()) -> Round | None:
+        """End the round, unless it is too short. It changes no verdict on the `excused`."""
+        if all(effort.seconds < ROUND_S for effort in self._pooled.values()):
+            return None
+        efforts, self._pooled, slowdowns = self._pooled, {}, {}
+        for name, own in efforts.items():
+            if peers := [effort for peer, effort in efforts.items() if peer != name]:
+                slowdowns[name] = Slowdown.of(own, peers)
+                if name not in excused:
+                    self._parts[name].weigh(own.seconds, slowdowns[name])
+        present = {n: p for n, p in self._parts.items() if n in efforts or n in excused}
+        self._charge(present, efforts, excused)
+        findings = []
+        for name, part in present.items():
+            if part.named:
+                part.named = part.normal_rounds < NORMAL_ROUNDS
+                findings.append(Finding(name, part.factor, part.lost_s, not part.named))
+                part.lost_s = 0.0
+        return Round(efforts, slowdowns, findings)
+
+    def _charge(
+        self, parts: Mapping[str, _Part], efforts: Mapping[str, Effort], excused: Collection[str]
+    ) -> None:
+        """A round lasts as long as its busiest part. Charge the suspects for what it would have
+        been shorter if all parts had been healthy and equally busy."""
+        suspects = {name: part for name, part in parts.items() if any(part.evidence)}
+        others_s = [effort.seconds for name, effort in efforts.items() if name not in suspects]
+        if not (suspects and others_s):
+            return
+        own_s = sum(efforts.get(n, Effort()).seconds / part.factor for n, part in suspects.items())
+        healthy_s = (own_s + len(others_s) * max(others_s)) / (len(suspects) + len(others_s))
+        tokens = max(1, sum(effort.work[0] for effort in efforts.values()))
+        if suspects.keys().isdisjoint(excused):
+            self._healthy_s_per_token = healthy_s / tokens
+        else:  # peers with room in their batches take over work for free
+            healthy_s = max(healthy_s, self._healthy_s_per_token * tokens)
+        lost_s = max(0.0, max(effort.seconds for effort in efforts.values()) - healthy_s)
+        for part in suspects.values():
+            part.lost_s += lost_s / len(suspects)
