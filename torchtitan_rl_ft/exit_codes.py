@@ -19,8 +19,8 @@ class ExitCode(IntEnum):
     """Stopped to keep bad numbers out of the model. A restart would hit them again."""
 
     WRONG_RESULT = 4
-    """Another group repeatedly found this group's results wrong. Do not restart it on the same
-    hardware."""
+    """A group's results were repeatedly found wrong. Start it again on other hardware. The
+    supervisor tries one replacement, in case the fault was in the process."""
 
     REQUEUE = 75
     """Saved at a signal or time limit with work left. Start it again (EX_TEMPFAIL in

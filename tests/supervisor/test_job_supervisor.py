@@ -119,7 +119,7 @@ def test_one_misconfigured_group_is_parked_without_a_retry(start):
     assert job.outcome()[0] == ExitCode.INTERRUPTED
 
 
-def test_a_group_with_wrong_results_is_not_started_again_and_the_last_one_ends_the_run(start):
+def test_a_group_with_wrong_results_is_replaced_once_and_the_last_one_ends_the_run(start):
     wrong = int(ExitCode.WRONG_RESULT)
     job = start(
         [
@@ -130,7 +130,7 @@ def test_a_group_with_wrong_results_is_not_started_again_and_the_last_one_ends_t
     )
     exit_code, cause, _ = job.outcome()
     assert exit_code == wrong and cause.startswith("trainer-1: exit code 4")
-    assert job.events(Kind.RESTART) == []
+    assert [len(job.events(Kind.SPAWN, f"trainer-{i}")) for i in (0, 1)] == [2, 2]
 
 
 def test_role_that_waits_for_its_restart_is_not_started_once_the_run_ends(start):

@@ -28,7 +28,7 @@ def verdict(kind, returncode, restarts_s=(), ending=False, now_s=1000.0):
         (RoleKind.WORKER, ExitCode.CONFIG, False, Action.PARK),
         (RoleKind.SERVICE, ExitCode.CONFIG, False, Action.PARK),
         (RoleKind.WORKER, ExitCode.NUMERIC, False, Action.FAIL),
-        (RoleKind.WORKER, ExitCode.WRONG_RESULT, False, Action.PARK),
+        (RoleKind.WORKER, ExitCode.WRONG_RESULT, False, Action.RESTART),
         (RoleKind.WORKER, 0, True, Action.FINISHED),
         (RoleKind.WORKER, 1, True, Action.STOPPED),
         (RoleKind.WORKER, ExitCode.CONFIG, True, Action.STOPPED),
@@ -38,6 +38,16 @@ def verdict(kind, returncode, restarts_s=(), ending=False, now_s=1000.0):
 )
 def test_action(kind, returncode, ending, action):
     assert verdict(kind, returncode, ending=ending).action is action
+
+
+def test_a_group_is_parked_for_good_if_it_is_wrong_twice_in_a_day():
+    policy, code = failed_at([], LIMITS), ExitCode.WRONG_RESULT
+    *replaced, parked = (
+        after_exit(RoleKind.WORKER, code, policy, ending=False, now_s=hours * 3600.0)
+        for hours in (0, 25, 48)
+    )
+    assert [found.action for found in replaced] == [Action.RESTART] * 2
+    assert (parked.action, parked.delay_s, parked.exit_code) == (Action.PARK, None, code)
 
 
 @pytest.mark.parametrize("code", [ExitCode.CONFIG, ExitCode.NUMERIC])

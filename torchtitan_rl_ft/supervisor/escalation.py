@@ -48,14 +48,13 @@ FIRST_RUNG = {
     RoleFault.DEVICE: Rung.ROLE,  # every later call on the context would fail
     RoleFault.STARVED: Rung.ROLE,
     RoleFault.CONFIG: Rung.PARKED,  # retried only on request
-    RoleFault.WRONG_RESULT: Rung.PARKED,  # retried only on request
+    RoleFault.WRONG_RESULT: Rung.GROUP,  # once; then it is retried only on request
     RoleFault.NUMERIC: Rung.JOB,  # every group would hit it again
 }
 
 NO_RESTART_HELPS = {
     RoleFault.CONFIG: "the configuration is at fault, a restart would not help",
     RoleFault.NUMERIC: "stopped on numeric grounds, a restart would not help",
-    RoleFault.WRONG_RESULT: "another group found its results wrong, so it is not restarted",
 }
 
 
@@ -75,4 +74,4 @@ def retry_at(rung: Rung, fault: RoleFault, policy: RestartPolicy, now_s: float) 
     rungs = list(Rung)
     if rungs.index(FIRST_RUNG[fault]) > rungs.index(rung):
         return policy.give_up(NO_RESTART_HELPS.get(fault, fault))
-    return policy.failed(now_s)
+    return policy.found_wrong(now_s) if fault is RoleFault.WRONG_RESULT else policy.failed(now_s)

@@ -23,6 +23,9 @@ START_BACKOFF_S = 0.5
 MAX_PARKED_DOUBLINGS = 3
 """The pause of a parked process grows to eight times its first value."""
 
+PROBATION_S = 24 * 3600.0
+"""Wrong results that come back within this time are put down to the hardware."""
+
 
 @dataclass(frozen=True)
 class RestartLimits:
@@ -112,6 +115,7 @@ class RestartPolicy:
 
         self._restarts_s: list[float] = []
         self._times_parked = 0
+        self._wrong_s = -math.inf
         self._wake: asyncio.Event | None = None
 
     def failed(self, now_s: float) -> Retry:
@@ -129,6 +133,13 @@ class RestartPolicy:
         if limits.max_restarts == 0:
             return self.give_up(reason)
         return self.park(reason)
+
+    def found_wrong(self, now_s: float) -> Retry:
+        """Record that the process computed wrong results. It is replaced once."""
+        before_s, self._wrong_s = self._wrong_s, now_s
+        if now_s - before_s <= PROBATION_S:
+            return self.give_up("it computed wrong results again after it was replaced")
+        return self.failed(now_s)
 
     def park(self, reason: str) -> Retry:
         """Park the process, and decide on its next retry."""
