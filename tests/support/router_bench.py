@@ -47,6 +47,7 @@ class ScriptedEngine:
     def __post_init__(self) -> None:
         self.name = self.name or f"engine-{self.slot}"
         self.gone = asyncio.Event()
+        self.source = f"{self.name}@1"
         self.client = self
         self.group = SimpleNamespace(name="policy")
         self.engines, self.plan = (self,), SimpleNamespace(unit=self.slot, external_url=None)
@@ -57,6 +58,10 @@ class ScriptedEngine:
         self.asked.append(body)
         self.takes.append(take)
         await self.script(self, body, take)
+
+    def convict(self, reason: str) -> bool:
+        self.gone.set()
+        return True
 
     def begin(self, samples: int) -> None:
         self.in_flight += samples

@@ -18,6 +18,7 @@ from torchtitan_rl_ft.journal import messages as m
 from torchtitan_rl_ft.journal.messages import CommitAnswer, Offer, Stop
 from torchtitan_rl_ft.journal.protocol import AttachAnswer, BatchRef, BeginAnswer, RefusedAction
 from torchtitan_rl_ft.journal.records import CommitRecord, Member, SealedBatch
+from torchtitan_rl_ft.journal.specimens import Origins, Scores, Specimen
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.version import Version
 
@@ -82,7 +83,7 @@ class LedgerClient:
             answer = msgspec.convert(body, m.NextResponse)
             if isinstance(answer, m.NextBatch):
                 return Ready(answer.step, BatchRef(answer.batch_id, answer.digest), answer.heal)
-            if isinstance(answer, Stop) or answer.duties or answer.progressed or answer.donor:
+            if answer != Offer(()):
                 return answer
         raise BatchWaitTimeout(f"waited {deadline_s:g} s at step {step} for a batch: {why}")
 
@@ -120,6 +121,16 @@ class LedgerClient:
             self.member, batch_id, cause, numeric, secrets.token_hex(8), step
         )
         return self._post("refused", request, m.RefusedResponse).action
+
+    def origins(self, batch_id: int) -> Origins:
+        return self._post("origins", m.OriginsRequest(batch_id), Origins)
+
+    def object_to(self, batch_id: int, specimens: list[Specimen]) -> None:
+        """Report that the batch was refused because these tokens may come from a wrong engine."""
+        self._post("objection", m.ObjectionRequest(batch_id, specimens), dict)
+
+    def scored(self, question_id: str, scores: Scores) -> None:
+        self._post("scored", m.ScoredRequest(self.member, question_id, scores), dict)
 
     def duty(self, kind: str, state: Version) -> tuple[bool, str]:
         """Ask for the duty to "publish" or "save" `state`. Returns (granted, reason)."""

@@ -53,6 +53,7 @@ from torchtitan_rl_ft.journal.protocol import (
     Rewind,
 )
 from torchtitan_rl_ft.journal.records import INITIAL, CommitRecord, Decision, Member
+from torchtitan_rl_ft.journal.scoring import Scoring
 from torchtitan_rl_ft.journal.step_metrics import Evaluations, StepMetrics
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.liveness import progress
@@ -113,6 +114,7 @@ class Ledger:
         self._joiners = Joiners(self._members)
         self._pace = GroupPace(events)
         self._attendance = Attendance(self._members, join_timeout_s)
+        self.scoring = Scoring(self._members, self._any_at_work, self._notify)
         self._outcome: Outcome | None = None
         self._exits = exits or Exits()
         self._committed: tuple[Version, float] | None = None  # the newest commit and its time
@@ -309,9 +311,11 @@ class Ledger:
             return stop
         if self._assign_lost_save(uuid, Version(step, history_id)):
             return Offer((SAVE,))
+        if question := self.scoring.offer(uuid, Version(step, history_id)):
+            return Offer((), question=question)
         view = self.view(lazy=True)
         batch = protocol.decide_next(view, step)
-        if batch is not None:
+        if batch is not None and not self.scoring.reviewer.holds(batch.batch_id):
             if self._any_at_work() or self._joiners.hold(batch.batch_id):
                 return None  # a quorum now would leave that group behind
             if self._attendance.release():
@@ -322,6 +326,7 @@ class Ledger:
             assert planned is not None
             return NextBatch(planned, batch.batch_id, batch.digest, heal)
         wanted = step == 0 and view.tip.step not in (0, self._last_step)
+        wanted &= not self.scoring.is_asking  # a group that scores offers no state
         if wanted and (donor := self._joiners.choose_donor(uuid, view.tip)) is not None:
             self._members.set_busy(uuid, True)
             return Offer((), donor=donor)

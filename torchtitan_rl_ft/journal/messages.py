@@ -17,6 +17,7 @@ from torchtitan_rl_ft.journal.protocol import (
     RefusedAction,
 )
 from torchtitan_rl_ft.journal.records import CommitRecord, Decision, Member
+from torchtitan_rl_ft.journal.specimens import Question, Scores, Specimen
 from torchtitan_rl_ft.version import Version
 
 Step = Annotated[int, msgspec.Meta(ge=0)]
@@ -73,11 +74,13 @@ class Donor(Struct, frozen=True):
 class Offer(Struct, frozen=True, omit_defaults=True, tag_field="status", tag="waiting"):
     """These duties are due before the next batch. Ask `duty` for one, do it, and wait again.
     `progressed` says that rollout received samples since the caller was last told so. With a
-    `donor`, the caller should heal now; no batch is handed out until it asks again."""
+    `donor`, the caller should heal now; no batch is handed out until it asks again. The same
+    holds for a `question`, which it should answer with `scored`."""
 
     duties: tuple[str, ...]
     progressed: bool = False
     donor: Donor | None = None
+    question: Question | None = None
 
 
 class Stop(Struct, frozen=True, tag_field="status", tag="stop"):
@@ -172,6 +175,19 @@ class RefusedRequest(MemberRequest):
 
 class RefusedResponse(Struct):
     action: RefusedAction
+
+
+class OriginsRequest(Struct):
+    batch_id: int
+
+
+class ObjectionRequest(OriginsRequest):
+    specimens: list[Specimen]
+
+
+class ScoredRequest(MemberRequest):
+    question_id: str
+    scores: Scores
 
 
 class ExitRequest(Struct):

@@ -62,6 +62,12 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
         action = ledger.refused(r.member, r.batch_id, r.cause, numeric=r.numeric, attempt=r.attempt)
         return m.RefusedResponse(action)
 
+    def objection(r: m.ObjectionRequest) -> None:
+        ledger.scoring.reviewer.objected(r.batch_id, r.specimens)
+
+    def scored(r: m.ScoredRequest) -> None:
+        ledger.scoring.answer(r.member.uuid, r.question_id, r.scores)
+
     def revoked(r: m.Epochs) -> m.Epochs:
         return m.Epochs([epoch for epoch in r.epochs if not epochs.is_valid(epoch)])
 
@@ -95,6 +101,9 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
             "committed", m.CommitRequest, lambda r: ledger.committed(r.member, r.record, r.metrics)
         ),
         post("refused", m.RefusedRequest, refused),
+        post("origins", m.OriginsRequest, lambda r: ledger.scoring.reviewer.origins(r.batch_id)),
+        post("objection", m.ObjectionRequest, objection),
+        post("scored", m.ScoredRequest, scored),
         post("duty", m.DutyRequest, duty),
         post("duty_done", m.DutyDoneRequest, duty_done),
         post("unusable", m.UnusableRequest, lambda r: ledger.unusable(r.member, r.path, r.reason)),

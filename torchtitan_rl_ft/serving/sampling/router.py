@@ -10,14 +10,15 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.engines.client import EngineRefused, EngineTimeout, EngineUnreachable
+from torchtitan_rl_ft.engines.engine import Engine, source_of
 from torchtitan_rl_ft.engines.pool import EnginePool
 from torchtitan_rl_ft.engines.sample_times import LegTimes
-from torchtitan_rl_ft.engines.samples import AnswerInvalid, Draft, Leg
+from torchtitan_rl_ft.engines.samples import AnswerInvalid, Draft, Leg, NotFinite
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
@@ -73,6 +74,8 @@ class RoutedWork:
     failures: int = 0
     aborts: int = 0
     fault: str = "no engine serves, or none has room"
+    not_finite: list[Sequence[Engine]] = field(default_factory=list)
+    """The engines or pairs that have answered with such a log-prob."""
 
     @property
     def drafts(self) -> list[Draft]:
@@ -217,17 +220,17 @@ class Router:
             await self._ask(work, attempt, body, legs)
             work.fault = f"{engine.name} aborted the request"
         except _Cleared:
-            return self._close_legs(work, legs, stops)
+            return self._close_legs(work, attempt, legs, stops)
         except (EngineRefused, EngineUnreachable, EngineGone, AnswerInvalid) as e:
             work.fault = f"{engine.name}: {e}" if isinstance(e, EngineRefused) else str(e)
             if isinstance(e, EngineRefused) and e.status in OVERLOAD_STATUSES:
-                self._close_legs(work, legs, stops)
+                self._close_legs(work, attempt, legs, stops)
                 return self._overloaded(work, attempt)
             error = type(e)
             self._failed(work, attempt, legs, e, earlier)
-        self._close_legs(work, legs, stops)
+        self._close_legs(work, attempt, legs, stops)
         if all(leg.draft.finish_reason for leg in legs):
-            return
+            return self._convict_others(work, attempt)
         ev.emit(
             self._events,
             ev.Move,
@@ -244,6 +247,22 @@ class Router:
             survived = await self._pool.alive(engine.engines)
             if survived and (earlier + 1 >= MAX_FAILURES or error is EngineTimeout):
                 raise work.error(tried=True)
+
+    def _convict_others(self, work: RoutedWork, attempt: LaneRequest) -> None:
+        """This attempt has shown that neither the prompt nor the weights give NaN."""
+        sound = attempt.destination
+        cause = f"its log-probs were not finite for a request that {sound.name} then answered"
+        for engines in work.not_finite:
+            wrong = [e for e in engines if e not in sound.engines and not e.gone.is_set()]
+            if names := [engine.name for engine in wrong if engine.convict(cause)]:
+                ev.emit(
+                    self._events,
+                    ev.Fault,
+                    phase=ev.Symptom.WRONG_LOGPROBS,
+                    verdict=ev.Verdict.PERSISTENT,
+                    parts=names,
+                    cause=cause,
+                )
 
     def _overloaded(self, work: RoutedWork, attempt: LaneRequest) -> None:
         self._dispatcher.refused(attempt)
@@ -282,6 +301,8 @@ class Router:
             engine.suspect(str(error))
         if isinstance(error, AnswerInvalid):
             self.wasted_tokens += sum(leg.undo() for leg in legs)
+        if isinstance(error, NotFinite):
+            work.not_finite.append(engine.engines)
         work.failures += 1
         if not any(e.incident.fatal is False for e in engine.engines):
             self._suspects.failed(
@@ -362,10 +383,13 @@ class Router:
                 raise _Cleared
             self._dispatcher.end_isolation(attempt)
 
-    def _close_legs(self, work: RoutedWork, legs: Sequence[Leg], stops: Collection[int]) -> None:
+    def _close_legs(
+        self, work: RoutedWork, attempt: LaneRequest, legs: Sequence[Leg], stops: Collection[int]
+    ) -> None:
         """Record the attempt. Keep the tokens of unfinished samples if they can be resumed."""
-        now_s = self._clock()
+        now_s, source = self._clock(), source_of(attempt.destination.engines)
         for leg in legs:
+            leg.credit(source)
             finish_if_complete(leg.draft, work.request, stops)
             if leg.draft.finish_reason is None:
                 self.continued_tokens += leg.tokens
