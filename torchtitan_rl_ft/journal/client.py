@@ -110,6 +110,14 @@ class LedgerClient:
             batch = BatchRef(answer.batch_id, answer.digest)
         return BeginAnswer(answer.decision, answer.reason, batch, answer.checkpoint, answer.outcome)
 
+    def compare(self, request: m.CompareRequest) -> m.Ruling | None:
+        """Have checksums compared with the other groups'. None: they are still awaited."""
+        return self._post("compare", request, m.CompareResponse).ruling
+
+    def corrupt(self, request: m.CorruptRequest) -> m.Ruling:
+        """Report that this group's state has changed outside of an update."""
+        return self._post("corrupt", request, m.Ruling)
+
     def committed(self, record: CommitRecord, metrics: Mapping[str, float]) -> CommitAnswer:
         """Report a commit. Every group that committed the step does so."""
         finite = {k: v if math.isfinite(v) else None for k, v in metrics.items()}

@@ -80,6 +80,14 @@ class Duties:
         before, self._leases[key] = self._leases.get(key), ended
         return before != ended
 
+    def release(self, uuid: str) -> None:
+        """Free a member's duties for the tip, as its death would."""
+        for kind in (PUBLISH, SAVE):
+            key = self._key(kind, self._journal.tip)
+            if self._journal.duty(*key) == (uuid, False):
+                self._journal.grant_duty(*key, "")
+                self._leases.pop(key, None)
+
     def renew(self, uuid: str) -> None:
         """Extend all leases of a member."""
         until = self._mono_s() + self._lease_s

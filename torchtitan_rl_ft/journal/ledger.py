@@ -29,10 +29,12 @@ from torchtitan_rl_ft.journal.joiners import Joiners
 from torchtitan_rl_ft.journal.members import LIVE_TTL_S, Members, process_gone
 from torchtitan_rl_ft.journal.messages import (
     CommitAnswer,
+    CompareRequest,
     NextBatch,
     NextResponse,
     Offer,
     PublishResult,
+    Ruling,
     SaveResult,
     Stop,
 )
@@ -53,6 +55,7 @@ from torchtitan_rl_ft.journal.protocol import (
     Rewind,
 )
 from torchtitan_rl_ft.journal.records import INITIAL, CommitRecord, Decision, Member
+from torchtitan_rl_ft.journal.replicas import Replicas
 from torchtitan_rl_ft.journal.scoring import Scoring
 from torchtitan_rl_ft.journal.step_metrics import Evaluations, StepMetrics
 from torchtitan_rl_ft.journal.store import Journal
@@ -108,6 +111,7 @@ class Ledger:
         self._metrics = StepMetrics(metrics_path, journal, of_run, evaluations)
         self._metrics.flush()
         self._duties = Duties(journal, self._members, lease_s=lease_s, mono_s=self._members.clock)
+        self.replicas = Replicas(self._members, events, self._duties.release)
         self._refusals = Refusals()
         self._answered: dict[str, tuple[str, RefusedAction]] = {}  # uuid -> (attempt, action)
         self._last_begin: dict[str, str] = {}
@@ -138,6 +142,7 @@ class Ledger:
         """End the run: `next` and `begin` answer stop from now on. The first outcome wins."""
         if self._outcome is None:
             self._outcome = Outcome(kind, reason)
+        self.replicas.close_dispute()
         self._metrics.flush(final=True)
         self._notify()
 
@@ -285,7 +290,9 @@ class Ledger:
         self._members.holds(member, INITIAL, "starting")
         self._joiners.attach(member.uuid)
         answer = protocol.decide_attach(self.view(), member.uuid)
-        self._members.set_busy(member.uuid, answer.checkpoint is not None)
+        self.replicas.attaches(member.uuid)
+        awaited = answer.checkpoint is not None or self.replicas.is_reloading(member.uuid)
+        self._members.set_busy(member.uuid, awaited)
         if protocol.members_ahead(self.view(), member.uuid, 0):
             return answer  # it heals from a peer
         unlisted = self._checkpoints.skipped_after(
@@ -304,6 +311,7 @@ class Ledger:
             self._notify()
         self._exits.ends_step(uuid)
         self._joiners.asks(uuid)
+        self.replicas.waits(uuid, Version(step, history_id))
         self._attendance.waits(uuid)
         self.try_exit()
         if (stop := self._stop_for(uuid)) is not None:
@@ -405,6 +413,7 @@ class Ledger:
     ) -> BeginAnswer:
         """Decide whether the member may train the next batch."""
         self._joiners.begins(member.uuid)
+        self.replicas.begins(member.uuid)
         self._pace.step_begins(saving=self._duties.holders(SAVE))
         self._members.holds(member, state, "begin")
         answer = protocol.decide_begin(self.view(), member.uuid, state, tail)
@@ -448,6 +457,18 @@ class Ledger:
                 participants=participants,
                 quorum_id=quorum_id,
             )
+
+    async def compare(self, report: CompareRequest, timeout_s: float) -> Ruling | None:
+        """Long poll for the ruling on a group's checksums. None after `timeout_s`."""
+        end = self._mono_s() + timeout_s
+        while True:
+            committed = self.journal.on_chain(report.version)
+            if (ruling := self.replicas.compare(report, committed=committed)) is not None:
+                self._notify()
+                return ruling
+            if self._mono_s() >= end:
+                return None
+            await self.changed(RECHECK_S)
 
     def committed(
         self, member: Member, record: CommitRecord, metrics: dict[str, Any]
@@ -517,6 +538,8 @@ class Ledger:
         """Take a heartbeat, which keeps the member alive and renews its leases."""
         if member.uuid not in self._members:
             self.journal.add_member(member)
+        if self.replicas.is_reloading(member.uuid):
+            version = INITIAL  # the heartbeat may name the state that was dropped
         self._members.heartbeat(member, version, phase)
         self._joiners.serves_state(member.uuid, addresses)
         self._duties.renew(member.uuid)

@@ -130,6 +130,39 @@ class CommitAnswer(Struct, frozen=True):
     duties: tuple[str, ...]  # granted to the caller
 
 
+class CompareRequest(VersionRequest):
+    """A group's checksums after an update (replicas.py)."""
+
+    checksums: dict[str, int]  # by tensor
+    parent: str  # a digest of the weights that gave all of its gradients; empty if none did
+    doubted: bool  # the update has failed the group's own check
+    platform: str
+    participants: int
+    patience_s: float  # how long to wait for the other participants
+    at_exit: bool = False  # a second comparison of this version, for the job's last save
+
+
+class CorruptRequest(MemberRequest):
+    step: Step
+    tensor: str
+    rank: int
+    cause: str
+    inherited: bool  # the state was corrupt when it arrived in a heal
+
+
+class Ruling(Struct, frozen=True):
+    """What a group does with its state."""
+
+    drop: bool = False
+    leave: bool = False  # the fault is persistent
+    cause: str = ""
+    careful_until: int = 0  # up to this step, the group computes each update twice
+
+
+class CompareResponse(Struct):
+    ruling: Ruling | None  # None: ask again
+
+
 class DutyRequest(VersionRequest):
     kind: str
 

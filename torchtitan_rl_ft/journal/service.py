@@ -21,6 +21,7 @@ from torchtitan_rl_ft.liveness import epochs
 from torchtitan_rl_ft.rpc.server import RequestError, read_body
 
 MAX_POLL_S = 30.0
+COMPARE_POLL_S = 1.0
 
 R = TypeVar("R")
 
@@ -77,6 +78,11 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
             timeout_s = min(query.timeout_s, MAX_POLL_S)
             return _json(await ledger.next(query.step, query.uuid, timeout_s, query.history_id))
 
+    async def compare(request: web.Request) -> web.Response:
+        body = await read_body(request, m.CompareRequest)
+        with _http_errors(ledger):
+            return _json(m.CompareResponse(await ledger.compare(body, COMPARE_POLL_S)))
+
     async def status(request: web.Request) -> web.Response:
         with _http_errors(ledger):
             return _json(ledger.status())
@@ -100,6 +106,8 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
         post(
             "committed", m.CommitRequest, lambda r: ledger.committed(r.member, r.record, r.metrics)
         ),
+        web.post("/v1/ledger/compare", compare),
+        post("corrupt", m.CorruptRequest, ledger.replicas.corrupt),
         post("refused", m.RefusedRequest, refused),
         post("origins", m.OriginsRequest, lambda r: ledger.scoring.reviewer.origins(r.batch_id)),
         post("objection", m.ObjectionRequest, objection),

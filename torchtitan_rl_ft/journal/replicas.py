@@ -1,0 +1,287 @@
+"""Compares the replica groups' checksums after each update, and decides whose state is dropped.
+
+A group reports its commit, publishes and saves only after this comparison. If the groups differ:
+
+* With a majority, the others drop their state and heal. If their gradients may have come from wrong
+  weights, all groups drop theirs.
+* Without one, all groups drop their state. To `protocol.py` that is the loss of all trainers, so
+  they load the newest checkpoint and replay. The replay then names the group that was wrong.
+
+A restarted ledger starts with no state. That can lose the name of a group, or cost another replay.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
+from torchtitan_rl_ft.journal.members import Members
+from torchtitan_rl_ft.journal.messages import CompareRequest, CorruptRequest, Ruling
+from torchtitan_rl_ft.journal.records import INITIAL, Member
+from torchtitan_rl_ft.version import Version
+
+MEMORY_STEPS = 100
+MAX_FAULTS = 3
+"""So many faults within MEMORY_STEPS are a persistent one."""
+
+KEPT_ROUNDS = 4
+TENSORS_PER_PARAMETER = 3  # itself and AdamW's two moments
+
+
+@dataclass
+class _Round:
+    """The comparison of one version."""
+
+    until_s: float
+    reports: dict[str, CompareRequest] = field(default_factory=dict)  # by uuid
+    rulings: dict[str, Ruling] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class _Dispute:
+    """A difference whose replay is under way."""
+
+    step: int
+    reports: Sequence[CompareRequest]
+    since_s: float
+
+
+@dataclass(frozen=True)
+class _Finding:
+    step: int
+    tensor: str
+    cause: str
+    rank: int | None = None
+
+    @classmethod
+    def of(cls, reports: Sequence[CompareRequest], evidence: str) -> _Finding:
+        tensor = differing(r.checksums for r in reports)[0]
+        return cls(reports[0].step, tensor, f"{_describe(reports)}; {evidence}")
+
+
+class Replicas:
+    def __init__(self, members: Members, events: EventSink, on_drop: Callable[[str], None]) -> None:
+        """`on_drop` is called with the uuid of each member that gives up its state."""
+        self._members, self._clock, self._events = members, members.clock, events
+        self._on_drop = on_drop
+        self._rounds: dict[tuple[Version, bool], _Round] = {}
+        self._idle_with: dict[str, Version] = {}  # the members that are in no attempt
+        self._dropped: dict[str, Ruling] = {}  # until the member asks for a batch
+        self._faults: defaultdict[int | None, list[int]] = defaultdict(list)  # steps, by group
+        self._dispute: _Dispute | None = None
+        self._careful_until = 0
+        self._rounding_differs = False
+
+    def attaches(self, uuid: str) -> None:
+        for by_uuid in (self._idle_with, self._dropped):
+            for gone in [u for u in by_uuid if u not in self._members]:
+                del by_uuid[gone]
+        self._idle_with[uuid] = INITIAL
+
+    def waits(self, uuid: str, version: Version) -> None:
+        self._idle_with[uuid] = version
+        self._dropped.pop(uuid, None)
+
+    def begins(self, uuid: str) -> None:
+        self._idle_with.pop(uuid, None)
+
+    def is_reloading(self, uuid: str) -> bool:
+        """Whether the member has dropped its state, and holds no other yet."""
+        return uuid in self._dropped
+
+    def corrupt(self, report: CorruptRequest) -> Ruling:
+        """Take a group's own finding that its state has changed."""
+        member, cause = report.member, report.cause
+        if member.uuid in self._dropped:
+            return self._dropped[member.uuid]
+        if report.inherited:  # the donor reports itself, unless the transfer was at fault
+            ev.emit(self._events, ev.Warn, cause=f"{_name(member)}: {cause}", step=report.step)
+            return self._drop(member, cause)
+        return self._blame(member, _Finding(report.step, report.tensor, cause, report.rank))
+
+    def compare(self, report: CompareRequest, *, committed: bool) -> Ruling | None:
+        """The ruling on one group's checksums, or None while those of a peer are awaited.
+        `committed`: the version is on the chain already."""
+        uuid, key = report.member.uuid, (report.version, report.at_exit)
+        round_ = self._rounds.setdefault(key, _Round(self._clock() + report.patience_s))
+        if len(self._rounds) > KEPT_ROUNDS:
+            del self._rounds[next(iter(self._rounds))]
+        round_.reports[uuid] = report
+        if not round_.rulings:
+            if (report.at_exit or not committed) and self._awaits_peer(round_, report):
+                return None
+            round_.rulings = self._judge(list(round_.reports.values()))
+        elif uuid not in round_.rulings:
+            round_.rulings[uuid] = self._judge_late(round_, report)
+        return round_.rulings[uuid]
+
+    def close_dispute(self) -> None:
+        """Report a difference for which no replay has named a group."""
+        if (dispute := self._dispute) is not None:
+            finding = _Finding.of(dispute.reports, "it is not known which was wrong")
+            self._emit(ev.Verdict.UNDECIDED, [r.member for r in dispute.reports], finding)
+
+    def _awaits_peer(self, round_: _Round, report: CompareRequest) -> bool:
+        if len(round_.reports) >= report.participants or self._clock() >= round_.until_s:
+            return False
+        return any(
+            self._idle_with.get(uuid, report.version) == report.version
+            and self._members.responsive(uuid)
+            for uuid in self._members.living() - round_.reports.keys() - self._dropped.keys()
+        )
+
+    def _judge(self, reports: list[CompareRequest]) -> dict[str, Ruling]:
+        step, names = reports[0].step, differing(r.checksums for r in reports)
+        if not names or self._is_rounding(reports, names):
+            self._check_replay(reports[0])
+            return {r.member.uuid: self._keep() for r in reports}
+        self._careful_until = step + MEMORY_STEPS
+        if not (right := _right_ones(reports, names)):
+            return self._replay(reports)
+        clean = all(r.parent and r.parent == right[0].parent for r in reports)
+        rulings = {}
+        for r in reports:
+            if r not in right:
+                rulings[r.member.uuid] = self._convict(r, right)
+            elif clean:
+                rulings[r.member.uuid] = self._keep()
+            else:
+                cause = f"step {step} may hold gradients of another group's wrong weights"
+                rulings[r.member.uuid] = self._drop(r.member, cause)
+        return rulings
+
+    def _judge_late(self, round_: _Round, report: CompareRequest) -> Ruling:
+        """The others have acted on their ruling already."""
+        kept = [round_.reports[u] for u, ruling in round_.rulings.items() if not ruling.drop]
+        if not kept:
+            return self._drop(report.member, f"the other groups differ after step {report.step}")
+        if self._rounding_differs or not differing([kept[0].checksums, report.checksums]):
+            return self._keep()
+        if len(kept) > 1:
+            return self._convict(report, kept)
+        cause = f"{_describe([*kept, report])}, but one was too late to keep it from committing"
+        ev.emit(self._events, ev.Warn, cause=cause, step=report.step)
+        return self._keep()  # their next common step finds it again
+
+    def _is_rounding(self, reports: Sequence[CompareRequest], names: Sequence[str]) -> bool:
+        """Unlike hardware may round differently. That shows in many tensors, or in each replay."""
+        platforms = sorted({r.platform for r in reports})
+        systematic = len(names) > TENSORS_PER_PARAMETER or self._dispute is not None
+        if not self._rounding_differs and len(platforms) > 1 and systematic:
+            self._rounding_differs, self._dispute, self._careful_until = True, None, 0
+            cause = (
+                f"{_describe(reports)}. They run on unlike hardware ({'; '.join(platforms)}), "
+                "which may round differently, so this job no longer compares them with each other"
+            )
+            ev.emit(self._events, ev.Warn, cause=cause, step=reports[0].step)
+        return self._rounding_differs
+
+    def _replay(self, reports: Sequence[CompareRequest]) -> dict[str, Ruling]:
+        step, cause = reports[0].step, _describe(reports)
+        since_s = self._clock() if self._dispute is None else self._dispute.since_s
+        self._dispute = _Dispute(step, reports, since_s)
+        if hopeless := len(self._count(None, step)) >= MAX_FAULTS:
+            cause += (
+                f", and {MAX_FAULTS - 1} replays named no group. Test their hardware, or add a "
+                "third group. If your optimizer is not deterministic, set "
+                "recovery.check_replica_state = false"
+            )
+        if hopeless or reports[0].at_exit:
+            self.close_dispute()
+        else:
+            warning = f"{cause}; all groups go back to the last checkpoint and replay"
+            ev.emit(self._events, ev.Warn, cause=warning, step=step)
+        return {r.member.uuid: self._drop(r.member, cause, leave=hopeless) for r in reports}
+
+    def _check_replay(self, replayed: CompareRequest) -> None:
+        """If the replay has reproduced one group's bits, the others were wrong."""
+        if (dispute := self._dispute) is None or replayed.step < dispute.step:
+            return
+        wrong = [r for r in dispute.reports if differing([r.checksums, replayed.checksums])]
+        if len(wrong) < len(dispute.reports):
+            finding = _Finding.of(dispute.reports, "the replay gave another group's result")
+            for r in wrong:
+                self._count(r.member.replica_id, dispute.step)
+                self._emit(ev.Verdict.TRANSIENT, [r.member], finding)
+        self.close_dispute()
+
+    def _convict(self, wrong: CompareRequest, right: Sequence[CompareRequest]) -> Ruling:
+        evidence = "failed its own check of the update" if wrong.doubted else "is outvoted"
+        return self._blame(wrong.member, _Finding.of([*right, wrong], f"this one {evidence}"))
+
+    def _blame(self, member: Member, finding: _Finding) -> Ruling:
+        """A fault that recurs at its step, or in the replay of a difference, is persistent."""
+        steps = self._count(member.replica_id, finding.step)
+        again = steps.count(finding.step) > 1 or self._dispute is not None
+        persistent = again or len(steps) >= MAX_FAULTS
+        verdict = ev.Verdict.PERSISTENT if persistent else ev.Verdict.TRANSIENT
+        self._emit(verdict, [member], finding)
+        return self._drop(member, finding.cause, leave=persistent)
+
+    def _count(self, group: int | None, step: int) -> list[int]:
+        """Add a fault of a group, or of an unknown one. Returns the steps of its recent faults."""
+        recent = [s for s in self._faults[group] if step - s < MEMORY_STEPS]
+        self._faults[group] = [*recent, step]
+        return self._faults[group]
+
+    def _emit(self, verdict: ev.Verdict, members: Sequence[Member], finding: _Finding) -> None:
+        """Any verdict ends the dispute."""
+        dispute, self._dispute = self._dispute, None
+        if verdict is not ev.Verdict.UNDECIDED:
+            self._faults[None].clear()
+        ev.emit(
+            self._events,
+            ev.Fault,
+            phase=ev.Symptom.WRONG_STATE,
+            verdict=verdict,
+            parts=sorted(map(_name, members)),
+            groups=sorted(f"torchtitan_ft_{m.replica_id:05d}" for m in members),
+            step=finding.step,
+            subject=finding.tensor,
+            rank=finding.rank,
+            cause=finding.cause,
+            lost_s=0.0 if dispute is None else round(self._clock() - dispute.since_s, 3),
+        )
+
+    def _keep(self) -> Ruling:
+        return Ruling(careful_until=self._careful_until)
+
+    def _drop(self, member: Member, cause: str, *, leave: bool = False) -> Ruling:
+        self._members.holds(member, INITIAL, "attach")
+        self._members.set_busy(member.uuid, not leave)
+        self._dropped[member.uuid] = ruling = Ruling(True, leave, cause, self._careful_until)
+        self._on_drop(member.uuid)
+        return ruling
+
+
+def differing(checksums: Iterable[Mapping[str, int]]) -> list[str]:
+    """The names that all of `checksums` have, and whose values are not all equal."""
+    first, *others = checksums
+    if all(other == first for other in others):
+        return []
+    shared = (name for name in first if all(name in other for other in others))
+    return [name for name in shared if any(other[name] != first[name] for other in others)]
+
+
+def _right_ones(reports: Sequence[CompareRequest], names: Sequence[str]) -> list[CompareRequest]:
+    """The majority, or else the only camp without doubt about its own update, or else nobody."""
+    camps = defaultdict(list)
+    for report in reports:
+        camps[tuple(report.checksums[name] for name in names)].append(report)
+    if len(largest := max(camps.values(), key=len)) * 2 > len(reports):
+        return largest
+    sure = [camp for camp in camps.values() if not any(r.doubted for r in camp)]
+    return sure[0] if len(sure) == 1 else []
+
+
+def _describe(reports: Sequence[CompareRequest]) -> str:
+    first, *more = differing(r.checksums for r in reports)
+    tensors = f"{first} and {len(more)} more tensor(s)" if more else first
+    return f"replica groups differ in {tensors} after step {reports[0].step}"
+
+
+def _name(member: Member) -> str:
+    return f"trainer-{member.replica_id}"
