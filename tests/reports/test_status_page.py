@@ -51,6 +51,17 @@ def told():
     return EventList()
 
 
+async def test_only_strict_health_fails_while_a_part_is_slow(client, log):
+    log.emit(Kind.COMMIT, step=1)
+    for verdict, state, strict in (("persistent_error", "degraded", 503), ("cleared", "ok", 200)):
+        log.emit(Kind.FAULT, phase="slow", verdict=verdict, parts=["engine-1"], cause="is slow")
+        for route, status in (("/health", 200), ("/health?strict", strict)):
+            async with client.get(route) as answer:
+                found = await answer.json()
+                assert (answer.status, found["state"]) == (status, state)
+                assert ("engine-1: is slow" in found["reason"]) == (state == "degraded")
+
+
 async def test_every_route_answers(client):
     for route in ROUTES:
         async with client.get(route) as answer:

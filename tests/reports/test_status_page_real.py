@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import math
 import shutil
 import socket
 import subprocess
@@ -143,6 +144,44 @@ async def test_transcripts_are_shown_as_text(devtools, tmp_path, request):
         await tab.look(390, 800)
         await tab.wait("document.documentElement.scrollWidth <= innerWidth")
         assert await tab.run("document.title") != "owned"
+        assert tab.problems == served.problems.events == []
+
+
+@needs_chromium
+async def test_it_plots_a_sick_run_with_32_engines(devtools, tmp_path, request):
+    served = Served(tmp_path / "run")
+    request.addfinalizer(served.close)
+    request.addfinalizer(served.stop)
+    async with browser.tab(devtools, served.url) as tab:
+        await tab.wait(SHOWN)
+        assert await tab.run("$('gap').textContent") == "nothing yet"  # the rows lack these keys
+        for step in range(100, 100_001, 100):
+            row = {
+                f"logprob_diff/engine/engine-{i}": (3 + math.sin(i + step)) / 200 for i in range(32)
+            }
+            row["logprob_diff/engine/engine-17"] += 4 * (step == 61_200)
+            row["grad_norm"] = {500: math.nan, 9000: 0, 70_000: 3e8}.get(step, 2 + math.sin(step))
+            row |= {"response_tokens/mean": 900 + step / 5, "truncated/fraction": (step / 1e5) ** 8}
+            served.run.metrics(step, **row)
+        slow = {"phase": "slow", "verdict": "persistent_error", "parts": ["engine-0"], "lost_s": 75}
+        served.run.tell("serving", Kind.FAULT, cause="3 times slower than its peers", **slow)
+        await tab.wait("$('health').textContent === 'degraded' && last.metrics.step === 100000")
+        assert await tab.run("$('gap').querySelectorAll('polyline').length") == 32
+        legend = await tab.run("[...$('gap-legend').children].map((e) => e.textContent)")
+        assert (legend[0], legend[-1]) == ("engine-17", "27 more")
+        assert "slower than its peers; cost 1 min 15 s" in await tab.run("$('faults').innerText")
+        assert (await tab.run("$('elapsed').textContent")).endswith(" s left")
+        await tab.picture(tmp_path / "sick.png")
+        for plot, x, text in (
+            ("gap", 0.64, "step 61200: engine-17 4.0"),
+            ("norm", 0.71, "step 70000: 3.0e+8"),
+            ("length", 0.99, "step 100000: 20900"),
+            ("truncated", 0.99, "step 100000: 100 %"),
+        ):
+            at = f"{{offsetX: {x} * $('{plot}').clientWidth, offsetY: 0}}"
+            shown = await tab.run(f"$('{plot}').onpointermove({at}); $('{plot}-at').textContent")
+            assert shown.startswith(text)
+            assert not await tab.run(f"/NaN|Infinity/.test($('{plot}').innerHTML)")
         assert tab.problems == served.problems.events == []
 
 
