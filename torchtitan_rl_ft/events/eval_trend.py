@@ -9,9 +9,6 @@ from dataclasses import dataclass
 from torchtitan_rl_ft.events import types as ev
 
 STANDARD_ERRORS = 2.5
-MIN_PROMPTS = 8
-"""With fewer, the standard error is itself noise."""
-
 MAX_BESTS = 64
 
 
@@ -20,6 +17,7 @@ class HeldOutScore:
     step: int
     reward: float
     stderr: float
+    prompts: int
 
 
 @dataclass(frozen=True)
@@ -44,14 +42,18 @@ class SetTrend:
         if not self._bests or now.reward > self._bests[-1].reward:
             self._bests.append(now)
         best = self._bests[-1]
-        # The best of n equally good evaluations is too high by up to sqrt(2 ln n) errors.
-        luck = math.sqrt(2 * math.log(max(1, self._count))) * best.stderr
-        noise = luck + STANDARD_ERRORS * math.hypot(best.stderr, now.stderr)
+        # The best of n equally good evaluations is too high by up to sqrt(2 ln n) of its errors,
+        # or sqrt(ln n) errors of a difference.
+        luck = math.sqrt(math.log(max(1, self._count)))
+        # The variance is pooled, because a few prompts can all score alike by chance.
+        drop = best.reward - now.reward
+        stderr = math.hypot(best.stderr, now.stderr, drop / math.sqrt(best.prompts + now.prompts))
+        noise = (STANDARD_ERRORS + luck) * stderr
         noise = max(noise, 1e-6 * abs(best.reward))  # rounding, if all prompts score alike
         self._count += 1
-        if best.reward - now.reward <= noise / 2:
+        if drop <= noise / 2:
             self.fall = None
-        elif best.reward - now.reward > noise and self.fall is None:
+        elif drop > noise and self.fall is None:
             self.fall = Fall(self._name, best, now)
             return self.fall
         return None
@@ -81,8 +83,8 @@ class EvalTrend:
 
 def _score(step: int, figures: ev.Eval | ev.SetScore) -> HeldOutScore | None:
     reward, stderr = figures.reward, figures.reward_stderr
-    if reward is None or (prompts := figures.prompts - figures.unjudged) < MIN_PROMPTS:
+    if reward is None or (prompts := figures.prompts - figures.unjudged) < 2:
         return None
     if stderr is None and 0 <= reward <= 1:  # an earlier release; assume rewards of 0 and 1
         stderr = math.sqrt(reward * (1 - reward) / (prompts - 1))
-    return None if stderr is None else HeldOutScore(step, reward, stderr)
+    return None if stderr is None else HeldOutScore(step, reward, stderr, prompts)

@@ -76,7 +76,7 @@ class AlertSelection:
                 self._saved_step = event.step
                 text = f"saved the checkpoint of step {event.step}"
                 return Alert("checkpoint", "info", text, event.step, {"path": event.path})
-            case ev.Supersede() if event.to_step < (self._saved_step or 0):
+            case ev.Commit(late=False) if event.step == self._saved_step:  # a rewind or rollback
                 self._saved_step = None
             case ev.Eval(reward=float()) if self._model.eval_trend.new:
                 return _fell(self._model.eval_trend.new)
