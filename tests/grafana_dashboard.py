@@ -1,4 +1,4 @@
-"""The Grafana dashboard of the repository, and what it asks Prometheus."""
+"""The Grafana dashboard and the alert rules of the repository, and what they ask Prometheus."""
 
 from __future__ import annotations
 
@@ -8,8 +8,15 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import yaml
+
 FILE = Path(__file__).parent.parent / "grafana" / "torchtitan_rl_ft.json"
 DASHBOARD: dict[str, Any] = json.loads(FILE.read_text())
+
+ALERTS_FILE = FILE.with_name("alerts.yml")
+ALERTS = {
+    r["alert"]: r["expr"] for r in yaml.safe_load(ALERTS_FILE.read_text())["groups"][0]["rules"]
+}
 
 
 def queries() -> list[str]:
