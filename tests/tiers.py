@@ -61,6 +61,7 @@ EXTENDED = {
     "test_preempted_job.py": 130,
     "test_one_engine_job.py": 120,
     "test_long_job.py": 50,
+    "test_on_event.py": 40,
     "test_observed_job.py": 60,
     "test_main_job_roles.py": 90,
     "test_chaos_job.py": 70,
@@ -220,6 +221,9 @@ ALONE = {
 
 # The other core tests that `make test-fast` leaves out.
 SLOW = {
+    "test_alerts.py::TestCalls",
+    "test_alert_rules.py",
+    "test_bounded_command.py",
     "test_engine_options.py",
     "test_check_and_run.py",
     "test_unrounded.py",

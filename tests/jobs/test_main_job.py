@@ -20,9 +20,10 @@ import psutil
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
-from grafana_dashboard import metric_names, queries
+from grafana_dashboard import ALERTS, metric_names, queries
 from job_run import COMMAND, CONFIG, Job
 from prometheus_client.parser import text_string_to_metric_families
+from run_events import read_jsonl
 from trace_events import check, load
 
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
@@ -117,7 +118,13 @@ def routes(tmp_path_factory) -> dict[str, list[tuple[str, str]]]:
 def done(tmp_path_factory, routes) -> Iterator[Done]:
     path = tmp_path_factory.mktemp("main-job") / "run"
     with Job(path) as job:
-        job.start_holdable("--training.steps", str(STEPS), *DUMPS)
+        job.start_holdable(
+            "--training.steps",
+            str(STEPS),
+            *DUMPS,
+            "--observability.on_event",
+            "tee -a alerts.jsonl",
+        )
         job.wait_step(2)
         job.hold_rewards()  # so that the job still runs when all has been looked at
         job.wait_for_both_engines()
@@ -347,12 +354,24 @@ def test_the_status_page_showed_the_job_while_it_ran(done):
     assert kinds >= {"run", "spawn", "ready", "commit", "publish"}
 
 
-def test_metrics_were_there_for_every_picture_of_the_dashboard(done):
+def test_a_healthy_job_told_only_of_checkpoints_and_its_end(done):
+    told = read_jsonl(done.job.folder.path.parent / "alerts.jsonl")
+    saved = {("checkpoint", event.step) for event in done.job.events(Kind.CHECKPOINT)}
+    assert sorted((e["event"], e["step"]) for e in told) == [*sorted(saved), ("end", STEPS)]
+
+
+def test_the_page_had_every_curve_and_the_time_left(done):
+    found = done.live.page["/api/status"].json()
+    assert all(found["curves"].values()) and found["time_left_s"] > 0
+    assert set() < set(found["engine_gap_curves"]) <= set(ENGINES)
+
+
+def test_metrics_were_there_for_the_dashboard_and_the_alert_rules(done):
     families = text_string_to_metric_families(done.live.page["/metrics"].text)
     samples = {s.name: s.value for family in families for s in family.samples}
     assert samples["rl_ft_engines_expected"] == 2 and samples["rl_ft_healthy"] == 1
     assert samples["rl_ft_commits_total"] == samples["rl_ft_step"] >= 2
-    asked = {name for query in queries() for name in metric_names(query)}
+    asked = {name for query in (*queries(), *ALERTS.values()) for name in metric_names(query)}
     # Nothing was dropped; the look that ETTR and outages are of may have been before the commit.
     late = ("rl_ft_ettr", "rl_ft_lost", "rl_ft_outage", "rl_ft_groups_dropped")
     late += ("rl_ft_perf_mfu",)  # a CPU has none
