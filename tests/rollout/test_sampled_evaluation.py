@@ -37,6 +37,12 @@ async def test_each_prompt_has_the_same_weight_whatever_its_k():
     assert (record["prompts"], record["failed_share"]) == (5, 1.25 / 4) and "pass@4" not in record
 
 
+async def test_the_standard_error_is_over_prompts():
+    record = await evaluate_sets({"one": [[1, 0]], "two": [[1, 1], [1, 0]]})
+    assert [figures["reward_stderr"] for figures in record["sets"].values()] == [None, 0.25]
+    assert record["reward_stderr"] == pytest.approx(1 / 6)
+
+
 async def test_a_graded_reward_has_no_pass_at_k():
     record = await evaluate_sets({"graded": [[0.2, 0.6]], "binary": [[0, 1]]})
     assert (record["accuracy"], record["pass@2"], record["reward/best@2"]) == (None, None, 0.8)
