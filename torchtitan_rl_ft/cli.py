@@ -171,6 +171,16 @@ def _status(args: argparse.Namespace, overrides: list[Override]) -> int:
     return ExitCode.DONE
 
 
+def _nodes(args: argparse.Namespace, overrides: list[Override]) -> int:
+    from torchtitan_rl_ft.commands.nodes import nodes
+    from torchtitan_rl_ft.config.resolve import Resolved
+
+    lines = nodes(Resolved.read(args.run, only_to_look=True), args.clear)
+    with ignore_broken_pipe():
+        print("\n".join(lines))
+    return ExitCode.DONE
+
+
 def _scale(args: argparse.Namespace, overrides: list[Override]) -> int:
     from torchtitan_rl_ft.commands.scale import scale
     from torchtitan_rl_ft.rpc.client import RoleUnreachable
@@ -317,6 +327,7 @@ _COMMANDS = {
     "preview": _preview,
     "status": _status,
     "scale": _scale,
+    "nodes": _nodes,
     "stop": _stop,
     "export": _export,
     "chaos": _chaos,
@@ -324,6 +335,7 @@ _COMMANDS = {
 _WITHOUT_KEYS = {
     "init": "edit the job file afterwards",
     "scale": "use --replica-groups and --engines",
+    "nodes": "it uses the configuration of RUN",
     "export": "it uses the configuration of RUN",
     "chaos": "it uses the configuration of RUN",
 }

@@ -21,6 +21,7 @@ from torchtitan_rl_ft.preflight.layout import ClusterLayout
 from torchtitan_rl_ft.preflight.node_facts import SurveyedNode
 from torchtitan_rl_ft.supervisor.launchers.base import Needs
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
+from torchtitan_rl_ft.supervisor.launchers.node_record import Entry, NodeRecord
 
 
 @pytest.fixture(autouse=True)
@@ -308,3 +309,48 @@ def test_rdma_ports_that_weights_would_not_use_get_a_warning(tmp_path, monkeypat
     assert not warned(ports=(found,)) and not warned(ports=(found, ()))
     assert not warned("--weights.ucx_devices=mlx5_0:1") and not warned("--weights.ucx_tls=tcp")
     assert not warned("--rollout.weight_transport=disk")
+
+
+# Bad nodes --------------------------------------------------------------------------------
+
+
+def used(found):
+    return sorted(node for nodes in found.require().plan.nodes.values() for node in nodes)
+
+
+async def test_excluded_nodes_are_neither_asked_nor_used_and_an_unknown_name_is_reported():
+    async with Cluster({"head": 4, "a": 4, "b": 4}) as ray:
+        ray.silence("a")
+        excluding = '--cluster.exclude_nodes=["head", "127.0.1.2", "typo"]'
+        found = await ray.survey(job(excluding, "--cluster.expected_nodes=3"), wait_s=60)
+        assert used(found) == ["b"] * 4
+        (warning,) = [text for text in found.warnings if "exclude_nodes" in text]
+        assert "'typo'" in warning and "a, b and head" in warning
+        with pytest.raises(ConfigError, match=r"\(cluster.exclude_nodes\), the job needs 5"):
+            used(await ray.survey(job(excluding, "--rollout.engines=3")))
+
+
+async def test_a_job_that_excludes_all_gpus_does_not_start_on_the_cpus_of_the_head():
+    async with Cluster({"head": 0, "a": 4}) as ray:
+        nodes, cpus = ray.nodes(), {"CPU": 64}
+        ray.nodes = lambda: [replace(nodes[0], total=cpus, free=cpus), nodes[1]]
+        found = await ray.survey(job("--cluster.exclude_nodes=a", "--job.use_gpus"))
+    assert "(cluster.exclude_nodes), the job needs 4 GPUs" in found.problems["room"]
+
+
+async def test_a_kept_engine_on_an_excluded_node_is_planned_elsewhere():
+    async with Cluster({"head": 0, "a": 4, "b": 4}) as ray:
+        await ray.launcher("session").reserve(Needs("engine-0", devices=1, on="a"))
+        assert used(await ray.survey(job("--cluster.exclude_nodes=a"))) == ["b"] * 4
+
+
+@pytest.mark.parametrize(("room", "nodes"), [(2, "bbcc"), (1, "abbc")])
+async def test_a_resume_uses_an_avoided_node_only_for_lack_of_room(room, nodes):
+    resolved = started_before(job())
+    record = NodeRecord(resolved.run_folder)
+    record.add(Entry("a", "wrong", 0.0, "trainer-1", "NaN"))
+    record.sync()
+    async with Cluster({"head": 0, "a": 4, "b": 2, "c": room}) as ray:
+        found = await ray.survey(resolved)
+    assert "".join(used(found)) == nodes
+    assert any("node a is avoided" in text and "--clear a" in text for text in found.warnings)

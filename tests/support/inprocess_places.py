@@ -67,9 +67,11 @@ class PretendRay:
             actor.kill()
         await asyncio.gather(*(actor.closing for actor in self.created))
 
-    def launcher(self, owner="job", *, timeout_s=5.0, nodes=None, **options):
-        """`nodes` is the plan. `options` are `keep_s` and `mirror`."""
-        plan = ClusterPlan(head_address="127.0.0.1", resource="GPU", nodes=nodes or {})
+    def launcher(self, owner="job", *, timeout_s=5.0, nodes=None, rules=None, **options):
+        """`nodes` and `rules` are fields of the plan. `options` go to the launcher."""
+        plan = ClusterPlan(
+            head_address="127.0.0.1", resource="GPU", nodes=nodes or {}, **rules or {}
+        )
         return RayLauncher(self, plan, owner, timeout_s, **options)
 
     # Faults

@@ -22,6 +22,7 @@ from torchtitan_rl_ft.supervisor.launchers import ray_launcher
 from torchtitan_rl_ft.supervisor.launchers.base import Needs
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 from torchtitan_rl_ft.supervisor.launchers.mirror import RunMirror
+from torchtitan_rl_ft.supervisor.launchers.node_health import NodeHealth
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits
 from torchtitan_rl_ft.supervisor.role import Cluster, Job, Role
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
@@ -57,11 +58,18 @@ async def groups_on(
     devices=1,
     timeout_s=30.0,
     plan=None,
+    rules=None,
     engine_devices=None,
 ):
     folder = RunFolder(path)
     events = EventLog(folder.events, run="r", role="supervisor", name="supervisor")
-    launcher = ray.launcher(timeout_s=timeout_s, nodes=plan, mirror=RunMirror(folder, events))
+    launcher = ray.launcher(
+        timeout_s=timeout_s,
+        nodes=plan,
+        rules=rules,
+        health=NodeHealth(folder, events),
+        mirror=RunMirror(folder, events),
+    )
     job = Job(
         folder=folder,
         events=events,

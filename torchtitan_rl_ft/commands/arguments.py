@@ -234,6 +234,18 @@ def _run_commands(commands: Any) -> None:
     scale.add_argument("--replica-groups", type=int, metavar="N", help="replica groups to run")
     scale.add_argument("--engines", type=int, metavar="N", help="engines to run")
 
+    nodes = _command(
+        commands,
+        "nodes",
+        "show which nodes a run avoids, and why",
+        "Show the nodes that the run in RUN avoids for their faults. The job may be running.",
+        keys=False,
+    )
+    nodes.add_argument("run", metavar="RUN", type=local_path, help="a run folder")
+    nodes.add_argument(
+        "--clear", nargs="*", metavar="NODE", help="forget the faults of these nodes, or of all"
+    )
+
     chaos = _command(
         commands,
         "chaos",

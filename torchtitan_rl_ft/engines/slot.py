@@ -313,10 +313,10 @@ class Slot(SupervisedProcess):
         )
         return self.policy.give_up(why) if always_wrong else None
 
-    def _blame_nodes(self) -> None:
+    def _blame_nodes(self, cause: str) -> None:
         incident = self.engine.incident if self.engine is not None else Incident()
         if not (incident.fatal and incident.excused):
-            super()._blame_nodes()
+            super()._blame_nodes(cause)
 
     def park(self, cause: str, delay_s: float | None) -> None:
         reason = self.with_log(f"{self.name} {cause}", PARKED_LOG_LINES)

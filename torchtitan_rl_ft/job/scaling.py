@@ -236,6 +236,7 @@ def without_room(job: Resolved, nodes: Iterable[Node], added: Mapping[str, int])
     """The keys are "engines" and "replica_groups". Room is given in the order of `added`."""
     plan = ClusterPlan.read(job.run_folder)
     roles = JobPlan.of(job.sections).spanning(plan.nodes_per_group)
+    nodes = [node for node in nodes if not node.is_among(plan.excluded)]
     free = [node.free.get(plan.resource, 0) for node in nodes if not node.draining]
     waiting: dict[str, int] = {}
     for what, count in added.items():

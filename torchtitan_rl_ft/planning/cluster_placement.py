@@ -4,10 +4,11 @@ The goals, in order of priority:
 
 1. Place every role, or else the minimums and as many others as possible, standbys last.
 2. Let a replica group span as few nodes as possible.
-3. Keep each minimum through the loss of any one node.
-4. Keep standbys away from the roles that they replace.
-5. Use as little of the head as possible.
-6. Put as few roles of one kind on a node as possible, and then as few roles of any kind.
+3. Use as little of avoided nodes as possible.
+4. Keep each minimum through the loss of any one node.
+5. Keep standbys away from the roles that they replace.
+6. Use as little of the head as possible.
+7. Put as few roles of one kind on a node as possible, and then as few roles of any kind.
 
 This is bin packing, in which a greedy choice can leave gaps that no role fits. So it is solved as
 an integer program, whose variables count the roles of each set on each node.
@@ -60,7 +61,7 @@ def shortage(plan: JobPlan, hosts: Sequence[Host], kept: Nodes, resource: str) -
     """What the job needs and what the cluster has, for a job that does not fit."""
     wanted: Counter[tuple[int, int]] = Counter()
     for roles in plan.spanning(plan.group_spans[0]).with_devices:
-        wanted[roles.shape] += sum(name not in kept for name in roles.names)
+        wanted[roles.shape] += sum(not kept.get(name) for name in roles.names)
     total = sum(nodes * devices * count for (nodes, devices), count in wanted.items())
     shapes = [
         f"{count} x {nodes * devices}" + (f" over {nodes} nodes" if nodes > 1 else "")
@@ -116,7 +117,9 @@ class _Problem:
         if not self._counts:
             return {}
         program, heads = self._program, [n for n, host in enumerate(self._hosts) if host.head]
+        avoided = {n: host.avoided for n, host in enumerate(self._hosts) if host.avoided}
         goals: list[Terms] = [
+            {c.on[n]: c.devices * weight for c in self._counts for n, weight in avoided.items()},
             {self._broken(minimum): 1 for minimum in self._minimums},
             {shared: 1 for counts in self._counts for shared in self._shared_hosts(counts)},
             {c.on[n]: c.devices for c in self._counts for n in heads},

@@ -27,6 +27,14 @@ class ClusterPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     node_ids: list[str] = []
 
+    avoided: list[str] = []
+    """The nodes that the run avoided at the start. Roles are planned there for lack of room."""
+
+    # Keys of `[cluster]`, which each job brings to a kept serving session:
+    excluded: list[str] = []
+    health_command: list[str] = []
+    health_timeout_s: float = 0.0
+
     def allows(self, role: str, node_id: str) -> bool:
         """A role that was left out waits for a new node, or it would take another role's place."""
         return role not in self.left_out or node_id not in self.node_ids

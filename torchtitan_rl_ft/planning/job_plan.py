@@ -86,6 +86,8 @@ class Host:
     """Empty if the job runs on the CPU."""
 
     memory_bytes: int | None = None
+    avoided: int = 0
+    """How severe its faults in this run were; 0 if it is not avoided."""
 
 
 @dataclass(frozen=True)

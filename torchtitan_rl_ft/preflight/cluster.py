@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.concurrency.tasks import race
+from torchtitan_rl_ft.config.derived.command import argv_of
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job.session import Session
@@ -84,7 +85,7 @@ def of_session(start: Start) -> None:
 
 def write_plan(start: Start) -> None:
     """Store where the survey has placed the roles. Raises OSError."""
-    layout, plan = start.cluster, start.placed()
+    layout, plan, settings = start.cluster, start.placed(), start.job.sections.cluster
     assert layout is not None
     ClusterPlan(
         head_address=layout.members[0].node.address,
@@ -93,6 +94,10 @@ def write_plan(start: Start) -> None:
         nodes={role: list(nodes) for role, nodes in plan.nodes.items()},
         left_out=plan.left_out,
         node_ids=[member.node.id for member in layout.members],
+        avoided=[host.name for host in plan.hosts if host.avoided],
+        excluded=settings.exclude_nodes,
+        health_command=argv_of(settings.health_command),
+        health_timeout_s=settings.health_timeout_s,
     ).write(start.job.run_folder)
 
 

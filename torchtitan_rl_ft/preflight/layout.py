@@ -14,9 +14,11 @@ from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.planning.job_plan import Host, JobPlan, Nodes, layout_hint
 from torchtitan_rl_ft.planning.layout.choices import recorded_layout
 from torchtitan_rl_ft.planning.step_time import allows_rdma, transfer_rounds
+from torchtitan_rl_ft.preflight import bad_nodes
 from torchtitan_rl_ft.preflight.auto_layout import Chosen, Planner
 from torchtitan_rl_ft.preflight.node_facts import SurveyedNode
 from torchtitan_rl_ft.preflight.rules.cluster import spanning_problem
+from torchtitan_rl_ft.supervisor.launchers.node_health import Node
 
 _BUSY = "draining, or held by other jobs or sessions"
 MORE_ROOM = (
@@ -52,15 +54,19 @@ class ClusterLayout:
         members: Sequence[SurveyedNode],
         kept: Nodes,
         planner: Planner | None = None,
+        excluded: Sequence[Node] = (),
     ) -> ClusterLayout:
         real = any(member.gpus and member.logical_gpus for member in members)
         logical = any(member.logical_gpus for member in members)
         wanted = resolved.sections.job.use_gpus
+        # Without any of the cluster's GPUs, such a job must not fall back on CPUs.
+        logical |= wanted and any(node.total.get("GPU") for node in excluded)
         # A job on the CPU leaves real GPUs to others. Logical ones exist only to be counted.
         resource = "GPU" if (logical and (wanted or not real)) or _needs_gpus(resolved) else "CPU"
         if wanted:
             resolved = resolved.on_nodes(with_gpus=real)
         members = [members[0], *(m for m in members[1:] if m.node.total.get(resource))]
+        avoided = {name: s.severity for name, s in bad_nodes.avoided(resolved).items()}
         hosts = [
             Host(
                 m.node.name,
@@ -68,6 +74,7 @@ class ClusterLayout:
                 head=n == 0,
                 gpus=m.gpus if resolved.sections.job.use_gpus else (),
                 memory_bytes=m.memory_bytes,
+                avoided=avoided.get(m.node.name, 0),
             )
             for n, m in enumerate(members)
         ]
@@ -90,11 +97,13 @@ class ClusterLayout:
 
     def room_problem(self, *, resuming: bool = False) -> str | None:
         """A run that has started before resumes with fewer roles, down to its minimums."""
+        excluded = self.resolved.sections.cluster.exclude_nodes
+        without = f"without {listed(excluded)} (cluster.exclude_nodes), " if excluded else ""
         if self.chosen and not self.chosen.fits:
-            return self.chosen.text
+            return without + self.chosen.text
         if self.plan is None or (self.shortage and not resuming):
             hint = layout_hint(self.resolved.sections) * self.resolved.sections.job.use_gpus
-            return f"{self.shortage}: {MORE_ROOM}{hint}"
+            return f"{without}{self.shortage}: {MORE_ROOM}{hint}"
         return spanning_problem(self.resolved, self.plan.trainers.nodes)
 
     def warnings(self) -> Iterator[str]:

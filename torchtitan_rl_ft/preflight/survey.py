@@ -17,7 +17,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.environment import host_problem
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.planning.job_plan import JobPlan, Nodes
-from torchtitan_rl_ft.preflight import host_check, node_facts, reachability, storage
+from torchtitan_rl_ft.preflight import bad_nodes, host_check, node_facts, reachability, storage
 from torchtitan_rl_ft.preflight.auto_layout import Planner
 from torchtitan_rl_ft.preflight.connection import require_extra
 from torchtitan_rl_ft.preflight.findings import Finding
@@ -116,6 +116,7 @@ class Surveyor:
         while True:
             nodes = await self._meet_nodes()
             survey, expected = self._judge(nodes, kept), self._settings.expected_nodes
+            survey.warnings += bad_nodes.warnings(self._resolved, nodes)
             if survey.layout is None or any(survey.problems.values()):
                 return survey
             missing = survey.layout.shortage
@@ -143,7 +144,8 @@ class Surveyor:
         return {role: sorted(nodes) for role, nodes in found.items()}
 
     async def _meet_nodes(self) -> list[Node]:
-        """The living nodes, head first. Each has answered or failed to, if it could be asked."""
+        """The living nodes, head first. Each has answered or failed to, if it could be asked.
+        An excluded node is not asked, because it may be broken."""
 
         async def meet(node: Node) -> None:
             limit_s = ACTOR_START_S + self._settings.node_timeout_s
@@ -156,19 +158,26 @@ class Surveyor:
         head = self._cluster.own_node_id()
         while True:
             nodes = await asyncio.to_thread(self._cluster.nodes)
-            new = [node for node in nodes if node.id not in self._answers]
-            if not new or node_facts.address_problem(nodes):  # calls would only time out
-                return sorted(nodes, key=lambda node: (node.id != head, node.name, node.address))
+            nodes = sorted(nodes, key=lambda node: (node.id != head, node.name, node.address))
+            asked = bad_nodes.without_excluded(self._resolved, nodes)
+            new = [node for node in asked if node.id not in self._answers]
+            if not new or node_facts.address_problem(asked):  # calls would only time out
+                return nodes
             await asyncio.gather(*map(meet, new))
 
     def _judge(self, nodes: Sequence[Node], kept: Nodes) -> Survey:
+        excluded = {n.name: n for n in nodes if n.is_among(self._settings.exclude_nodes)}
+        kept = {role: [name for name in on if name not in excluded] for role, on in kept.items()}
+        nodes = bad_nodes.without_excluded(self._resolved, nodes)
         if problem := node_facts.address_problem(nodes):
             return Survey(problems={"addresses": problem})
         if isinstance(error := self._answers[nodes[0].id], Failed):
             return Survey(problems={"nodes": _head_problem(error)})
         answers = [(node, self._answers[node.id]) for node in nodes]
         members = [replace(m, node=node) for node, m in answers if isinstance(m, SurveyedNode)]
-        layout = ClusterLayout.of(self._resolved, members, kept, self._planner)
+        layout = ClusterLayout.of(
+            self._resolved, members, kept, self._planner, [*excluded.values()]
+        )
         # Ray lists a node that has rebooted twice, until it notices that the first is dead.
         names, resources = {member.node.name for member in members}, {"GPU", layout.resource}
         failed = [
@@ -260,8 +269,10 @@ def described(job: Resolved, count: int, planner: Planner | None = None) -> Surv
     gpus = visible_gpus()
     devices = {"GPU": len(gpus), "CPU": JobPlan.of(job.sections).devices_needed}
     names = ["head", *(f"node{n}" for n in range(1, count))]
-    members = [SurveyedNode(Node(name, name, "", devices, devices), gpus) for name in names]
+    nodes = [Node(name, name, "", devices, devices) for name in names]
+    members = [SurveyedNode(node, gpus) for node in bad_nodes.without_excluded(job, nodes)]
     layout = ClusterLayout.of(job, members, {}, planner)
     if layout.resource == "GPU" and not gpus:
         raise ConfigError("the job needs GPUs: add --gpus N, the number on each node")
-    return Survey(layout, {"room": layout.room_problem()}, list(layout.warnings()))
+    warnings = [*bad_nodes.warnings(job, nodes), *layout.warnings()]
+    return Survey(layout, {"room": layout.room_problem()}, warnings)

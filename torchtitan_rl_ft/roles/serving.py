@@ -69,6 +69,7 @@ from torchtitan_rl_ft.session_folder import (
 from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.storage.board import BOARD_ENV, Board
 from torchtitan_rl_ft.supervisor import fatal
+from torchtitan_rl_ft.supervisor.launchers.ray_launcher import RayLauncher
 from torchtitan_rl_ft.supervisor.launchers.selection import serving_launcher
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 from torchtitan_rl_ft.supervisor.sidecar import SidecarFailed
@@ -205,6 +206,8 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
             pause.follow(Board.of(run.path))
             await service.versions.move(run)
             service.judge_by(claim.health)
+            if isinstance(launcher, RayLauncher):
+                launcher.follow(run)
             events.move(run.events, run.path.name)
             await beats.aclose()  # the new job's supervisor watches its own folder
             await beats.enter_async_context(beating(run.phases, NAME))

@@ -42,6 +42,8 @@ async def keep_requested(
     job, node_size, sent = JobPlan.of(sections), 0, None
     while True:
         nodes = await asyncio.to_thread(ray.nodes)
+        excluded = [node for node in nodes if node.is_among(sections.cluster.exclude_nodes)]
+        nodes = [node for node in nodes if node not in excluded]
         node_size = max([node_size, *(int(node.total.get(resource, 0)) for node in nodes)])
         span = plan.nodes_per_group if plan else cluster_demand.likely_span(job, node_size)
         job = job.spanning(span)
@@ -49,6 +51,8 @@ async def keep_requested(
         free = (int(node.free.get(resource, 0)) for node in nodes if not node.draining)
         gaps = [devices for devices in free if 0 < devices < wanted]
         bundles = cluster_demand.bundles(job, node_size, scaled(), gaps)
+        # Ray would count the devices of excluded nodes towards the request.
+        bundles += [size for node in excluded if (size := int(node.total.get(resource, 0)))]
         if bundles != sent:
             try:
                 await asyncio.to_thread(ray.request_resources, [{resource: n} for n in bundles])

@@ -93,11 +93,11 @@ class SupervisedProcess(ABC):
 
     def launch_failed(self, error: OSError) -> None:
         self.last_failure = f"cannot be started: {error}"
-        self._blame_nodes()
+        self._blame_nodes(self.last_failure)
 
-    def _blame_nodes(self) -> None:
+    def _blame_nodes(self, cause: str) -> None:
         for place in [place for place in self.places if place.lost] or self.places:
-            place.blame()
+            place.blame(self.name, cause)
 
     async def run(self) -> None:
         """Keep the process running until `wait_for_start` declines or the task is cancelled."""
@@ -142,8 +142,7 @@ class SupervisedProcess(ABC):
     async def _reserve(self) -> bool:
         """Keep the last places if they are still good. Otherwise wait for new ones, parked, so that
         a node that joins is used at once. Returns False if the process is no longer wanted."""
-        pinned = self.needs.on is not None  # there is no other node to go to
-        if any(place.lost if pinned else not place.usable for place in self.places):
+        if self.places and not await self.launcher.may_reuse(self.places, self.needs):
             await self.release_places()
         began_s, was_parked = time.monotonic(), self.policy.parked
         while not self.places:
@@ -172,6 +171,7 @@ class SupervisedProcess(ABC):
         """Make `process` the current incarnation."""
         self.process, self.log = process, process.log
         self.starts += 1
+        self.launcher.assign(self.places, self.needs)
 
     def spawned(self, phase: str | None = None) -> None:
         assert self.process is not None
@@ -195,7 +195,7 @@ class SupervisedProcess(ABC):
         assert self.process is not None
         if phase == "fault":
             if any(place.lost for place in self.places) or not pause.excuses_failure():
-                self._blame_nodes()
+                self._blame_nodes(cause)
             if lost := [place for place in self.places if place.lost]:
                 silent_s = round(time.monotonic() - lost[0].heard_mono_s, 3)
                 fields |= {

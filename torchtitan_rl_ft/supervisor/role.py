@@ -42,7 +42,7 @@ from torchtitan_rl_ft.supervisor.lifecycle import (
     rung_of,
 )
 from torchtitan_rl_ft.supervisor.outcome import JobOutcome
-from torchtitan_rl_ft.supervisor.process import SupervisedProcess
+from torchtitan_rl_ft.supervisor.process import ROOM_RETRY_S, SupervisedProcess
 from torchtitan_rl_ft.supervisor.progress import FirstCommit
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, Retry
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
@@ -175,13 +175,20 @@ class Role(SupervisedProcess):
             return True
         delay_s = verdict.delay_s
         if verdict.action is Action.PARK and self.wanted:
-            await self.back_off(Retry(delay_s, parked=True, reason=verdict.reason))
+            parked = self.back_off(Retry(delay_s, parked=True, reason=verdict.reason))
+            wrong = verdict.exit_code == ExitCode.WRONG_RESULT and self._job.limits.max_restarts
+            await (race(parked, self._until_better_node()) if wrong else parked)
             delay_s = 0.0
         if self.wanted:
             await self.back_off(
                 Retry(delay_s), phase=rung_of(self.kind), attempt=self.start_number + 1
             )
         return self.wanted
+
+    async def _until_better_node(self) -> None:
+        """Wrong results are the node's fault, so another node is worth a try."""
+        while not self.launcher.has_better(self.places, self.needs):
+            await asyncio.sleep(ROOM_RETRY_S)
 
     async def _promote_standby(self) -> bool:
         """Take over a standby's process and places instead of restarting a trainer group."""

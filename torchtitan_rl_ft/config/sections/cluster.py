@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
-from torchtitan_rl_ft.config.markers import MUTABLE
+from torchtitan_rl_ft.config.markers import COMMAND, MUTABLE, Unused, when
 from torchtitan_rl_ft.config.ranges import NonNegativeFloat, NonNegativeInt, PositiveFloat
 
 
@@ -42,6 +42,18 @@ class ClusterSection:
 
     nodes_per_group: Annotated[NonNegativeInt, MUTABLE] = 0
     """The number of nodes that one replica group spans. 0: as few as can hold it."""
+
+    exclude_nodes: Annotated[list[str], MUTABLE] = field(default_factory=list)
+    """Host names or IP addresses of nodes on which no trainer or engine may run."""
+
+    health_command: Annotated[str | list[str], MUTABLE, COMMAND] = ""
+    """Command to run on a node before each start of a trainer or an engine there. If it fails, the
+    role starts elsewhere (docs/cluster.md). Empty: none."""
+
+    health_timeout_s: Annotated[
+        PositiveFloat, MUTABLE, Unused(when("cluster.health_command", ""))
+    ] = 120.0
+    """Seconds after which the health command is killed, and has failed."""
 
     @property
     def on_ray(self) -> bool:

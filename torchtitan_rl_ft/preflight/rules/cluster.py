@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
+from torchtitan_rl_ft.config.derived.command import argv_of
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -40,7 +42,18 @@ def on_ray(job: CheckedJob) -> Iterator[str]:
     sections = job.resolved.sections
     cluster, rollout = sections.cluster, sections.rollout
     if not cluster.on_ray:
+        if cluster.health_command:
+            rule = "the health command runs only on Ray; on one host, run it before the job"
+            yield job.broken(rule, "cluster.health_command", LAUNCHER)
         return
+    try:
+        argv_of(cluster.health_command)
+    except ValueError as e:
+        yield job.broken(str(e), "cluster.health_command")
+    for name in cluster.exclude_nodes:
+        if not re.fullmatch(r"[\w.:-]+", name.strip()):
+            rule = f"{name!r} is not a host name or an address; list each node, without patterns"
+            yield job.broken(rule, "cluster.exclude_nodes")
     if problem := address_problem(cluster.address):
         yield job.broken(problem, "cluster.address")
     if sections.fault_tolerance.ranks_per_group % max(1, cluster.nodes_per_group):
@@ -94,6 +107,8 @@ def warnings(job: CheckedJob) -> Iterator[str]:
         yield job.broken(alone, "cluster.address", LAUNCHER)
     if not cluster.on_ray and cluster.autoscale:
         yield job.broken(alone, "cluster.autoscale", LAUNCHER)
+    if not cluster.on_ray and cluster.exclude_nodes:
+        yield job.broken(alone, "cluster.exclude_nodes", LAUNCHER)
     if cluster.spare_nodes and not cluster.autoscale:
         rule = "only a job with autoscale asks for spare nodes"
         yield job.broken(rule, "cluster.spare_nodes", "cluster.autoscale")

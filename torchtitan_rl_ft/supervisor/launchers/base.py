@@ -102,14 +102,9 @@ class Place(Protocol):
     """When its node last answered."""
 
     draining: asyncio.Event
-    """Set when the cluster wants the node back."""
+    """Set when the cluster wants the node back, or the job wants this place's role off it."""
 
-    @property
-    def usable(self) -> bool:
-        """False if the next incarnation should look for another place."""
-        ...
-
-    def blame(self) -> None:
+    def blame(self, part: str, cause: str) -> None:
         """Report that a process has failed here. A node that keeps failing is avoided."""
         ...
 
@@ -179,6 +174,18 @@ class ProcessLauncher(Protocol):
 
     async def reserve(self, needs: Needs) -> list[Place]:
         """Reserve all places or none. Raises NoRoom."""
+        ...
+
+    async def may_reuse(self, places: Sequence[Place], needs: Needs) -> bool:
+        """False if the next incarnation should look for other places."""
+        ...
+
+    def assign(self, places: Sequence[Place], needs: Needs) -> None:
+        """An incarnation of `needs.role` runs in `places` now, so verdicts on it concern them."""
+        ...
+
+    def has_better(self, places: Sequence[Place], needs: Needs) -> bool:
+        """Whether `places` are on an avoided node, and nodes with lesser faults have room."""
         ...
 
     async def kept(self) -> list[Place]:

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import inspect
 import time
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from pathlib import Path
 from signal import Signals
 from typing import Any
@@ -101,7 +101,6 @@ async def call_here(function: Callable[..., Any], *args: Any) -> Any:
 
 
 class LocalPlace:
-    usable = True
     heard_mono_s = 0.0
 
     def __init__(self, role: str = "") -> None:
@@ -111,7 +110,7 @@ class LocalPlace:
         self.processes: list[LocalProcess] = []
         """The processes that end with this place."""
 
-    def blame(self) -> None:
+    def blame(self, part: str, cause: str) -> None:
         """There is no other host to move to."""
 
     async def call(self, function: Callable[..., Any], *args: Any) -> Any:
@@ -135,6 +134,15 @@ class LocalLauncher:
 
     async def reserve(self, needs: Needs) -> list[Place]:
         return [LocalPlace(needs.role) for _ in range(needs.nodes)]
+
+    async def may_reuse(self, places: Sequence[Place], needs: Needs) -> bool:
+        return True
+
+    def assign(self, places: Sequence[Place], needs: Needs) -> None:
+        pass
+
+    def has_better(self, places: Sequence[Place], needs: Needs) -> bool:
+        return False
 
     async def kept(self) -> list[Place]:
         return []

@@ -84,12 +84,8 @@ class RemotePlace:
         self.heard_mono_s, self._silent_s = time.monotonic(), 0.0
         in_background(self._watch())
 
-    @property
-    def usable(self) -> bool:
-        return not (self.lost or self.draining.is_set() or self._health.is_failing(self.node))
-
-    def blame(self) -> None:
-        self._health.blame(self.node)
+    def blame(self, part: str, cause: str) -> None:
+        self._health.blame(self.node, part, cause)
 
     async def free_ports(self, count: int) -> list[int]:
         return await self.call(ports.free_ports, count, "")

@@ -16,6 +16,7 @@ from torchtitan_rl_ft.supervisor.borrowing import EngineDevices
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, Preload, ProcessLauncher
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 from torchtitan_rl_ft.supervisor.launchers.mirror import RunMirror
+from torchtitan_rl_ft.supervisor.launchers.node_health import NodeHealth
 from torchtitan_rl_ft.supervisor.launchers.ray_launcher import RayLauncher
 from torchtitan_rl_ft.supervisor.role import Cluster
 
@@ -41,7 +42,7 @@ def trainer_cluster(
     if not (plan := JobPlan.of(sections)).on_cluster:
         return None
     nodes, devices = plan.spanning(ClusterPlan.read(folder).nodes_per_group).trainers.shape
-    launcher = _ray_launcher(resolved, job_id, mirror=RunMirror(folder, events))
+    launcher = _ray_launcher(resolved, job_id, events, mirror=RunMirror(folder, events))
     engines = EngineDevices(lender, job_id, launcher.free_devices, events) if lender else None
     preload = (
         Preload(FORK_SERVER, library_env.of_fork_server) if sections.recovery.fork_server else None
@@ -59,15 +60,21 @@ def serving_launcher(resolved: Resolved, session_id: str, events: EventLog) -> P
             )
         )
     keep_s = max(SERVING_RESTART_S, sections.rollout.retain_ttl)
-    return _ray_launcher(resolved, session_id, keep_s=keep_s)
+    return _ray_launcher(resolved, session_id, events, keep_s=keep_s)
 
 
 def _ray_launcher(
-    resolved: Resolved, owner: str, keep_s: float | None = None, mirror: RunMirror | None = None
+    resolved: Resolved,
+    owner: str,
+    events: EventLog,
+    keep_s: float | None = None,
+    mirror: RunMirror | None = None,
 ) -> RayLauncher:
     from torchtitan_rl_ft.supervisor.launchers import ray_cluster
 
     cluster, plan = resolved.sections.cluster, ClusterPlan.read(resolved.run_folder)
     ray_cluster.connect(cluster.address)
-    timeout_s = cluster.node_timeout_s
-    return RayLauncher(ray_cluster, plan, owner, timeout_s, keep_s=keep_s, mirror=mirror)
+    timeout_s, health = cluster.node_timeout_s, NodeHealth(resolved.run_folder, events)
+    return RayLauncher(
+        ray_cluster, plan, owner, timeout_s, keep_s=keep_s, mirror=mirror, health=health
+    )
