@@ -382,6 +382,16 @@ def test_numeric_refusals_stop_the_run(run: Run) -> None:
     assert len(run.kinds(Kind.FAULT)) == 1
 
 
+def test_several_dropped_batches_in_a_row_stop_the_run(tmp_path: Path) -> None:
+    options = {"at_numeric_limit": "drop", "max_numeric_refusals": 1, "max_drops_in_a_row": 2}
+    run = Run(tmp_path, options)
+    run.ledger.attach(A)
+    actions = [refuse(run, A, seal(run.journal).batch_id, attempt) for attempt in "123"]
+    assert actions == ["drop", "drop", "stop"]
+    assert "The 2 batches before it were dropped too" in run.ledger.outcome.reason
+    run.journal.close()
+
+
 def test_numeric_refusals_drop_the_batch_if_configured(tmp_path: Path) -> None:
     run = Run(tmp_path, {"at_numeric_limit": "drop", "max_numeric_refusals": 2})
     run.ledger.attach(A)

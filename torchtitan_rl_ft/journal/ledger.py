@@ -80,6 +80,7 @@ class Ledger:
         last_step: int | None = None,
         max_numeric_refusals: int = 3,
         at_numeric_limit: Literal["drop", "stop"] = "stop",
+        max_drops_in_a_row: int | None = None,
         publishes: bool = True,
         copies: bool = False,
         exits: Exits | None = None,
@@ -106,6 +107,8 @@ class Ledger:
         self._checkpoints.begin_after_newest()
         self._max_numeric_refusals = max_numeric_refusals
         self._at_numeric_limit: Literal["drop", "stop"] = at_numeric_limit
+        self._max_drops_in_a_row = max_drops_in_a_row
+        self._drops: dict[int, int] = {}  # of batches, by step
         self._publishes, self._copies = publishes, copies
         self._members = Members(journal.members(), ttl_s=live_ttl_s, mono_s=mono_s, gone=gone)
         self._metrics = StepMetrics(metrics_path, journal, of_run, evaluations)
@@ -556,6 +559,8 @@ class Ledger:
         answered = self._answered.get(member.uuid)
         if answered is not None and answered[0] == attempt:
             return answered[1]
+        step = self.journal.tip.step + 1
+        drops = self._drops.get(step, 0)
         self._refusals, action, reason = protocol.decide_refused(
             self._refusals,
             batch_id=batch_id,
@@ -563,12 +568,19 @@ class Ledger:
             members=self._members.living(),
             numeric=numeric,
             limit=self._max_numeric_refusals,
-            at_limit=self._at_numeric_limit,
+            at_limit="stop" if drops == self._max_drops_in_a_row else self._at_numeric_limit,
         )
         self._answered[member.uuid] = (attempt, action)
         if action == "drop":
             self.journal.drop_batch(batch_id, f"{reason}: {cause}")
+            self._drops = {step: drops + 1}
+            ev.emit(self._events, ev.Warn, cause=f"{reason}, and is dropped", step=step)
         elif action == "stop":
+            cause += (
+                f". The {drops} batches before it were dropped too, so suspect the weights"
+                if drops
+                else ". To skip it, resume with --recovery.drop_non_finite_batches"
+            )
             ev.emit(self._events, ev.Fault, cause=f"{reason}: {cause}", subject=f"batch {batch_id}")
             self.set_outcome("failed", f"{reason}: {cause}")
         return action

@@ -231,6 +231,8 @@ def _ledger(
         keep_checkpoints=int(resolved.get("checkpoint.keep_latest_k")),
         last_step=int(resolved.get("training.steps")),
         max_numeric_refusals=sections.recovery.max_numeric_refusals,
+        at_numeric_limit="drop" if sections.recovery.drop_non_finite_batches else "stop",
+        max_drops_in_a_row=3,
         publishes=plan.generates,
         copies=plan.on_cluster and plan.publishes_to_memory,
         exits=exits_of(resolved),

@@ -54,7 +54,11 @@ FIRST_RUNG = {
 
 NO_RESTART_HELPS = {
     RoleFault.CONFIG: "the configuration is at fault, a restart would not help",
-    RoleFault.NUMERIC: "stopped on numeric grounds, a restart would not help",
+    RoleFault.NUMERIC: (
+        "stopped on numeric grounds: a batch stays non-finite on every group that computes it. "
+        "Resume with --recovery.drop_non_finite_batches to skip it. If the next batches fail "
+        "too, check the learning rate and, with one group, its devices"
+    ),
 }
 
 

@@ -268,6 +268,8 @@ class Role(SupervisedProcess):
             self.finished_s = time.monotonic()
         elif phase == "fault":
             cause = f"{self.name}: {how} ({reason}); log: {process.log}"
+            if returncode == ExitCode.NUMERIC and self.kind is RoleKind.WORKER:
+                cause = reason  # this group is only the first to stop
             outcome = JobOutcome(verdict.exit_code, cause, last_lines(process.log))
             self.failure = time.monotonic(), outcome
         self.exited(phase, how, returncode, attempt=self.start_number)

@@ -175,6 +175,10 @@ class RecoverySection:
     max_numeric_refusals: PositiveInt = 3
     """Times that one batch may be refused for bad numbers before the job stops with exit code 3."""
 
+    drop_non_finite_batches: bool = False
+    """After max_numeric_refusals, drop the batch with its prompts and continue. The job still stops
+    at the fourth such batch in a row."""
+
     suspect_gradient_factor: Annotated[float, _ZERO_OR_FROM_TWO] = 20.0
     """All groups compute a group's gradient again if its norm exceeds this multiple of the recent
     maximum. It counts if they agree (docs/silent-faults.md). 0: only if it is not finite."""
