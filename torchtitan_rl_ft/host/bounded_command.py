@@ -8,6 +8,7 @@ output stay in memory, so no file system needs to be writable.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import select
 import signal
@@ -74,8 +75,12 @@ class BoundedCommand:
 
     def kill(self) -> None:
         """End the call. Any thread without an event loop may do so."""
+        orphans = process.descendants(self.keeper)
         asyncio.run(process.kill_sessions([self.keeper], time.monotonic() + KILL_S))
         self._keeper.poll()
+        for orphan in orphans:
+            with contextlib.suppress(ChildProcessError):  # another process has adopted it
+                os.waitpid(orphan.pid, os.WNOHANG)
 
 
 class _Output:
