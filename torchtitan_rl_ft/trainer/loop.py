@@ -28,8 +28,10 @@ from typing import Any, Protocol
 
 from torchtitan_rl_ft.journal.messages import Donor
 from torchtitan_rl_ft.journal.records import Decision, SealedBatch
+from torchtitan_rl_ft.journal.specimens import Question
 from torchtitan_rl_ft.trainer.colocation.device_turns import Turns
 from torchtitan_rl_ft.trainer.errors import RunStopped
+from torchtitan_rl_ft.trainer.guards.engine_witness import EngineWitness
 from torchtitan_rl_ft.trainer.guards.logprob_watch import LogprobWatch
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
 from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
@@ -74,6 +76,7 @@ class Loop:
     turns: Turns = field(default_factory=Turns)
     check_model: Callable[[SealedBatch], None] = lambda batch: None  # before the first step
     watch: LogprobWatch | None = None
+    witness: EngineWitness | None = None
 
     def run(self, data_iterator: Iterator[Any]) -> RunStopped:
         """Train until the ledger ends the run, and return the reason."""
@@ -102,6 +105,11 @@ class Loop:
             if isinstance(ready, Donor):
                 self.recovery.heal_while_idle(ready)
                 continue
+            if isinstance(ready, Question):
+                assert self.witness is not None
+                self.turns.take()
+                self.witness.answer(ready)
+                continue
             quorum = self.recovery.form_quorum(force_heal=ready.heal)
             self.turns.take()  # in a real quorum this has happened already, before healing
             answer, nonce = self.ledger.begin(quorum)
@@ -118,13 +126,18 @@ class Loop:
             if self.state.step == 0:
                 self.check_model(batch)
             work = self.attempt.plan(self.state.version, batch, answer.batch.digest, quorum, nonce)
+            if self.witness is not None:
+                self.witness.begin(work)
             self.trainer.seed_step()
             result = self._train(work)
             if result.committed:
                 self._commit(work, result)
                 return
             self.trainer.discard()
-            self.recovery.handle_refusal(work, result)
+            if self.witness is not None and self.witness.report_suspects(batch):
+                self.guards.on_refusal(work.step, work.quorum, result.comparison)
+            else:  # a suspected engine is no fault of the trainers
+                self.recovery.handle_refusal(work, result)
 
     def _publish_while_waiting(self) -> None:
         self.turns.take()
@@ -164,6 +177,8 @@ class Loop:
 
         metrics = step_metrics(work, outcome, result.grad_norm, learning_rates, self.phases.lap())
         metrics |= guard_metrics
+        if self.witness is not None:
+            metrics |= self.witness.gaps.metrics()
         self.trainer.committed(metrics)
         if self.watch is not None and work.quorum.rank == 0:
             self.watch.observe(work.step, work.batch.meta, metrics["logprob_diff/mean"])

@@ -8,7 +8,7 @@ trainer's with the engines'. All ranks compute the same rows, which keeps them i
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -19,6 +19,7 @@ from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.journal.records import SealedBatch
+from torchtitan_rl_ft.journal.specimens import Origins
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows
@@ -39,30 +40,42 @@ ENGINE_SAMPLES = 4
 PIECE_TOKENS = 1024
 
 
-def check_model(trainer: RLFaultTolerantTrainer, batch: SealedBatch) -> None:
-    """Collective over the group. Raises ModelConfigError."""
-    config, loop, link = trainer.config, trainer.loop, trainer.link
+def build(trainer: RLFaultTolerantTrainer, temperature: float) -> ModelCheck:
+    """Its passes may leave gradients, which the caller must discard."""
+    config, loop = trainer.config, trainer.loop
     on_cpu = trainer.device.type == "cpu"
 
     def forward(row: MicroBatch, recorder: PolicyLoss) -> None:
-        loop.phases.enter("forward_backward")
+        loop.phases.enter(loop.phases.phase)  # reports progress
         # A compiled model would compile again for a pass without gradients.
         with torch.set_grad_enabled(config.compile.enable or not on_cpu):
             trainer.run_row(row, recorder)
 
+    return ModelCheck(
+        forward=forward,
+        batcher=loop.attempt.batcher,
+        precision=trainer_precision(trainer),
+        temperature=temperature,
+        tolerance=config.recovery.logprob_tolerance,
+    )
+
+
+def check_model(trainer: RLFaultTolerantTrainer, batch: SealedBatch) -> None:
+    """Collective over the group. Raises ModelConfigError."""
+    config, loop, link = trainer.config, trainer.loop, trainer.link
     engines = None
     # A dump or a replayed batch may come from other weights or settings.
     replayed = link.ask(lambda: loop.ledger.client.status()["rewinds"] > 0)
     if not replayed and not config.rollout.load_debug_rollout_data:
         serving = role_client(trainer.run_folder, "serving", fail_with_job=True)
         engines = engine_precision(config.rollout, Announcer(serving, link).engine_dtype())
-    found = ModelCheck(
-        forward=forward,
-        batcher=loop.attempt.batcher,
-        precision=trainer_precision(trainer),
-        temperature=config.loss.temperature,
-        tolerance=config.recovery.logprob_tolerance,
-    ).problem(batch, engines)
+    loop.phases.enter("forward_backward")
+    check = build(trainer, config.loss.temperature)
+    found = check.problem(batch, engines)
+    if engines is not None and link.ask(lambda: found):
+        origins = link.ask(lambda: loop.ledger.client.origins(batch.batch_id))
+        if check.may_blame_an_engine(batch, engines, origins):
+            found = check.problem(batch, None)
     trainer.discard()
     if problem := link.ask(lambda: found):  # broadcast rank 0's verdict
         raise ModelConfigError(
@@ -85,22 +98,35 @@ class ModelCheck:
         if not len(samples):
             return None
         pieces = _pieces(batch, samples, min(PIECE_TOKENS, self.batcher.seq_len // 3))
-        packed = self._logprobs(pieces, np.arange(3))
-        alone = np.sum([self._logprobs(pieces, np.array([i])) for i in range(3)], axis=0)
+        packed = self.logprobs(pieces, np.arange(3))
+        alone = np.sum([self.logprobs(pieces, np.array([i])) for i in range(3)], axis=0)
         gaps = (packed - alone)[pieces.arrays["loss_mask"] > 0]
         if found := self._excess("a packed row and its separate samples", gaps, self.precision):
             return f"{found}. A layer ignores the attention mask or the positions, or is random"
-        if engines is None:
-            return None
+        return self._engine_problem(batch, samples, engines) if engines else None
+
+    def may_blame_an_engine(self, batch: SealedBatch, engines: str, origins: Origins) -> bool:
+        """Whether the model may be right, because another engine agrees or has not been heard.
+        The step's own check then finds the wrong one."""
+        if origins.excused_gap is None:
+            return False
+        ids, by_source = batch.arrays["group_ids"].tolist(), {}
+        for span in origins.spans:
+            by_source.setdefault(span.source, []).append(ids.index(span.group_id) + span.sample)
+        longest = filter(len, (_longest_trained(batch, among) for among in by_source.values()))
+        problems = [self._engine_problem(batch, samples, engines) for samples in longest]
+        return len(problems) < 2 or not all(problems)
+
+    def _engine_problem(self, batch: SealedBatch, samples: np.ndarray, engines: str) -> str | None:
         offsets, weights = batch.arrays["sample_offsets"], batch.arrays["weights"]
         tokens = np.concatenate([np.arange(offsets[i], offsets[i + 1]) for i in samples])
         tokens = tokens[weights[tokens] > 0]
-        gaps = self._logprobs(batch, samples)[tokens] - batch.arrays["logprobs"][tokens]
+        gaps = self.logprobs(batch, samples)[tokens] - batch.arrays["logprobs"][tokens]
         if found := self._excess("the trainer and the engines", gaps, self.precision, engines):
             return f"{found}. Likely causes are rollout.engine_args and the model's config.json"
         return None
 
-    def _logprobs(self, batch: SealedBatch, samples: np.ndarray) -> np.ndarray:
+    def logprobs(self, batch: SealedBatch, samples: np.ndarray) -> np.ndarray:
         """[T], 0 outside the trained tokens of `samples`."""
         recorder = PolicyLoss(PolicyLoss.Config(temperature=self.temperature, record=True))
         logprobs, lengths = np.zeros(batch.n_tokens, np.float32), batch.lengths()
@@ -140,10 +166,12 @@ def engine_precision(rollout: RolloutSection, dtype: str | None) -> str:
     return dtype or "bfloat16"
 
 
-def _longest_trained(batch: SealedBatch) -> np.ndarray:
+def _longest_trained(batch: SealedBatch, among: Sequence[int] = ()) -> np.ndarray:
     """A wrong attention window or rotary scaling shows only in long samples."""
     weights = np.add.reduceat(batch.arrays["weights"], batch.arrays["sample_offsets"][:-1])
     order = np.argsort(-batch.lengths(), kind="stable")
+    if among:
+        order = order[np.isin(order, among)]
     return order[weights[order] > 0][:ENGINE_SAMPLES]
 
 
@@ -154,15 +182,21 @@ def _pieces(batch: SealedBatch, samples: np.ndarray, limit: int) -> SealedBatch:
     first = first[: max(2, limit)]
     half = len(first) // 2
     pieces = [first, np.r_[first[:half], other[:half]], np.r_[first[:1], other[-half:]]]
+    return batch_of(pieces, [len(piece) - 1 for piece in pieces])
+
+
+def batch_of(pieces: Sequence[np.ndarray], targets: Sequence[int]) -> SealedBatch:
+    """A batch without advantages that trains the last `targets[i]` tokens of `pieces[i]`."""
     starts = np.cumsum([0, *map(len, pieces)])
-    mask = np.ones(starts[-1], np.float32)
-    mask[starts[:-1]] = 0
+    mask = np.zeros(starts[-1], np.float32)
+    for end, count in zip(starts[1:], targets, strict=True):
+        mask[end - count : end] = 1
     arrays = {
         "tokens": np.concatenate(pieces),
         "sample_offsets": starts,
         "loss_mask": mask,
         "weights": mask,
         "logprobs": np.zeros_like(mask),
-        "advantages": np.zeros(3, np.float32),
+        "advantages": np.zeros(len(pieces), np.float32),
     }
-    return SealedBatch(batch.batch_id, arrays, {})
+    return SealedBatch(0, arrays, {})

@@ -45,6 +45,7 @@ from torchtitan_rl_ft.trainer.diagnostics import flight_record
 from torchtitan_rl_ft.trainer.diagnostics.step_profiles import StepProfiles
 from torchtitan_rl_ft.trainer.errors import RunStopped, leaves_state_intact
 from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.guards.engine_witness import EngineWitness
 from torchtitan_rl_ft.trainer.guards.logprob_watch import build_watch
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
 from torchtitan_rl_ft.trainer.guards.rerun import Rerun
@@ -335,6 +336,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             updates=updates,
             check_model=functools.partial(check_model, self),
             watch=build_watch(self),
+            witness=EngineWitness(self, attempt, ledger),
             dumps=dumps,
             turns=self.turns,
         )
@@ -542,7 +544,11 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
     def forward_backward(self, rows: MicroBatch) -> torch.Tensor:
         """Accumulate the gradients of one micro-batch and return its loss."""
         self._throughput.count(rows)
-        return self.run_row(rows, self.loss_fn)
+        with self.loss_fn.watching() as logprobs:
+            loss = self.run_row(rows, self.loss_fn)
+        if self.loop.witness is not None:
+            self.loop.witness.gaps.record(rows, torch.cat(logprobs))
+        return loss
 
     def _parallelized(self, row: MicroBatch) -> MicroBatch:
         if self.config.parallelism.spmd_backend == "full_dtensor":

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Generator
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any
@@ -99,6 +101,7 @@ class PolicyLoss(BaseLoss):
         self.recorder = Recorder(config.temperature, compile_config)
         self._stats: torch.Tensor | None = None
         self._logprobs: list[torch.Tensor] = []
+        self._watched: list[torch.Tensor] | None = None
 
     @override
     def __call__(
@@ -114,8 +117,19 @@ class PolicyLoss(BaseLoss):
         loss, stats, logprobs = self.fn(pred, labels)
         if self.config.record:
             self._logprobs.append(logprobs)
+        if self._watched is not None:
+            self._watched.append(logprobs)
         self.add_stats(stats)
         return loss, {}
+
+    @contextlib.contextmanager
+    def watching(self) -> Generator[list[torch.Tensor]]:
+        """Yield a list that receives the log-probs of each call."""
+        self._watched = []
+        try:
+            yield self._watched
+        finally:
+            self._watched = None
 
     def add_stats(self, stats: torch.Tensor) -> None:
         self._stats = stats if self._stats is None else self._stats + stats

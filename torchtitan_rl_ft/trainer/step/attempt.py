@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Protocol
 
@@ -125,6 +125,9 @@ class Attempt:
     loss of the other group then changes no bit, at the cost of a second copy of the gradients."""
 
     keeps_gradients: bool = False
+    last_objection: Callable[[Mapping[str, np.ndarray]], str] = lambda columns: ""
+    """Sees the guards' columns once the whole batch has passed all other checks."""
+
     before_sum: Callable[[], None] = lambda: None
     _unsummed: Computed | None = None  # of this attempt, if its sum failed before any result
     _refused: tuple[Work, Computed | None] | None = None  # the previous attempt (shares.py)
@@ -232,6 +235,8 @@ class Attempt:
         if self.guards.check_finite and (outcome.nonfinite or not math.isfinite(norm)):
             cause = f"loss or gradients of {outcome.nonfinite} rank(s) are not finite"
             return replace(result, cause=f"{cause} (gradient norm {norm})", numeric=True)
+        if work.update.last:
+            return replace(result, cause=self.last_objection(comparison.columns))
         return result
 
     def vote(self, result: Result) -> Result:

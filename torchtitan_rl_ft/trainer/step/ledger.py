@@ -23,6 +23,7 @@ from torchtitan_rl_ft.journal.client import (
 from torchtitan_rl_ft.journal.messages import Donor
 from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE, AttachAnswer, BatchRef
 from torchtitan_rl_ft.journal.records import CommitRecord, Decision, SealedBatch
+from torchtitan_rl_ft.journal.specimens import Question
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.storage.pause import clock
 from torchtitan_rl_ft.trainer.errors import JobFailed, RunStopped
@@ -74,8 +75,9 @@ class GroupLedger:
 
     def wait_for_batch(
         self, on_publish: Callable[[], None], on_save: Callable[[], None] = lambda: None
-    ) -> Ready | Donor:
-        """Wait for the next batch, or a group to heal from. Raises RunStopped, BatchWaitTimeout.
+    ) -> Ready | Donor | Question:
+        """Wait for the next batch, a group to heal from, or specimens to score.
+        Raises RunStopped, BatchWaitTimeout.
 
         Rollout may be waiting for weights that nobody has published, for example because a group
         died after its commit. `on_publish` is called when the ledger gives this group that duty,
@@ -93,6 +95,8 @@ class GroupLedger:
                     return ready
                 case Offer(donor=Donor() as donor):
                     return donor
+                case Offer(question=Question() as question):
+                    return question
                 case Offer(progressed=True):
                     deadline_s = clock() + self.batch_wait_timeout_s
                     self.phases.enter("waiting_for_batch")  # progress, for the hang detector

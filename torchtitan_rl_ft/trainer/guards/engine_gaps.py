@@ -1,0 +1,162 @@
+"""Measures each engine's log-prob gap in the training pass, and objects if one stands out.
+
+Every rank sums the gaps of its tokens in *cells*: one for each source, version and prompt group.
+The sums travel with the coverage vector, so all groups object or none does. The verdict is
+rollout's (rollout/wrong_engines/). journal/specimens.py defines the terms.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from typing import NamedTuple
+
+import numpy as np
+import torch
+
+from torchtitan_rl_ft.journal.records import SealedBatch
+from torchtitan_rl_ft.journal.specimens import (
+    CONTRAST,
+    STALE_GAP,
+    Origins,
+    Specimen,
+    allowed_gap,
+    engine_names,
+)
+from torchtitan_rl_ft.trainer.losses.rows import BEHAVIOUR_LOGPROB, OLD_LOGPROB, WEIGHT, MicroBatch
+
+COLUMNS, CELLS = "engine gaps", 256
+WIDTH = 1 + 2 * CELLS  # the limit, each cell's sum of gaps, and its tokens
+NO_LIMIT = 1e30
+
+LONE_STALE_GAP = 0.5
+"""Takes the place of STALE_GAP if no other engine has samples of the same age."""
+
+ODDS = 1000
+"""Prompts go to engines by load. So age is no excuse if each prompt of one engine has a far larger
+gap than each of the others, and chance would sort them like that once in so many steps."""
+
+SPECIMENS, SUSPECTS = 16, 4
+
+
+class Suspect(NamedTuple):
+    source: str
+    cells: list[int]  # the worst first
+    fresh: bool  # or as good as fresh
+
+
+class EngineGaps:
+    def __init__(self, limit: Callable[[], float], temperature: float) -> None:
+        """`limit` returns the mean gap that rounding explains."""
+        self._limit, self._temperature = limit, temperature
+        self._key: object = None
+        self._origins = Origins()
+        self._cells: dict[tuple[str, int], list[int]] = {}  # by source and version
+        self._starts = self._cell_of = np.zeros(0, np.int64)  # by span
+        self._own = np.zeros((2, 0))  # this rank's sum and tokens, by span
+        self._sums = self._tokens = np.zeros(CELLS)  # of all ranks
+        self.suspects: list[Suspect] = []
+
+    def begin(self, key: object, batch: SealedBatch, origins: Origins) -> None:
+        """Start an attempt. It may reuse the pass of an earlier one with the same `key`."""
+        self._origins, self.suspects = origins, []
+        if key == self._key:
+            return
+        self._key, spans = key, origins.spans
+        ids, firsts = np.unique(batch.arrays["group_ids"], return_index=True)
+        first_of, offsets = dict(zip(ids, firsts, strict=True)), batch.arrays["sample_offsets"]
+        starts = [offsets[first_of[span.group_id] + span.sample] + span.start for span in spans]
+        self._starts, self._own = np.array(starts, np.int64), np.zeros((2, len(spans)))
+        self._ends = self._starts + np.array([span.end - span.start for span in spans], np.int64)
+        self._order = np.argsort(self._starts)
+        groups: dict[tuple[str, int], dict[int, int]] = defaultdict(dict)
+        for span in spans:
+            numbers = groups[span.source, span.version]
+            numbers.setdefault(span.group_id, len(numbers))
+        each = max(1, CELLS // max(1, len(groups)))  # further groups share these cells
+        self._cells = {
+            key: list(range(i * each, (i + 1) * each)) for i, key in enumerate([*groups][:CELLS])
+        }
+        self._cell_of = np.full(len(spans), CELLS)
+        for i, span in enumerate(spans):
+            if cells := self._cells.get(key := (span.source, span.version)):
+                self._cell_of[i] = cells[groups[key][span.group_id] % each]
+
+    def record(self, rows: MicroBatch, logprobs: torch.Tensor) -> None:
+        """Take the log-probs of one micro-batch. A repeated pass replaces the earlier one."""
+        if not len(self._starts):
+            return
+        labels, tokens = rows.labels_BAC[0].numpy(), rows.tokens_A
+        own, old = logprobs.flatten()[: len(tokens)].float().cpu().numpy(), labels[:, OLD_LOGPROB]
+        gaps = np.abs(np.where(np.isnan(old), own, old) - labels[:, BEHAVIOUR_LOGPROB])
+        spans = self._order[np.searchsorted(self._starts, tokens, "right", self._order) - 1]
+        known = (self._starts[spans] <= tokens) & (tokens < self._ends[spans])
+        counts = known & (labels[:, WEIGHT] > 0) & np.isfinite(gaps)
+        touched, which = np.unique(spans[counts], return_inverse=True)
+        self._own[:, touched] = np.bincount(which, gaps[counts]), np.bincount(which)
+
+    def row(self) -> np.ndarray:
+        """This rank's WIDTH columns of the guards' table."""
+        excused = self._origins.excused_gap
+        limit = NO_LIMIT if excused is None else max(excused, self._limit())
+        sums = (np.bincount(self._cell_of, values, CELLS)[:CELLS] for values in self._own)
+        return np.concatenate([[min(limit, NO_LIMIT)], *sums])
+
+    def objection(self, columns: Mapping[str, np.ndarray]) -> str:
+        """Why the step must wait for a hearing, or an empty string."""
+        rows = columns[COLUMNS].reshape(-1, WIDTH)
+        self._sums, self._tokens = rows[:, 1:].sum(axis=0).reshape(2, CELLS)
+        self.suspects = list(self._find(float(rows[:, 0].max())))[:SUSPECTS]
+        names = sorted({name for each in self.suspects for name in engine_names(each.source)})
+        who = ", ".join(names) or "an engine"
+        return f"the log-probs of {who} differ from the trainer's" if self.suspects else ""
+
+    def metrics(self) -> dict[str, float]:
+        """The mean gap of each engine that had tokens in the pass."""
+        cells = defaultdict(list)
+        for (source, _), its in self._filled().items():
+            for name in engine_names(source):
+                cells[name] += its
+        return {f"logprob_diff/engine/{name}": self._gap(its) for name, its in cells.items()}
+
+    def specimens(self, batch: SealedBatch) -> list[Specimen]:
+        """The trained tokens in the suspects' worst cells."""
+        found, arrays = [], batch.arrays
+        for source, cells, fresh in self.suspects:
+            own = []
+            for i in (i for cell in cells for i in np.flatnonzero(self._cell_of == cell)):
+                span, start, end = self._origins.spans[i], self._starts[i], self._ends[i]
+                # A mask hides the whole span, or its older part.
+                if len(own) < SPECIMENS and (n := int(arrays["loss_mask"][start:end].sum())):
+                    tokens = arrays["tokens"][start - span.start : end].tolist()
+                    logprobs = arrays["logprobs"][end - n : end].tolist()
+                    own.append(Specimen(source, tokens, logprobs, self._temperature, fresh=fresh))
+            found += own
+        return found
+
+    def _find(self, limit: float) -> Iterator[Suspect]:
+        filled = self._filled()
+        for (source, version), cells in filled.items():
+            peers = [its for (s, v), its in filled.items() if v == version and s != source]
+            least = CONTRAST * min(map(self._gap, peers), default=0.0)
+            cells = sorted(cells, key=lambda cell: self._gap([cell]), reverse=True)
+            if version in self._origins.fresh_versions:
+                worst = [cell for cell in cells if self._exceeds([cell], limit, least)]
+                if worst or self._exceeds(cells, limit, least):
+                    yield Suspect(source, worst or cells, fresh=True)
+            elif self._exceeds(cells, max(limit, STALE_GAP if peers else LONE_STALE_GAP), least):
+                others = [self._gap([cell]) for its in peers for cell in its]
+                apart = self._gap(cells[-1:]) > max(LONE_STALE_GAP, CONTRAST * max([0, *others]))
+                unlikely = math.comb(len(cells) + len(others), len(cells)) >= ODDS
+                yield Suspect(source, cells, fresh=apart and unlikely)
+
+    def _exceeds(self, cells: list[int], limit: float, least: float) -> bool:
+        return self._gap(cells) > max(least, allowed_gap(limit, self._tokens[cells].sum()))
+
+    def _filled(self) -> dict[tuple[str, int], list[int]]:
+        found = {key: [c for c in cells if self._tokens[c]] for key, cells in self._cells.items()}
+        return {key: cells for key, cells in found.items() if cells}
+
+    def _gap(self, cells: list[int]) -> float:
+        return float(self._sums[cells].sum() / self._tokens[cells].sum())
