@@ -81,6 +81,7 @@ def test_waits_and_transfers_between_two_batches() -> None:
         "buffer/accepted_groups": 3,
         "buffer/sealed_batches": 1,
         "groups/failures": 2,
+        "logprob_diff/cleared_refusals": 0,
         "rollout/blocked_s": 3.0,
         "weights/push_s": 0.25,
         "weights/pull_s": 0.5,

@@ -32,6 +32,7 @@ from torchtitan_rl_ft.journal.batch_files import FOLDER_NAME, BatchFiles
 from torchtitan_rl_ft.journal.by_step import RECENT_STEPS
 from torchtitan_rl_ft.journal.database import FILE_NAME, Database
 from torchtitan_rl_ft.journal.discarding import REISSUED, Position, later_groups, make_pending
+from torchtitan_rl_ft.journal.engine_records import EngineRecords
 from torchtitan_rl_ft.journal.episode_turns import TurnTable
 from torchtitan_rl_ft.journal.errors import JournalCorrupt, JournalStateError, JournalWriteError
 from torchtitan_rl_ft.journal.history import History
@@ -113,7 +114,7 @@ class Discarded:
     groups: list[int]  # these are pending again
 
 
-class Journal(History, Partials, TurnTable):
+class Journal(History, Partials, TurnTable, EngineRecords):
     """The only writer of a journal; create it with `Journal.open`.
 
     Each change is one durable transaction, and its event is emitted after the transaction. Methods
@@ -275,12 +276,16 @@ class Journal(History, Partials, TurnTable):
                 for key, prompt, samples, meta, low, high in self._db.all(row, i)
             ]
 
-    def drop(self, group_id: int, reason: str, **event_data: Any) -> None:
+    def drop(
+        self, group_id: int, reason: str, meta: Mapping[str, Any] | None = None, **event_data: Any
+    ) -> None:
         """Drop a pending or accepted group permanently."""
         if not reason:
             raise JournalStateError(f"group {group_id}: a drop needs a reason")
         with self._change(), self._db.write() as db:
             self._drop(db, group_id, reason, **event_data)
+            if meta:
+                db.execute("UPDATE groups SET meta = ? WHERE id = ?", (json.dumps(meta), group_id))
 
     def reissue(self, group_id: int, reason: str) -> PromptGroup:
         """Like `drop`, and issue the group's prompt as a new group in the same transaction."""

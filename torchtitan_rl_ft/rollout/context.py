@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.events.episodes import EpisodeSums
@@ -42,7 +44,13 @@ class RolloutContext:
             self.journal.add_published(policy.number, policy.version)
         self.background.wake()
 
-    def drop_group(self, group_id: int, reason: str, episodes: EpisodeSums | None = None) -> None:
-        self.journal.drop(group_id, reason, **({"episodes": episodes} if episodes else {}))
+    def drop_group(
+        self,
+        group_id: int,
+        reason: str,
+        episodes: EpisodeSums | None = None,
+        meta: dict[str, Any] | None = None,
+    ) -> None:
+        self.journal.drop(group_id, reason, meta, **({"episodes": episodes} if episodes else {}))
         self.metrics.dropped(episodes or {})
         self.starvation.dropped(reason)

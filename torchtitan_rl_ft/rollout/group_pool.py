@@ -11,10 +11,13 @@ from collections.abc import Iterable
 from itertools import accumulate
 from typing import Any
 
+import msgspec
+
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.episodes import EpisodeSums
-from torchtitan_rl_ft.journal.drop_kinds import CRASHED, TOO_LONG
+from torchtitan_rl_ft.journal.drop_kinds import CRASHED, GENERATION, TOO_LONG
+from torchtitan_rl_ft.journal.engine_records import ORIGIN
 from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.store import FinishedGroup, NewGroup, PromptGroup
 from torchtitan_rl_ft.platform.heap import trim_heap
@@ -30,6 +33,7 @@ from torchtitan_rl_ft.rollout.sealing import AcceptedGroup, group_arrays
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled
 from torchtitan_rl_ft.rollout.transcript import sums_of
 from torchtitan_rl_ft.rollout.transcript_log import TranscriptLog
+from torchtitan_rl_ft.rollout.wrong_engines.origins import origin_of
 
 logger = logging.getLogger(__name__)
 
@@ -65,10 +69,8 @@ class GroupPool:
         self._transcripts = transcripts
         interval = context.config.recovery.partial_interval_tokens
         self.partials = PartialWriter(self._journal, context.events, interval)
-        pending = self._journal.pending()
-        self._places = self._journaled_places(pending)  # of the running and suspended groups
-        self._unstarted = deque(g for g in pending if g.group_id not in self._places)
-        self._suspended = {g.group_id: g for g in pending if g.group_id in self._places}
+        self._load_pending()
+        self.last_prompt_ids: list[int] = []
         self._tasks: dict[int, tuple[PromptGroup, asyncio.Task[None]]] = {}
         self._finished: list[tuple[AcceptedGroup, dict[str, Any]]] = []  # with their event data
         self._commit_due_s = 0.0
@@ -79,6 +81,12 @@ class GroupPool:
         self._playing: dict[int, PartialGroup] = {}
         if (cursor := self._journal.cursor()) is not None and hasattr(source, "load_state_dict"):
             source.load_state_dict(cursor)
+
+    def _load_pending(self) -> None:
+        pending = self._journal.pending()
+        self._places = self._journaled_places(pending)  # of the running and suspended groups
+        self._unstarted = deque(g for g in pending if g.group_id not in self._places)
+        self._suspended = {g.group_id: g for g in pending if g.group_id in self._places}
 
     def _journaled_places(self, pending: list[PromptGroup]) -> dict[int, int]:
         """The groups that an earlier process has begun, with the policy step of their start."""
@@ -147,6 +155,39 @@ class GroupPool:
         for _ in range(min(plan.start, len(self._unstarted))):
             self._start(self._unstarted.popleft(), policy_step)
 
+    @property
+    def may_repeat(self) -> bool:
+        """Whether an episode whose tools have run may be played again."""
+        environment = self._rollout.environment
+        return environment is None or environment.pool.recovery != "abandon"
+
+    async def halt(self) -> None:
+        """End all running groups and their episodes. `discard_after` must follow."""
+        tasks = [task for _, task in self._tasks.values()]
+        self._tasks.clear()
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        for group_id in list(self._playing):
+            self._close_episodes(group_id)
+        self._finished.clear()
+        await self.partials.flush()
+
+    def discard_after(self, step: int, reason: str) -> None:
+        """Discard all samples after the batch of `step`. Their groups start over if they
+        `may_repeat`, and are dropped otherwise."""
+        journal = self._journal
+        if self.may_repeat:
+            journal.discard_after(step, reason=reason, member="rollout")
+        else:
+            reason = f"{GENERATION} failed: {reason}"
+            while batch := journal.plan.get(step + 1):  # the later ones move up
+                journal.drop_batch(batch.batch_id, reason)
+            for group_id in [*self._batches.accepted, *journal.started_groups()]:
+                journal.drop(group_id, reason)
+        self._batches.accepted.clear()
+        self._load_pending()
+
     def _start(self, group: PromptGroup, policy_step: int) -> None:
         group_id, prompt = group.group_id, Prompt.from_json(group.prompt)
         max_tokens = self._config.rollout.max_prompt_tokens
@@ -155,8 +196,14 @@ class GroupPool:
         task = self._context.background.start(self._roll_out(group_id, prompt))
         self._tasks[group_id], self._places[group_id] = (group, task), policy_step
 
-    def _drop(self, group_id: int, reason: str, episodes: EpisodeSums | None = None) -> None:
-        self._context.drop_group(group_id, reason, episodes)
+    def _drop(
+        self,
+        group_id: int,
+        reason: str,
+        episodes: EpisodeSums | None = None,
+        meta: dict[str, Any] | None = None,
+    ) -> None:
+        self._context.drop_group(group_id, reason, episodes, meta)
         if reason.startswith(TOO_LONG) and not self._warned_too_long:
             self._warned_too_long = True
             cause = f"{reason}; raise rollout.max_prompt_tokens to train on such prompts"
@@ -214,7 +261,11 @@ class GroupPool:
                 FinishedGroup(
                     group.group_id,
                     group.arrays,
-                    meta={"reward_log": group.reward_log, "episodes": group.episodes},
+                    meta={
+                        "reward_log": group.reward_log,
+                        "episodes": group.episodes,
+                        **group.origin,
+                    },
                     min_version=group.min_version,
                     max_version=group.max_version,
                     event_data={"took_s": round(now_s - (group.started_s or now_s), 3), **data},
@@ -260,7 +311,9 @@ class GroupPool:
         except GroupDropped as e:
             sums = sums_of(x.transcript for x in partial.episodes if x.transcript)
             await self._transcripts.add(group_id, prompt, partial.episodes, str(e))
-            return self._drop(group_id, str(e), sums)
+            return self._drop(
+                group_id, str(e), sums, self._origin(group_id, partial, trained=False)
+            )
         await self._transcripts.add(group_id, prompt, partial.episodes)
         group = AcceptedGroup(
             group_id,
@@ -270,12 +323,18 @@ class GroupPool:
             scored.reward_log,
             started_s,
             sums_of(scored.transcripts),
+            self._origin(group_id, partial, trained=True),
         )
+        self.last_prompt_ids = scored.prompts[0]
         if not self._finished:
             self._commit_due_s = time.monotonic() + COMMIT_DELAY_S
             asyncio.get_running_loop().call_later(COMMIT_DELAY_S, self._context.background.wake)
         data = {"trace": scored.trace, "episodes": group.episodes}
         self._finished.append((group, {key: value for key, value in data.items() if value}))
+
+    def _origin(self, group_id: int, partial: PartialGroup, *, trained: bool) -> dict[str, Any]:
+        origin = origin_of(group_id, partial.episodes, self._config, trained=trained)
+        return {ORIGIN: msgspec.to_builtins(origin)} if origin else {}
 
     def _retry_or_drop(self, group: PromptGroup, error: BaseException) -> None:
         """Handle a crashed task. Its prompt is still pending in the journal."""

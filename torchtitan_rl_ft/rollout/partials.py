@@ -114,6 +114,7 @@ class PartialWriter:
         self._unwritten: list[tuple[int, SampleChunk]] = []
         self._turns: list[tuple[tuple[int, int, TurnRow], asyncio.Event]] = []
         self._arrived = asyncio.Event()
+        self._idle = asyncio.Event()
 
     async def restore(self, group_id: int, n: int, policy_step: int | None = None) -> PartialGroup:
         """What the journal has of the group. Later changes to the result are journaled. A group
@@ -145,6 +146,12 @@ class PartialWriter:
             ev.emit(self._events, ev.Partial, phase="resume", group=group_id, tokens=group.tokens)
         return group
 
+    async def flush(self) -> None:
+        """Wait until `run` has written all that has arrived."""
+        self._idle.clear()
+        self._arrived.set()
+        await self._idle.wait()
+
     async def run(self) -> None:
         """Run until cancelled. Raises JournalError."""
         while True:
@@ -163,3 +170,5 @@ class PartialWriter:
             del self._turns[: len(turns)]
             for _, written in turns:
                 written.set()
+            if not self._arrived.is_set():
+                self._idle.set()

@@ -22,6 +22,7 @@ class PipelineMetrics:
         self._entered_s = self._counted_s = mono_s()
         self._blocked_s = 0.0
         self._published: dict[int, tuple[float, float]] = {}  # version -> (push_s, when)
+        self.cleared_refusals = 0  # of steps, for an engine that was then not convicted
         self._weights: dict[str, float | None] = {"weights/push_s": None, "weights/pull_s": None}
 
     @property
@@ -58,10 +59,11 @@ class PipelineMetrics:
             "buffer/accepted_groups": accepted_groups,
             "buffer/sealed_batches": sealed_batches,
             "groups/failures": self.failures,
+            "logprob_diff/cleared_refusals": self.cleared_refusals,
             "rollout/blocked_s": round(self._blocked_s, 6),
             **self._weights,
         }
-        self.failures, self._blocked_s = 0, 0.0
+        self.failures, self.cleared_refusals, self._blocked_s = 0, 0, 0.0
         return values
 
     def dropped(self, episodes: EpisodeSums) -> None:

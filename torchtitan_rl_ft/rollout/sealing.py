@@ -69,6 +69,7 @@ class AcceptedGroup:
     reward_log: RewardLog = field(default_factory=dict)
     started_s: float | None = None  # monotonic; None if an earlier process rolled it out
     episodes: EpisodeSums = field(default_factory=dict)
+    origin: dict[str, Any] = field(default_factory=dict)  # for its `meta` in the journal
 
     @classmethod
     def restore(cls, group: PromptGroup) -> AcceptedGroup:

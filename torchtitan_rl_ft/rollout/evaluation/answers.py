@@ -19,6 +19,7 @@ from torchtitan_rl_ft.rollout.partials import PartialGroup
 from torchtitan_rl_ft.rollout.protocols import Prompt
 from torchtitan_rl_ft.rollout.replies import Evaluated
 from torchtitan_rl_ft.rollout.transcript import Transcript
+from torchtitan_rl_ft.rollout.wrong_engines.probes import EvaluationProbes
 
 
 @dataclass(slots=True)
@@ -40,7 +41,11 @@ class Answer:
 
 
 async def sample_answers(
-    rollout: GroupRollout, sets: Sequence[EvaluationSet], version_number: int, config: Sections
+    rollout: GroupRollout,
+    sets: Sequence[EvaluationSet],
+    version_number: int,
+    config: Sections,
+    probes: EvaluationProbes | None = None,
 ) -> list[Answer]:
     """In no fixed order. A prompt's k answers are split into groups of the size that training
     uses, so that no request, reward call or number of open episodes grows with k."""
@@ -57,7 +62,7 @@ async def sample_answers(
     async def work(groups: Iterator[list[Answer]], sampling: Sampling) -> None:
         for group in groups:
             evaluated = Evaluated(version_number, sampling, group[0].eval_set, group[0].sample)
-            await _fill(group, rollout, f"eval-{version_number}-{next(numbers)}", evaluated)
+            await _fill(group, rollout, f"eval-{version_number}-{next(numbers)}", evaluated, probes)
             answers.extend(group)
 
     # A greedy request changes what SGLang draws for the seeds in its batch.
@@ -68,7 +73,11 @@ async def sample_answers(
 
 
 async def _fill(
-    answers: list[Answer], rollout: GroupRollout, name: str, evaluated: Evaluated
+    answers: list[Answer],
+    rollout: GroupRollout,
+    name: str,
+    evaluated: Evaluated,
+    probes: EvaluationProbes | None,
 ) -> None:
     partial = PartialGroup(len(answers))
     try:
@@ -80,6 +89,8 @@ async def _fill(
     finally:
         for episode in partial.episodes:
             answers[episode.index].transcript = episode.transcript
+            if probes is not None:
+                probes.add(episode, evaluated.sampling)
         partial.close()
     for i, answer in enumerate(answers):
         answer.response, answer.log = group.texts[i], group.sample_logs[i]

@@ -1,0 +1,220 @@
+"""Holds back batches and evaluations while their engines are in doubt, and acts on a verdict."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections import deque
+from collections.abc import Iterable
+from statistics import fmean
+
+import msgspec
+from msgspec.structs import replace
+
+from torchtitan_rl_ft.concurrency.changes import Changes
+from torchtitan_rl_ft.config.derived.windows import in_windows
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.journal.scoring import Reviewer
+from torchtitan_rl_ft.journal.specimens import UNKNOWN, Origins, Specimen, engine_names
+from torchtitan_rl_ft.planning.job_plan import JobPlan
+from torchtitan_rl_ft.rollout.context import RolloutContext
+from torchtitan_rl_ft.rollout.group_pool import GroupPool
+from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, ServingUnavailable
+from torchtitan_rl_ft.rollout.wrong_engines import hearing
+from torchtitan_rl_ft.rollout.wrong_engines.origins import GroupOrigin
+from torchtitan_rl_ft.rollout.wrong_engines.probes import BatchProbes
+
+ROUTINE_STEPS = 50
+"""If samples are not fresh, their age hides small errors. A hearing this often finds those."""
+
+FUTILE_REFUSALS, FUTILE_STEPS = 3, 100
+"""After so many cleared refusals within so many steps, the next one needs twice their gap."""
+
+
+class _Verdict(msgspec.Struct):
+    step: int  # the last one that was trained
+    sources: list[str]
+
+
+class EngineGuard(Reviewer):
+    """A verdict stays in the journal until it is carried out, so a restart cannot lose it."""
+
+    def __init__(self, context: RolloutContext, groups: GroupPool) -> None:
+        self._context, self._journal, self._groups = context, context.journal, groups
+        self._scoring, plan = context.ledger.scoring, JobPlan.of(context.config)
+        self._probes = BatchProbes(optional=not plan.colocated)  # there each moves the state
+        own = sum(len(engines.names) for engines in plan.policy_engines)
+        self._has_peers = own + len(context.config.rollout.external_urls) > 1
+        self._head: tuple[int, list[GroupOrigin]] = 0, []
+        self._probed = self._cleared = 0  # batch ids
+        self._futile: deque[tuple[int, float]] = deque(maxlen=FUTILE_REFUSALS)  # step and gap
+        self._warned = False
+        self._one_at_a_time, self._changes = asyncio.Lock(), Changes()
+        self._review: asyncio.Task[None] | None = None
+        self._retiring: asyncio.Task[None] | None = None
+        stored = self._journal.engine_verdict()
+        self._verdict = msgspec.json.decode(stored, type=_Verdict) if stored else None
+        self._scoring.reviewer = self
+
+    # What the ledger asks -------------------------------------------------------------------
+
+    def holds(self, batch_id: int) -> bool:
+        unprobed = self._review is None and self._verdict is None and batch_id != self._probed
+        if unprobed and self._is_open(batch_id) and self._scoring.holders(self._journal.tip):
+            self._probed, tip = batch_id, self._journal.tip.step
+            before = self._journal.plan[tip].batch_id if tip else 0
+            dropped = _decode(self._journal.origins_dropped_since(before))
+            specimens = [
+                replace(specimen, fresh=self._is_fresh(specimen.version))
+                for specimen in self._probes.choose([*self._groups_of(batch_id), *dropped])
+            ]
+            routine = self._context.config.rl.mode != "sync" and (tip + 1) % ROUTINE_STEPS == 0
+            if specimens or routine:
+                self._review = self._context.background.start(self._probe(specimens, routine))
+        return self._review is not None or self._verdict is not None
+
+    def origins(self, batch_id: int) -> Origins:
+        spans = [span for group in self._groups_of(batch_id) for span in group.spans]
+        fresh = sorted(filter(self._is_fresh, {span.version for span in spans}))
+        # The weights move within a window, and a refusal would change a streamed one's result.
+        judged = self._is_open(batch_id) and not in_windows(self._context.config.fault_tolerance)
+        return Origins(spans, fresh, self._excused_gap() if judged else None)
+
+    def objected(self, batch_id: int, specimens: list[Specimen]) -> None:
+        if self._review is None and self._verdict is None and self._is_open(batch_id):
+            self._review = self._context.background.start(self._hear_objection(batch_id, specimens))
+
+    # What the rollout loop asks -------------------------------------------------------------
+
+    async def vouches_for(self, specimens: list[Specimen]) -> bool:
+        """Check answers of the newest policy. If this returns False, the wrong engine is gone."""
+        if specimens and self._compares(specimen.source for specimen in specimens):
+            await self._judge(specimens)
+        sound = self._verdict is None
+        await self._changes.wait_until(lambda: self._verdict is None, math.inf)
+        return sound
+
+    async def advance(self, dumps_idle: bool) -> bool:
+        """Carry out a verdict. Returns True while nothing may be started or sealed."""
+        if self._review is not None and self._review.done():
+            self._review.result()
+            self._review = None
+            self._scoring.wake_members()
+        if self._verdict is None:
+            return False
+        if self._retiring is None:
+            await self._groups.halt()
+            self._retiring = self._context.background.start(self._retire(self._verdict.sources))
+        if not (self._retiring.done() and dumps_idle):
+            return True
+        self._retiring.result()
+        self._context.starvation.available()
+        # After a rewind, the batches that were trained before the verdict are still good.
+        step = max(self._journal.tip.step, min(self._verdict.step, len(self._journal.plan)))
+        self._groups.discard_after(step, "an engine computed wrong log-probs")
+        self._journal.close_engine_verdict()
+        self._verdict = self._retiring = None
+        self._changes.notify()
+        return False
+
+    async def _retire(self, sources: list[str]) -> None:
+        while True:
+            try:
+                return await self._context.serving.retire_wrong(sources)
+            except (ServingUnavailable, GenerationFailed) as e:
+                self._context.starvation.unavailable(str(e))
+            await asyncio.sleep(hearing.RETRY_S)
+
+    # Judging --------------------------------------------------------------------------------
+
+    async def _probe(self, specimens: list[Specimen], routine: bool) -> None:
+        began_s = time.monotonic()
+        if specimens and not await self._judge(specimens):
+            self._probes.charge(len(specimens), time.monotonic() - began_s)
+        if routine and self._verdict is None and (prompt := self._groups.last_prompt_ids):
+            async with self._one_at_a_time:
+                await self._hear([], [prompt])
+
+    async def _hear_objection(self, batch_id: int, specimens: list[Specimen]) -> None:
+        gap = await self._judge(specimens, whole=True)
+        if self._verdict is None and self._scoring.holders(self._journal.tip):
+            self._cleared = batch_id
+            self._context.metrics.cleared_refusals += 1
+            self._futile.append((self._journal.tip.step, gap))
+
+    async def _judge(self, specimens: list[Specimen], *, whole: bool = False) -> float:
+        """Returns the largest gap that has led to a hearing, or 0. If the specimens are a `whole`,
+        their mean counts, and not only that of the suspicious ones."""
+        async with self._one_at_a_time:
+            if not (answers := await self._scoring.ask(specimens, self._journal.tip)):
+                self._probed *= bool(self._scoring.holders(self._journal.tip))  # or ask the next
+                return 0.0
+            gaps, excused = answers[0].gaps, self._excused_gap() if self._warned else 0.0
+            if not (found := hearing.suspicious(specimens, answers[0], excused)):
+                return 0.0
+            prompts = [hearing.prompt_of(specimens[i], gaps[i]) for i in found]
+            await self._hear(specimens if whole else [specimens[i] for i in found], prompts)
+            return fmean(gaps[found[0]])
+
+    async def _hear(self, accused: list[Specimen], prompts: list[list[int]]) -> None:
+        tip = self._journal.tip
+        finding = await hearing.hear(self._context, tip, accused, prompts)
+        if finding is None or self._journal.tip != tip:
+            return
+        if finding.wrong:
+            self._convict(finding, tip.step)
+        elif finding.peer_gap is None and not self._warned:
+            self._warned = True
+            cause = (
+                "no engine agrees with the trainers' log-probs, so none is replaced; check "
+                "rollout.engine_args and the trainers' devices, or raise recovery.logprob_tolerance"
+            )
+            ev.emit(self._context.events, ev.Warn, cause=cause, step=tip.step + 1)
+
+    def _convict(self, finding: hearing.Finding, step: int) -> None:
+        named = {source: gap for source, gap in finding.wrong.items() if source != UNKNOWN}
+        fate = "generated again" if self._groups.may_repeat else "dropped"
+        faults = [
+            {
+                "phase": str(ev.Symptom.WRONG_LOGPROBS),
+                "verdict": str(ev.Verdict.PERSISTENT if source else ev.Verdict.UNDECIDED),
+                "parts": engine_names(source),
+                "step": step + 1,
+                "cause": f"{'its' if source else 'resumed'} log-probs differ from the trainers' by "
+                f"{gap:.2g} on average, another engine's by {finding.peer_gap:.2g}; the untrained "
+                f"samples are {fate}",
+            }
+            for source, gap in (named or finding.wrong).items()
+        ]
+        self._verdict = _Verdict(step, list(named))
+        self._journal.open_engine_verdict(msgspec.json.encode(self._verdict).decode(), faults)
+
+    def _is_open(self, batch_id: int) -> bool:
+        """Whether this is the next batch, and its engines can be judged and have not been."""
+        head = self._journal.head()
+        if head is None or head.batch_id != batch_id or batch_id == self._cleared:
+            return False
+        sources = {span.source for group in self._groups_of(batch_id) for span in group.spans}
+        return bool(sources) and self._compares(sources) and not self._journal.is_replayed(batch_id)
+
+    def _compares(self, sources: Iterable[str]) -> bool:
+        """Whether the job has several engines. It may have been scaled up."""
+        self._has_peers |= len({name for source in sources for name in engine_names(source)}) > 1
+        return self._has_peers
+
+    def _groups_of(self, batch_id: int) -> list[GroupOrigin]:
+        if self._head[0] != batch_id:
+            self._head = batch_id, _decode(self._journal.origins_in(batch_id))
+        return self._head[1]
+
+    def _is_fresh(self, version_number: int) -> bool:
+        return self._journal.is_published_as(self._journal.tip, version_number)
+
+    def _excused_gap(self) -> float:
+        recent = [gap for step, gap in self._futile if step > self._journal.tip.step - FUTILE_STEPS]
+        return 2 * min(recent) if len(recent) == FUTILE_REFUSALS else 0.0
+
+
+def _decode(origins: Iterable[str]) -> list[GroupOrigin]:
+    return [msgspec.json.decode(origin, type=GroupOrigin) for origin in origins]
