@@ -4,15 +4,16 @@ import random
 
 import pytest
 
-from torchtitan_rl_ft.events.log import EventList
+from torchtitan_rl_ft.events import slow_parts
+from torchtitan_rl_ft.events.log import EventList, EventLog, Kind
 from torchtitan_rl_ft.journal.group_pace import SECONDS, WORK, GroupPace
 from torchtitan_rl_ft.journal.records import CommitRecord, Member
-from torchtitan_rl_ft.liveness.pace import Effort, Pace
+from torchtitan_rl_ft.liveness.pace import Effort, Finding, Pace
 
 
-def findings(steps, incarnation=lambda step, part: 0):
+def findings(steps, incarnation=lambda step, part: 0, named=()):
     """Each of `steps` has an effort, or the seconds for equal work, of each part."""
-    pace, found = Pace(), []
+    pace, found = Pace(named), []
     for step, efforts in enumerate(steps, 1):
         for part, effort in enumerate(efforts):
             effort = effort if isinstance(effort, Effort) else Effort(effort, (100,))
@@ -75,3 +76,16 @@ def test_the_ledger_names_a_group_unless_it_saves_in_the_background(saving):
     found = [(e["phase"], e["parts"], e["step"], e["lost_s"]) for e in events.events]
     named = [("slow", ["trainer-1"], 6, 15.0), ("slow", ["trainer-1"], 7, 3.0)]
     assert found == ([] if saving == "b" else named)
+
+
+def test_a_restarted_role_clears_the_verdict_of_its_predecessor(tmp_path):
+    events = EventLog(tmp_path / "events.jsonl", run="r", role="rollout", name="rollout")
+    for part in "012":
+        slow_parts.report(events, Finding(part, 4.0, 3.0))
+    slow_parts.report(events, Finding("1", 4.0, 0.0, cleared=True))
+    events.emit(Kind.SPAWN, subject="2")
+    found = findings([(1, 1, 1)] * 9, named=slow_parts.still_named(events))
+    assert [(step, f.part, f.cleared) for step, f in found] == [(4, "0", True)]
+    events.emit(Kind.RUN, phase="resume")
+    assert not slow_parts.still_named(events)
+    events.close()

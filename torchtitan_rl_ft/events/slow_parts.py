@@ -2,9 +2,34 @@
 
 from __future__ import annotations
 
+import contextlib
+
 from torchtitan_rl_ft.events import types as ev
-from torchtitan_rl_ft.events.log import EventSink
+from torchtitan_rl_ft.events.jsonl import JsonlTail
+from torchtitan_rl_ft.events.log import EventLog, EventSink
 from torchtitan_rl_ft.liveness.pace import Finding
+
+RECENT_EVENTS = 10_000
+"""A verdict is repeated in every round, so the end of the log has it."""
+
+
+def still_named(events: EventSink) -> set[str]:
+    """The parts that a restarted role's predecessor has found slow. Nobody else can clear them."""
+    named: set[str] = set()
+    lines: list[bytes] = []
+    if isinstance(events, EventLog):
+        with contextlib.suppress(OSError):
+            lines = JsonlTail(events.path, parse=bytes).last(RECENT_EVENTS)
+    for line in (line for line in lines if named or b'"slow"' in line):
+        with contextlib.suppress(ValueError):
+            match event := ev.decode_line(line):
+                case ev.Fault(phase=ev.Symptom.SLOW, verdict=ev.Verdict.PERSISTENT):
+                    named.update(event.parts)
+                case ev.Fault(phase=ev.Symptom.SLOW) | ev.Spawn():
+                    named.discard(event.subject)
+                case ev.Run():
+                    named.clear()
+    return named
 
 
 def describe(finding: Finding) -> str:

@@ -18,7 +18,7 @@ WORK = ("perf/rank_tokens", "perf/rank_flops", "perf/rank_samples", "perf/rank_m
 
 class GroupPace:
     def __init__(self, events: EventSink) -> None:
-        self._events, self._pace = events, Pace()
+        self._events, self._pace = events, Pace(slow_parts.still_named(events))
         self._history_id = ""
         self._reports: dict[Member, Effort] = {}
         self._saving: set[str] = set()

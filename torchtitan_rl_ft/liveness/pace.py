@@ -90,7 +90,7 @@ class _Part:
     """The slowdown in each recent round, or 0 if that proved nothing."""
     named: bool = False
     normal_rounds: int = 0
-    factor: float = 1.0
+    factor: float = 0.0  # until it is measured
     lost_s: float = 0.0
 
     def weigh(self, seconds: float, slowdown: Slowdown) -> None:
@@ -109,7 +109,9 @@ class _Part:
 class Pace:
     """Compares parts that should be equally fast."""
 
-    def __init__(self) -> None:
+    def __init__(self, named: Collection[str] = ()) -> None:
+        """`named` are parts that have been found slow already."""
+        self._named = named
         self._parts: dict[str, _Part] = {}
         self._pooled: dict[str, Effort] = {}
         self._healthy_s_per_token = 0.0
@@ -117,7 +119,8 @@ class Pace:
     def add(self, name: str, incarnation: object, effort: Effort) -> None:
         """Count a step. The first of an incarnation is left out, because it warms up."""
         if name not in self._parts or self._parts[name].incarnation != incarnation:
-            self._parts[name] = _Part(incarnation)
+            inherited = name in self._named and name not in self._parts
+            self._parts[name] = _Part(incarnation, named=inherited)
             self._pooled.pop(name, None)
         elif effort.seconds > 0:
             self._pooled[name] = self._pooled.get(name, Effort()).plus(effort)
@@ -136,10 +139,10 @@ class Pace:
         self._charge(present, efforts, excused)
         findings = []
         for name, part in present.items():
-            if part.named:
-                part.named = part.normal_rounds < NORMAL_ROUNDS
-                findings.append(Finding(name, part.factor, part.lost_s, not part.named))
-                part.lost_s = 0.0
+            cleared = part.normal_rounds >= NORMAL_ROUNDS
+            if part.named and (cleared or part.factor):
+                findings.append(Finding(name, part.factor, part.lost_s, cleared))
+                part.named, part.lost_s = not cleared, 0.0
         return Round(efforts, slowdowns, findings)
 
     def _charge(

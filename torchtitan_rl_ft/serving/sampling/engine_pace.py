@@ -83,7 +83,8 @@ class EnginePace:
         self._events, self._clock = events, clock
         self._meters: dict[str, _Meter] = {}
         self._numbers = itertools.count()
-        self._paces: dict[str, Pace] = defaultdict(Pace)  # by engine group
+        named = slow_parts.still_named(events)
+        self._paces: dict[str, Pace] = defaultdict(lambda: Pace(named))  # by engine group
         self._version, self._step_s, self._was_idle = 0, clock(), False
 
     def weight(self, server: Server) -> float:
