@@ -48,7 +48,8 @@ import window_probe  # noqa: E402
 from torch.distributed.tensor import DTensor  # noqa: E402
 from torchft import ProcessGroupGloo  # noqa: E402
 
-from torchtitan_rl_ft.trainer import entry  # noqa: E402
+from torchtitan_rl_ft.chaos import in_roles  # noqa: E402
+from torchtitan_rl_ft.trainer import entry, rl_trainer  # noqa: E402
 from torchtitan_rl_ft.trainer.errors import HealFailed  # noqa: E402
 from torchtitan_rl_ft.trainer.replica.state_transport import StateTransport  # noqa: E402
 from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer  # noqa: E402
@@ -180,6 +181,7 @@ def main() -> int:
         torch._logging._init_logs()
     if "PROBE_DEVICE" in os.environ:
         simulated_device.train_on_device()
+    in_roles.wrap_trainer(rl_trainer)  # for TrainerRun.inject
     obey_orders()
     probe_commits()
     window_probe.install(held, append)

@@ -15,6 +15,8 @@ from forked_ranks import ForkedRank, forks
 from strength import endless_healing
 from waiting import wait_for
 
+from torchtitan_rl_ft.chaos.orders import Orders
+from torchtitan_rl_ft.chaos.plan import parse_command
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import read_events
 from torchtitan_rl_ft.files import write_atomic
@@ -204,6 +206,12 @@ class TrainerRun:
         order = {"act": act, "point": point, "step": step, **more}
         path = self.run.path / f"order-{group}.{rank}"
         write_atomic(path, json.dumps(order).encode())
+
+    def inject(self, line: str):
+        """Order a `corrupt` or `throttle` fault, now or "in step K". Returns what lifts it."""
+        orders = Orders(self.run)
+        name = orders.place(parse_command(line))
+        return lambda: orders.withdraw(name)
 
     def kill_at(self, group: int, point: str, *, rank: int = 0, step: int = 0) -> float:
         """SIGKILL of a rank as it enters a phase; its group's other ranks follow, as their
