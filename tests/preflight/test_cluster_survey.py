@@ -16,9 +16,10 @@ from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.preflight import host_check, node_facts, reachability, storage, survey
-from torchtitan_rl_ft.preflight.checks import check_trainer_host
+from torchtitan_rl_ft.preflight.checks import all_problems, all_warnings, check_trainer_host
 from torchtitan_rl_ft.preflight.layout import ClusterLayout
 from torchtitan_rl_ft.preflight.node_facts import SurveyedNode
+from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.supervisor.launchers.base import Needs
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
 from torchtitan_rl_ft.supervisor.launchers.node_record import Entry, NodeRecord
@@ -354,3 +355,18 @@ async def test_a_resume_uses_an_avoided_node_only_for_lack_of_room(room, nodes):
         found = await ray.survey(resolved)
     assert "".join(used(found)) == nodes
     assert any("node a is avoided" in text and "--clear a" in text for text in found.warnings)
+
+
+@pytest.mark.parametrize(
+    ("launcher", "key", "check", "text"),
+    [
+        ("ray", "exclude_nodes=gpu*", all_problems, "without patterns"),
+        ("ray", "health_command=a | b", all_problems, "without a shell"),
+        ("local", "health_command=true", all_problems, "only on Ray"),
+        ("local", "exclude_nodes=a", all_warnings, "this host alone"),
+    ],
+)
+def test_keys_for_bad_nodes_that_cannot_work_are_reported(launcher, key, check, text):
+    flags = [f"--cluster.launcher={launcher}", f"--cluster.{key}"]
+    checked = CheckedJob(resolve(["--job.config_file=rl_ft.toml", *flags]), Machine())
+    assert any(text in message for message in check(checked))

@@ -271,7 +271,8 @@ def described(job: Resolved, count: int, planner: Planner | None = None) -> Surv
     names = ["head", *(f"node{n}" for n in range(1, count))]
     nodes = [Node(name, name, "", devices, devices) for name in names]
     members = [SurveyedNode(node, gpus) for node in bad_nodes.without_excluded(job, nodes)]
-    layout = ClusterLayout.of(job, members, {}, planner)
+    excluded = [node for node in nodes if node.is_among(job.sections.cluster.exclude_nodes)]
+    layout = ClusterLayout.of(job, members, {}, planner, excluded)
     if layout.resource == "GPU" and not gpus:
         raise ConfigError("the job needs GPUs: add --gpus N, the number on each node")
     warnings = [*bad_nodes.warnings(job, nodes), *layout.warnings()]
