@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import os
 
+import state_faults
 import torch
 
 from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer
@@ -45,6 +46,7 @@ class Faults:
 
 def install() -> None:
     """Wrap the trainer class."""
+    state_faults.install()
     faults = Faults()
     compute, seed = RLFaultTolerantTrainer.forward_backward, RLFaultTolerantTrainer.seed_step
 

@@ -114,7 +114,7 @@ class Progress:
 class Trainer:
     """A group of one rank with a model of bigrams."""
 
-    def __init__(self, method="local_sgd", hash_interval=0, **outer):
+    def __init__(self, method="local_sgd", **outer):
         torch.manual_seed(5)
         self.model = torch.nn.Sequential(
             torch.nn.Embedding(VOCAB, 8), torch.nn.Linear(8, VOCAB)
@@ -133,7 +133,7 @@ class Trainer:
             [self.model], self.optimizers, schedulers, Progress(), outer=self.outer.tensors
         )
         self.poisoned, self.kill_at, self.steps_done = set(), None, []
-        recovery, dp = RecoverySection(replica_hash_interval=hash_interval), DataParallel()
+        recovery, dp = RecoverySection(), DataParallel()
         self.attempt = Attempt(
             model=self,
             parameters=list(self.model.parameters()),
@@ -141,9 +141,7 @@ class Trainer:
             batcher=MicroBatcher(rows=4, seq_len=32),
             group=self.group,
             dp=dp,
-            guards=NumericGuards(
-                recovery, dp, [self.model], lambda: self.window.replicated_tensors(), self.events
-            ),
+            guards=NumericGuards(recovery, dp, [self.model], self.events),
             phases=SimpleNamespace(enter=lambda phase: None),
         )
         self.window = WindowAttempt(

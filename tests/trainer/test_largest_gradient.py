@@ -21,9 +21,8 @@ def test_the_largest_gradient_is_named_with_its_share_of_the_squared_norms():
 
 
 def guards_of(**keys):
-    tensors = {"w": torch.ones(2)}
     dp = DataParallel(rank=1, degree=2)
-    return NumericGuards(RecoverySection(**keys), dp, [], lambda: tensors, EventList())
+    return NumericGuards(RecoverySection(**keys), dp, [], EventList())
 
 
 def test_added_columns_come_back_by_group_and_rank():
@@ -44,10 +43,9 @@ def test_guards_follow_the_configuration():
     guards = guards_of(check_for_nan_in_loss_and_grad=False)
     assert not guards.check_finite and guards.rerun.mode == "disabled"
     assert guards.table_shape(quorum) == (6, FIXED_COLUMNS + guards.rerun.columns(3))
-    guards = guards_of(rerun_mode="report_stats", rerun_interval=3, replica_hash_interval=5)
+    guards = guards_of(rerun_mode="report_stats", rerun_interval=3)
     assert guards.check_finite
     assert (guards.rerun.mode, guards.rerun.interval) == ("report_stats", 3)
-    assert guards.table_shape(quorum) == (6, FIXED_COLUMNS + guards.rerun.columns(3) + 1)
+    assert guards.table_shape(quorum) == (6, FIXED_COLUMNS + guards.rerun.columns(3))
     rows = {step: guards.table_row(step, quorum, Fingerprint(1, 1, 1), {}) for step in range(1, 12)}
     assert {index for index, _ in rows.values()} == {5}
-    assert [step for step, (_, row) in rows.items() if row[-1]] == [1, 6, 11]

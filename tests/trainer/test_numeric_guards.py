@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
-from torchtitan_rl_ft.events.log import EventList, Kind
+from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.events.types import Verdict
 from torchtitan_rl_ft.trainer.errors import WrongResult
 from torchtitan_rl_ft.trainer.group_link import GroupLink
@@ -15,7 +15,7 @@ from torchtitan_rl_ft.trainer.guards.anomalies import AnomalyDetector
 from torchtitan_rl_ft.trainer.guards.fingerprints import Fingerprint, fingerprint
 from torchtitan_rl_ft.trainer.guards.numeric import Comparison, NumericGuards
 from torchtitan_rl_ft.trainer.guards.rerun import Rerun, RerunFinding, Ruling, judge
-from torchtitan_rl_ft.trainer.guards.state_hashes import differences, hashes, tensor_hash
+from torchtitan_rl_ft.trainer.guards.state_hashes import tensor_hash
 from torchtitan_rl_ft.trainer.replica.group import Quorum
 from torchtitan_rl_ft.trainer.replica.shards import DataParallel
 
@@ -70,23 +70,6 @@ def test_any_flipped_bit_changes_the_hash(dtype):
     assert tensor_hash(tensor.t()) == tensor_hash(tensor.t().contiguous())
     assert tensor_hash(torch.zeros(0)) == 0
     assert 0 <= before < 2**40
-
-
-def hash_table(*groups: dict[str, torch.Tensor]) -> np.ndarray:
-    return np.stack([hashes(g) for g in groups])
-
-
-def test_a_group_that_differs_from_the_majority_is_named_with_the_tensor():
-    right = {"wq": torch.ones(4), "wo": torch.zeros(4)}
-    wrong = {"wq": torch.ones(4), "wo": torch.full((4,), 1e-9)}
-    assert not differences(hash_table(right, right), ["wq", "wo"], 1)
-    (found,) = differences(hash_table(wrong, right, right), ["wq", "wo"], 1)
-    assert (found.name, found.groups, found.majority) == ("wo", (0,), True)
-    (found,) = differences(hash_table(right, wrong), ["wq", "wo"], 1)
-    assert (found.groups, found.majority) == ((1,), False)
-    ranks = hash_table(right, right, right, wrong)  # two groups of two ranks
-    (found,) = differences(ranks, ["wq", "wo"], 2)
-    assert (found.name, found.rank, found.groups) == ("wo", 1, (1,))
 
 
 # Computing again ----------------------------------------------------------------------------
@@ -198,26 +181,16 @@ QUORUM = Quorum(2, 0, 1, ["a:1", "b:2"])
 
 def guards():
     events = EventList()
-    return NumericGuards(RecoverySection(), DataParallel(), [], dict, events), events
+    return NumericGuards(RecoverySection(), DataParallel(), [], events), events
 
 
 def test_the_group_that_is_wrong_goes_and_the_others_stay():
     bad = Ruling([RerunFinding(Verdict.PERSISTENT, (1,), "a wrong result")])
     w, events = guards()
-    assert w.on_refusal(3, QUORUM, Comparison(ruling=bad)) is False
+    w.on_refusal(3, QUORUM, Comparison(ruling=bad))
     assert events.events[0]["verdict"] == "persistent_error"
     assert events.events[0]["subject"] == "b"
     other, silent = guards()
     with pytest.raises(WrongResult, match="persistent_error: b computed"):
         other.on_refusal(3, Quorum(2, 1, 1, QUORUM.members), Comparison(ruling=bad))
     assert not silent.events, "the first group of the quorum reports"
-
-
-def test_the_rank_that_differs_is_healed():
-    names = ["wq"]
-    found = differences(np.array([[1.0], [2.0]]), names, 1)
-    w, events = guards()
-    assert w.on_refusal(3, QUORUM, Comparison(differences=found)) is False
-    assert events.events[0]["kind"] == Kind.FAULT and "wq" in events.events[0]["cause"]
-    w, _ = guards()
-    assert w.on_refusal(3, Quorum(2, 1, 1, QUORUM.members), Comparison(differences=found)) is True

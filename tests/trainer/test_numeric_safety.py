@@ -47,8 +47,8 @@ def test_a_spike_is_told_with_its_rank_and_a_flipped_bit_is_found_and_healed(tmp
         assert {e["data"]["place"] for e in anomalies} == {"group 1, rank 0"}
         assert all(e["data"]["parameter"] for e in anomalies)
         found = [e for e in run.events("fault") if "differ" in e["cause"]]
-        compared = (now + 11) // 5 * 5 + 5  # the first comparison of a state after the flip
-        assert [e["step"] for e in found] == [compared + 1]
+        compared = now + 11  # the step whose weights were flipped
+        assert [e["step"] for e in found] == [compared]
         assert found[0]["data"]["groups"] == ["torchtitan_ft_00001"]
         assert any(e["name"] == "trainer-1" and e["step"] == compared for e in run.events("heal"))
         assert run.probe(0)[90]["parameters"] == run.probe(1)[90]["parameters"]

@@ -32,7 +32,7 @@ class Trainer(threaded_groups.Trainer):
         self.loss = attempt.loss = PolicyLoss.Config(decoupled=count > 1, **loss).build()
         attempt.one_of_two = attempt.skip_zero_gradient = True
         attempt.guards = NumericGuards(
-            recovery or RecoverySection(), attempt.dp, [self.model], self.state.tensors, self.events
+            recovery or RecoverySection(), attempt.dp, [self.model], self.events
         )
         self.updates = Updates(
             attempt,
@@ -188,13 +188,6 @@ def test_a_wrong_result_in_a_later_update_is_judged_on_that_update(verdict):
     result = together(*trainers)
     assert {(f.verdict, f.groups) for f in result.comparison.ruling.findings} == {(verdict, (1,))}
     assert result.committed == (verdict is Verdict.TRANSIENT)
-
-
-def test_state_hashes_are_compared_before_the_first_update():
-    a, b = (Trainer(recovery=RecoverySection(replica_hash_interval=1)) for _ in range(2))
-    assert together(a, b).committed
-    b.model[1].bias.data[0] += 1
-    assert together(a, b).comparison.differences and not a.steps_done
 
 
 def test_a_group_that_is_slow_only_in_a_later_update_is_waited_for(monkeypatch):

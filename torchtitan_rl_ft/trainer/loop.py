@@ -8,7 +8,8 @@
     all-reduce gradients and coverage                       |
     coverage proof: every sample exactly once?              |
     vote --------------------------------- refused ---------+
-    optimizer step
+    optimizer step                                          |
+    compare the groups' checksums -------- corrupt: reload -+
     report to the ledger
     publish the weights      (one group, chosen by the ledger)
     save a checkpoint        (one group, chosen by the ledger)
@@ -30,10 +31,11 @@ from torchtitan_rl_ft.journal.messages import Donor
 from torchtitan_rl_ft.journal.records import Decision, SealedBatch
 from torchtitan_rl_ft.journal.specimens import Question
 from torchtitan_rl_ft.trainer.colocation.device_turns import Turns
-from torchtitan_rl_ft.trainer.errors import RunStopped
+from torchtitan_rl_ft.trainer.errors import RunStopped, WrongResult
 from torchtitan_rl_ft.trainer.guards.engine_witness import EngineWitness
 from torchtitan_rl_ft.trainer.guards.logprob_watch import LogprobWatch
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
+from torchtitan_rl_ft.trainer.guards.state_check import StateCheck, StateCorrupt
 from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
 from torchtitan_rl_ft.trainer.step.attempt import Attempt, Result, Work
 from torchtitan_rl_ft.trainer.step.commit import commit_record, step_metrics
@@ -58,6 +60,7 @@ class LoopTrainer(Protocol):
     def committed(self, metrics: dict[str, float]) -> None: ...
     def save_if_due(self) -> None: ...
     def save_now(self) -> None: ...
+    def drop_state(self) -> None: ...
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,6 +76,7 @@ class Loop:
     window: WindowAttempt | None = None  # in semi-synchronous training
     updates: Updates | None = None  # with several updates per batch
     dumps: TrainDumps | None = None
+    state_check: StateCheck = field(default_factory=StateCheck)
     turns: Turns = field(default_factory=Turns)
     check_model: Callable[[SealedBatch], None] = lambda batch: None  # before the first step
     watch: LogprobWatch | None = None
@@ -94,6 +98,24 @@ class Loop:
 
         Raises RunStopped, NumericStop, TooManyRefusals, HealFailed, WrongResult, BatchWaitTimeout.
         """
+        while True:
+            try:
+                self.state_check.raise_if_found()  # by the last save
+                return self._attempt_until_committed()
+            except StateCorrupt as corrupt:
+                if corrupt.persistent:
+                    raise WrongResult(str(corrupt)) from None
+            self._start_over()
+
+    def _start_over(self) -> None:
+        """Replace a corrupt state as a new process would: by a peer's, or else a checkpoint."""
+        self.turns.take()
+        self.phases.enter("attach")
+        self.trainer.drop_state()
+        self.recovery.attach()
+        self.recovery.group.set_step(self.state.step, self.state.batches_committed)
+
+    def _attempt_until_committed(self) -> None:
         download = lru_cache(maxsize=1)(self.ledger.batch)  # once for all attempts
         while True:
             self.phases.enter("waiting_for_batch")
@@ -108,8 +130,10 @@ class Loop:
             if isinstance(ready, Question):
                 assert self.witness is not None
                 self.turns.take()
+                self.state_check.verify()
                 self.witness.answer(ready)
                 continue
+            self.state_check.compare()  # if the ledger was down after the last update
             quorum = self.recovery.form_quorum(force_heal=ready.heal)
             self.turns.take()  # in a real quorum this has happened already, before healing
             answer, nonce = self.ledger.begin(quorum)
@@ -123,17 +147,18 @@ class Loop:
 
             assert answer.batch is not None
             batch = download(answer.batch)
-            if self.state.step == 0:
-                self.check_model(batch)
             work = self.attempt.plan(self.state.version, batch, answer.batch.digest, quorum, nonce)
-            if self.witness is not None:
-                self.witness.begin(work)
-            self.trainer.seed_step()
-            result = self._train(work)
+            try:
+                result = self._train(work)
+            except StateCorrupt:  # found before the sum, so the peers are unharmed
+                if quorum.participants > 1:
+                    (self.window or self.attempt).abstain(batch, quorum)
+                raise
             if result.committed:
                 self._commit(work, result)
                 return
             self.trainer.discard()
+            self.state_check.refused()
             if self.witness is not None and self.witness.report_suspects(batch):
                 self.guards.on_refusal(work.step, work.quorum, result.comparison)
             else:  # a suspected engine is no fault of the trainers
@@ -141,16 +166,25 @@ class Loop:
 
     def _publish_while_waiting(self) -> None:
         self.turns.take()
+        self.state_check.verify()
         self.publisher.publish()
         self.turns.release()
 
     def _save_while_waiting(self) -> None:
         self.turns.take()
         self.trainer.save_now()
+        self.state_check.raise_if_found()
         self.turns.release()
 
     def _train(self, work: Work) -> Result:
+        if self.state.step == 0:
+            self.state_check.verify()
+            self.check_model(work.batch)
+        if self.witness is not None:
+            self.witness.begin(work)
+        self.trainer.seed_step()
         if self.window is not None:  # several inner steps, then the same proof and vote
+            self.state_check.verify()
             return self.window.run(work)
         if self.updates is not None:  # pass, sum and check for each update, then one vote
             return self.updates.run(work)
@@ -186,7 +220,11 @@ class Loop:
             self.phases.enter("dump")
             self.dumps.write(work.batch, record, outcome.logprobs, metrics)
 
-        reply = self.ledger.report(record, metrics)
+        self.phases.enter("report")
+        reply = None
+        if self.state_check.compare():
+            self.state_check.verify_if_cheap()
+            reply = self.ledger.report(record, metrics)
         if reply is None:  # the ledger is down; the next `begin` carries the record to it
             return
         if reply.status == "refused":  # the run has continued on another history

@@ -48,7 +48,9 @@ from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.engine_witness import EngineWitness
 from torchtitan_rl_ft.trainer.guards.logprob_watch import build_watch
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
+from torchtitan_rl_ft.trainer.guards.replicated import frozen_parameters, replicated
 from torchtitan_rl_ft.trainer.guards.rerun import Rerun
+from torchtitan_rl_ft.trainer.guards.state_check import ChecksumCheck, StateCheck
 from torchtitan_rl_ft.trainer.loop import Loop
 from torchtitan_rl_ft.trainer.lora import Adapter
 from torchtitan_rl_ft.trainer.losses.logprobs import row_logprobs
@@ -153,6 +155,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
                 load_hf_weights(self.model_parts, self._adapter, config.hf_assets_path)
             self._lora.reset(config.rl.seed)
         self._reference = self._build_reference(config) if config.rl.kl_coef > 0 else None
+        self._frozen = frozen_parameters(self.model_parts, self._reference)
         self._batcher = build_batcher(config, self.model_config, self.parallel_dims)
         self._throughput = self._build_throughput()
         self._warm_up()
@@ -313,6 +316,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             )
         if (template := config.rollout.save_debug_train_data) and self.link.is_leader:
             dumps = TrainDumps(template, run.path, config.loss.ratio_cap, self.events, self._fence)
+        state_check = self._build_state_check(ledger, window)
+        attempt.before_sum = transport.after_write = state_check.verify
+        self.checkpointer.state_flaw = state_check.flaw
         return Loop(
             trainer=self,
             state=self.train_state,
@@ -339,7 +345,21 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             witness=EngineWitness(self, attempt, ledger),
             dumps=dumps,
             turns=self.turns,
+            state_check=state_check,
         )
+
+    def _build_state_check(self, ledger: GroupLedger, window: WindowAttempt | None) -> StateCheck:
+        config, interval = self.config, self.config.recovery.replica_hash_interval
+        if not (config.recovery.check_replica_state or interval):
+            return StateCheck()
+
+        def optimizer_due(step: int) -> bool:
+            saved = self.checkpointer.is_due(step) or step == config.training.steps
+            return saved or (interval > 0 and step % interval == 0)
+
+        updates = config.rl.updates_per_batch
+        state = replicated(self.state, self._frozen, self.optimizers, updates, window, self._outer)
+        return ChecksumCheck(state, ledger, optimizer_due)
 
     def _build_attempt(self, phases: PhaseClock) -> Attempt:
         config, dp = self.config, DataParallel()
@@ -359,9 +379,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             batcher=self._batcher,
             group=self.ft_manager,
             dp=dp,
-            guards=NumericGuards(
-                config.recovery, dp, self.model_parts, self._replicated_tensors, self.events, rerun
-            ),
+            guards=NumericGuards(config.recovery, dp, self.model_parts, self.events, rerun),
             phases=phases,
             skip_zero_gradient=config.rl.skip_zero_gradient,
             keeps_gradients=not self._colocated,
@@ -426,9 +444,6 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
     def _parameters(self) -> list[torch.nn.Parameter]:
         return [p for part in self.model_parts for p in part.parameters() if p.requires_grad]
 
-    def _replicated_tensors(self) -> dict[str, torch.Tensor]:
-        return self.loop.window.replicated_tensors() if self.loop.window else self.state.tensors()
-
     # Start and end of the run -----------------------------------------------------------
 
     @override
@@ -487,6 +502,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         early = outcome == REQUEUE or self.step < self.config.training.steps
         if early and outcome not in ("failed", LEFT) and self.step > 0:
             self._take_turn_to_save()
+            if self.checkpointer.enable:
+                self.loop.state_check.compare_for_exit()
             self.checkpointer.save_for_exit(self.step)
 
     def _leave_quorum(self) -> None:
@@ -594,10 +611,11 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         """Step the optimizer and the scheduler. Returns the learning rates that were used."""
         rates = self.lr_schedulers.get_metrics()
         self.checkpointer.maybe_wait_for_staging()
-        if self.loop.window is not None:
-            self.loop.window.outer_step()
-        else:
-            self.optimizers.step()
+        with self.loop.state_check.around_update(last=True):
+            if self.loop.window is not None:
+                self.loop.window.outer_step()
+            else:
+                self.optimizers.step()
         self.lr_schedulers.step()
         self.optimizers.zero_grad()
         return rates
@@ -609,7 +627,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
 
     def _step_optimizer(self) -> None:
         self.checkpointer.maybe_wait_for_staging()
-        self.optimizers.step()
+        with self.loop.state_check.around_update(last=False):
+            self.optimizers.step()
 
     def committed(self, metrics: dict[str, float]) -> None:
         """Log a committed step, and add its throughput and peak memory to `metrics`."""
@@ -625,6 +644,20 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
 
     # Restoring and healing --------------------------------------------------------------
 
+    def drop_state(self) -> None:
+        """Forget the corrupt state, and reload the parts that no heal or checkpoint replaces."""
+        self.checkpointer.finish(wait=True)
+        self.discard()
+        self.loss_fn.reset()
+        self.load_progress(TrainState().to_json())
+        config, reference = self.config, self._reference
+        with long_work(self.link):
+            if self._lora is not None:
+                load_hf_weights(self.model_parts, self._adapter, config.hf_assets_path)
+            if reference is not None and reference.model not in self.model_parts:
+                directory = config.rl.kl_reference or config.hf_assets_path
+                load_hf_weights([reference.model], self._adapter, directory)
+
     def restore(self, checkpoint: CheckpointRef | None) -> None:
         """Load a checkpoint, or the initial weights if it is None.
 
@@ -637,6 +670,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         try:
             with long_work(self.link):
                 self._load(checkpoint)
+                self.loop.state_check.loaded()
         finally:
             loading.stop()
 
@@ -665,6 +699,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
                 group["lr"] = rate
 
     def progress(self) -> dict[str, Any]:
+        return self._saved_progress() | {"state_check": self.loop.state_check.for_joiner()}
+
+    def _saved_progress(self) -> dict[str, Any]:
         return self.train_state.to_json() | {"usual_norm": self.loop.guards.rerun.scale.usual}
 
     def load_progress(self, progress: dict[str, Any]) -> None:
@@ -673,11 +710,13 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self._copy_counters()
         if self.loop.window is not None:
             self.loop.window.reset()
+        if "state_check" in progress:  # a heal
+            self.loop.state_check.healed(progress["state_check"])
 
     @override
     def state_dict(self) -> dict[str, Any]:
         # One string, because DCP flattens nested values and loads only the keys that exist.
-        return {"progress": json.dumps(self.progress())}
+        return {"progress": json.dumps(self._saved_progress())}
 
     @override
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:

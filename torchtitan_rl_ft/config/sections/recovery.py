@@ -208,6 +208,10 @@ class RecoverySection:
     rerun_interval: PositiveInt = 1
     """Steps between recomputations by rerun_mode."""
 
+    check_replica_state: bool = False
+    """Compare the groups' weights by checksum after each update, and verify them before they are
+    used. A corrupt state is healed or replayed."""
+
     replica_hash_interval: NonNegativeInt = 0
-    """Steps between comparisons of the groups' parameters by hash. A group that differs heals from
-    another. 0: never."""
+    """Steps between comparisons of a large optimizer state in host memory. 0: only before a save.
+    Any other value also turns check_replica_state on."""

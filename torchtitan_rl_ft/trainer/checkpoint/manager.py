@@ -18,7 +18,7 @@ import gc
 import logging
 import secrets
 import shutil
-from collections.abc import Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -146,6 +146,8 @@ class RLCheckpointManager(CheckpointManager):
         self.leave_out(DATALOADER)  # the cursor is the journal's
         self._path: Path | None = None  # of the checkpoint that is being loaded or saved
         self.fence: Fence | None = None
+        self.state_flaw: Callable[[], str] = str
+        """Says why the state must not be saved, if it is corrupt. Collective."""
         self._without_rng = False
         self._in_flight: _Save | None = None
         self._saves_last = True
@@ -322,6 +324,10 @@ class RLCheckpointManager(CheckpointManager):
         finally:
             self._forced = False
 
+    def is_due(self, step: int) -> bool:
+        """Whether `step` is on the interval."""
+        return super()._should_save(step)
+
     @override
     def _should_save(self, curr_step: int, last_step: bool = False) -> bool:
         if self._forced:
@@ -335,7 +341,7 @@ class RLCheckpointManager(CheckpointManager):
         last_step = last_step and self._saves_last
         if not self._should_save(curr_step, last_step):
             return False
-        if not self._coordinator.may_save(curr_step):
+        if self.state_flaw() or not self._coordinator.may_save(curr_step):
             return False
         self.finish(wait=True)
         with long_work(self._link):
@@ -374,6 +380,9 @@ class RLCheckpointManager(CheckpointManager):
         except CheckpointException as e:  # the same on all ranks
             self._abort_save(marker, path, _write_failure(e))
             return False
+        if self.state_flaw():  # it has changed while it was read
+            self._abandon(path)
+            return False
         if self.async_mode == AsyncMode.DISABLED or last_step:
             self._report(marker, path, self._complete(marker, path, self._link))
         else:
@@ -382,6 +391,15 @@ class RLCheckpointManager(CheckpointManager):
         if last_step and self._hf_dtype and self._link.is_leader and (path / MARKER).exists():
             self._save_in_hf(marker, path)
         return True
+
+    def _abandon(self, path: Path) -> None:
+        """Remove a checkpoint that has no marker yet, so that another group can write it."""
+        if self.save_future is not None:
+            self.save_future.exception()  # waits
+            self.save_future = None
+        if self._link.is_leader:
+            shutil.rmtree(path, ignore_errors=True)
+            self.write_lock.release()
 
     def _take_folder(self, usual: Path) -> Path:
         """The folder to write to. Collective."""

@@ -3,7 +3,7 @@
 Each data-parallel rank of each group fills one row of a table, which travels in the coverage
 vector. All ranks therefore see the same table and reach the same verdict. Its columns are:
 
-    | loss | gradient norm | added columns | fingerprints (rerun.py) | hashes (state_hashes.py) |
+    | loss | gradient norm | added columns | fingerprints (rerun.py) |
 """
 
 from __future__ import annotations
@@ -23,7 +23,6 @@ from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.anomalies import AnomalyDetector
 from torchtitan_rl_ft.trainer.guards.fingerprints import Fingerprint
 from torchtitan_rl_ft.trainer.guards.rerun import Rerun, RerunFinding, Ruling, in_words, names
-from torchtitan_rl_ft.trainer.guards.state_hashes import Difference, differences, hashes
 from torchtitan_rl_ft.trainer.replica.gradients import local_gradients
 from torchtitan_rl_ft.trainer.replica.group import Quorum
 from torchtitan_rl_ft.trainer.replica.shards import DataParallel
@@ -37,7 +36,6 @@ class Comparison:
     """What the table of one attempt shows."""
 
     table: np.ndarray = field(default_factory=lambda: np.zeros((0, FIXED_COLUMNS)))
-    differences: Sequence[Difference] = ()
     ruling: Ruling = field(default_factory=Ruling)
     columns: Mapping[str, np.ndarray] = field(default_factory=dict)
     """The values of `NumericGuards.add_columns` by name, as [groups, ranks, width]."""
@@ -50,9 +48,6 @@ class Comparison:
     @property
     def objection(self) -> str:
         """Why the step must not be committed, or an empty string."""
-        if self.differences:
-            more = len(self.differences) - 1
-            return f"{self.differences[0]}{f' (and {more} more)' if more else ''}"
         return self.ruling.dispute
 
 
@@ -64,13 +59,10 @@ class NumericGuards:
         config: RecoverySection,
         dp: DataParallel,
         model_parts: Sequence[torch.nn.Module],
-        replicated: Callable[[], Mapping[str, torch.Tensor]],
         events: EventSink,
         rerun: Rerun | None = None,
     ) -> None:
-        """`replicated` returns the local tensors that must be equal in all groups, by name."""
         self._dp, self._model_parts, self._events = dp, model_parts, events
-        self._replicated, self._hash_interval = replicated, config.replica_hash_interval
         self.check_finite = config.check_for_nan_in_loss_and_grad
         self._added: dict[str, tuple[slice, Callable[[], ArrayLike]]] = {}
         self._added_end = FIXED_COLUMNS
@@ -91,8 +83,7 @@ class NumericGuards:
 
     def table_shape(self, quorum: Quorum) -> tuple[int, int]:
         """Independent of the step, so that a group at another step sends as many bytes."""
-        hashed = len(self._replicated()) if self._hash_interval else 0
-        return quorum.participants * self._dp.degree, self._rerun_columns(quorum).stop + hashed
+        return quorum.participants * self._dp.degree, self._rerun_columns(quorum).stop
 
     def shares_to_rerun(self, step: int, quorum: Quorum, update: int = 0) -> list[int]:
         """Quorum ranks of the groups whose samples this group computes too."""
@@ -118,20 +109,13 @@ class NumericGuards:
             row[columns] = values()
         computed = {**reruns, quorum.rank: own}
         row[rerun_columns] = self.rerun.row(step, quorum.participants, computed, sum_square)
-        if self._hashes_due(step, update):
-            row[rerun_columns.stop :] = hashes(self._replicated())
         return quorum.rank * self._dp.degree + self._dp.rank, row
 
     def compare(self, step: int, quorum: Quorum, table: np.ndarray, update: int = 0) -> Comparison:
         """Collective over the group."""
-        rerun_columns, found = self._rerun_columns(quorum), []
-        if self._hashes_due(step, update):
-            names = list(self._replicated())
-            found = differences(table[:, rerun_columns.stop :], names, self._dp.degree)
+        rerun_columns = self._rerun_columns(quorum)
         by_group = table.reshape(quorum.participants, self._dp.degree, -1)
         added = {name: by_group[..., columns] for name, (columns, _) in self._added.items()}
-        if found:
-            return Comparison(table, found, columns=added)
         ruling = self.rerun.compare(step, quorum, by_group[..., rerun_columns], update)
         return Comparison(table, ruling=ruling, columns=added)
 
@@ -166,30 +150,12 @@ class NumericGuards:
             metrics["rerun/largest_difference"] = case.difference
         return metrics
 
-    def on_refusal(self, step: int, quorum: Quorum, comparison: Comparison) -> bool:
-        """Report the findings. Returns whether this group's state is corrupt and must be healed.
-
-        Raises WrongResult if this group computed a wrong result twice.
-        """
-        for difference in comparison.differences:
-            ev.emit(
-                self._sink(quorum),
-                ev.Fault,
-                cause=f"replica groups differ: {difference}",
-                step=step,
-                subject=difference.name,
-                groups=[quorum.replica_names[g] for g in difference.groups],
-                rank=difference.rank,
-            )
+    def on_refusal(self, step: int, quorum: Quorum, comparison: Comparison) -> None:
+        """Report the findings. Raises WrongResult if this group computed a wrong result twice."""
         self._report_findings(step, quorum, comparison.ruling.findings)
         for finding in comparison.ruling.findings:
             if finding.lasts and quorum.rank in finding.groups:
                 raise WrongResult(f"step {step}: {finding.verdict}: {finding.describe(quorum)}")
-        return any(quorum.rank in d.groups for d in comparison.differences)
-
-    def _hashes_due(self, step: int, update: int) -> bool:
-        """The interval counts the commits that the hashed state holds."""
-        return bool(self._hash_interval) and not update and (step - 1) % self._hash_interval == 0
 
     def _rerun_columns(self, quorum: Quorum) -> slice:
         count = self.rerun.columns(quorum.participants)

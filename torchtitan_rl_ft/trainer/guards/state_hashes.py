@@ -1,62 +1,63 @@
-"""Compares replica groups by the hashes of their tensors.
-
-All groups must hold the same bits. A flipped bit in one group persists and affects every later
-gradient, but no all-reduce reveals it.
-"""
+"""Hashes of tensors' bits, at the speed of the memory that holds them."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from concurrent.futures import ThreadPoolExecutor
 
-import numpy as np
 import torch
+from xxhash import xxh3_64
 
-PRIME = 2**40 - 87  # hashes below it are exact in a float64
-_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+from torchtitan_rl_ft.liveness import progress
+
+MODULUS = 2**40  # hashes are exact in any reader of JSON
+ROW_WORDS = 1024
+THREADED_BYTES = 16 << 20
 
 
 def tensor_hash(tensor: torch.Tensor) -> int:
-    """A hash of the tensor's bits, below PRIME. `torch.hash_tensor` is an XOR of all elements and
-    misses two equal changes, so their sum is mixed in."""
+    """A hash of the tensor's bits, below MODULUS."""
     if tensor.numel() == 0:
         return 0
-    bits = tensor.detach().contiguous().view(_INTEGERS[tensor.element_size()])
-    xor, total = int(torch.hash_tensor(bits).view(torch.int64)), int(bits.sum(dtype=torch.int64))
-    return (xor + (total << 64)) % PRIME
+    data = tensor.detach().contiguous().view(-1).view(torch.uint8)
+    if data.device.type != "cpu":
+        data = folded(data).cpu()
+    hasher = xxh3_64()
+    hasher.update(data.numpy().data)  # releases the GIL
+    progress.advance()
+    return hasher.intdigest() % MODULUS
 
 
-def hashes(tensors: Mapping[str, torch.Tensor]) -> np.ndarray:
-    """float64 [len(tensors)], in the mapping's order."""
-    return np.array([float(tensor_hash(t)) for t in tensors.values()])
+def folded(data: torch.Tensor) -> torch.Tensor:
+    """Shrink bytes on their device to the row and column sums of a matrix of 32-bit words, and the
+    bytes that fill no row. Changes cancel only if they do so in every row and every column."""
+    start = min(-int(data.storage_offset()) % 4, len(data))
+    end = len(data) - (len(data) - start) % (4 * ROW_WORDS)
+    if start == end:
+        return data
+    words = data[start:end].view(torch.int32).view(-1, ROW_WORDS)
+    sums = [words.sum(dim, dtype=torch.int32).view(torch.uint8) for dim in (0, 1)]
+    return torch.cat([data[:start], *sums, data[end:]])
 
 
-@dataclass(frozen=True)
-class Difference:
-    """On data-parallel `rank`, tensor `name` of `groups` (quorum ranks) differs from the majority.
-    Without a majority, the first group counts as correct."""
-
-    name: str
-    rank: int
-    groups: tuple[int, ...]
-    majority: bool
-
-    def __str__(self) -> str:
-        groups = ", ".join(map(str, self.groups))
-        against = "the majority" if self.majority else "group 0 (no majority)"
-        return f"{self.name} on rank {self.rank} of group {groups} differs from {against}"
+def hashes(tensors: Mapping[str, torch.Tensor]) -> list[int]:
+    """The hash of each tensor, in the mapping's order."""
+    values = list(tensors.values())
+    if (
+        any(t.device.type != "cpu" for t in values)
+        or sum(t.nbytes for t in values) < THREADED_BYTES
+    ):
+        return list(map(tensor_hash, values))
+    # One core cannot use all of the memory's bandwidth.
+    with ThreadPoolExecutor(max(2, torch.get_num_threads()), "hash") as pool:
+        return list(pool.map(tensor_hash, values))
 
 
-def differences(table: np.ndarray, names: list[str], degree: int) -> list[Difference]:
-    """`table` [groups * degree, len(names)]: the hashes of every data-parallel rank."""
-    groups = len(table) // degree
-    by_group = table.reshape(groups, degree, len(names))
-    found = []
-    for rank, column in np.argwhere((by_group != by_group[:1]).any(axis=0)):
-        values = by_group[:, rank, column]
-        kinds, counts = np.unique(values, return_counts=True)
-        majority = bool(counts.max() * 2 > groups)
-        right = kinds[counts.argmax()] if majority else values[0]
-        odd = tuple(int(g) for g in np.flatnonzero(values != right))
-        found.append(Difference(names[column], int(rank), odd, majority))
-    return found
+def platform_of(device: torch.device) -> str:
+    """What decides how an update rounds. Groups with the same platform compute the same bits."""
+    kind = device.type
+    if kind == "cuda":
+        kind = torch.cuda.get_device_name(device)
+    elif kind == "cpu":
+        kind = f"{torch.backends.cpu.get_cpu_capability()} with {torch.get_num_threads()} thread(s)"
+    return f"{kind}, PyTorch {torch.__version__}"

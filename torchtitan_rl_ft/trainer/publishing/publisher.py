@@ -89,6 +89,8 @@ class PolicyPublisher:
         self._nbytes: dict[torch.dtype | None, int] = {}
         self._engine_dtype = functools.cache(self._announcer.engine_dtype)
         self._unannounced: dict[Version, dict[str, Any]] = {}
+        self.after_write: Callable[[], None] = lambda: None
+        """Raises on all ranks to keep what was written from serving."""
 
     def publish(self, version: Version, on_progress: Callable[[], None] = lambda: None) -> int:
         """Returns the number that serving gave to this version. Serving then verifies it, and the
@@ -98,6 +100,7 @@ class PolicyPublisher:
         """
         fields = self._unannounced.pop(version, None) or self._write(version, on_progress)
         self._unannounced.clear()
+        self.after_write()
         try:
             return self._announcer.announce(version, **fields)
         except RoleUnreachable:
@@ -118,6 +121,7 @@ class PolicyPublisher:
             tensors = self._weights.tensors()
             merge = _merging(self._lora.factors(), dtype) if self._lora is not None else None
             manifest, _ = self._uploader.write(tensors, version, uploads, dtype, merge)
+            self.after_write()
             self._announcer.announce_copy(uploads[0], manifest, self._name)
 
     @functools.cached_property

@@ -78,7 +78,14 @@ class LiveState:
 
     def tensors(self) -> dict[str, torch.Tensor]:
         """The tensors that are equal in all groups at the same step, by name."""
-        found = dict(self._parameters)
+        return self.weights() | self.optimizer_state()
+
+    def weights(self) -> dict[str, torch.Tensor]:
+        """The trained parameters and the persistent buffers."""
+        return dict(self._parameters)
+
+    def optimizer_state(self) -> dict[str, torch.Tensor]:
+        found: dict[str, torch.Tensor] = {}
         for i, optimizer in enumerate(self._optimizers):
             found |= {
                 f"optimizer {i}.{k}": t for k, t in self._optimizer_tensors(optimizer).items()

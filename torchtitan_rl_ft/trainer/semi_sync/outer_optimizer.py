@@ -52,6 +52,10 @@ class OuterOptimizer:
         """The parameters hold the base, their gradients the mean pseudo-gradient."""
         self._sgd.step()
 
+    @property
+    def optimizer(self) -> torch.optim.Optimizer:
+        return self._sgd
+
     def preview(self, parameter: torch.nn.Parameter, gradient: torch.Tensor) -> torch.Tensor:
         """What `step` would add to this rank's shard of `parameter`. Changes no state."""
         lr, momentum = self._sgd.defaults["lr"], self._sgd.defaults["momentum"]

@@ -135,9 +135,7 @@ class Recovery:
         self._report_refusal(work, result)
         if self.flight is not None and self.group.collective_failed:
             self.flight.write_in_background()
-        corrupt = self.guards.on_refusal(work.step, work.quorum, result.comparison)
-        if not self.link.all_agree(not corrupt):  # one corrupt rank heals its whole group
-            self.request_heal()
+        self.guards.on_refusal(work.step, work.quorum, result.comparison)
         if pause_s := result.comparison.ruling.pause_s:
             time.sleep(pause_s)
             return
