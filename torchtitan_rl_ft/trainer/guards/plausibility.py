@@ -16,6 +16,9 @@ ORDINARY = 1.0, 100.0
 DECAY = 0.99  # per step with a gradient
 ABSURD = 1000.0  # times the limit
 
+LOPSIDED, LOPSIDED_STEPS = 4.0, 8
+"""A share that is so many times another is common. The same group's, so often in a row, is not."""
+
 
 @dataclass
 class Scale:
@@ -52,6 +55,16 @@ class Scale:
         peers = median_low([n for n in norms if n > NOISE] or [math.inf])
         # The peers also overrule a history that outliers have raised.
         return min(self.usual, max(high, peers)) if self.usual else min(high, max(low, peers))
+
+
+def lean(norms: Sequence[float], group: int) -> int | None:
+    """1 if `group`'s share is much larger than those of its peers, -1 if it is much smaller, else
+    0. None if it has no gradient, or they have none."""
+    peers = [norm for g, norm in enumerate(norms) if g != group and norm > NOISE]
+    if not peers or norms[group] <= NOISE:
+        return None
+    ratio = norms[group] / median_low(peers)
+    return (ratio >= LOPSIDED) - (ratio <= 1 / LOPSIDED)
 
 
 def sum_is_plausible(norm: float, shares: Sequence[float]) -> bool:

@@ -1,8 +1,9 @@
 """Finds a group that computes wrong numbers, by computing a doubtful result on all groups.
 
-A share is one group's part of a batch. It is in doubt if it is not finite or implausibly large
-(plausibility.py), or if the neighbor that computes it too under `recovery.rerun_mode` disagrees.
-The step is then refused, and in the next attempt all groups compute that share:
+A share is one group's part of a batch. It is in doubt if it is not finite, implausibly large or
+lopsided for too long (plausibility.py), or if the neighbor that computes it too under
+`recovery.rerun_mode` disagrees. The step is then refused, and in the next attempt all groups
+compute that share:
 
     a group is wrong again                    persistent error: it exits
     it was wrong only the first time          transient error: the second result counts
@@ -27,7 +28,13 @@ from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events.types import Verdict
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.fingerprints import COLUMNS, EXACT, GROSS, ROUNDED, Fingerprint
-from torchtitan_rl_ft.trainer.guards.plausibility import ABSURD, Scale, sum_is_plausible
+from torchtitan_rl_ft.trainer.guards.plausibility import (
+    ABSURD,
+    LOPSIDED_STEPS,
+    Scale,
+    lean,
+    sum_is_plausible,
+)
 from torchtitan_rl_ft.trainer.replica.group import Quorum, trainer_name
 
 STRIKES, STRIKE_STEPS = 3, 1000
@@ -48,6 +55,7 @@ class Column(IntEnum):
     SUM = 3  # squared norm of its shards after the sum over groups
     INNER_NORM = 4
     INNER_ERROR = 5
+    LEAN = 6  # commits in a row with a much larger share than its peers'; negative if smaller
 
 
 @dataclass(frozen=True)
@@ -209,6 +217,7 @@ class Rerun:
         self._has_peers, self._patience_s = groups > 1, config.below_minimum_timeout_s
         self._waiting_since_s = math.inf
         self._strikes: list[int] = []  # the steps of this process's transient errors
+        self._lean = 0
         self._unchecked = 0  # commits in a row with an absurd gradient that no peer has seen
 
     def begin(self, batch: object, quorum: Quorum) -> None:
@@ -238,7 +247,7 @@ class Rerun:
             cells[share] = result.row()
         strikes = sum(step - earlier < STRIKE_STEPS for earlier in self._strikes)
         head = [self.case.tables, self.scale.usual, strikes, sum_square, inner.norm, inner.erred]
-        return np.concatenate([head, cells.reshape(-1)])
+        return np.concatenate([head, [self._lean], cells.reshape(-1)])
 
     def limit(self, norms: Sequence[float] = ()) -> float:
         """Gradient norms below this are plausible for the current batch."""
@@ -260,7 +269,10 @@ class Rerun:
         first = case.disputes.pop(update, _Dispute({}))
         if self.inner is None:
             case.norms[update] = norms
-            ruling = self._compare_shares(quorum, first, results, update)
+            leans = head[:, Column.LEAN] if case.tables == 1 and self.scale.factor else []
+            due = [g for g, steps in enumerate(leans) if abs(steps) == LOPSIDED_STEPS - 1]
+            lopsided = [g for g in due if lean(norms, g)]
+            ruling = self._compare_shares(quorum, first, results, update, lopsided)
         else:
             case.norms[update] = head[:, Column.INNER_NORM].tolist()
             what = "implausible numbers in an inner step, which were discarded"
@@ -305,11 +317,16 @@ class Rerun:
         else:
             self._unchecked = 0
             self.scale.learn(norms)
+        if (
+            0 in self.case.norms
+            and (side := lean(self.case.norms[0], quorum.rank or 0)) is not None
+        ):
+            self._lean = self._lean + side if self._lean * side > 0 else side
         closed, self.case = self.case, Case()
         return closed
 
     def _compare_shares(
-        self, quorum: Quorum, first: _Dispute, results: Results, update: int
+        self, quorum: Quorum, first: _Dispute, results: Results, update: int, lopsided: list[int]
     ) -> Ruling:
         case, norms = self.case, self.case.norms[update]
         findings = judge(first.results, results, self.limit(norms))
@@ -330,6 +347,9 @@ class Rerun:
         elif shares:
             sides = sorted({g for share in shares for g in results[share]})
             cause = f"groups {sides} disagree on the result of shares {shares}"
+        elif lopsided:
+            shares = lopsided[:1]
+            cause = f"a share has stood out for {LOPSIDED_STEPS} steps, and is computed again"
         else:
             return Ruling(findings)
         case.disputes[update] = _Dispute(results, shares)
