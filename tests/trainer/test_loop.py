@@ -16,6 +16,8 @@ from torchtitan_rl_ft.journal.records import Decision
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.trainer.errors import HealFailed, NumericStop, RunStopped, TooManyRefusals
 from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.guards.numeric import Comparison
+from torchtitan_rl_ft.trainer.guards.rerun import Ruling
 from torchtitan_rl_ft.trainer.loop import Loop
 from torchtitan_rl_ft.trainer.replica.group import Heal, Quorum, ReplicaGroup
 from torchtitan_rl_ft.trainer.step import ledger as ledger_module
@@ -189,6 +191,17 @@ def test_the_same_members_refusing_again_and_again_end_the_group(monkeypatch):
     with pytest.raises(TooManyRefusals, match="a peer died.*max_commit_retries = 3"):
         loop.step()
     assert script.count("attempt.vote") == 4 and state.step == 0
+
+
+def test_second_computations_spend_no_budget_but_cannot_go_on_forever(monkeypatch):
+    doubt = Result(False, "not finite", True, comparison=Comparison(ruling=Ruling(dispute="again")))
+    doubts = [doubt] * recovery_module.FREE_REFUSALS
+    loop, state, script, _ = build(monkeypatch, attempt__vote=[*doubts, REFUSED, COMMITTED])
+    loop.step()
+    assert state.step == 1 and not script.count("ledger.refused")
+    loop, *_ = build(monkeypatch, attempt__vote=[*doubts, doubt], ledger__refused=["stop"])
+    with pytest.raises(NumericStop):
+        loop.step()
 
 
 def test_numbers_that_are_not_finite_stop_the_run_when_the_ledger_says_so(monkeypatch):

@@ -1,0 +1,70 @@
+"""Real jobs with a trainer group, or a batch, that gives wrong gradients."""
+
+import json
+
+import pytest
+from job_run import Job
+from strength import all_ready
+from threaded_groups import assert_equal
+from weight_distance import load_weights
+
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.exit_codes import ExitCode
+
+pytestmark = pytest.mark.timeout(480)
+
+KEYS = "--rollout.engines 1 --rollout.retain_ttl 0 --rl.eval_prompts 0"
+
+
+def flags(*faults, keys="--training.steps 30"):
+    return *f"{KEYS} {keys}".split(), "--chaos.enable", "--chaos.faults", json.dumps(faults)
+
+
+def verdicts(job):
+    found = (e for e in job.events(Kind.FAULT) if e.phase == "wrong_share")
+    return [(e.data["verdict"], *e.data["parts"]) for e in found]
+
+
+def test_wrong_groups_are_replaced_or_parked_and_change_no_bit(tmp_path_factory):
+    with Job(tmp_path_factory.mktemp("wrong") / "run") as job:
+        job.must_recover = False  # trainer-1 ends parked
+        job.start_holdable(
+            *flags(
+                "corrupt trainer-0 gradient with element 4e9 until replaced in step 1",
+                "corrupt trainer-1 gradient with factor 1000 once in step 2",
+                "corrupt trainer-1 gradient with nan permanently in step 15",
+            )
+        )
+        for step, name in ((2, "trainer-0"), (15, "trainer-1")):  # do not outrun the replacement
+            job.wait_step(step)
+            job.hold_rewards()
+            job.wait_event(Kind.SPAWN, 2, subject=name)
+            job.wait_for(lambda: job.events(Kind.PARK) or all_ready(job.events()), name)
+            job.release_rewards()
+        assert job.end() == 0, job.story()
+        assert verdicts(job) == [
+            ("persistent_error", "trainer-0"),
+            ("transient_error", "trainer-1"),
+            *[("persistent_error", "trainer-1")] * 2,
+        ]
+        assert job.metrics()[13]["participants"] == 2 and not job.audit().problems
+        assert [e.data["subject"] for e in job.events(Kind.PARK)] == ["trainer-1"]
+    with Job(tmp_path_factory.mktemp("calm") / "run") as calm:
+        assert calm.start_holdable(*flags()).end() == 0, calm.story()
+        assert not any(row["rerun/suspicions"] for row in calm.metrics())
+    assert_equal(*(load_weights(j.folder.path / "export") for j in (job, calm)))
+
+
+def test_a_batch_that_gives_nan_everywhere_is_dropped_by_the_key_that_the_error_names(tmp_path):
+    key = "recovery.drop_non_finite_batches"
+    keys = "--training.steps 5 --fault_tolerance.min_replica_size 2 --recovery.auto_continue_train"
+    command = flags("corrupt batch with nan in step 3", keys=keys)
+    with Job(tmp_path / "run") as job:
+        assert job.start(*command).end() == ExitCode.NUMERIC, job.story()
+        (error,) = job.error_lines()
+        assert key in error and "trainer-" not in error
+        assert job.start(*command, f"--{key}").end() == 0, job.story()
+        assert [row["step"] for row in job.metrics()] == [1, 2, 3, 4, 5]
+        assert len(job.events(Kind.DROP, batch=3)) == 1 and "dropped" in job.out() + job.err()
+        assert not verdicts(job) and not job.audit().problems
+        job.assert_whole()
