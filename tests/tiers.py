@@ -11,6 +11,8 @@ from pathlib import Path
 
 # Left out of `make test`. The values are estimated seconds on two cores, which balance the shards.
 EXTENDED = {
+    "test_storage_outages.py": 360,
+    "test_paused_job.py": 40,
     "test_logprob_warning_job.py": 70,
     "test_smoke.py::test_each_kind_of_model_passes": 400,
     "test_smoke.py::test_the_job_of_each_kind_is_valid_on_gpus": 20,
@@ -223,6 +225,7 @@ ALONE = {
 
 # The other core tests that `make test-fast` leaves out.
 SLOW = {
+    "test_patient_writers.py",
     "test_alerts.py::TestCalls",
     "test_alert_rules.py",
     "test_bounded_command.py",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import functools
 import importlib
 import io
 import itertools
@@ -29,9 +30,11 @@ from torchtitan_rl_ft.planning.role_types import ROLE_TYPES
 from torchtitan_rl_ft.preflight.devices import hide_unused_gpus, settle_device
 from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder, is_supervised
 from torchtitan_rl_ft.session_folder import SessionUnreadable
+from torchtitan_rl_ft.storage.errors import probe, storage_failure
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.commands.target import CommandTarget
+    from torchtitan_rl_ft.preflight.start import Start
 
 __all__ = ["ROLES", "main", "role_module"]
 
@@ -43,6 +46,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         sys.stdout.reconfigure(errors="backslashreplace")
     try:
         args, overrides = parse(arguments)
+        args.own_process = argv is None
         if overrides and (hint := _WITHOUT_KEYS.get(args.command)):
             raise ConfigError(f"`{args.command}` takes no --section.key arguments: {hint}")
         return _COMMANDS[args.command](args, overrides)
@@ -61,40 +65,70 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
     open_files.raise_limit()
     if args.keep_serving:
         overrides = [*overrides, Override("rollout.keep_serving", True)]
-    resolved = _resolve(args.file, args.run_folder, overrides, command="run")
+    resolve = functools.partial(_resolve, args.file, args.run_folder, overrides, command="run")
+    try:
+        resolved = resolve()
+    except (OSError, ConfigError) as e:  # some values come from the run, so no limit is known yet
+        if args.role is not None or not storage_failure(e):
+            raise
+        _say(f"error: the storage fails ({e}). Repair it, then start the job again")
+        return ExitCode.REQUEUE
     on_ray = resolved.sections.cluster.on_ray
     if on_ray and args.role is not None and not is_supervised():
         raise ConfigError(
             "on Ray the supervisor starts every role; leave out --role, or use the local launcher: "
             + resolved.where("cluster.launcher")
         )
+    if resolved.sections.chaos.enable and args.role is None and args.own_process:
+        from torchtitan_rl_ft.chaos.job_faults import preload_broken_disk
+
+        preload_broken_disk(resolved)
     if note := hide_unused_gpus(resolved.sections):
         _say(note)
     if args.role is not None and is_supervised():  # the supervisor has checked the job
         return _role_main(args.role, resolved)
-    from torchtitan_rl_ft.job import setup
-    from torchtitan_rl_ft.preflight import table
     from torchtitan_rl_ft.preflight.rows.run_folder import describe_error
-    from torchtitan_rl_ft.preflight.start import Command, Start
 
-    command = Command.RUN if args.role is None else Command.ROLE
-    start = Start(resolved, command, args.role, extra_rules=[_chaos_problems])
     try:
         with _reporting_refusal(resolved) if args.role is None else contextlib.nullcontext():
-            table.require(start)
-        if args.role is not None:
-            start.job = setup.join(start.job)
-            settle_device(start.job)
-        elif resolved.sections.chaos.enable:
-            from torchtitan_rl_ft.chaos import role as chaos
-
-            start.job = chaos.made_ready(start.job)
+            start = _checked(resolved, args.role) if args.role else _checked_or_none(resolved)
     except OSError as e:
         _say(f"error: {describe_error(resolved, e)}")
         return ExitCode.FAILED
+    job = resolved if start is None else start.job
     if args.role is None:
-        return _role_main("supervisor", start.job, start)
-    return _role_main(args.role, start.job)
+        return _role_main("supervisor", job, start, lambda: _checked(resolve(), None))
+    return _role_main(args.role, job)
+
+
+def _checked(resolved: Resolved, role: str | None) -> Start:
+    """Run the first checks of a job, or of a role that is started by hand. Raises ConfigError,
+    OSError."""
+    from torchtitan_rl_ft.job import setup
+    from torchtitan_rl_ft.preflight import table
+    from torchtitan_rl_ft.preflight.start import Command, Start
+
+    command = Command.RUN if role is None else Command.ROLE
+    table.require(start := Start(resolved, command, role, extra_rules=[_chaos_problems]))
+    if role is not None:
+        start.job = setup.join(start.job)
+        settle_device(start.job)
+    elif resolved.sections.chaos.enable:
+        from torchtitan_rl_ft.chaos import role as chaos
+
+        start.job = chaos.made_ready(start.job)
+    return start
+
+
+def _checked_or_none(resolved: Resolved) -> Start | None:
+    """None if the storage fails. The supervisor then waits for it, and runs the checks."""
+    try:
+        probe(resolved.run_folder.path)
+        return _checked(resolved, None)
+    except (OSError, ConfigError) as e:
+        if not storage_failure(e):
+            raise
+        return None
 
 
 @contextlib.contextmanager
@@ -167,7 +201,14 @@ def _status(args: argparse.Namespace, overrides: list[Override]) -> int:
     from torchtitan_rl_ft.commands import status
 
     with _session_errors(), ignore_broken_pipe():
-        status.main_status(_target(args.target, overrides), args.json)
+        try:
+            status.main_status(_target(args.target, overrides), args.json)
+        except (OSError, ConfigError) as e:
+            if not (why := storage_failure(e)):
+                raise
+            folder = RunFolder(args.target) if args.target else _default_run_folder()
+            _say(f"error: {status.paused(folder) or f'cannot read the run: {why}'}")
+            return ExitCode.FAILED
     return ExitCode.DONE
 
 

@@ -109,7 +109,7 @@ def test_an_adapter_must_be_merged(run, missing):
 
 
 def test_a_run_prints_and_records_the_warnings_of_preview_and_check(run, monkeypatch, tmp_path):
-    def run_job(resolved, start, specs, session, warnings):
+    def run_job(resolved, start, specs, session, warnings, *_):
         with closing(EventLog(Path("events"), run="r", role="s", name="s")) as events:
             warnings.record(events)
         return 0

@@ -110,7 +110,7 @@ def test_disk_full_while_journaling(job):
     if subprocess.run(mount, capture_output=True).returncode != 0:
         pytest.skip("no file system can be mounted here")
     try:
-        job.start("--training.steps", "100000")
+        job.start("--training.steps", "100000", "--recovery.storage_timeout_s", "0")
         job.wait_step(3)
         fill(job.folder.path / "filler")
         error = failed(job, ExitCode.FAILED)

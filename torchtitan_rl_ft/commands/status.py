@@ -32,6 +32,7 @@ from torchtitan_rl_ft.session_folder import (
     SessionUnreadable,
     boot_s,
 )
+from torchtitan_rl_ft.storage.board import Board
 
 ANSWER_TIMEOUT_S = 5.0
 
@@ -48,12 +49,19 @@ def status(target: CommandTarget, run: Run | None = None) -> dict[str, Any]:
         "run_folder": str(folder.path) if folder is not None else None,
         "roles": _roles(folder) if folder is not None else [],
         "last_step": _last_step(folder) if folder is not None else None,
+        "paused": paused(folder),
         "note": target.note or _elsewhere(folder),
         "run": None
         if run is None
         else status_json(run.model, run.measured, run.now_mono_s, run.running),
         **(_session(target.session, record) if record is not None else {"state": "none"}),
     }
+
+
+def paused(folder: RunFolder | None) -> str | None:
+    """Why the job on this host waits for its storage, if it does."""
+    state = None if folder is None else Board.of(folder.path).state()
+    return state.cause or None if state else None
 
 
 def _elsewhere(folder: RunFolder | None) -> str | None:
@@ -210,6 +218,8 @@ def show(found: dict[str, Any], run: Run | None = None) -> list[str]:
         _line("last step", "none" if found["last_step"] is None else found["last_step"]),
         _line("state", "no session" if found["state"] == "none" else found["state"]),
     ]
+    if found.get("paused"):
+        lines.append(_line("paused", found["paused"]))
     if run is not None:
         rows = run_rows(run.model, run.measured, run.now_mono_s, run.running)
         lines += [_line(label, text) for label, text in rows]

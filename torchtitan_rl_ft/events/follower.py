@@ -8,12 +8,13 @@ from itertools import chain
 
 from torchtitan_rl_ft.events import snapshot
 from torchtitan_rl_ft.events.jsonl import JsonlTail
-from torchtitan_rl_ft.events.log import Event
+from torchtitan_rl_ft.events.log import Event, parse_event
 from torchtitan_rl_ft.events.metric_rows import Row, read_row
 from torchtitan_rl_ft.events.model import RunModel
 from torchtitan_rl_ft.events.order import DISORDER_S, in_order, last_segment_offset
-from torchtitan_rl_ft.events.types import TypedEvent, decode_line
+from torchtitan_rl_ft.events.types import Symptom, TypedEvent, decode_line
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.storage import pause
 
 
 class RunFollower:
@@ -56,6 +57,17 @@ class RunFollower:
     def poll(self) -> None:
         for _ in self.read():
             pass
+        self._add_pause()
+
+    def _add_pause(self) -> None:
+        """The event that reports a pause may be waiting for the storage too."""
+        board = pause.board_for(self.folder.path) if pause.cause() else None
+        if board is None or any(r.symptom == Symptom.STORAGE for r in self.model.faults.lasting):
+            return
+        for path in board.events():
+            with suppress(FileNotFoundError):
+                if (event := parse_event(path.read_bytes())) and event.cause == pause.cause():
+                    self.add_unwritten(event)
 
     def read(self) -> Iterator[None]:
         """Apply what the files hold now. Yields after each line, so that a caller can give up."""

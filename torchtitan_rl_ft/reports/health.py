@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.model import RunModel
+from torchtitan_rl_ft.storage import pause
 
 NOT_UP = frozenset({"starting", "retired", "ended", "restarting", "parked", "lent"})
 """The states in which an engine cannot be used."""
@@ -15,6 +16,8 @@ def activity(model: RunModel) -> str:
     """What the run waits for before its first step, and afterwards what it does."""
     if model.outcome is not None:
         return model.outcome
+    if pause.cause():
+        return "paused: the storage fails"
     waiting = _waiting_for_nodes(model)
     if model.under_way:
         work, parked = "training" if model.groups else "rolling out", model.processes.parked
@@ -44,7 +47,7 @@ def _waiting_for_nodes(model: RunModel) -> str:
 @dataclass(frozen=True)
 class JobHealth:
     ok: bool
-    state: str  # starting, ok, degraded, stalled or ended
+    state: str  # starting, ok, degraded, paused, stalled or ended
     reason: str
 
 
@@ -67,13 +70,15 @@ def health(model: RunModel, now_mono_s: float, limits: HealthLimits) -> JobHealt
     checkpoint or an evaluation."""
     if model.outcome is not None:
         return JobHealth(False, "ended", f"the job has ended: {model.outcome}")
+    if cause := pause.cause():
+        return JobHealth(True, "paused", cause)
     if model.progress_mono_s is None:
         idle_s, limit_s = model.elapsed_s(now_mono_s), limits.start_s
         reason = f"no progress in the {idle_s:.0f} s since the start: {activity(model)}"
     else:
         idle_s, limit_s = now_mono_s - model.progress_mono_s, limits.stall_s
         reason = f"no progress for {idle_s:.0f} s, at step {model.step}"
-    if idle_s > limit_s:
+    if min(idle_s, pause.since_s()) > limit_s:
         return JobHealth(False, "stalled", "; ".join([reason, *_missing(model)]))
     lasting = [record.line() for record in model.faults.lasting]
     working = "degraded" if model.processes.parked or lasting else "ok"

@@ -11,7 +11,7 @@ import contextlib
 import logging
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -46,6 +46,8 @@ from torchtitan_rl_ft.reports.summary import Summary, render_brief
 from torchtitan_rl_ft.roles import fork_server
 from torchtitan_rl_ft.rpc.client import RoleClient
 from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
+from torchtitan_rl_ft.storage import pause
+from torchtitan_rl_ft.storage.errors import unless_storage_fails
 from torchtitan_rl_ft.supervisor import exits, ray_job
 from torchtitan_rl_ft.supervisor.borrowing import BorrowedSlots
 from torchtitan_rl_ft.supervisor.devices import TrainerDevices
@@ -59,37 +61,49 @@ from torchtitan_rl_ft.supervisor.restarts import RestartLimits
 from torchtitan_rl_ft.supervisor.role import Job
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 from torchtitan_rl_ft.supervisor.standby import Standbys
+from torchtitan_rl_ft.supervisor.storage_watch import StorageWatch
 
 logger = logging.getLogger(__name__)
 
 
-def main(resolved: Resolved, checked: Start | None = None) -> int:
-    """Run the job to its end, and return the exit code. `checked` comes from the earlier checks.
+def main(
+    resolved: Resolved, checked: Start | None = None, check: Callable[[], Start] | None = None
+) -> int:
+    """Run the job to its end, and return the exit code. `checked` comes from the earlier checks,
+    and `check` repeats them after the storage has failed.
 
     Raises ConfigError, before anything starts, if the run folder does not allow a start.
     """
-    checked = checked or Start(resolved, Command.RUN)
-    folder, warnings = resolved.run_folder, checked.warnings
-    wait = resolved.sections.recovery.auto_continue_train
+    storage = StorageWatch(resolved.run_folder, resolved.sections.recovery.storage_timeout_s)
+
+    def attempt() -> int:
+        nonlocal checked
+        start, checked = checked or (check() if check else Start(resolved, Command.RUN)), None
+        return _prepare_and_run(start, notifier, storage)
+
     try:
-        with (
-            Notifier(resolved) as notifier,
-            job.exclusive(folder, wait=wait),
-            contextlib.ExitStack() as stack,
-        ):
-            checked.job = ray_job.settle(resolved)
-            resolved = admit(checked, stack)
-            session = Session(resolved)
-            start = job.prepare(resolved, session, warnings)
-            specs = [session.role(s) for s in job.role_specs(resolved.sections, folder)]
-            exit_code = run_job(resolved, start, specs, session, warnings, notifier)
-            if exit_code == ExitCode.DONE:  # the summary shows the steps of earlier jobs too
-                for cause in warnings.starting_with(TRAINS_NOTHING):
-                    _say(f"warning: {cause}")
-            return exit_code
+        with Notifier(resolved) as notifier:
+            return storage.start_job(attempt, notifier)
     except OSError as e:
         _say(f"error: {describe_error(resolved, e)}")
         return ExitCode.FAILED
+
+
+def _prepare_and_run(checked: Start, notifier: Notifier, storage: StorageWatch) -> int:
+    """Raises ConfigError, OSError."""
+    resolved, warnings = checked.job, checked.warnings
+    folder, wait = resolved.run_folder, resolved.sections.recovery.auto_continue_train
+    with job.exclusive(folder, wait=wait), contextlib.ExitStack() as stack:
+        checked.job = ray_job.settle(resolved)
+        resolved = admit(checked, stack)
+        session = Session(resolved)
+        start = job.prepare(resolved, session, warnings)
+        specs = [session.role(s) for s in job.role_specs(resolved.sections, folder)]
+        exit_code = run_job(resolved, start, specs, session, warnings, notifier, storage)
+        if exit_code == ExitCode.DONE:  # the summary shows the steps of earlier jobs too
+            for cause in warnings.starting_with(TRAINS_NOTHING):
+                _say(f"warning: {cause}")
+        return exit_code
 
 
 def run_job(
@@ -99,6 +113,7 @@ def run_job(
     session: Session,
     warnings: StartWarnings,
     notifier: Notifier,
+    storage: StorageWatch,
 ) -> int:
     """Run `specs` in the prepared run folder until the job ends, then print the summary."""
     folder = resolved.run_folder
@@ -116,20 +131,25 @@ def run_job(
         phase = "start" if start is start_state.JobStart.FRESH else start.value
         plan, roles = JobPlan.of(resolved.sections), [s.name for s in specs]
         ranks, held = plan.ettr_ranks, plan.standby_ranks
+        storage.write_earlier_events()
         ev.emit(events, ev.Run, phase=phase, roles=roles, ranks=ranks, standby_ranks=held)
-        warnings.record(events)
-        outcome = asyncio.run(_supervise(resolved, specs, session, events, notifier))
-        notifier.set_outcome(outcome.exit_code, outcome.cause)
-        try:
-            ev.emit(events, ev.Run, phase="end", cause=outcome.cause, exit_code=outcome.exit_code)
-        except OSError as e:  # a full disk; still print the outcome
-            _say(f"warning: {e}")
+        with storage.watching(events):
+            warnings.record(events)
+            outcome = asyncio.run(_supervise(resolved, specs, session, events, notifier, storage))
+            notifier.set_outcome(outcome.exit_code, outcome.cause)
+            try:
+                ev.emit(
+                    events, ev.Run, phase="end", cause=outcome.cause, exit_code=outcome.exit_code
+                )
+            except OSError as e:  # a full disk; still print the outcome
+                _say(f"warning: {e}")
     finally:
         folder.unregister(NAME)
         folder.forget_secret()
         events.close()
         logging.getLogger().removeHandler(log)
-        log.close()
+        with unless_storage_fails():
+            log.close()
     _report(resolved, outcome)
     if outcome.kept:
         for line in session.exit_messages():
@@ -143,10 +163,13 @@ async def _supervise(
     session: Session,
     events: EventLog,
     notifier: Notifier,
+    storage: StorageWatch,
 ) -> JobOutcome:
     sections, folder = resolved.sections, resolved.run_folder
     plan, recovery = JobPlan.of(sections), sections.recovery
-    env = job.role_env(folder, {**os.environ, **launchers.head_env(resolved)}, session)
+    env = job.role_env(
+        folder, {**os.environ, **launchers.head_env(resolved), **storage.env}, session
+    )
     job_id, lender = session.owner.attempt, _lender(resolved)
     nodes = launchers.trainer_cluster(resolved, job_id, events, lender)
     slots = BorrowedSlots(lender, job_id, plan.trainers.ranks, events) if lender else None
@@ -174,6 +197,7 @@ async def _supervise(
         worker_end_timeout_s=recovery.batch_wait_timeout_s,
         session=session,
         spared=notifier.processes,
+        storage_outcome=lambda: storage.outcome,
     )
     learned = LearnedLimits.of(resolved) if recovery.calc_ft_timeouts else None
     detector = HangDetector(
@@ -184,7 +208,7 @@ async def _supervise(
     try:
         async with Scaler(resolved, supervisor, env[SECRET_ENV]).listening():
             outcome = await supervisor.run(specs)
-        if outcome.exit_code == ExitCode.REQUEUE:
+        if outcome.exit_code == ExitCode.REQUEUE and not pause.cause():
             reason = exits.reason_of(folder, session.owner)
             outcome = replace(outcome, cause=reason or outcome.cause)
         return outcome
@@ -218,12 +242,13 @@ def _lender(resolved: Resolved) -> RoleClient | None:
 
 def _report(resolved: Resolved, outcome: JobOutcome) -> None:
     folder = resolved.run_folder
-    summary = summary_of(resolved, f"{outcome.cause} (exit code {outcome.exit_code:d})")
-    if summary.steps or outcome.exit_code == ExitCode.DONE:
-        with ignore_broken_pipe():
-            for line in render_brief(summary, str(folder.path)):
-                print(line)
-        _save_curve(folder, summary)
+    with unless_storage_fails():
+        summary = summary_of(resolved, f"{outcome.cause} (exit code {outcome.exit_code:d})")
+        if summary.steps or outcome.exit_code == ExitCode.DONE:
+            with ignore_broken_pipe():
+                for line in render_brief(summary, str(folder.path)):
+                    print(line)
+            _save_curve(folder, summary)
     if outcome.exit_code != ExitCode.DONE:
         _say(f"error: {outcome.cause}")
         for line in outcome.detail:

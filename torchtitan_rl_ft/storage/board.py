@@ -115,8 +115,10 @@ class Board(NamedTuple):
 
     def _files(self, kind: str) -> list[Path]:
         try:
+            if self.path.parent.lstat().st_uid != os.getuid():
+                return []
             return sorted(self.path.glob(f"{kind}.*"))
-        except FileNotFoundError:  # the job has just ended
+        except FileNotFoundError:  # no job runs
             return []
 
 

@@ -66,7 +66,9 @@ def protect() -> None:
             with contextlib.suppress(OSError):
                 old.flush()
             raw = _Output(old.fileno())
-            setattr(sys, name, io.TextIOWrapper(raw, old.encoding, old.errors, write_through=True))
+            new = io.TextIOWrapper(raw, old.encoding, "backslashreplace", write_through=True)
+            vars(new)["mode"] = "w"
+            setattr(sys, name, new)
 
 
 def relay_native_errors() -> None:

@@ -16,6 +16,7 @@ from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.liveness import phase_file
 from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.run_folder import ProcessId
+from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.supervisor import fatal
 from torchtitan_rl_ft.supervisor.lifecycle import COMPLETE
 from torchtitan_rl_ft.supervisor.minimums import Minimums
@@ -26,6 +27,8 @@ from torchtitan_rl_ft.supervisor.shutdown import ServingSession, Shutdown
 
 CHECK_INTERVAL_S = 0.25
 INSPECT_INTERVAL_S = 5.0
+EXIT_PAUSE_S = 10.0
+"""How long a job that was asked to save and exit waits for its storage."""
 
 
 class JobSupervisor:
@@ -37,13 +40,14 @@ class JobSupervisor:
         worker_end_timeout_s: float,
         session: ServingSession | None = None,
         inspect_interval_s: float = INSPECT_INTERVAL_S,
+        storage_outcome: Callable[[], JobOutcome | None] = lambda: None,
         spared: Callable[[], set[ProcessId]] = set,
     ) -> None:
         """`worker_end_timeout_s` bounds how long the job may continue after all trainers have
         finished, and how long they may take to save when the job fails. `Shutdown` has `spared`."""
         self.job, self._minimums = job, minimums
         self._worker_end_timeout_s = worker_end_timeout_s
-        self._inspect_interval_s = inspect_interval_s
+        self._inspect_interval_s, self._storage_outcome = inspect_interval_s, storage_outcome
         # If SIGTERM asks a role for a graceful exit, SIGINT must stop it.
         stop_signal = signal.SIGTERM if job.graceful is None else signal.SIGINT
         self._shutdown = Shutdown(job.folder, session, job.cleanup_timeout_s, stop_signal, spared)
@@ -64,11 +68,13 @@ class JobSupervisor:
             self.add(spec)
         self.start_task(self._inspect_roles())
         self.start_task(self._end_when_stuck())
+        self.start_task(self._end_long_pause())
         outcome = JobOutcome(ExitCode.FAILED, "the supervisor was cancelled")
         try:
             outcome = await job.outcome
             if outcome.exit_code in COMPLETE:
                 outcome = await self._let_workers_finish(outcome)
+                outcome = self._storage_outcome() or outcome
             elif outcome.exit_code != ExitCode.INTERRUPTED:
                 await self._let_workers_save(outcome)
         finally:
@@ -117,26 +123,44 @@ class JobSupervisor:
 
     async def _end_when_stuck(self) -> None:
         job, limit_s = self.job, self._worker_end_timeout_s
-        first_step = job.next_step()
+        first_step, resumed_s = job.next_step(), 0.0
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
             if job.outcome.done():
                 return
+            if pause.cause():
+                resumed_s = time.monotonic()
+                continue
             job.end_if_fatal()
             now_s, workers = time.monotonic(), job.workers
             if role := self._minimums.culprit(job.roles.values(), now_s, trained=first_step.seen()):
                 role.fail_job()
-            if workers and all(now_s - (w.finished_s or now_s) > limit_s for w in workers):
+            if workers and all(
+                now_s - max(resumed_s, w.finished_s or now_s) > limit_s for w in workers
+            ):
                 raise TimeoutError(
                     f"all trainers have finished but the run did not end within {limit_s:g} s"
                 )
+
+    async def _end_long_pause(self) -> None:
+        """Paused roles can neither save nor answer a signal, so they get no grace period."""
+        waited_s = 0.0
+        while (outcome := self._storage_outcome()) is None:
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            asked = self.job.graceful is not None and self.job.graceful.asked
+            waited_s = waited_s + CHECK_INTERVAL_S if asked and pause.cause() else 0.0
+            if waited_s >= EXIT_PAUSE_S:
+                return self._abandon_graceful_exit("stopped by SIGTERM while the storage fails")
+        self._shutdown.hurry = True
+        self.job.end(outcome)
 
     def _on_signal(self, signum: signal.Signals) -> None:
         job = self.job
         if signum == signal.SIGTERM and job.graceful is not None and not job.outcome.done():
             job.graceful.on_sigterm(self._abandon_graceful_exit)
             return
-        self._shutdown.hurry = job.outcome.done()  # a second signal ends the grace period
+        # A second signal ends the grace period.
+        self._shutdown.hurry = job.outcome.done() or bool(pause.cause())
         job.end(JobOutcome(ExitCode.INTERRUPTED, f"stopped by {signum.name}"))
 
     def _abandon_graceful_exit(self, why: str) -> None:
@@ -163,6 +187,7 @@ class JobSupervisor:
         group that was restarting at that moment cannot finish."""
         workers, shutdown = self.job.workers, self._shutdown
         await shutdown.grace(lambda: all(w.gone.is_set() for w in workers), shutdown.timeout_s)
+        await shutdown.grace(lambda: not pause.cause(), math.inf)  # for the last events
         late = [w for w in workers if w.finished_s is None]
         # A requeued job has already reported which step was saved.
         if len(late) < len(workers) or not workers or outcome.exit_code == ExitCode.REQUEUE:

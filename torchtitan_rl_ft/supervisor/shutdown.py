@@ -11,6 +11,7 @@ from typing import Protocol
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.footprint import Footprint
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
+from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.supervisor.cleanup import Cleanup
 from torchtitan_rl_ft.supervisor.outcome import JobOutcome, with_leftovers
 from torchtitan_rl_ft.supervisor.role import Role
@@ -54,9 +55,11 @@ class Shutdown:
         self._footprint.observe(present)
         return present
 
-    async def grace(self, done: Callable[[], bool], limit_s: float) -> None:
-        deadline_s = time.monotonic() + limit_s
-        while not (done() or self.hurry) and time.monotonic() < deadline_s:
+    async def grace(
+        self, done: Callable[[], bool], limit_s: float, clock: Callable[[], float] = pause.clock
+    ) -> None:
+        deadline_s = clock() + limit_s
+        while not (done() or self.hurry) and clock() < deadline_s:
             await asyncio.sleep(0.02)
 
     async def run(
@@ -74,7 +77,7 @@ class Shutdown:
             for child in children:
                 child.signal(self._stop_signal)
             grace_s = min(limit_s, TERM_GRACE_SHARE * self.timeout_s)
-            await self.grace(lambda: all(c.ended for c in children), 0.95 * grace_s)
+            await self.grace(lambda: all(c.ended for c in children), 0.95 * grace_s, time.monotonic)
 
         async def kill_the_rest(limit_s: float) -> None:
             deadline = time.monotonic() + 0.95 * limit_s

@@ -14,6 +14,8 @@ from torchtitan_rl_ft.events.log import EventSink, warn
 from torchtitan_rl_ft.events.parts import write_waiting
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.writable import writable
+from torchtitan_rl_ft.reports.alerts.notifier import Notifier
+from torchtitan_rl_ft.reports.alerts.selection import storage_fault
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.storage import output, pause
 from torchtitan_rl_ft.storage.board import BOARD_ENV, Board, State
@@ -43,7 +45,7 @@ class StorageWatch:
         self._polls = 0
         self._failure, self._failed_s = "", 0.0
         self._start_failed_s: float | None = None
-        self.started = False
+        self._started = False
         self.outcome: JobOutcome | None = None
         """Set once a pause has exceeded its limit."""
 
@@ -52,7 +54,7 @@ class StorageWatch:
         """For the job's processes."""
         return {BOARD_ENV: str(self._board.path)}
 
-    def start_job(self, start: Callable[[], int]) -> int:
+    def start_job(self, start: Callable[[], int], notifier: Notifier) -> int:
         """Return the exit code of `start`, which checks, prepares and runs the job. Repeat it while
         it fails for the storage before it is `watching`."""
         output.protect()
@@ -62,26 +64,29 @@ class StorageWatch:
                     probe(self._folder.path)
                 return start()
             except Exception as e:
-                if self.started or not self._limit_s or not (why := storage_failure(e)):
+                if self._started or not self._limit_s or not (why := storage_failure(e)):
                     raise
                 self._failure = f"{getattr(e, 'filename', None) or self._folder.path}: {why}"
             if self._start_failed_s is None:
                 self._start_failed_s = time.monotonic()
                 _say(f"warning: {self._waits()}")
+                notifier.send(storage_fault(self._waits()))
             if (waited_s := time.monotonic() - self._start_failed_s) >= self._limit_s:
                 _say(f"error: {self._gives_up()}")
+                notifier.set_outcome(ExitCode.REQUEUE, self._gives_up())
                 return ExitCode.REQUEUE
             time.sleep(min(PROBE_S + waited_s / 10, pause.MAX_RETRY_S))
 
-    @contextlib.contextmanager
-    def watching(self, events: EventSink, begin: Callable[[], None]) -> Generator[None]:
-        """Watch during the block. `begin` emits the job's first events. Raises OSError."""
+    def write_earlier_events(self) -> None:
+        """Append the events that the run's previous job could not write. Raises OSError."""
         if self._folder.events.stat().st_size:
-            write_waiting(self._board, self._folder.events)  # of the run's previous job
+            write_waiting(self._board, self._folder.events)
         for path in self._board.events():  # of a run that was removed
             path.unlink()
-        begin()
-        self.started = True
+
+    @contextlib.contextmanager
+    def watching(self, events: EventSink) -> Generator[None]:
+        self._started = True
         if self._start_failed_s is not None:
             _emit(events, ev.Verdict.PERSISTENT, self._waits())
             _report_end(events, time.monotonic() - self._start_failed_s)

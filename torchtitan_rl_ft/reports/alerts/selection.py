@@ -108,6 +108,13 @@ def _fault(record: FaultRecord) -> Alert:
     return Alert("fault", severity, text, record.step, {**data, **found})
 
 
+def storage_fault(cause: str) -> Alert:
+    """For storage that fails before the job has an event log."""
+    data = {"role": "storage", "parts": ["storage"], "nodes": [], "cause": cause}
+    found = {"symptom": ev.Symptom.STORAGE, "verdict": ev.Verdict.PERSISTENT}
+    return Alert("fault", "error", cause, None, {**data, **found})
+
+
 def _fell(falls: list[Fall]) -> Alert:
     falls = [fall for fall in falls if fall.eval_set] or falls
     text = "; ".join(

@@ -1,0 +1,130 @@
+"""A real job pauses for storage that fails or is full, and exports the weights of a calm job."""
+
+import json
+import shutil
+import time
+
+import pytest
+from gated_job import GROUPS, STEPS, GatedJob
+from job_run import COMMAND
+from small_disks import mounted
+
+from torchtitan_rl_ft.chaos import broken_disk, disk
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.storage.board import Board
+
+pytestmark = [
+    pytest.mark.timeout(600),
+    pytest.mark.skipif(not broken_disk.can_build(), reason="needs cc"),
+]
+
+KEYS = """
+    --rollout.engines 1 --rollout.retain_ttl 0 --rl.eval_interval 4 --rollout.max_response_tokens 8
+    --recovery.rank_silence_timeout_s 30 --fault_tolerance.quorum_timeout_s 45
+"""
+
+
+def weights(job):
+    return (job.folder.export / "model.safetensors").read_bytes()
+
+
+@pytest.fixture(scope="module")
+def calm_weights(tmp_path_factory):
+    with GatedJob(tmp_path_factory.mktemp("calm") / "job", KEYS) as job:
+        job.allow_half_of(STEPS)
+        job.start(*job.keys).finish()
+    return weights(job)
+
+
+def paused(job):
+    return Board.of(job.folder.path).state().cause
+
+
+def wait_for_pause(job):
+    job.wait_for(lambda: paused(job), "a pause")
+
+
+def assert_no_trace(job, outages):
+    faults = [e for e in job.events(Kind.FAULT) if e.phase == "storage"]
+    assert [e.data["verdict"] for e in faults] == ["persistent_error", "cleared"] * outages
+    assert [row["step"] for row in job.metrics()] == [*range(1, STEPS + 1)]
+    assert len(job.events(Kind.ACCEPT)) == STEPS * GROUPS and not job.events(Kind.PARK)
+    assert all(map(json.loads, job.folder.events.read_text().splitlines()))
+
+
+def test_a_minute_of_errors_and_a_full_volume_restart_nothing(tmp_path, calm_weights):
+    job = GatedJob(tmp_path / "job", f"{KEYS} --chaos.enable --recovery.role_max_restarts 0")
+    with mounted(job.folder.path, "128m") as run, job:
+        job.allow_half_of(2)
+        job.start(*job.keys).run_to_half_of(2)
+        job.wait_until_ready()
+        job.spawn("chaos", *COMMAND, "chaos", str(run), "break disk of supervisor for 60 s")
+        wait_for_pause(job)
+        job.allow_half_of(3)
+        assert job.end("chaos") == 0, job.story()
+        del job.processes["chaos"]
+        for step, room in ((3, 0), (6, 1_500_000)):  # the second only stops the checkpoint
+            job.run_to_half_of(step)
+            (run / "ballast").write_bytes(bytes(shutil.disk_usage(run).free - max(room, 10**6)))
+            if not room:
+                (rest := disk.Ballast(run)).fill()
+            job.allow_half_of(step + 2)
+            wait_for_pause(job)
+            time.sleep(8)  # longer than a sum between groups may take
+            assert ("/checkpoint/step-6" in paused(job)) == bool(room), paused(job)
+            (run / "ballast").unlink()
+        rest.remove()
+        job.run_to_half_of(8)
+        job.allow_half_of(STEPS)
+        job.wait_event(Kind.SEAL, 8)
+        with broken_disk.broken(job.folder, run, "ESTALE"):
+            wait_for_pause(job)
+            time.sleep(8)
+        job.run_to_half_of(STEPS)
+        with broken_disk.broken(job.folder, run / ".export.partial", "EDQUOT"):
+            job.allow_half_of(STEPS + 1)
+            wait_for_pause(job)
+        assert job.end() == 0, job.story()
+        print(job.out(), job.err())
+        job.assert_whole()
+        assert weights(job) == calm_weights and not job.audit().problems
+        assert_no_trace(job, outages=5)
+        assert len(job.events(Kind.FAULT)) == 10 and not job.events(Kind.RESTART)
+        assert {e.step for e in job.events(Kind.CHECKPOINT)} >= {3, 6, 9, 10}
+
+
+def test_parts_die_in_a_pause_and_the_run_resumes_after_too_long_a_one(tmp_path, calm_weights):
+    keys = "--chaos.enable --checkpoint.async_mode async --rollout.weight_transport disk"
+    with GatedJob(tmp_path / "job", f"{KEYS} {keys} --recovery.storage_timeout_s 20") as job:
+        run = job.folder.path
+        job.allow_half_of(2)
+        job.start(*job.keys).run_to_half_of(2)
+        job.wait_until_ready()
+        for step, folder in ((3, "weights"), (5, "checkpoint")):
+            with broken_disk.broken(job.folder, run / folder, "EROFS"):
+                job.allow_half_of(step)
+                wait_for_pause(job)
+            job.wait_for(lambda: not paused(job), "the end of the pause")
+            job.run_to_half_of(step)
+        with broken_disk.broken(job.folder, run, "EIO"):
+            job.allow_half_of(6)
+            wait_for_pause(job)
+            job.strike("engine-0", "trainer-1", "rollout")
+            time.sleep(12)  # longer than rollout.cleanup_timeout
+        job.run_to_half_of(6)
+        job.wait_until_ready()
+        job.run_to_half_of(8)
+        job.assert_whole()
+        assert {e.data["subject"] for e in job.events(Kind.RESTART)} == {
+            "engine-0",
+            "trainer-1",
+            "rollout",
+        }
+        with broken_disk.broken(job.folder, run, "ENOSPC"):
+            job.allow_half_of(9)
+            assert job.end() == ExitCode.REQUEUE, job.story()
+        print(job.out(), job.err())
+        assert len(job.error_lines()) == 1 and not job.left(5)
+        job.start(*job.keys).finish()
+        assert weights(job) == calm_weights
