@@ -85,9 +85,5 @@ def squared_norm(tensors: list[torch.Tensor]) -> float:
     shards = [t for t in tensors if t.numel()]
     if not shards:
         return 0.0
-    if all(t.is_cpu and t.dtype == torch.float32 for t in shards):  # BLAS is faster there
-        squares = torch.stack([flat.dot(flat) for flat in map(torch.flatten, shards)]).double()
-    else:
-        squares = torch.stack(torch._foreach_norm(shards)).double().square()
-    square = float(squares.sum())
+    square = float(torch.stack(torch._foreach_norm(shards)).double().square().sum())
     return square if math.isfinite(square) else math.inf
