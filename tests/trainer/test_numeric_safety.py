@@ -95,14 +95,13 @@ def end_at(run: TrainerRun, fault: dict, code: int) -> None:
 
 def test_a_nan_on_one_rank_stops_all_ranks_of_its_group_before_the_update(tmp_path):
     """In a step that is not logged."""
-    keys = {**KEEP_ALL, "recovery__max_numeric_refusals": 2}
-    with TrainerRun(tmp_path / "run", steps=12, groups=1, ranks=2, forked=True, **keys) as run:
+    with TrainerRun(tmp_path / "run", steps=12, groups=1, ranks=2, forked=True, **KEEP_ALL) as run:
         end_at(run, {**NAN, "rank": 1}, ExitCode.NUMERIC)
         assert steps_of(run) == [1, 2]
         assert max(run.probe(0, rank=0)) == max(run.probe(0, rank=1)) == NAN_STEP - 1
         refused = [e for e in run.events("refuse") if e["step"] == NAN_STEP]
         suspicion, *counted = (e["cause"] for e in refused)
-        assert "computed again" in suspicion and len(counted) == 2
+        assert "computed again" in suspicion and len(counted) == 3  # max_numeric_refusals
         assert all("1 rank(s) are not finite" in cause for cause in counted)
 
 
