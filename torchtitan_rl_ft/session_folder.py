@@ -34,6 +34,7 @@ from typing import Any
 from torchtitan_rl_ft import files
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.run_folder import ProcessId, state_home
+from torchtitan_rl_ft.storage.board import remove_abandoned
 
 JOB_ENV = "TORCHTITAN_RL_FT_JOB"
 """The `Owner` that started this role, as JSON. Unset for a role that was started by hand."""
@@ -225,6 +226,7 @@ class SessionFolder:
             if file != self._lock_file:
                 file.unlink(missing_ok=True)
         shutil.rmtree(self.path, ignore_errors=True)
+        remove_abandoned()
 
     def _make(self) -> None:
         self.path.mkdir(parents=True, exist_ok=True, mode=0o700)

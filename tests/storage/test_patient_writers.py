@@ -9,6 +9,7 @@ import os
 import sqlite3
 import subprocess
 import sys
+import time
 
 import pytest
 from small_disks import mounted
@@ -236,3 +237,23 @@ write_marker(path, Marker(1, 'a', 'm', files=(marks := mark_files(path, ['data']
 """)
     for fact in ("not damage(path, marks)", "not flaw(path, 1, 'a')", "finder(run)()[0].token"):
         child.outlast(f"assert {fact}", child.broken("ESTALE"))
+
+
+def test_other_ranks_outwait_their_timeout_while_rank_0_waits(child):
+    child.do("""
+import datetime, torch.distributed as dist
+from torchtitan_rl_ft.trainer.group_link import GroupLink
+os.environ['GLOO_SOCKET_IFNAME'] = 'lo'
+other = os.fork()
+dist.init_process_group('gloo', f'file://{run}.store', rank=int(not other), world_size=2)
+link = GroupLink()
+link.gather(None)
+dist.set_timeout(datetime.timedelta(seconds=3), dist.group.WORLD)
+if not other:
+    os._exit(link.ask(None))
+""")
+    with child.broken():
+        child.begin("link.ask(lambda: write_atomic(run / 'a', b'') or 7)")
+        time.sleep(4)
+    child.finish()
+    child.do("assert os.waitstatus_to_exitcode(os.waitpid(other, 0)[1]) == 7")

@@ -11,6 +11,7 @@ from collections.abc import Generator
 from pathlib import Path
 
 from torchtitan_rl_ft import files
+from torchtitan_rl_ft.storage.board import remove_abandoned
 
 FOLDER_PREFIX = "rl_ft-place-"
 MIRROR_ENV = "TORCHTITAN_RL_FT_MIRROR_FOLDER"
@@ -23,6 +24,7 @@ def private_folder() -> Path:
         with contextlib.suppress(OSError), (stale / "lock").open("rb") as lock:
             if files.lock(lock):
                 shutil.rmtree(stale)
+    remove_abandoned()
     folder = Path(tempfile.mkdtemp(prefix=FOLDER_PREFIX))
     fd, name = tempfile.mkstemp(dir=folder)
     files.lock(fd, wait=True)

@@ -48,20 +48,14 @@ class Board(NamedTuple):
     @classmethod
     def of(cls, folder: Path) -> Board:
         """The board for a run folder, or for the private folder of a place."""
-        memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else tempfile.gettempdir()
-        name = hashlib.sha256(bytes(folder)).hexdigest()[:16]
-        return cls(Path(memory, f"rl_ft-storage-{os.getuid()}", name))
+        return cls(_boards() / hashlib.sha256(bytes(folder)).hexdigest()[:16])
 
     def open(self, run_folder: str) -> State:
         """Become the writer of the state, and remove the boards of killed jobs. Raises OSError."""
         self.path.parent.mkdir(mode=0o700, exist_ok=True)
         if self.path.parent.lstat().st_uid != os.getuid():
             raise PermissionError(f"{self.path.parent} belongs to another user")
-        for other in map(Board, self.path.parent.iterdir()):
-            with contextlib.suppress(FileNotFoundError):
-                age_s = time.time() - other.path.stat().st_mtime
-                if other.state() is None and age_s > (KEEP_EVENTS_S if other.events() else 60):
-                    shutil.rmtree(other.path)
+        remove_abandoned()
         self.path.mkdir(exist_ok=True)
         self.publish(state := State(os.getpid(), run_folder))
         return state
@@ -120,6 +114,24 @@ class Board(NamedTuple):
             return sorted(self.path.glob(f"{kind}.*"))
         except FileNotFoundError:  # no job runs
             return []
+
+
+def remove_abandoned() -> None:
+    """Remove the boards of killed jobs and places."""
+    with contextlib.suppress(OSError):
+        if _boards().lstat().st_uid != os.getuid():
+            return
+        for board in map(Board, _boards().iterdir()):
+            old = time.time() - board.path.stat().st_mtime > KEEP_EVENTS_S
+            opened = (board.path / "state").exists()
+            if board.state() is None and (old or (opened and not board.events())):
+                shutil.rmtree(board.path)
+
+
+def _boards() -> Path:
+    """Containers may share their memory folder without seeing each other's processes."""
+    memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else tempfile.gettempdir()
+    return Path(memory, f"rl_ft-storage-{os.getuid()}-{os.stat('/proc/self/ns/pid').st_ino}")
 
 
 def _exists(pid: int) -> bool:

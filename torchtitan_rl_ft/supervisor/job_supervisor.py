@@ -17,6 +17,7 @@ from torchtitan_rl_ft.liveness import phase_file
 from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.storage import pause
+from torchtitan_rl_ft.storage.errors import storage_failure
 from torchtitan_rl_ft.supervisor import fatal
 from torchtitan_rl_ft.supervisor.lifecycle import COMPLETE
 from torchtitan_rl_ft.supervisor.minimums import Minimums
@@ -108,9 +109,9 @@ class JobSupervisor:
     def _on_task_end(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            self.job.end(
-                JobOutcome(ExitCode.FAILED, f"supervisor: {type(error).__name__}: {error}")
-            )
+            passes = storage_failure(error) and pause.excuses_failure()
+            code = ExitCode.REQUEUE if passes else ExitCode.FAILED
+            self.job.end(JobOutcome(code, f"supervisor: {type(error).__name__}: {error}"))
 
     async def _inspect_roles(self) -> None:
         """Record what the roles have started and what it holds, so that all of it is cleaned up."""

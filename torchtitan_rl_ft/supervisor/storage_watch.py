@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import logging
+import os
 import sys
 import threading
 import time
@@ -64,9 +66,9 @@ class StorageWatch:
                     probe(self._folder.path)
                 return start()
             except Exception as e:
-                if self._started or not self._limit_s or not (why := storage_failure(e)):
+                if self._started or not self._limit_s or not (why := self._start_failure(e)):
                     raise
-                self._failure = f"{getattr(e, 'filename', None) or self._folder.path}: {why}"
+                self._failure = why
             if self._start_failed_s is None:
                 self._start_failed_s = time.monotonic()
                 _say(f"warning: {self._waits()}")
@@ -76,6 +78,17 @@ class StorageWatch:
                 notifier.set_outcome(ExitCode.REQUEUE, self._gives_up())
                 return ExitCode.REQUEUE
             time.sleep(min(PROBE_S + waited_s / 10, pause.MAX_RETRY_S))
+
+    def _start_failure(self, error: Exception) -> str:
+        """Empty unless waiting can help."""
+        folder = self._folder.path
+        if not (why := storage_failure(error)):
+            return ""
+        if not isinstance(error, OSError):  # a refusal, which may be about another file system
+            return self._probe()
+        if error.errno == errno.EROFS and not os.path.exists(folder):  # a wrong job.dump_folder
+            return ""
+        return f"{error.filename or folder}: {why}"
 
     def write_earlier_events(self) -> None:
         """Append the events that the run's previous job could not write. Raises OSError."""

@@ -24,7 +24,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Protocol
 
 from torchtitan_rl_ft.journal.messages import Donor
@@ -218,7 +218,8 @@ class Loop:
             self.watch.observe(work.step, work.batch.meta, metrics["logprob_diff/mean"])
         if self.dumps is not None:
             self.phases.enter("dump")
-            self.dumps.write(work.batch, record, outcome.logprobs, metrics)
+            write = partial(self.dumps.write, work.batch, record, outcome.logprobs, metrics)
+            self.ledger.link.ask(write)
 
         self.phases.enter("report")
         reply = None

@@ -314,7 +314,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
                 step_size=self._step_size,
                 optimizer_tensors=self.state.optimizer_tensors,
             )
-        if (template := config.rollout.save_debug_train_data) and self.link.is_leader:
+        if template := config.rollout.save_debug_train_data:
             dumps = TrainDumps(template, run.path, config.loss.ratio_cap, self.events, self._fence)
         state_check = self._build_state_check(ledger, window)
         attempt.before_sum = transport.after_write = state_check.verify

@@ -26,6 +26,7 @@ import numpy as np
 
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events.types import Verdict
+from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.fingerprints import COLUMNS, EXACT, GROSS, ROUNDED, Fingerprint
 from torchtitan_rl_ft.trainer.guards.plausibility import (
@@ -305,8 +306,8 @@ class Rerun:
         it must decide now. Collective over the group."""
         if quorum.participants > 1 or not self._has_peers:
             return 0.0
-        self._waiting_since_s = min(self._waiting_since_s, time.monotonic())
-        waited_s = self.link.ask(lambda: time.monotonic() - self._waiting_since_s)
+        self._waiting_since_s = min(self._waiting_since_s, pause.clock())
+        waited_s = self.link.ask(lambda: pause.clock() - self._waiting_since_s)
         return min(1.0 + waited_s / 2, 10.0) if waited_s < self._patience_s else 0.0
 
     def on_commit(self, quorum: Quorum) -> Case:

@@ -1,0 +1,101 @@
+"""Time limits and budgets during a pause, and its way to other ranks and nodes."""
+
+import asyncio
+import contextlib
+import threading
+import time
+
+import pytest
+from waiting import wait_for
+
+from torchtitan_rl_ft.chaos.plan import FaultInvalid, parse_action
+from torchtitan_rl_ft.events.log import EventList, EventLog
+from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.storage import pause
+from torchtitan_rl_ft.storage.board import Board, remove_abandoned
+from torchtitan_rl_ft.supervisor import storage_watch
+from torchtitan_rl_ft.supervisor.launchers import mirror
+from torchtitan_rl_ft.supervisor.restarts import Minimum, RestartLimits, RestartPolicy
+
+
+@pytest.fixture
+def board(tmp_path, monkeypatch):
+    """That of a paused job."""
+    with contextlib.closing(Board.of(tmp_path)) as board:
+        board.publish(board.open(str(tmp_path)).with_cause("full"))
+        monkeypatch.setattr(pause, "_view", pause._View(board))
+        monkeypatch.setattr(pause, "STATE_AGE_S", 0)
+        monkeypatch.setattr(pause, "AFTERMATH_S", 0)
+        yield board
+
+
+def resume(board):
+    board.publish(board.state().with_cause(""))
+
+
+def test_a_timeout_expires_only_after_the_pause(board):
+    async def main():
+        async with asyncio.timeout(0.01):
+            await asyncio.to_thread(time.sleep, 0.1)
+            resume(board)
+            await asyncio.Future()
+
+    with pytest.raises(TimeoutError):
+        pause.run(main())
+    assert not pause.cause()
+
+
+def test_no_budget_and_no_minimum_runs_out(board):
+    policy, parked = (RestartPolicy(RestartLimits(1, 600)) for _ in range(2))
+    parked.park("broken")
+    minimum = Minimum(1, 60)
+    minimum.expired([parked], now_s := time.monotonic())
+    assert not any(policy.failed(now_s).parked for _ in range(5))
+    board.publish(board.state().with_cause("")._replace(earlier_s=1000))
+    assert not minimum.timed_out(now_s + 1030) and minimum.timed_out(now_s + 1090)
+    assert [policy.failed(now_s).parked for _ in range(2)] == [False, True]
+
+
+def test_a_node_hears_of_the_pause_and_can_prolong_it(board, tmp_path):
+    run, live = RunFolder(tmp_path), RunFolder(tmp_path / "node")
+    events = EventLog(run.events, run="r", role="r", name="r")
+    place = mirror.PlaceMirror(mirror.RunMirror(run, events), "node-1")
+    with contextlib.closing(events), contextlib.closing(Board.of(live.path)) as there:
+        mirror.receive_notice(live, place.notice())
+        assert there.state().cause == "full"
+        with there.complaint("/checkpoint: full"):
+            place.receive(mirror.report(live, 0), 0.0)
+        assert board.complaints() == ["node-1:/checkpoint: full"]
+        place.close()
+        assert not board.complaints()
+
+
+def test_a_killed_job_pauses_nobody_and_its_board_is_removed(board):
+    remove_abandoned()
+    assert pause.cause()
+    board.publish(board.state()._replace(pid=2**30))
+    assert not pause.cause()
+    remove_abandoned()
+    assert not board.path.exists()
+
+
+def test_storage_that_blocks_is_an_outage(board, tmp_path, monkeypatch):
+    answers, events = threading.Event(), EventList()
+    monkeypatch.setattr(storage_watch, "probe", lambda _: answers.wait())
+    for name, seconds in {"STALL_S": 0.3, "PROBE_S": 0.01, "QUIET_S": 0.01}.items():
+        monkeypatch.setattr(storage_watch, name, seconds)
+    with storage_watch.StorageWatch(RunFolder(tmp_path), 600).watching(events):
+        cause = wait_for(pause.cause)
+        answers.set()
+        wait_for(lambda: not pause.cause())
+    assert "no answer" in cause
+    assert [e["verdict"] for e in events.events[:2]] == ["persistent_error", "cleared"]
+
+
+def test_the_syntax_of_a_broken_disk():
+    line = "break disk of rollout with EROFS for 3 s"
+    assert parse_action(line).action() == line
+    assert parse_action("break disk of trainer-0 for 3s").effect == "EIO"
+    for wrong in ("break disk of rollout", line.replace("EROFS", "EPERM")):
+        with pytest.raises(FaultInvalid):
+            parse_action(wrong)
