@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.commands import key_help
 from torchtitan_rl_ft.commands.arguments import ROLES, parse
+from torchtitan_rl_ft.config.derived.homes import is_new_copy
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.loading.toml_file import shipped
@@ -73,6 +74,7 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
             raise
         _say(f"error: the storage fails ({e}). Repair it, then start the job again")
         return ExitCode.REQUEUE
+    _finish_rollback(resolved.run_folder)
     on_ray = resolved.sections.cluster.on_ray
     if on_ray and args.role is not None and not is_supervised():
         raise ConfigError(
@@ -168,6 +170,7 @@ def _check(args: argparse.Namespace, overrides: list[Override]) -> int:
             nodes=args.nodes,
             extra_rules=[_chaos_problems],
         )
+        _finish_rollback(start.job.run_folder)
         check.main(start, _say, all_keys=args.all_keys)
     return ExitCode.DONE
 
@@ -202,7 +205,9 @@ def _status(args: argparse.Namespace, overrides: list[Override]) -> int:
 
     with _session_errors(), ignore_broken_pipe():
         try:
-            status.main_status(_target(args.target, overrides), args.json)
+            target = _target(args.target, overrides)
+            _finish_rollback(target.run_folder if target else None)
+            status.main_status(target, args.json)
         except (OSError, ConfigError) as e:
             if not (why := storage_failure(e)):
                 raise
@@ -258,6 +263,7 @@ def _report(args: argparse.Namespace, overrides: list[Override]) -> int:
         folder = _default_run_folder()
     if not folder.path.is_dir():
         raise ConfigError(f"{folder.path} is not a run folder: there is no such directory")
+    _finish_rollback(folder)
     if args.trace is not None:
         return report.main_trace(folder, args.trace, args.json)
     try:
@@ -272,6 +278,7 @@ def _export(args: argparse.Namespace, overrides: list[Override]) -> int:
     from torchtitan_rl_ft.export.checkpoint import export_checkpoint
     from torchtitan_rl_ft.export.writer import ExportError
 
+    _finish_rollback(RunFolder(args.run))
     try:
         step = export_checkpoint(
             args.run,
@@ -287,6 +294,22 @@ def _export(args: argparse.Namespace, overrides: list[Override]) -> int:
     return ExitCode.DONE
 
 
+def _rollback(args: argparse.Namespace, overrides: list[Override]) -> int:
+    from torchtitan_rl_ft.commands import rollback
+
+    into = None if args.into is None else RunFolder(args.into)
+    _finish_rollback(folder := RunFolder(args.run))
+    return rollback.main(folder, args.to_step, into, dry_run=args.dry_run, yes=args.yes)
+
+
+def _finish_rollback(folder: RunFolder | None) -> None:
+    """No command may see a run that is rolled back in part."""
+    if folder is not None and os.path.exists(folder.rollback):
+        from torchtitan_rl_ft.commands import rollback
+
+        rollback.finish_interrupted(folder)
+
+
 def _chaos(args: argparse.Namespace, overrides: list[Override]) -> int:
     from torchtitan_rl_ft.chaos import command
 
@@ -295,6 +318,8 @@ def _chaos(args: argparse.Namespace, overrides: list[Override]) -> int:
     try:
         if args.record:
             return command.main_record(args.run, local_path(args.lines[0]))
+        if is_new_copy(RunFolder(args.run)):
+            raise ConfigError(f"no job is running in {args.run}, which is a copy of another run")
         return command.main_inject(args.run, args.lines)
     except (OSError, ValueError) as e:
         _say(f"error: {args.run}: {e}")
@@ -371,6 +396,7 @@ _COMMANDS = {
     "nodes": _nodes,
     "stop": _stop,
     "export": _export,
+    "rollback": _rollback,
     "chaos": _chaos,
 }
 _WITHOUT_KEYS = {
@@ -378,6 +404,7 @@ _WITHOUT_KEYS = {
     "scale": "use --replica-groups and --engines",
     "nodes": "it uses the configuration of RUN",
     "export": "it uses the configuration of RUN",
+    "rollback": "give them to the `torchtitan run` that continues",
     "chaos": "it uses the configuration of RUN",
 }
 

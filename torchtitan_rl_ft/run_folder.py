@@ -5,6 +5,7 @@ Layout (`job.dump_folder` is the run folder itself):
     config.resolved.json   every value and where it came from
     cluster.json           the nodes on which the roles started (planning/cluster_plan.py)
     exit.json              why the last job that stopped early did so (journal/exits.py)
+    rollback.json          a rollback that is decided but not finished (job/rollback/applying.py)
     events.jsonl           one line per state change (see events/log.py)
     metrics.jsonl          one object per committed step
     journal/               ledger and sealed batches (SQLite, WAL)
@@ -137,6 +138,10 @@ class RunFolder:
     def control(self) -> Path:
         """Holds the URL at which the running supervisor takes `torchtitan scale`."""
         return self.path / ".control"
+
+    @property
+    def rollback(self) -> Path:
+        return self.path / "rollback.json"
 
     @property
     def events(self) -> Path:

@@ -36,8 +36,8 @@ def train(journal, filtered=lambda q: q % 3 == 0, ahead=0):
     return [group.prompt["q"] for group in groups]
 
 
-def go_back(journal, step):
-    discarded = journal.discard_after(step, reason="test", member="test")
+def go_back(journal, step, stopped=False):
+    discarded = journal.discard_after(step, reason="test", member="test", stopped=stopped)
     audit, counts = journal.audit(), journal.counts()
     assert audit.problems == []
     assert counts == {**audit.counts, "issued": counts["issued"], "dropped": audit.dropped}
@@ -48,7 +48,6 @@ def go_back(journal, step):
 @pytest.mark.parametrize("seed", range(6))
 def test_every_step_gets_the_same_prompts_however_often_the_run_goes_back(journal, seed):
     rng = random.Random(seed)
-    journal.keep_position(0)
     for _ in range(40):
         step = journal.tip.step + 1
         assert train(journal, ahead=seed % 3) == [3 * step - 2, 3 * step - 1]
@@ -58,19 +57,21 @@ def test_every_step_gets_the_same_prompts_however_often_the_run_goes_back(journa
         journal.sweeper.wait()
         if rng.random() < 0.2:
             steps = [*range(0, step, 4), *range(journal.freed_through, step + 1)]
-            go_back(journal, target := rng.choice(steps))
+            target = rng.choice(steps)
+            go_back(journal, target, target < journal.freed_through or rng.random() < 0.5)
             assert (journal.tip.step, journal.sealed_ahead) == (target, 0)
     assert journal.audit().ok
 
 
-@pytest.mark.parametrize("freed", [0, 2, 4])
-def test_prompts_that_a_broken_reward_filtered_come_back(journal, freed):
+@pytest.mark.parametrize(("freed", "stopped"), [(0, False), (2, False), (0, True), (4, True)])
+def test_prompts_that_a_broken_reward_filtered_come_back(journal, freed, stopped):
     for step in range(1, 7):
         train(journal)
         journal.keep_position(step)
     journal.free_through(freed)
     journal.sweeper.wait()
-    go_back(journal, 2)
+    go_back(journal, 2, stopped)
+    assert journal.cursor() == (6 if stopped else 18)
     assert [train(journal, lambda q: False) for _ in range(2)] == [[6, 7], [8, 9]]
     assert journal.counts()["dropped"] == {"filter: no signal": 2}
     assert train(journal) == [10, 11]
@@ -106,5 +107,5 @@ def test_a_step_that_is_freed_or_not_sealed_is_refused(journal, step):
         train(journal)
     journal.free_through(2)
     with pytest.raises(JournalStateError, match="cannot go back"):
-        go_back(journal, step)
+        go_back(journal, step, stopped=True)
     assert journal.tip.step == 3

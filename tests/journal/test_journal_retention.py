@@ -20,7 +20,7 @@ from torchtitan_rl_ft.journal.checkpoints import (
     write_marker,
 )
 from torchtitan_rl_ft.journal.ledger import Ledger
-from torchtitan_rl_ft.journal.protocol import SAVE
+from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE
 from torchtitan_rl_ft.journal.records import GENESIS
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.version import Version
@@ -37,7 +37,7 @@ class Run:
         self.dead: set[str] = set()
         self.ledger = self.open()
 
-    def open(self) -> Ledger:
+    def open(self, lasting_interval: int = 0) -> Ledger:
         return make_ledger(
             self.journal,
             self.path,
@@ -45,6 +45,7 @@ class Run:
             why_incomplete=checker(self.path),
             find_checkpoints=finder(self.path / "checkpoint"),
             keep_checkpoints=self.keep,
+            lasting_interval=lasting_interval,
             gone=lambda m: m.uuid in self.dead,
         )
 
@@ -210,3 +211,24 @@ def test_a_moved_run_folder_resumes(tmp_path):
         answer = run.ledger.attach(member("b"))
     assert answer.checkpoint is not None
     assert answer.checkpoint.step == 2 and str(tmp_path / "new") in answer.checkpoint.path
+
+
+def test_lasting_checkpoints_stay_without_their_batches(tmp_path):
+    with Journal.open(tmp_path / "journal", events=EventList()) as journal:
+        run = Run(tmp_path, journal)
+        run.ledger = run.open(lasting_interval=4)
+        saves = [2, 4, 6, 9, 10, 12, 14, 16]  # that of step 8 has failed
+        for i, step in enumerate(saves):
+            if step == 12:  # a job without the key
+                run.ledger = run.open()
+            run.commit(step - journal.tip.step)
+            run.save(step)
+            assert journal.freed_through == saves[max(0, i - 1)]
+        assert sorted(f.step for f in finder(tmp_path / "checkpoint")()) == [4, 9, 14, 16]
+
+        journal.discard_after(9, reason="test", member="test", stopped=True)
+        assert journal.cursor() == 18 and journal.audit().ok
+        ledger = run.open()
+        assert ledger.attach(A).checkpoint.step == 9
+        # The batch of step 9 is gone, so the trainer must not be sent for it.
+        assert ledger.next_now(9, A.uuid, journal.tip.history_id).duties == (PUBLISH,)

@@ -272,6 +272,23 @@ def _run_commands(commands: Any) -> None:
     )
     stop.add_argument("target", nargs="?", metavar="TARGET", type=local_path, help=target)
 
+    rollback = _command(
+        commands,
+        "rollback",
+        "take a stopped run back to an earlier step",
+        "Take the weights, optimizer, schedule and data position of RUN back to step N. What "
+        "belongs to later steps is listed and discarded, and the next job generates their samples "
+        "afresh. On a terminal, it asks first.",
+        keys=False,
+    )
+    rollback.add_argument("run", metavar="RUN", type=local_path, help="a run folder")
+    text = "the last step to keep; 0 is the initial model"
+    rollback.add_argument("--to-step", type=int, metavar="N", required=True, help=text)
+    text = "write the result to this new run folder, and leave RUN as it is"
+    rollback.add_argument("--into", metavar="NEW", type=local_path, help=text)
+    rollback.add_argument("--dry-run", action="store_true", help="only check the step and list")
+    rollback.add_argument("-y", "--yes", action="store_true", help="do not ask")
+
 
 def _result_commands(commands: Any) -> None:
     report = _command(

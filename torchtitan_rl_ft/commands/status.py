@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from torchtitan_rl_ft.commands.target import CommandTarget
+from torchtitan_rl_ft.config.derived.homes import is_new_copy
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.records import EngineRecords
@@ -201,7 +202,7 @@ def _roles(folder: RunFolder) -> list[dict[str, Any]]:
     return [
         {"name": r.name, "pid": r.pid, "alive": alive(r), "attempt": r.attempt, "url": r.url}
         | ({} if r.host == socket.gethostname() else {"host": r.host})
-        for r in folder.roles()
+        for r in ([] if is_new_copy(folder) else folder.roles())
     ]
 
 

@@ -8,6 +8,7 @@ import time
 from urllib.parse import urlsplit
 
 from torchtitan_rl_ft.commands.target import CommandTarget
+from torchtitan_rl_ft.config.derived.homes import is_new_copy
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
@@ -91,7 +92,8 @@ def _supervisor(target: CommandTarget) -> ProcessId | None:
         )
     if owner is not None and owner.alive():
         return owner.id
-    role = target.run_folder.role(SUPERVISOR) if target.run_folder is not None else None
+    folder = target.run_folder
+    role = None if folder is None or is_new_copy(folder) else folder.role(SUPERVISOR)
     if role is None:
         return None
     here = HostProcess(role.pid, role.start_time, role.host)

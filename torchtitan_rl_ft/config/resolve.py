@@ -12,6 +12,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
+from torchtitan_rl_ft.config.derived.homes import Home, former_homes, on_its_own
 from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading import limit_order
@@ -145,7 +148,7 @@ class Resolved:
         """The same job with values from the command line on top."""
         draft = self._draft()
         draft.put_overrides(overrides)
-        return draft.finish()
+        return on_its_own(draft.finish())
 
     def with_layout(self, values: Mapping[str, Any]) -> Resolved:
         """The same job with the planner's `values`, by "section.key", and what follows from them.
@@ -186,10 +189,12 @@ class Resolved:
     def _draft(self) -> _Draft:
         return _Draft(copy.deepcopy(self.values), dict(self.origins))
 
-    def write(self, folder: RunFolder | None = None) -> Path:
-        """Write `config.resolved.json` into the run folder and return its path."""
+    def write(self, folder: RunFolder | None = None, former: Sequence[Home] = ()) -> Path:
+        """Write `config.resolved.json` into the run folder and return its path. `former` is for
+        a folder that cannot know the earlier homes of its run."""
         path = (folder or self.run_folder).resolved_config
-        data = {"values": self.values, "origins": self.origins}
+        homes = [*(former or former_homes(self.run_folder)), Home.of(self)]
+        data = {"values": self.values, "origins": self.origins, "homes": msgspec.to_builtins(homes)}
         write_atomic(path, json.dumps(data, indent=1, allow_nan=False).encode() + b"\n")
         return path
 
@@ -219,7 +224,7 @@ class Resolved:
             raise ConfigError(f"{path}: {next(iter(wrong.values()))}")
         checked["job"]["dump_folder"] = str(path.resolve().parent)
         known = {key.path: origins.get(key.path, DEFAULT) for key in load_schema().all_keys()}
-        job = cls(checked, known, tuple(wrong))
+        job = on_its_own(cls(checked, known, tuple(wrong)))
         if _CLIP_AGAINST not in origins and job.can_clip_against_engine:
             return job.with_choice(_CLIP_AGAINST, "engine", _KEPT_LOSS)
         return job
@@ -272,7 +277,7 @@ def resolve_overrides(
         anchor_models(draft.values, Path.cwd())
     else:  # on Ray, `Resolved.on_nodes` does this
         draft.put_gpu_defaults()
-    return _with_loss_of_run(draft.finish())
+    return _with_loss_of_run(on_its_own(draft.finish()))
 
 
 def _with_loss_of_run(job: Resolved) -> Resolved:

@@ -24,15 +24,18 @@ class Curve:
 
     def add(self, step: int, value: float) -> None:
         """Adding a step again removes it and all later steps."""
+        self.discard_after(step - 1)
         points = self._points
-        while points and points[-1][0] >= step:
-            points.pop()
         _, total, count = points.pop() if points and points[-1][2] < self._stride else (0, 0.0, 0)
         points.append((step, total + value, count + 1))
         if len(points) > self._max_points:
             self._stride *= 2
             pairs = (points[i : i + 2] for i in range(0, len(points), 2))
             self._points = [(p[-1][0], sum(x[1] for x in p), sum(x[2] for x in p)) for p in pairs]
+
+    def discard_after(self, step: int) -> None:
+        while self._points and self._points[-1][0] > step:
+            self._points.pop()
 
     @property
     def points(self) -> list[tuple[int, float]]:

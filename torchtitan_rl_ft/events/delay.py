@@ -78,6 +78,8 @@ class Delay:
                 self._commit(event)
             case ev.Checkpoint() | ev.Eval():
                 self._extras.add(event.kind)
+            case ev.Discard(phase=ev.ROLLBACK):  # no fault makes the run train those steps again
+                self._highest_step = min(self._highest_step, event.step)
             case ev.Supersede():  # the steps may be those of an earlier run segment
                 self._highest_step = max(self._highest_step, event.from_step)
             case ev.Issue() | ev.Quorum() | ev.Begin() if self._startup_end_s is None:

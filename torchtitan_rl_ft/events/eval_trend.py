@@ -35,10 +35,18 @@ class SetTrend:
         self._name, self._count = name, 0
         self._bests: deque[HeldOutScore] = deque(maxlen=MAX_BESTS)  # earlier ones are for rewinds
 
+    def discard_after(self, step: int) -> None:
+        self._forget_bests_after(step)
+        if self.fall is not None and self.fall.now.step > step:
+            self.fall = None
+
+    def _forget_bests_after(self, step: int) -> None:
+        while self._bests and self._bests[-1].step > step:
+            self._bests.pop()
+
     def add(self, now: HeldOutScore) -> Fall | None:
         """Returns the fall that begins with this score. It replaces those from its step on."""
-        while self._bests and self._bests[-1].step >= now.step:
-            self._bests.pop()
+        self._forget_bests_after(now.step - 1)
         if not self._bests or now.reward > self._bests[-1].reward:
             self._bests.append(now)
         best = self._bests[-1]
@@ -70,6 +78,10 @@ class EvalTrend:
     @property
     def fallen(self) -> bool:
         return any(trend.fall for trend in self._sets.values())
+
+    def discard_after(self, step: int) -> None:
+        for trend in self._sets.values():
+            trend.discard_after(step)
 
     def add(self, event: ev.Eval) -> None:
         if event.series != self._series:

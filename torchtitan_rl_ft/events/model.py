@@ -133,6 +133,7 @@ class RunModel:
         self.first_event = first
         self.groups, self.engines = self.job.groups, self.job.engines
         self.outcome: str | None = None
+        self.rollback: str | None = None  # what has undone steps since the job ended
         self.progress_mono_s: float | None = None
         self.commits = self.batches_sealed = 0
         self.dumped, self._pace = StepSet(), Pace()
@@ -244,6 +245,8 @@ class RunModel:
                 self.commits += 1
             case ev.Supersede():
                 self.step, self.sealed_step = event.to_step, max(self.sealed_step, event.to_step)
+            case ev.Discard():
+                self._discard(event)
             case ev.Checkpoint():
                 self.checkpoint_step = event.step
             case ev.Publish(version=int()):
@@ -254,6 +257,23 @@ class RunModel:
                 self.groups = event.count
             case ev.Scale():
                 self.engines = event.count
+
+    def _discard(self, event: ev.Discard) -> None:
+        step = self.sealed_step = event.step
+        self.step = min(self.step, step)
+        self.dumped.discard_after(step)
+        self.eval_trend.discard_after(step)
+        for curve in (*self.curves.values(), self.eval_curve, *self.set_curves.values()):
+            curve.discard_after(step)
+        for segment in self.segments:
+            segment.evaluations = [e for e in segment.evaluations if e.step <= step]
+            segment.dumps = {n: dump for n, dump in segment.dumps.items() if n <= step}
+        if event.phase == ev.ROLLBACK:  # the rows that it has left are read again
+            saved = event.checkpoint_step
+            self.checkpoint_step = saved if saved and isinstance(saved, int) else None
+            self.step, self.published = step, None
+            self.metrics, self.rewards, self.vitals = {}, Rewards(), Vitals()
+            self.outcome = self.rollback = str(event.cause)
 
     def _remember(self, event: ev.TypedEvent) -> None:
         match event:

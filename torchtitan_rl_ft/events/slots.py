@@ -198,6 +198,10 @@ class Slots:
                 for generation in self._sealed.pop(event.step, []):
                     generation.kept = True
                     self._trained.setdefault(event.step, []).append(generation)
+            case ev.Discard(phase=None):
+                later = [self._sealed.pop(n) for n in list(self._sealed) if n > event.step]
+                self.lost += [work for each in (*later, *self._unsealed.values()) for work in each]
+                self._unsealed.clear()
             case ev.Supersede():
                 self._supersede(event.to_step)
             case ev.Exit(subject="rollout"):  # the groups in flight are generated again

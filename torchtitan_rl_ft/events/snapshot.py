@@ -62,8 +62,20 @@ def save(folder: RunFolder, model: RunModel, position: Position) -> None:
 
 def load(folder: RunFolder, like: RunModel, after: int) -> tuple[RunModel, Position] | None:
     """The stored model of the same sort as `like`, if it has read past the offset `after`."""
+    return _load(folder, _path(folder, like), after)
+
+
+def forget_metrics(folder: RunFolder) -> None:
+    """Make the stored models read all metrics again, so that they outlast a change of that file.
+    Raises OSError."""
+    for path in list(folder.path.glob("snapshots/[!.]*")):
+        if found := _load(folder, path, after=0):
+            save(folder, found[0], found[1]._replace(metrics=0))
+
+
+def _load(folder: RunFolder, path: Path, after: int) -> tuple[RunModel, Position] | None:
     try:
-        with open(_path(folder, like), "rb") as f:
+        with open(path, "rb") as f:
             mark, *numbers = f.readline().split()
             position = Position(*map(int, numbers))
             if position.events <= after or mark != _mark(folder, position):

@@ -462,12 +462,17 @@ class Supersede(TypedEvent, frozen=True):
     to_step: int = 0
 
 
+ROLLBACK = "rollback"
+
+
 class Discard(TypedEvent, frozen=True):
     """All samples after the batch of `step` were discarded, and their prompts are generated again.
-    The phase is "rollback" if the command of that name did it, between two jobs."""
+    The phase is ROLLBACK if the command of that name did it, between two jobs."""
 
     step: int = 0
     batches: Info[int] = None
+    checkpoint_step: Info[int] = None  # from which a rolled back run continues; 0: none
+    at_wall_s: Info[float] = None  # a rollback's own clocks are those of the event before it
 
 
 class Anomaly(TypedEvent, frozen=True):

@@ -19,6 +19,7 @@ import numpy as np
 
 from torchtitan_rl_ft.config.derived.converted_model import job_conversion
 from torchtitan_rl_ft.config.derived.debug_mode import journaling
+from torchtitan_rl_ft.config.derived.homes import CHECKPOINTS, former_homes
 from torchtitan_rl_ft.config.derived.model_folder import KEY as MODEL_KEY
 from torchtitan_rl_ft.config.derived.model_folder import model_errors, model_folder
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -204,6 +205,7 @@ class Resume:
     def _checkpoint_problems(self, model: Path) -> Iterator[str]:
         job = self._job
         if self._checkpoint is None:
+            yield from self._left_behind()
             yield from self._refuse(
                 "the journal continues from the run's initial weights", INITIAL_LOAD
             )
@@ -222,6 +224,17 @@ class Resume:
         ):
             yield from self._refuse(
                 f"checkpoint {path} has no outer momentum", SELECTS_OUTER_OPTIMIZER
+            )
+
+    def _left_behind(self) -> Iterator[str]:
+        """A copy of a run lacks the checkpoints that were outside its folder."""
+        run = self._job.run_folder
+        copied = [home for home in former_homes(run) if home.copied]
+        for home in copied[-1:] if self._journal.needs_checkpoint() else ():
+            yield (
+                f"{run.path} is a copy of {home.folder} without its checkpoints: copy "
+                f"{home.outputs.get(CHECKPOINTS)} to {run.path / self._job.get(CHECKPOINTS)}, or "
+                "make the copy with `torchtitan rollback --into`"
             )
 
     def _batch_problems(self) -> Iterator[str]:

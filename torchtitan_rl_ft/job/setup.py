@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from torchtitan_rl_ft import files
-from torchtitan_rl_ft.config.derived import start_state
+from torchtitan_rl_ft.config.derived import homes, start_state
 from torchtitan_rl_ft.config.derived.converted_model import job_conversion
 from torchtitan_rl_ft.config.derived.model_folder import (
     converted_folder,
@@ -37,6 +37,7 @@ from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.planning.threads import thread_env
 from torchtitan_rl_ft.rollout.evaluation.series import close_unlisted_series
 from torchtitan_rl_ft.run_folder import RUN_ENV, SECRET_ENV, STANDBY_ENV, RunFolder
+from torchtitan_rl_ft.serving.policy.versions import VersionsCorrupt, VersionStore
 from torchtitan_rl_ft.session_folder import ServingAt, SessionUnreadable
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 from torchtitan_rl_ft.weights.initial import check_tied_head
@@ -136,6 +137,8 @@ def _say(line: str) -> None:
 
 def decide_start(resolved: Resolved, *, session_lost: bool = False) -> start_state.JobStart:
     """Raises ConfigError if the state of the folder or session forbids a start."""
+    if os.path.exists(resolved.run_folder.rollback):
+        raise ConfigError(f"a rollback of {resolved.run_folder.path} is unfinished: try again")
     try:
         found = start_state.observe(resolved)
     except SessionUnreadable as e:
@@ -176,6 +179,7 @@ def prepare(
         raise ConfigError(problem)
     warnings.add(*mount_warnings(folder.path, resolved.sections.recovery.auto_continue_train))
     start = decide_start(resolved)
+    _leave_former_homes(folder)
     if start is start_state.JobStart.REATTACH:
         session.take_over()
         refuse_stranger(folder, session.serving)
@@ -201,6 +205,7 @@ def join(resolved: Resolved) -> Resolved:
     Returns the configuration with that transport. Raises ConfigError, OSError.
     """
     folder = resolved.run_folder
+    _leave_former_homes(folder)
     running = any(role.alive() for role in folder.roles())
     resumes = not running and start_state.holds_run(resolved)
     # The choice of the transport depends on the model's size.
@@ -219,6 +224,16 @@ def join(resolved: Resolved) -> Resolved:
         _compare_with_record(resolved)
     folder.secret(create=True)
     return resolved
+
+
+def _leave_former_homes(folder: RunFolder) -> None:
+    """A run that was copied or moved names the weights and the processes of another folder."""
+    if homes.is_new_copy(folder):
+        for name in ("roles", "phases", "leases", "serving", "chaos", "device_claims"):
+            shutil.rmtree(folder.path / name, ignore_errors=True)
+    for home in homes.former_homes(folder):
+        with suppress(VersionsCorrupt):  # serving reports it
+            VersionStore(folder.weights).relocate(RunFolder(home.folder).weights)
 
 
 def _record(resolved: Resolved, warnings: StartWarnings) -> None:

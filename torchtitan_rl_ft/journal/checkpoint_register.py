@@ -21,9 +21,12 @@ class CheckpointRegister:
         flaw: Callable[[CheckpointRef], str | None],
         find: Callable[[], Sequence[CheckpointFolder]],
         keep: int,
+        lasting_interval: int = 0,
     ) -> None:
         """`flaw` says why a checkpoint cannot be loaded, and `find` lists the folders. The newest
-        `keep` complete checkpoints are kept; 0 keeps all."""
+        `keep` complete checkpoints are kept; 0 keeps all. So is the first one from each
+        multiple of `lasting_interval` steps on, but without its later batches."""
+        self._lasting_interval = lasting_interval
         self._journal, self._flaw, self._find, self._keep = journal, flaw, find, keep
         self._unusable: dict[str, str] = {}  # path -> reason
 
@@ -77,7 +80,8 @@ class CheckpointRegister:
         """Paths of the folders that can be removed; none until `keep` checkpoints are complete.
 
         The newest `keep` complete checkpoints of this history stay, and so does any folder that is
-        newer than them or still being written. Older, incomplete and superseded ones go.
+        newer than them or still being written. Older ones go unless they are lasting, and so do
+        incomplete and superseded ones.
         """
         if not self._keep:
             return []
@@ -86,20 +90,45 @@ class CheckpointRegister:
         steps = sorted({f.step for f in complete})[-self._keep :]
         if len(steps) < self._keep:
             return []
-        kept = {f.name for f in complete if f.step in steps}
+        lasting = self._lasting({f.step for f in complete})
+        kept = {f.name for f in complete if f.step in steps or f.step in lasting}
         written = tuple(folder_name(v.step, v.history_id) for v in being_saved)
         older = (f for f in folders if f.step <= steps[-1])
         return [f.path for f in older if f.name not in kept and not f.name.startswith(written)]
 
     def free_covered(self, removable: Sequence[str] = ()) -> None:
         """Free the batches up to the oldest complete checkpoint of this history that is not
-        `removable`. A newer checkpoint may turn out to be damaged, so its batches stay."""
+        `removable` or only lasting. A newer one may turn out to be damaged, so its batches stay."""
         removed = {Path(path).name for path in removable}
         for checkpoint in reversed(self._journal.checkpoints):
             stays = Path(checkpoint.path).name not in removed
             if stays and self._journal.on_chain(checkpoint.version) and self._complete(checkpoint):
+                if self._only_lasting(checkpoint.step):
+                    continue
                 self._journal.free_through(checkpoint.step)
                 return
+
+    def _lasting(self, steps: Collection[int]) -> set[int]:
+        """Which of these saved steps stay for a rollback. The journal remembers them, so a job with
+        another interval removes none."""
+        interval, first = self._lasting_interval, {}
+        for step in sorted(steps) if interval else ():
+            if step >= interval:
+                first.setdefault(step // interval, step)
+        for step in () if self._journal.in_memory else first.values():
+            self._journal.keep_position(step)
+        return {*first.values(), *filter(self._journal.keeps_position, steps)}
+
+    def _only_lasting(self, step: int) -> bool:
+        journal = self._journal
+        if not self._keep:
+            return False
+        if step < journal.freed_through:
+            return True
+        if not (journal.keeps_position(step) or (journal.in_memory and self._lasting_interval)):
+            return False
+        newer = (c for c in journal.checkpoints if c.step > step and journal.on_chain(c.version))
+        return len({c.step for c in newer if self._complete(c)}) >= self._keep
 
     def _complete(self, checkpoint: CheckpointRef) -> bool:
         return self.why_incomplete(checkpoint) is None

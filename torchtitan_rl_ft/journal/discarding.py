@@ -6,6 +6,7 @@ The functions run in the caller's transaction.
 
 from __future__ import annotations
 
+import json
 import sqlite3
 from collections.abc import Iterable
 
@@ -17,8 +18,14 @@ from torchtitan_rl_ft.journal.partials import forget
 REISSUED = "+"
 """Ends the key of a group that repeats the prompt of a dropped one."""
 
+DRAWN, POSITION = "drawn:", "position:"
+"""With a batch id, keys of the table `meta`. The first has what had been drawn when the batch was
+sealed, until it is freed. The second has a `Position` that is kept for longer."""
+
+_NO_LIMIT = 2**62
+_SUCCESSOR = f"key = coalesce(g.key, g.id) || '{REISSUED}' AND id <= :last"
 _LATER = f"""
-SELECT id FROM groups g WHERE (
+SELECT id FROM groups g WHERE id <= :last AND (
     batch_id > :batch OR batch_id IS NULL AND (
         state != 'dropped'
         OR id > coalesce(
@@ -26,16 +33,16 @@ SELECT id FROM groups g WHERE (
             (SELECT max(id) FROM finished_groups WHERE batch_id = :batch), 0)
         OR changed_wall_s > (SELECT sealed_wall_s FROM batches WHERE id = :batch)
     )
-) AND NOT EXISTS (SELECT 1 FROM groups WHERE key = coalesce(g.key, g.id) || '{REISSUED}')
-AND NOT EXISTS (SELECT 1 FROM finished_groups WHERE key = coalesce(g.key, g.id) || '{REISSUED}')
+) AND NOT EXISTS (SELECT 1 FROM groups WHERE {_SUCCESSOR})
+AND NOT EXISTS (SELECT 1 FROM finished_groups WHERE {_SUCCESSOR})
 ORDER BY id
 """
 
 
-def later_groups(db: sqlite3.Connection, batch_id: int) -> list[int]:
+def later_groups(db: sqlite3.Connection, batch_id: int, last: int = _NO_LIMIT) -> list[int]:
     """The groups whose fate was decided after this batch was sealed, or is open. A group whose
-    prompt has moved to a new group is left out."""
-    return [group_id for (group_id,) in db.execute(_LATER, {"batch": batch_id})]
+    prompt has moved to a new group is left out. Groups after `last` are ignored."""
+    return [group_id for (group_id,) in db.execute(_LATER, {"batch": batch_id, "last": last})]
 
 
 def make_pending(db: sqlite3.Connection, group_ids: Iterable[int], now_wall_s: float) -> None:
@@ -51,6 +58,25 @@ def make_pending(db: sqlite3.Connection, group_ids: Iterable[int], now_wall_s: f
         )
 
 
+def mark_drawn(db: sqlite3.Connection, batch_id: int) -> None:
+    """Note how far the data source has got. A source without a state cannot go back."""
+    if (drawn := _drawn(db))[0] not in (None, "null"):
+        db.execute("INSERT INTO meta VALUES (?, ?)", (f"{DRAWN}{batch_id}", json.dumps(drawn)))
+
+
+def keep_marks(db: sqlite3.Connection, kind: str, first: int = 0, last: int = _NO_LIMIT) -> None:
+    """Remove the keys of one kind, except for the batches from `first` to `last`."""
+    db.execute(
+        "DELETE FROM meta WHERE key GLOB ? AND replace(key, ?, '') + 0 NOT BETWEEN ? AND ?",
+        (f"{kind}*", kind, first, last),
+    )
+
+
+def _drawn(db: sqlite3.Connection) -> tuple[str | None, int]:
+    query = "SELECT (SELECT cursor FROM source), coalesce(max(id), 0) FROM groups"
+    return db.execute(query).fetchone()
+
+
 class Position(msgspec.Struct):
     """The data position after a step. It outlasts the prompts of the steps that follow."""
 
@@ -63,10 +89,17 @@ class Position(msgspec.Struct):
 
     @classmethod
     def after(cls, db: sqlite3.Connection, batch_id: int) -> Position:
-        query = "SELECT (SELECT cursor FROM source), coalesce(max(id), 0) FROM groups"
-        cursor, last_group = db.execute(query).fetchone()
+        if not batch_id:
+            return cls(None, 0, [])
+        query = "SELECT value FROM meta WHERE key = ?"
+        if kept := db.execute(query, (f"{POSITION}{batch_id}",)).fetchone():
+            return msgspec.json.decode(kept[0], type=cls)
+        mark = db.execute(query, (f"{DRAWN}{batch_id}",)).fetchone()
+        cursor, last_group = json.loads(mark[0]) if mark else _drawn(db)
         query = "SELECT id, key, prompt FROM groups WHERE id = ?"
-        groups = [db.execute(query, (i,)).fetchone() for i in later_groups(db, batch_id)]
+        groups = [
+            db.execute(query, (i,)).fetchone() for i in later_groups(db, batch_id, last_group)
+        ]
         return cls(cursor, last_group, groups)
 
     def restore(self, db: sqlite3.Connection, now_wall_s: float) -> list[int]:

@@ -36,6 +36,7 @@ class Commit:
     adopted: bool
     metrics: dict[str, Any] | None
     superseded: bool
+    discarded: bool = False  # its batch will not be trained again
 
 
 class History(Registry):
@@ -243,7 +244,8 @@ class History(Registry):
         """The commits with a higher id, superseded ones included, oldest first."""
         rows = self._db.all(
             "SELECT id, step, batch_id, digest, prev_token, token, participants, quorum_id,"
-            " shares, reporter, adopted, metrics, superseded_by FROM commits WHERE id > ?"
+            " shares, reporter, adopted, metrics, superseded_by,"
+            " (SELECT state FROM batches b WHERE b.id = batch_id) FROM commits WHERE id > ?"
             " ORDER BY id LIMIT ?",
             commit_id,
             limit,
@@ -256,6 +258,7 @@ class History(Registry):
                 bool(row[10]),
                 None if row[11] is None else json.loads(row[11]),
                 row[12] is not None,
+                row[13] == "dropped",
             )
             for row in rows
         ]

@@ -77,6 +77,7 @@ class Ledger:
         why_incomplete: Callable[[CheckpointRef], str | None],
         find_checkpoints: Callable[[], Sequence[CheckpointFolder]] = tuple,
         keep_checkpoints: int = 0,
+        lasting_interval: int = 0,
         last_step: int | None = None,
         max_numeric_refusals: int = 3,
         at_numeric_limit: Literal["drop", "stop"] = "stop",
@@ -93,7 +94,8 @@ class Ledger:
         gone: Callable[[Member], bool] = process_gone,
     ) -> None:
         """`why_incomplete` and `find_checkpoints` inspect the checkpoint folders (checkpoints.py).
-        The newest `keep_checkpoints` are kept; 0 keeps all. No step after `last_step` begins. Set
+        The newest `keep_checkpoints` are kept; 0 keeps all. One in every `lasting_interval` steps
+        stays for good. No step after `last_step` begins. Set
         `publishes` to False if nothing serves policies. `exits` decides when the job stops early.
         With `copies`, groups that do not publish a commit write it for their own nodes' engines.
         A quorum waits `join_timeout_s` for a group that has been given its batch.
@@ -102,7 +104,11 @@ class Ledger:
         self._events, self._mono_s = events, mono_s
         self._last_step = last_step
         self._checkpoints = CheckpointRegister(
-            journal, flaw=why_incomplete, find=find_checkpoints, keep=keep_checkpoints
+            journal,
+            flaw=why_incomplete,
+            find=find_checkpoints,
+            keep=keep_checkpoints,
+            lasting_interval=lasting_interval,
         )
         self._checkpoints.begin_after_newest()
         self._max_numeric_refusals = max_numeric_refusals
@@ -313,6 +319,8 @@ class Ledger:
         if self._members.set_busy(uuid, False):
             self._notify()
         self._exits.ends_step(uuid)
+        if Version(step, history_id) == self.journal.tip:  # a rollback may have freed its batch
+            self._members.advances(uuid, self.journal.tip)
         self._joiners.asks(uuid)
         self.replicas.waits(uuid, Version(step, history_id))
         self._attendance.waits(uuid)

@@ -67,9 +67,14 @@ class Members:
             busy = phase in ("publish", "checkpoint")
             self._entries[member.uuid] = _Entry(member, self.clock(), version, phase, busy)
             return
-        if version.step > entry.state.step:
-            entry.state = version
+        self.advances(member.uuid, version)
         entry.seen_mono_s, entry.phase = self.clock(), phase
+
+    def advances(self, uuid: str, version: Version) -> None:
+        """Note that a member holds a later step than it has reported, as after a restore."""
+        entry = self._entries.get(uuid)
+        if entry is not None and entry.state is not None and version.step > entry.state.step:
+            entry.state = version
 
     def set_busy(self, uuid: str, busy: bool) -> bool:
         """A member is busy from the start of a publish, save, restore or heal until it asks for its

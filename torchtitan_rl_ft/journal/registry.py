@@ -42,6 +42,15 @@ class Registry(Tables):
             if added:
                 self._checkpoints = self._load_checkpoints()
 
+    def move_checkpoints(self, new_path: Callable[[str], str]) -> None:
+        """Change the recorded paths, for a run that was copied or moved."""
+        rows = self._db.all("SELECT path, id FROM checkpoints")
+        if moved := [(new, row) for old, row in rows if (new := new_path(old)) != old]:
+            with self._change():
+                with self._db.write() as db:
+                    db.executemany("UPDATE OR REPLACE checkpoints SET path = ? WHERE id = ?", moved)
+                self._checkpoints = self._load_checkpoints()
+
     @property
     def checkpoints(self) -> Sequence[CheckpointRef]:
         """The recorded checkpoints, newest first; their files may be gone. Read-only."""

@@ -41,9 +41,10 @@ class Rows:
 
 
 @contextlib.contextmanager
-def snapshot(folder: Path, *, thorough: bool = True) -> Generator[Rows]:
+def snapshot(folder: Path, *, thorough: bool = True, stopped: bool = False) -> Generator[Rows]:
     """A read-only query function on a consistent snapshot of the journal in `folder`. Unless
-    `thorough` is set, the pages of a large file are not checked first.
+    `thorough` is set, the pages of a large file are not checked first. If the caller knows that the
+    journal has no owner, `stopped` avoids the files that SQLite creates beside it for a reader.
 
     A journal that its owner keeps locked may have to be copied. The owner's own process must not do
     that: closing any descriptor of a file releases the process's locks on it.
@@ -58,7 +59,7 @@ def snapshot(folder: Path, *, thorough: bool = True) -> Generator[Rows]:
     try:
         with contextlib.ExitStack() as stack:
             try:
-                db = stack.enter_context(_unlocked(path))
+                db = stack.enter_context(_stopped(path) if stopped else _unlocked(path))
             except sqlite3.OperationalError as e:
                 if e.sqlite_errorcode & 0xFF != sqlite3.SQLITE_BUSY:
                     raise
@@ -86,6 +87,15 @@ def _unlocked(path: Path) -> Generator[sqlite3.Connection]:
         pass  # an exclusive owner refuses this, and must not be held back while SQLite waits
     with readers.reading(path.parent), _reading(_uri(path), path) as db:
         yield db
+
+
+@contextlib.contextmanager
+def _stopped(path: Path) -> Generator[sqlite3.Connection]:
+    """A killed owner leaves its last transactions in the write-ahead log."""
+    with contextlib.ExitStack() as stack:
+        logged = _wal_header(path)
+        uri = _uri(stack.enter_context(_copy(path))) if logged else _uri(path, immutable=True)
+        yield stack.enter_context(_reading(uri, path))
 
 
 @contextlib.contextmanager

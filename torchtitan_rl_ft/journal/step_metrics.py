@@ -109,6 +109,9 @@ class StepMetrics:
         newest = self._journal.last_commit_id()
         while self._written < newest:
             for commit in self._journal.commits_after(self._written, COMMITS_AT_ONCE):
+                if commit.discarded:  # a rollback has removed its line
+                    self._written = commit.commit_id
+                    continue
                 if commit.commit_id == newest and not final and self._incomplete(commit):
                     return
                 line = json.dumps(self._line(commit)).encode() + b"\n"

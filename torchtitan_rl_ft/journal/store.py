@@ -31,7 +31,16 @@ from torchtitan_rl_ft.journal.audit import Audit, audit_rows, group_counts
 from torchtitan_rl_ft.journal.batch_files import FOLDER_NAME, BatchFiles
 from torchtitan_rl_ft.journal.by_step import RECENT_STEPS
 from torchtitan_rl_ft.journal.database import FILE_NAME, Database
-from torchtitan_rl_ft.journal.discarding import REISSUED, Position, later_groups, make_pending
+from torchtitan_rl_ft.journal.discarding import (
+    DRAWN,
+    POSITION,
+    REISSUED,
+    Position,
+    keep_marks,
+    later_groups,
+    make_pending,
+    mark_drawn,
+)
 from torchtitan_rl_ft.journal.engine_records import EngineRecords
 from torchtitan_rl_ft.journal.episode_turns import TurnTable
 from torchtitan_rl_ft.journal.errors import JournalCorrupt, JournalStateError, JournalWriteError
@@ -45,9 +54,6 @@ from torchtitan_rl_ft.journal.sweeper import Sweeper
 from torchtitan_rl_ft.storage.pause import patiently
 
 T = TypeVar("T")
-
-POSITION = "position:"
-"""Followed by a batch id, the key of the `Position` after it in the table `meta`."""
 
 
 @dataclass(frozen=True)
@@ -369,6 +375,7 @@ class Journal(History, Partials, TurnTable, EngineRecords):
                 db.execute("INSERT OR REPLACE INTO meta VALUES ('dropped_told', ?)", (told,))
                 if cursor is not None:
                     _save_cursor(db, cursor)
+                mark_drawn(db, info.batch_id)
                 self._seal_event(db, info, group_ids)
             self._plan.append(info.ref)
         return info
@@ -493,18 +500,22 @@ class Journal(History, Partials, TurnTable, EngineRecords):
                 )
             self._plan.reload(len(self._plan) - 1)
 
-    def discard_after(self, step: int, *, reason: str, member: str) -> Discarded:
+    def discard_after(
+        self, step: int, *, reason: str, member: str, stopped: bool = False
+    ) -> Discarded:
         """Go back to the moment when the batch of `step` was sealed, so that the later prompts are
         generated again, in the same order.
 
         Later commits are superseded and later batches dropped. Their groups are pending again,
-        and so are those that are unsealed or were dropped since. A step before `freed_through`
-        needs `keep_position`; that moves `cursor` back, so it is not for a running job.
+        and so are those that are unsealed or were dropped since.
+
+        If the job is `stopped`, `cursor` goes back instead, so that the data source renders the
+        prompts again. `step` can then precede `freed_through`, if it is 0 or `keeps_position`.
         """
         with self._change():
             freed, rewinds = step < self._freed_through, step < self.tip.step
-            position = self._meta(f"{POSITION}{self._batch_id(step)}") if freed else None
-            if not 0 <= step <= len(self._plan) or (freed and position is None):
+            lost = freed and not (stopped and (step == 0 or self.keeps_position(step)))
+            if not 0 <= step <= len(self._plan) or lost:
                 raise JournalStateError(f"cannot go back from step {self.tip.step} to {step}")
             now = self._wall_s()
             with self._db.write() as db:
@@ -516,25 +527,30 @@ class Journal(History, Partials, TurnTable, EngineRecords):
                     "UPDATE batches SET state = 'dropped', reason = ? WHERE id = ?",
                     [(reason, batch_id) for batch_id in batches],
                 )
-                if position is None:
-                    groups = later_groups(db, self._batch_id(step))
-                    make_pending(db, groups, now)
+                last = self._batch_id(step)
+                if stopped:
+                    groups = Position.after(db, last).restore(db, now)
+                    db.execute("DELETE FROM members")
                 else:
-                    groups = msgspec.json.decode(position, type=Position).restore(db, now)
+                    make_pending(db, groups := later_groups(db, last), now)
+                if freed:
                     db.execute("UPDATE meta SET value = ? WHERE key = 'freed_through'", (step,))
                 self._untell_drops(db, batches)
                 db.execute("DELETE FROM checkpoints WHERE step > ?", (step,))
-                db.execute(
-                    "DELETE FROM meta WHERE key GLOB ?1 || '*' AND replace(key, ?1, '') + 0 > ?2",
-                    (POSITION, self._batch_id(step)),
-                )
+                for kind in (DRAWN, POSITION):
+                    keep_marks(db, kind, last=last)
                 self._outbox.put(db, ev.Discard, cause=reason, step=step, batches=len(batches))
             self._chain.reload(min(step, self.tip.step))
             self._plan.reload(step)
             self._rewinds += rewinds
             self._freed_through = min(step, self._freed_through)
             self._checkpoints = self._load_checkpoints()
+            if stopped:  # or else a trainer may still ask for one
+                self._files.remove(lambda batch_id, _: batch_id > last)
         return Discarded(batches, groups)
+
+    def keeps_position(self, step: int) -> bool:
+        return self._meta(f"{POSITION}{self._batch_id(step)}") is not None
 
     def keep_position(self, step: int) -> None:
         """Let `discard_after` return to `step` even when later batches are freed. Does nothing if
@@ -572,6 +588,7 @@ class Journal(History, Partials, TurnTable, EngineRecords):
                     "INSERT OR REPLACE INTO meta VALUES ('freed_through', ?), ('freed_batch', ?)",
                     (step, freed_batch),
                 )
+                keep_marks(db, DRAWN, first=self._batch_id(step))
             self._freed_through, self._freed_batch = step, freed_batch
             self.sweeper.start(freed_batch, batch_id(RECENT_STEPS))
         return freed

@@ -36,7 +36,9 @@ class StoredRun:
     def was_used(self) -> bool:
         """Whether a run has written to the journal. A damaged or locked journal counts as used."""
         try:
-            return bool(self._select("SELECT 1 FROM groups LIMIT 1"))
+            return bool(
+                self._select("SELECT 1 FROM groups UNION ALL SELECT 1 FROM batches LIMIT 1")
+            )
         except sqlite3.Error as e:
             # The first writer may have been killed before it created the tables.
             return "no such table" not in str(e)
@@ -47,6 +49,10 @@ class StoredRun:
     def unsealed_groups(self) -> int:
         query = "SELECT count(*) FROM groups WHERE state IN ('pending', 'accepted')"
         return self._value(query) or 0
+
+    def needs_checkpoint(self) -> bool:
+        """Whether batches are freed, so that the run cannot be replayed from the initial model."""
+        return bool(self._value("SELECT value + 0 FROM meta WHERE key = 'freed_through'"))
 
     def last_sealed_step(self) -> int:
         return self._value("SELECT max(step) FROM plan") or 0

@@ -67,7 +67,10 @@ def _checkpoints(job: Resolved, model: ModelSize) -> DiskUse:
     whole_last = not (recovery.disable_last_saving or job.get("checkpoint.last_save_model_only"))
     # A job that keeps all its checkpoints may be stopped, or pruned by hand.
     fewest = min(before_last + whole_last, (keep or 1) + 1)
-    count = min(before_last, keep or before_last) + 1
+    lasting = 0
+    if every := recovery.keep_every_nth_checkpoint:
+        lasting = max(0, ((steps - 1) // interval - keep) // every)
+    count = min(before_last, keep + lasting if keep else before_last) + 1
 
     trained = model.adapter or model.parameters
     weight = 4 if model.adapter else ITEM_BYTES[job.get("training.dtype")]

@@ -90,6 +90,8 @@ def capacity_report(job: Resolved, model: ModelSize | None) -> CheckReport:
         room = f"{folder} has {amount(free)} free"
         room += f", besides the {amount(held)} that these already take" * bool(held)
         remedy = "free some space, move job.dump_folder, or lower checkpoint.keep_latest_k"
+        if job.sections.recovery.keep_every_nth_checkpoint:
+            remedy += ", or raise recovery.keep_every_nth_checkpoint"
         if sum(use.least for use in uses) > free + held:
             needs = itemized({use.name: use.least for use in uses})
             report.problems.append(f"the disk must hold at least {needs}, but {room}: {remedy}")

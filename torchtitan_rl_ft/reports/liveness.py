@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 
 from torchtitan_rl_ft import files
+from torchtitan_rl_ft.config.derived.homes import is_new_copy
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.planning import cluster_plan
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -18,13 +19,13 @@ def is_running(folder: RunFolder) -> bool:
     if host_on_cluster(folder, SUPERVISOR) is not None:
         return _is_locked(folder)
     supervisor = folder.role(SUPERVISOR)
-    return supervisor is not None and supervisor.alive()
+    return supervisor is not None and supervisor.alive() and not is_new_copy(folder)
 
 
 def host_on_cluster(folder: RunFolder, role: str) -> str | None:
     """The host on which `role` has registered, if it is another one and the job uses a cluster."""
     address = folder.role(role)
-    if address is None or address.host == socket.gethostname():
+    if address is None or address.host == socket.gethostname() or is_new_copy(folder):
         return None
     return address.host if (folder.path / cluster_plan.FILE).exists() else None
 

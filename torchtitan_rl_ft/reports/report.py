@@ -51,6 +51,8 @@ def _exported_step(export: Path) -> int | None:
 def _outcome(folder: RunFolder, model: RunModel) -> str:
     if is_running(folder):
         return "running"
+    if model.rollback is not None:
+        return model.rollback
     if not model.segments or (run := model.segments[-1].run) is None:
         return "never started"
     if run.phase == "end":

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import aiohttp
 
+from torchtitan_rl_ft.config.derived import homes
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode, journaling
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.profile_steps import parse_steps
@@ -137,6 +138,8 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
             pause.patiently(folder.journal, lambda: _journal(resolved, events))
         )
         if journaling(sections.rollout):
+            former = homes.former_homes(folder)
+            journal.move_checkpoints(lambda path: homes.own_checkpoint(resolved, former, path))
             reissue_outdated(journal, resolved, events)
         evaluations = _evaluations(resolved, journal, plugged, events)
         ledger = _ledger(resolved, journal, evaluations, events)
@@ -229,6 +232,8 @@ def _ledger(
         why_incomplete=checker(folder.path),
         find_checkpoints=finder(folder.path / str(resolved.get("checkpoint.folder"))),
         keep_checkpoints=int(resolved.get("checkpoint.keep_latest_k")),
+        lasting_interval=sections.recovery.keep_every_nth_checkpoint
+        * resolved.get("checkpoint.interval"),
         last_step=int(resolved.get("training.steps")),
         max_numeric_refusals=sections.recovery.max_numeric_refusals,
         at_numeric_limit="drop" if sections.recovery.drop_non_finite_batches else "stop",

@@ -121,6 +121,10 @@ class RecoverySection:
     autoresume_file: Annotated[str, Needs("recovery.adlr_autoresume")] = ""
     """File whose existence asks the job to exit. Empty: autoresume.request in the run folder."""
 
+    keep_every_nth_checkpoint: Annotated[NonNegativeInt, Needs("checkpoint.enable")] = 0
+    """Keep one checkpoint in every N x checkpoint.interval steps for `torchtitan rollback`, besides
+    the newest checkpoint.keep_latest_k. They stay until you remove them. 0: keep no more."""
+
     disable_last_saving: bool = False
     """Skip the checkpoint after the final step. An early exit still saves."""
 

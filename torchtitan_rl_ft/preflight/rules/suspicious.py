@@ -29,8 +29,8 @@ def _inputs(job: CheckedJob) -> Iterator[str]:
         yield job.broken("the model directory does not exist yet", "model.hf_assets_path")
     if job.resolved.get("checkpoint.load_step") != -1:
         yield job.broken(
-            "this has no effect, because a run resumes from its newest checkpoint; to start from "
-            "another, set checkpoint.initial_load_path and a new job.dump_folder",
+            "this has no effect, because a run resumes from its newest checkpoint; to go back to a "
+            "step, use `torchtitan rollback RUN --to-step N [--into NEW]`",
             "checkpoint.load_step",
         )
 

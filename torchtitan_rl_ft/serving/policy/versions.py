@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -81,6 +82,19 @@ class VersionStore:
         self._recent.append(numbered)
         self._write()
         return numbered
+
+    def forget(self, unwanted: Callable[[NumberedVersion], bool]) -> None:
+        """Keep the next serving role from restoring these versions. Their numbers stay used."""
+        if (kept := [v for v in self._recent if not unwanted(v)]) != self._recent:
+            self._recent = kept
+            self._write()
+
+    def relocate(self, former: Path) -> None:
+        """Use this run's copies of the versions that were published in the folder `former`."""
+        for i, numbered in enumerate(self._recent):
+            if (path := Path(numbered.path)).parent == former:
+                self._recent[i] = replace(numbered, path=str(self._folder / path.name))
+                self._write()
 
     def prune(self, needed: Iterable[int]) -> list[NumberedVersion]:
         """Forget the versions that are neither among the newest nor `needed`, and remove their

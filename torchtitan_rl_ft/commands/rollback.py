@@ -1,0 +1,134 @@
+"""`torchtitan rollback`: says what going back to a step discards, and does it."""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+import sys
+from collections import defaultdict
+from collections.abc import Generator, Iterable, Iterator
+
+from torchtitan_rl_ft.config.derived.debug_mode import journaling
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
+from torchtitan_rl_ft.job.rollback import applying, copying
+from torchtitan_rl_ft.job.rollback.later_files import step_files
+from torchtitan_rl_ft.job.rollback.target import Target, find_target, spans
+from torchtitan_rl_ft.journal.errors import JournalError, JournalWriteError
+from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.serving.policy.versions import VersionsCorrupt
+from torchtitan_rl_ft.session_folder import SessionUnreadable
+
+
+def main(folder: RunFolder, step: int, into: RunFolder | None, *, dry_run: bool, yes: bool) -> int:
+    """Raises ConfigError, and SystemExit if the storage fails."""
+    in_place = into is None and not dry_run
+    with _errors(folder):
+        job = _job_in(folder)
+        if into is not None:
+            copying.require_unused(job, into)
+        with applying.stopped(folder, to_write=in_place):
+            if folder.rollback.exists():
+                raise ConfigError(f"another rollback of {folder.path} was interrupted: try again")
+            job = _job_in(folder)
+            target = find_target(job, step)
+            _show(_plan(job, target, into))
+            if dry_run:
+                _show([("dry run", "nothing was changed")])
+                return ExitCode.DONE
+            if into is not None:
+                copying.copy_into(job, target, into)
+            elif yes or _confirmed():
+                applying.roll_back(job, target)
+            else:
+                _show([("cancelled", "nothing was changed")])
+                return ExitCode.INTERRUPTED
+    run = str((into or folder).path)
+    command = ["torchtitan", "run", "--run-folder", run, "--recovery.auto_continue_train"]
+    if job.sections.recovery.exit_on_missing_checkpoint and not target.base.path:
+        command.append("--recovery.no-exit_on_missing_checkpoint")
+    _show([("done", f"{run} is at step {step}"), ("continue", shlex.join(command))])
+    return ExitCode.DONE
+
+
+def finish_interrupted(folder: RunFolder) -> None:
+    """Raises like `main`."""
+    with _errors(folder):
+        if (step := applying.finish_interrupted(folder)) is not None:
+            print(f"torchtitan: finished an interrupted rollback to step {step}", file=sys.stderr)
+
+
+def _job_in(folder: RunFolder) -> Resolved:
+    if not folder.resolved_config.is_file():
+        raise ConfigError(f"{folder.path} is not a run folder: name the job's job.dump_folder")
+    job = Resolved.read(folder.path)
+    if not journaling(job.sections.rollout):
+        raise ConfigError(
+            f"the last job in {folder.path} kept no journal, so its data position is unknown: "
+            "start a new run with checkpoint.initial_load_path set to one of its checkpoints"
+        )
+    return job
+
+
+def _plan(job: Resolved, target: Target, into: RunFolder | None) -> Iterator[tuple[str, str]]:
+    step, base = target.step, target.base
+    yield "run", f"{job.run_folder.path}, at step {target.tip}"
+    yield "back to", f"step {step}, from {base.path or 'the initial model'}"
+    if base.step < step:
+        yield "", f"the next job first trains {_steps(range(base.step + 1, step + 1))} again"
+    yield from (("skipped", why) for why in target.skipped)
+    if base.path and not job.sections.recovery.save_optimizer:
+        yield "", "the optimizer starts anew, because recovery.save_optimizer = false"
+    by_kind: dict[str, list[int]] = defaultdict(list)
+    by_kind["training and metrics"] += range(step + 1, target.tip + 1)
+    samples = "samples and transcripts" if job.run_folder.transcripts.exists() else "samples"
+    by_kind[samples] += range(step + 1, target.sealed + 1)
+    for file in step_files(job, target.sealed):
+        if file.step > step:
+            by_kind[file.kind].append(file.step)
+    lost = [f"{kind} of {_steps(steps)}" for kind, steps in by_kind.items() if steps]
+    if target.unsealed_groups:
+        lost.append(f"any {samples} of {target.unsealed_groups} unsealed prompt groups")
+    if into is None and (session := applying.kept_session(job)):
+        lost.append(f"serving session {session.folder.id}")
+    for i, text in enumerate(lost or ["nothing"]):
+        yield "" if i else "leaves out" if into else "discards", text
+    if into is not None:
+        size = sum(file.stat().st_size for file in copying.files_to_copy(job, target).values())
+        yield "copies", f"{size / 1e6:,.1f} MB into {into.path}"
+
+
+def _steps(steps: Iterable[int]) -> str:
+    text = spans(steps)
+    return f"step {text}" if text.isdecimal() else f"steps {text}"
+
+
+def _confirmed() -> bool:
+    """Only a user at a terminal is asked."""
+    if not (sys.stdin and sys.stdin.isatty() and sys.stdout.isatty()):
+        return True
+    try:
+        answer = input("This cannot be undone; --into keeps the original. Continue? [y/N] ")
+    except EOFError:
+        return False
+    return answer.strip().lower() in ("y", "yes")
+
+
+def _show(rows: Iterable[tuple[str, str]]) -> None:
+    with ignore_broken_pipe():
+        print("\n".join(f"{label:<11}{text}" for label, text in rows), flush=True)
+
+
+@contextlib.contextmanager
+def _errors(folder: RunFolder) -> Generator[None]:
+    try:
+        yield
+    except (OSError, JournalWriteError) as e:
+        state = f"{folder.path} is unchanged"
+        if folder.rollback.exists():
+            state = f"the next command on {folder.path} finishes the rollback"
+        raise SystemExit(f"torchtitan: error: {e}; {state}") from None
+    except (JournalError, VersionsCorrupt, SessionUnreadable) as e:
+        raise ConfigError(str(e)) from None

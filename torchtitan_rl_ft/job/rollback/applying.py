@@ -1,0 +1,157 @@
+"""Applies a rollback so that a kill at any point leaves the run before it or after it.
+
+Writing `rollback.json` decides the rollback. Every later action can be repeated, and the file goes
+last. Each command that finds the file completes the rollback before it reads the run.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import time
+from collections.abc import Generator
+from dataclasses import replace
+
+import msgspec
+
+from torchtitan_rl_ft import files
+from torchtitan_rl_ft.config.derived import homes
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.events import snapshot
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.jsonl import JsonlTail
+from torchtitan_rl_ft.events.log import EventList, EventLog, Kind, parse_event
+from torchtitan_rl_ft.events.parts import write_waiting
+from torchtitan_rl_ft.host.storage import mount_of
+from torchtitan_rl_ft.job import setup
+from torchtitan_rl_ft.job.rollback import later_files
+from torchtitan_rl_ft.job.rollback.target import Target
+from torchtitan_rl_ft.job.session import SERVING, Session
+from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.serving.policy.versions import VersionStore
+from torchtitan_rl_ft.storage.board import Board
+
+
+class Intent(msgspec.Struct):
+    """The content of `rollback.json`."""
+
+    step: int
+    checkpoint_step: int
+    tip: int
+    sealed: int
+    wall_s: float
+
+    @classmethod
+    def of(cls, target: Target) -> Intent:
+        return cls(target.step, target.base.step, target.tip, target.sealed, time.time())
+
+
+@contextlib.contextmanager
+def stopped(folder: RunFolder, *, to_write: bool) -> Generator[None]:
+    """Keep jobs from starting in the folder. Unless it is `to_write`, no file changes.
+
+    Raises ConfigError if a job or one of its roles is running, and OSError.
+    """
+
+    def running(what: str, remedy: str = "") -> ConfigError:
+        remedy = remedy or f"wait for it, or end it with `torchtitan stop {folder.path}`"
+        return ConfigError(f"{what} is running in {folder.path}: {remedy}")
+
+    with contextlib.ExitStack() as stack:
+        path = folder.path / setup.LOCK_FILE
+        if to_write or path.exists():
+            lock = stack.enter_context(open(path, "a+b" if to_write else "rb"))
+            if not files.lock(lock, shared=not to_write):
+                time.sleep(setup.LOCK_RETRY_S)  # `status` holds it for a moment
+            if not files.lock(lock, shared=not to_write):
+                host = os.pread(lock.fileno(), 255, 0).decode(errors="replace")
+                raise running(f"a job{f' on {host}' * bool(host)}, or another rollback,")
+        if (path := folder.journal / "owner.lock").exists():
+            lock = stack.enter_context(open(path, "rb"))
+            if not files.lock(lock, shared=True, posix=True):
+                raise running("a rollout role", "end it first")
+        for role in () if homes.is_new_copy(folder) else folder.roles():
+            if role.name == SERVING or not role.alive():
+                continue
+            if role.host == socket.gethostname():
+                raise running(f"the role {role.name}", f"end process {role.pid} first")
+            if not mount_of(folder.path).shows_all_locks:
+                remedy = f"end it there. If it has ended, remove {folder.path / 'roles'}"
+                raise running(f"a job on {role.host}", remedy)
+        yield
+
+
+def kept_session(job: Resolved) -> Session | None:
+    """The session on this host that holds the run's latest weights. Raises SessionUnreadable."""
+    session = Session(job)
+    record = session.folder.read()
+    ours = record and record.run_folder == str(job.run_folder.path)
+    return session if record and ours and record.serving.alive() is not None else None
+
+
+def roll_back(job: Resolved, target: Target) -> None:
+    """The caller holds `stopped`. Raises JournalError, OSError, VersionsCorrupt."""
+    folder, intent = job.run_folder, Intent.of(target)
+    VersionStore(folder.weights)  # whatever is damaged must fail before the decision
+    with open_journal(folder) as journal:
+        if session := kept_session(job):
+            session.discard()
+        files.write_atomic(folder.rollback, msgspec.json.encode(intent))
+        apply(job, journal, intent)
+
+
+def finish_interrupted(folder: RunFolder) -> int | None:
+    """Complete a rollback that was decided, and return its step. Raises like `roll_back`, and
+    ConfigError."""
+    with stopped(folder, to_write=True):
+        if (content := files.read_if_exists(folder.rollback)) is None:
+            return None
+        try:
+            intent = msgspec.json.decode(content, type=Intent)
+        except msgspec.DecodeError as e:
+            raise ConfigError(
+                f"{folder.rollback} is damaged ({e}): remove it, and repeat the rollback"
+            ) from e
+        with open_journal(folder) as journal:
+            apply(Resolved.read(folder.path), journal, intent)
+    return intent.step
+
+
+def open_journal(folder: RunFolder) -> Journal:
+    shared = mount_of(folder.path).on_network
+    return Journal.open(folder.journal, events=EventList(), exclusive=shared)
+
+
+def apply(job: Resolved, journal: Journal, intent: Intent) -> None:
+    folder, step = job.run_folder, intent.step
+    reason = f"rolled back from step {intent.tip} to {step}"
+    again = set(journal.discard_after(step, reason=reason, member=ev.ROLLBACK, stopped=True).groups)
+    later_files.remove_after(job, step, intent.sealed)
+    VersionStore(folder.weights).forget(lambda numbered: numbered.version.step > step)
+    snapshot.forget_metrics(folder)
+    later_files.remove_lines(folder.metrics, "step", lambda n: n > step)
+    issued = journal.counts()["issued"]
+    for path in (folder.older_transcripts, folder.transcripts):
+        later_files.remove_lines(path, "group", lambda n: n > issued or n in again)
+    _log(folder, intent, reason)
+    folder.rollback.unlink(missing_ok=True)
+    files.fsync_dir(folder.path)
+
+
+def _log(folder: RunFolder, intent: Intent, reason: str) -> None:
+    """The event takes the clocks of the last one, or the last job would seem to have lasted until
+    now. This host may also have another monotonic clock."""
+    write_waiting(Board.of(folder.path), folder.events)
+    recent = JsonlTail(folder.events, parse=parse_event).last(1)
+    data = {"checkpoint_step": intent.checkpoint_step, "at_wall_s": intent.wall_s}
+    if not recent or recent[0].data == data:
+        return
+    name = ev.ROLLBACK
+    event = replace(recent[0], role=name, name=name, attempt=1, pid=os.getpid(), node=None)
+    event = replace(event, kind=Kind.DISCARD, phase=name, cause=reason, version=None)
+    with contextlib.closing(EventLog(folder.events, run=event.run, role=name, name=name)) as log:
+        log.append(replace(event, step=intent.step, data=data))
+    files.fsync_dir(folder.events)

@@ -1,0 +1,94 @@
+"""`torchtitan rollback --into`: a new run that continues after a step of another."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+from torchtitan_rl_ft import files
+from torchtitan_rl_ft.config.derived import homes
+from torchtitan_rl_ft.config.derived.model_folder import converted_folder, metadata_folder
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.data import run_date
+from torchtitan_rl_ft.job.rollback import applying
+from torchtitan_rl_ft.job.rollback.later_files import step_files
+from torchtitan_rl_ft.job.rollback.target import Target
+from torchtitan_rl_ft.journal.stored_run import FILE_NAME
+from torchtitan_rl_ft.plugins.call_log import plugins_folder
+from torchtitan_rl_ft.rollout.evaluation import series
+from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.serving.policy.versions import VERSIONS_FILE, VersionStore
+from torchtitan_rl_ft.supervisor.launchers import node_record
+
+
+def files_to_copy(
+    job: Resolved, target: Target, checkpoints: str = "checkpoint"
+) -> dict[Path, Path]:
+    """The files from which a run continues after `target`, and those of its results so far. Each
+    is listed under its path in a new run folder, whose checkpoint folder is `checkpoints`.
+
+    Logs, dumps, other checkpoints and all that names a process, a session or a W&B run stay behind.
+    """
+    run = job.run_folder
+    results = (f for f in step_files(job, sealed=0) if f.step <= target.step)
+    paths = [
+        *(run.resolved_config, run.path / run_date.FILE, run.path / series.FILE),
+        run.path / node_record.FILE,
+        *(run.model, converted_folder(job), metadata_folder(job)),
+        *(run.journal / name for name in (FILE_NAME, f"{FILE_NAME}-wal", "resume.json")),
+        *target.batch_files,
+        *(run.weights / VERSIONS_FILE, plugins_folder(run) / "history.json"),
+        *(run.events, run.events.with_suffix(".recent"), run.path / "snapshots", run.metrics),
+        *(run.transcripts, run.older_transcripts),
+        *(f.path for f in results if f.kind.startswith(("evaluations", "export_best"))),
+    ]
+    sources = {path.relative_to(run.path): path for path in paths}
+    if target.base.path:
+        sources[Path(checkpoints, Path(target.base.path).name)] = Path(target.base.path)
+    return {
+        name / file.relative_to(source): file
+        for name, source in sources.items()
+        for file in sorted([source, *source.rglob("*")])
+        if file.is_file()
+    }
+
+
+def require_unused(job: Resolved, new: RunFolder) -> None:
+    """Raises ConfigError, OSError."""
+    run = job.run_folder.path
+    for taken in (run, (run / job.get(homes.CHECKPOINTS)).resolve()):
+        if new.path.is_relative_to(taken):
+            raise ConfigError(f"--into {new.path}: name a folder outside {taken}")
+    if new.path.exists() and (not new.path.is_dir() or any(new.path.iterdir())):
+        raise ConfigError(f"--into {new.path} is in use: name a new or empty folder")
+
+
+def copy_into(job: Resolved, target: Target, new: RunFolder) -> None:
+    """`new` appears whole or not at all. Raises like `roll_back`, and ConfigError."""
+    original = homes.Home.of(job)
+    original.copied = True
+    former = [*homes.former_homes(job.run_folder), original]
+    copy = homes.on_its_own(_in(job, new.path), former)
+    for key, path in homes.Home.of(copy).outputs.items():
+        if not Path(path).is_relative_to(new.path):  # through ".."
+            copy = copy.with_choice(key, homes.usual_output(key, Path(path)), "the run is a copy")
+    with files.atomic_folder(new.path) as partial:
+        for name, source in files_to_copy(job, target, copy.get(homes.CHECKPOINTS)).items():
+            (partial / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(source, partial / name)
+            os.chmod(partial / name, source.stat().st_mode | 0o200)
+        folder = RunFolder(partial)
+        VersionStore(folder.weights).forget(lambda numbered: True)
+        with applying.open_journal(folder) as journal:
+            applying.apply(_in(copy, partial), journal, applying.Intent.of(target))
+            journal.free_through(target.base.step)
+            checkpoints = new.path / copy.get(homes.CHECKPOINTS)
+            journal.move_checkpoints(lambda path: str(checkpoints / Path(path).name))
+        copy.write(folder, former)
+        require_unused(job, new)  # a job may have started there meanwhile
+
+
+def _in(job: Resolved, folder: Path) -> Resolved:
+    return job.with_choice("job.dump_folder", str(folder), "torchtitan rollback --into")

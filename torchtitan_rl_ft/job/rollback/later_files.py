@@ -1,0 +1,111 @@
+"""Finds and removes what a run has written for the steps after one. All of it can be repeated."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shutil
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from torchtitan_rl_ft.config.derived.debug_mode import dump_path
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.events.jsonl import parse_object
+from torchtitan_rl_ft.export.writer import read_record
+from torchtitan_rl_ft.files import fsync_dir
+from torchtitan_rl_ft.plugins.call_log import plugins_folder
+from torchtitan_rl_ft.run_folder import RunFolder
+
+DUMP_KEYS = ("rollout.save_debug_rollout_data", "rollout.save_debug_train_data")
+OF_LAST_STEP = ("reward.png", "trace.json.gz", "plugins/steps")
+"""Views of the whole run, and the tool results of unfinished episodes."""
+
+TRASH = ".discarded"
+
+
+class StepFile(NamedTuple):
+    kind: str
+    step: int
+    path: Path
+
+
+def step_files(job: Resolved, sealed: int) -> Iterator[StepFile]:
+    """The files and folders of one step each. `sealed` is the last step with a batch."""
+    run = job.run_folder
+    for kind, folder, pattern in _numbered(job):
+        for path in sorted(folder.glob("*step*")):
+            if found := re.fullmatch(pattern, path.name):
+                yield StepFile(kind, int(found[1]), path)
+    for path in sorted(run.path.glob("export*")):
+        own = re.fullmatch(r"export(_best)?(_adapter)?(_series_\d+)?", path.name)
+        if own and isinstance(step := (read_record(path) or {}).get("step"), int):
+            yield StepFile(f"{path.name}/", step, path)
+    for template in filter(None, map(job.get, DUMP_KEYS)):
+        for step in range(1, sealed + 1):
+            if (path := dump_path(template, run.path, step)).exists():
+                yield StepFile("dumps", step, path)
+
+
+def _numbered(job: Resolved) -> list[tuple[str, Path, str]]:
+    run, version = job.run_folder, r"step-(\d+)-[0-9a-z]{1,8}(-\w+)?"
+    checkpoints = run.path / job.get("checkpoint.folder")
+    return [
+        ("checkpoints", checkpoints, version),
+        ("Hugging Face checkpoints", checkpoints, r"hf-step-(\d+)"),
+        ("published weights", run.weights, version),
+        ("published adapters", run.adapters, version),
+        ("evaluations", run.evaluation(0).parent, r"(?:series-\d+-)?step-(\d+)\.json"),
+        ("profiles", run.profiles, r"step_(\d+)"),
+    ]
+
+
+def remove_after(job: Resolved, step: int, sealed: int) -> None:
+    """Raises OSError."""
+    run = job.run_folder
+    folders = {run.path, plugins_folder(run), *(folder for _, folder, _ in _numbered(job))}
+    for folder in folders:
+        if (folder / TRASH).exists():
+            shutil.rmtree(folder / TRASH)
+    files = list(step_files(job, sealed))
+    later = [file.path for file in files if file.step > step]
+    for path in [*later, *(run.path / name for name in OF_LAST_STEP)]:
+        if path.is_dir() and not path.is_symlink():
+            # Half of an export may lack the record that gives its step.
+            shutil.rmtree(path.rename(path.with_name(TRASH)))
+        else:
+            path.unlink(missing_ok=True)
+        folders.add(path.parent)
+    evaluated = (f.step for f in files if f.step <= step and f.path == run.evaluation(f.step))
+    _show_evaluation(run, max(evaluated, default=None))
+    for folder in filter(Path.exists, folders):
+        fsync_dir(folder)
+
+
+def _show_evaluation(run: RunFolder, step: int | None) -> None:
+    run.latest_evaluation.unlink(missing_ok=True)
+    if step is not None:
+        shutil.copyfile(run.evaluation(step), run.latest_evaluation)
+        fsync_dir(run.latest_evaluation)
+
+
+def remove_lines(path: Path, key: str, unwanted: Callable[[int], bool]) -> None:
+    """Remove the lines of a JSONL file by the number under `key`. Raises OSError."""
+
+    def stays(line: bytes) -> bool:
+        value: Any = None
+        with contextlib.suppress(ValueError):
+            value = (parse_object(line) or {}).get(key)
+        return not (isinstance(value, int) and unwanted(value))
+
+    if not path.exists():
+        return
+    temp = path.with_name(f".{path.name}.partial")
+    with open(path, "rb") as old, open(temp, "wb") as new:
+        shutil.copymode(path, temp)
+        new.writelines(filter(stays, old))
+        new.flush()
+        os.fsync(new)
+    temp.replace(path)
+    fsync_dir(path.parent)

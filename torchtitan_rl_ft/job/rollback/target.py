@@ -1,0 +1,111 @@
+"""Finds and verifies what a run needs to continue after a step. Nothing is written."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+
+from torchtitan_rl_ft.config.derived import homes
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.journal.checkpoints import (
+    CheckpointUnusable,
+    damage,
+    finder,
+    flaw,
+    read_marker,
+)
+from torchtitan_rl_ft.journal.protocol import CheckpointRef
+from torchtitan_rl_ft.journal.reach import Reach
+from torchtitan_rl_ft.journal.records import GENESIS
+from torchtitan_rl_ft.journal.snapshot import snapshot
+
+_INITIAL = CheckpointRef(0, GENESIS, "")
+
+
+@dataclass(frozen=True)
+class Target:
+    step: int
+    base: CheckpointRef
+    """The next job loads it, and trains the batches up to `step`. Step 0 is the initial model."""
+
+    batch_files: list[Path]
+    skipped: list[str]
+    """Why each newer checkpoint up to `step` is not the base."""
+
+    # Where the run is now:
+    tip: int
+    sealed: int
+    unsealed_groups: int
+
+
+def find_target(job: Resolved, step: int) -> Target:
+    """Raises ConfigError, which names the steps that are possible, JournalError and OSError."""
+    with snapshot(job.run_folder.journal, stopped=True) as rows:
+        reach = Reach(rows)
+        tip, freed = reach.tip, reach.freed_through
+
+        def steps_from(base: CheckpointRef) -> range:
+            return range(base.step, (tip if base.step >= freed else base.step) + 1)
+
+        bases = {base: steps_from(base) for base in [*_checkpoints(job, reach), _INITIAL]}
+        problems = []
+        for base in [base for base, steps in bases.items() if step in steps]:
+            if why := _why_not_loadable(base, thorough=True):
+                problems.append(f"checkpoint {base.path}: {why}")
+                del bases[base]
+                continue
+            damaged = ((n, reach.batch_damage(n)) for n in range(base.step + 1, step + 1))
+            end, why = next((each for each in damaged if each[1]), (0, None))
+            if why is None:
+                files = reach.batch_files(base.step, step)
+                return Target(step, base, files, problems, tip, reach.sealed, reach.unsealed_groups)
+            problems.append(why)
+            bases[base] = range(base.step, end)
+    if not problems:
+        lost = "it has no checkpoint, and cannot be trained again from one"
+        problems = [lost if 0 <= step <= tip else f"the run is at step {tip}"]
+    possible = (steps for base, steps in bases.items() if not _why_not_loadable(base))
+    raise ConfigError(
+        f"cannot roll {job.run_folder.path} back to step {step}: "
+        f"{'; '.join(dict.fromkeys(problems))}. Possible steps: {spans(itertools.chain(*possible))}"
+    )
+
+
+def spans(steps: Iterable[int]) -> str:
+    """For example "0, 20, 40 to 57"."""
+    texts = []
+    for _, run in itertools.groupby(enumerate(sorted(set(steps))), lambda x: x[1] - x[0]):
+        first, *others = (step for _, step in run)
+        texts.append(f"{first} to {others[-1]}" if others else str(first))
+    return ", ".join(texts)
+
+
+def _checkpoints(job: Resolved, reach: Reach) -> list[CheckpointRef]:
+    """Those of the current history whose data position is known, newest first."""
+    run, former = job.run_folder.path, homes.former_homes(job.run_folder)
+    found = {folder.ref for folder in finder(run / job.get(homes.CHECKPOINTS))()}
+    for listed in reach.checkpoints():
+        if (path := run / homes.own_checkpoint(job, former, listed.path)).is_dir():
+            found.add(CheckpointRef(listed.step, listed.token, str(path)))
+    usable = (
+        c for c in found if reach.history_id(c.step) == c.token and reach.has_position(c.step)
+    )
+    return sorted(usable, key=lambda c: (-c.step, c.path))
+
+
+def _why_not_loadable(checkpoint: CheckpointRef, thorough: bool = False) -> str | None:
+    if checkpoint == _INITIAL:
+        return None
+    path = Path(checkpoint.path)
+    if why := flaw(path, checkpoint.step, checkpoint.token):
+        return why
+    try:
+        marker = read_marker(path)
+    except CheckpointUnusable:
+        return "it has an unknown format"
+    if list(marker.parts) == ["model"]:
+        return "it holds only the model"
+    return damage(path, marker.files) if thorough else None

@@ -1,0 +1,73 @@
+"""How far back the journal of a stopped run can go."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from torchtitan_rl_ft.journal.batch_files import BatchFiles
+from torchtitan_rl_ft.journal.discarding import POSITION
+from torchtitan_rl_ft.journal.errors import JournalCorrupt
+from torchtitan_rl_ft.journal.protocol import BatchRef, CheckpointRef
+from torchtitan_rl_ft.journal.records import GENESIS, BatchCorrupt, SealedBatch
+from torchtitan_rl_ft.journal.snapshot import Rows
+
+
+@dataclass(frozen=True)
+class Reach:
+    """Reads a snapshot of any released format."""
+
+    rows: Rows
+
+    @property
+    def tip(self) -> int:
+        return self._number("SELECT max(step) FROM commits WHERE superseded_by IS NULL")
+
+    @property
+    def sealed(self) -> int:
+        return self._number("SELECT max(step) FROM plan")
+
+    @property
+    def freed_through(self) -> int:
+        return self._number("SELECT max(value + 0) FROM meta WHERE key = 'freed_through'")
+
+    @property
+    def unsealed_groups(self) -> int:
+        return self._number("SELECT count(*) FROM groups WHERE state IN ('pending', 'accepted')")
+
+    def checkpoints(self) -> list[CheckpointRef]:
+        rows = self.rows("SELECT step, token, path FROM checkpoints")
+        return [CheckpointRef(*row) for row in rows]
+
+    def history_id(self, step: int) -> str | None:
+        query = "SELECT max(token) FROM commits WHERE superseded_by IS NULL AND step = ?"
+        return self.rows(query, step)[0][0] if step else GENESIS
+
+    def has_position(self, step: int) -> bool:
+        """Whether the journal knows which prompts follow `step`."""
+        query = "SELECT 1 FROM plan JOIN meta ON key = ? || batch_id WHERE step = ?"
+        return not 0 < step < self.freed_through or bool(self.rows(query, POSITION, step))
+
+    def batch_files(self, first: int, last: int) -> list[Path]:
+        """Those of the steps from `first` to `last` that exist."""
+        query = (
+            "SELECT id, digest FROM plan JOIN batches ON id = batch_id WHERE step BETWEEN ? AND ?"
+        )
+        files = BatchFiles(self.rows.batch_folder)
+        paths = (files.path(BatchRef(*row)) for row in self.rows(query, first, last))
+        return [path for path in paths if path.exists()]
+
+    def batch_damage(self, step: int) -> str | None:
+        query = "SELECT id, digest, payload FROM plan JOIN batches ON id = batch_id WHERE step = ?"
+        ((batch_id, digest, inline),) = self.rows(query, step)
+        try:
+            if inline is None:
+                BatchFiles(self.rows.batch_folder).verified(BatchRef(batch_id, digest))
+            else:
+                SealedBatch.from_bytes(memoryview(inline), digest)
+        except (JournalCorrupt, BatchCorrupt) as e:
+            return f"the batch of step {step} cannot be trained again ({e})"
+        return None
+
+    def _number(self, query: str) -> int:
+        return self.rows(query)[0][0] or 0
