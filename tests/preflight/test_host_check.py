@@ -225,6 +225,13 @@ def test_a_resume_counts_the_checkpoints_that_it_has(disk):
     assert not disk(0, "--training.steps=4").problems  # nothing is left to save
 
 
+@pytest.mark.parametrize(("every", "count"), [(0, 3), (1, 10), (3, 5), (20, 3)])
+def test_lasting_checkpoints_are_counted(every, count):
+    keys = "--training.steps=100", "--checkpoint.interval=10"
+    uses = disk_uses(job(*keys, f"--recovery.keep_every_nth_checkpoint={every}"), MODEL)
+    assert next(uses).most == count * CHECKPOINT
+
+
 def test_rare_checkpoints_keep_many_batches():
     keys = """--training.steps=9999 --checkpoint.interval=500 --checkpoint.keep_latest_k=3
         --rl.groups_per_step=128 --rollout.max_response_tokens=8176"""
