@@ -12,6 +12,7 @@ from torchtitan_rl_ft.chaos import failing_reduce, in_roles, trace
 from torchtitan_rl_ft.chaos.job_faults import why_impossible
 from torchtitan_rl_ft.chaos.orders import Orders, Position
 from torchtitan_rl_ft.chaos.plan import FaultInvalid, Site, parse, parse_command
+from torchtitan_rl_ft.chaos.role import made_ready
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.run_folder import RUN_ENV, ProcessId
@@ -144,6 +145,13 @@ def test_a_victim_without_the_wrappers_is_reported(run):
     run.injector(f"{NAN} in step 1").tick()
     assert "with chaos.enable" in run.seen(Kind.WARN, None)[0].cause
     assert not Orders(run.folder).read()
+
+
+def test_a_new_job_drops_the_orders_of_a_killed_command(wrapped):
+    order(wrapped, f"{NAN} permanently")
+    keys = ["--chaos.enable", f"--chaos.faults={NAN} in step 9"]
+    made_ready(resolve([f"--job.dump_folder={wrapped.folder.path}", *keys]))
+    assert not strikes(1)
 
 
 def test_an_order_that_never_struck_is_reported(wrapped):

@@ -14,7 +14,7 @@ import os
 import random
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable
 from typing import Any
 
 import psutil
@@ -72,7 +72,7 @@ def _log(folder: RunFolder, order: str, fault: Fault, now: Position) -> None:
 
 
 @contextlib.contextmanager
-def _throttled(locate: Locate) -> Iterator[None]:
+def _throttled(locate: Locate) -> Generator[None]:
     faults, began_s = striking(Site.SPEED, locate), time.monotonic()
     yield
     if faults:
@@ -112,9 +112,8 @@ def wrap_trainer(rl_trainer: Any) -> None:
         _flip_state(trainer, Site.OPTIMIZER)
         return result
 
-    patch(attempts, "accumulate", accumulate_wrongly)
-    patch(cls, "forward_backward", forward_backward_slowly)
-    patch(cls, "update", update_wrongly)
+    attempts.accumulate = accumulate_wrongly
+    cls.forward_backward, cls.update = forward_backward_slowly, update_wrongly
 
 
 def _rank(trainer: Any, batch: int = 0) -> tuple[set[str], Position]:
@@ -124,7 +123,7 @@ def _rank(trainer: Any, batch: int = 0) -> tuple[set[str], Position]:
 
 
 @contextlib.contextmanager
-def _followed_by(owner: Any, method: str, then: Callable[[], None]) -> Iterator[None]:
+def _followed_by(owner: Any, method: str, then: Callable[[], None]) -> Generator[None]:
     call = getattr(owner, method)
     setattr(owner, method, lambda *args, **kwargs: (call(*args, **kwargs), then())[0])
     try:

@@ -68,16 +68,20 @@ class Orders:
 
     def first_strike(self, name: str) -> Position | None:
         try:
-            return msgspec.json.decode(os.readlink(self._struck / name), type=Position)
+            return msgspec.json.decode((self._struck / name).read_bytes(), type=Position)
         except FileNotFoundError:
             return None
 
     def claim(self, name: str, now: Position) -> bool:
         """Record the first strike, unless another process was faster."""
-        try:  # a link gets its content and its name in one exclusive operation
-            os.symlink(msgspec.json.encode(now), self._struck / name)
+        new = self._struck / f".{uuid.uuid4().hex}"
+        new.write_bytes(msgspec.json.encode(now))
+        try:  # unlike a rename, this replaces nothing
+            os.link(new, self._struck / name)
         except FileExistsError:
             return False
+        finally:
+            new.unlink()
         return True
 
     def _file(self, name: str) -> Path:

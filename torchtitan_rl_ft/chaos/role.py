@@ -15,6 +15,7 @@ from torchtitan_rl_ft.chaos.holds import Holds
 from torchtitan_rl_ft.chaos.injection_log import InjectionLog
 from torchtitan_rl_ft.chaos.injector import Injector
 from torchtitan_rl_ft.chaos.job_faults import JobFaults, numbered
+from torchtitan_rl_ft.chaos.orders import Orders
 from torchtitan_rl_ft.chaos.schedule import Schedule
 from torchtitan_rl_ft.chaos.targets import Targets
 from torchtitan_rl_ft.config.origins import Origin, Source
@@ -97,6 +98,9 @@ def made_ready(resolved: Resolved) -> Resolved:
         return resolved
     plan = JobFaults.of(resolved.sections.chaos)
     if plan.needs_wrappers():
+        orders = Orders(resolved.run_folder)
+        for name in orders.read():  # left by an injector that was killed with an earlier job
+            orders.withdraw(name)
         failing_reduce.install(os.environ)
     return _behind_proxies(resolved) if plan.needs_engine_proxies() else resolved
 

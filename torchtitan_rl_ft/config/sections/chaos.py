@@ -17,7 +17,8 @@ _OFF = when("chaos.enable", False)
 @dataclass(kw_only=True, slots=True)
 class ChaosSection:
     enable: bool = False
-    """Inject the faults below, to test or measure recovery (docs/faults.md)."""
+    """Inject the faults below, to test or measure recovery (docs/faults.md). Without any,
+    prepare the job for those of `torchtitan chaos`."""
 
     faults: Annotated[list[str], Unused(_OFF)] = field(default_factory=list)
     """Faults to inject once each, such as "kill engine-1 at step 2"."""
