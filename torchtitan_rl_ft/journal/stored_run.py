@@ -36,9 +36,8 @@ class StoredRun:
     def was_used(self) -> bool:
         """Whether a run has written to the journal. A damaged or locked journal counts as used."""
         try:
-            return bool(
-                self._select("SELECT 1 FROM groups UNION ALL SELECT 1 FROM batches LIMIT 1")
-            )
+            tables = "groups", "batches"  # a rollback to step 0 leaves only dropped batches
+            return any(self._select(f"SELECT 1 FROM {table} LIMIT 1") for table in tables)
         except sqlite3.Error as e:
             # The first writer may have been killed before it created the tables.
             return "no such table" not in str(e)
