@@ -21,6 +21,7 @@ from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.log_tail import shorten
 from torchtitan_rl_ft.reports.following import DETAIL_S, follower_of
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.storage import pause
 
 NAME = "upkeep"
 INTERVAL_S = 10.0
@@ -45,7 +46,7 @@ async def keep_up(resolved: Resolved, events: EventSink) -> None:
             if keys.log_mb:
                 await asyncio.to_thread(shorten_logs, folder, int(keys.log_mb * MB), began_s)
         except OSError as e:
-            if e.errno not in warned:
+            if e.errno not in warned and not pause.excuses_failure():
                 warned.add(e.errno)
                 warn(events, f"cannot limit the size of the run folder: {e}")
 

@@ -134,7 +134,8 @@ class StorageWatch:
 
     def _probe(self) -> str:
         try:
-            write_waiting(self._board, self._folder.events)
+            if self._started:  # otherwise they may be those of a running job
+                write_waiting(self._board, self._folder.events)
             probe(self._folder.path)
         except OSError as e:
             return f"{e.filename or self._folder.path}: {e.strerror}"

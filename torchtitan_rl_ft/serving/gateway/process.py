@@ -10,6 +10,8 @@ from __future__ import annotations
 import os
 import sys
 
+from torchtitan_rl_ft.storage import output
+
 HOST = "127.0.0.1"
 KEY_ENV = "TORCHTITAN_RL_FT_GATEWAY_KEY"
 """The secret that all routes except /health require."""
@@ -61,4 +63,5 @@ def serve(port: int, metrics_port: int, key: str) -> None:
 
 
 if __name__ == "__main__":
+    output.relay_native_errors()
     serve(int(sys.argv[1]), int(sys.argv[2]), os.environ.pop(KEY_ENV))
