@@ -254,3 +254,18 @@ async def test_a_server_that_is_no_engine_ends_the_pool_with_the_reason(
                     await pool.service.run_until_failed()
     finally:
         await runner.cleanup()
+
+
+async def test_a_wrong_external_gets_its_weights_again_and_is_then_parked(tmp_path, model, owners):
+    for owner in owners:
+        owner.start()
+    urls = [owner.url for owner in owners]
+    async with open_pool(tmp_path, model, external_urls=urls, **FAST) as pool:
+        await pool.publish(0)
+        slot = pool.service.pool.slots[0]
+        for _ in range(3):
+            await pool.until(lambda: len(serving(pool, 1)) == 2)
+            slot.engine.convict("wrong")
+            await slot.engine.gone.wait()
+        await pool.until(lambda: slot.parked_reason)
+        assert serving(pool, 1) == ["external-1"] and owners[0].alive

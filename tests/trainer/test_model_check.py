@@ -10,7 +10,9 @@ from packed_batches import model_in
 from sealed_batches import sealed
 
 from torchtitan_rl_ft.config.sections import RolloutSection
+from torchtitan_rl_ft.journal.specimens import Origins, Span, Specimen
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
+from torchtitan_rl_ft.trainer.guards.engine_witness import score
 from torchtitan_rl_ft.trainer.guards.logprob_watch import LogprobWatch
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
@@ -80,6 +82,26 @@ def test_the_coarser_dtype_sets_the_limit(model, gap, engines, refused):
     batch = sampled(model, [4, 4])
     batch.arrays["logprobs"] -= gap
     assert bool(check_of(model).problem(batch, engines)) == refused
+
+
+@pytest.mark.parametrize(
+    ("sources", "wrong_tokens", "excused", "blamed"),
+    [("ab", 4, 0.0, True), ("ab", 24, 0.0, False), ("aa", 24, 0.0, True), ("aa", 24, None, False)],
+)
+def test_one_wrong_engine_does_not_refuse_the_model(model, sources, wrong_tokens, excused, blamed):
+    batch = sampled(model, [4, 4])
+    batch.arrays["logprobs"][-wrong_tokens:] -= 1
+    batch.arrays["group_ids"][:] = 7
+    origins = Origins([Span(7, i, 8, 12, s, 1) for i, s in enumerate(sources)], [1], excused)
+    assert check_of(model).may_blame_an_engine(batch, "float32", origins) == blamed
+
+
+def test_specimens_get_a_gap_for_each_token_unless_they_are_too_long(model):
+    arrays = sampled(model, [3], temperature=0.5).arrays
+    logprobs = (arrays["logprobs"][-3:] - [0, 1, 0]).tolist()
+    specimens = [Specimen("a", ids, logprobs, 0.5) for ids in ([3] * 50, arrays["tokens"].tolist())]
+    gaps = score(check_of(model, temperature=0.5), specimens)
+    assert gaps == [[], pytest.approx([0, 1, 0], abs=1e-4)]
 
 
 def test_tokens_without_weight_do_not_count(model):

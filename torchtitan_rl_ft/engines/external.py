@@ -129,7 +129,7 @@ class ExternalIncarnation(Incarnation):
             with contextlib.suppress(*NO_ANSWER):
                 await engine.client.resume(CALL_LIMIT_S)
         engine.client.fence()
-        if not self.ending:
+        if not (self.ending or engine.convicted):  # a verdict has its own event
             again_s = shared.rollout.health_check_interval
             ev.emit(
                 shared.events,

@@ -29,6 +29,7 @@ from torchtitan_rl_ft.rollout.deadlock import DeadlockGuard
 from torchtitan_rl_ft.rollout.evaluation.evaluator import Evaluator
 from torchtitan_rl_ft.rollout.group_pool import GroupPool
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled
+from torchtitan_rl_ft.rollout.wrong_engines.guard import EngineGuard
 from torchtitan_rl_ft.storage import pause
 
 
@@ -45,6 +46,8 @@ class RolloutLoop:
         self._context, self._ledger = context, context.ledger
         self._groups, self._batches, self._evaluator = groups, batches, evaluator
         self._guard = DeadlockGuard(context)
+        self._engine_guard = EngineGuard(context, groups)
+        evaluator.vouches_for = self._engine_guard.vouches_for
         self._drain_note = drain_note
         noted = drain_note.read() if drain_note is not None else None
         self._drain_reason = noted[1] if noted is not None else None
@@ -62,7 +65,9 @@ class RolloutLoop:
                 self._groups.collect_finished()
                 self._context.starvation.check(self._groups.in_flight)
                 self._ledger.try_exit()
-                await self._advance()
+                dumps = self._batches.dumps
+                if not await self._engine_guard.advance(dumps is None or dumps.idle):
+                    await self._advance()
                 if self._ledger.outcome is None:
                     await asyncio.sleep(0)  # `wait` does not yield if this pass changed anything
                     await background.wait()

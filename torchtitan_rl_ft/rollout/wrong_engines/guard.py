@@ -24,6 +24,7 @@ from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, ServingUna
 from torchtitan_rl_ft.rollout.wrong_engines import hearing
 from torchtitan_rl_ft.rollout.wrong_engines.origins import GroupOrigin
 from torchtitan_rl_ft.rollout.wrong_engines.probes import BatchProbes
+from torchtitan_rl_ft.version import Version
 
 ROUTINE_STEPS = 50
 """If samples are not fresh, their age hides small errors. A hearing this often finds those."""
@@ -65,10 +66,7 @@ class EngineGuard(Reviewer):
             self._probed, tip = batch_id, self._journal.tip.step
             before = self._journal.plan[tip].batch_id if tip else 0
             dropped = _decode(self._journal.origins_dropped_since(before))
-            specimens = [
-                replace(specimen, fresh=self._is_fresh(specimen.version))
-                for specimen in self._probes.choose([*self._groups_of(batch_id), *dropped])
-            ]
+            specimens = self._probes.choose([*self._groups_of(batch_id), *dropped])
             routine = self._context.config.rl.mode != "sync" and (tip + 1) % ROUTINE_STEPS == 0
             if specimens or routine:
                 self._review = self._context.background.start(self._probe(specimens, routine))
@@ -83,14 +81,15 @@ class EngineGuard(Reviewer):
 
     def objected(self, batch_id: int, specimens: list[Specimen]) -> None:
         if self._review is None and self._verdict is None and self._is_open(batch_id):
-            self._review = self._context.background.start(self._hear_objection(batch_id, specimens))
+            review = self._hear_objection(batch_id, specimens, self._journal.tip)
+            self._review = self._context.background.start(review)
 
     # What the rollout loop asks -------------------------------------------------------------
 
     async def vouches_for(self, specimens: list[Specimen]) -> bool:
         """Check answers of the newest policy. If this returns False, the wrong engine is gone."""
         if specimens and self._compares(specimen.source for specimen in specimens):
-            await self._judge(specimens)
+            await self._judge(self._dated(specimens), self._journal.tip)
         sound = self._verdict is None
         await self._changes.wait_until(lambda: self._verdict is None, math.inf)
         return sound
@@ -129,36 +128,40 @@ class EngineGuard(Reviewer):
     # Judging --------------------------------------------------------------------------------
 
     async def _probe(self, specimens: list[Specimen], routine: bool) -> None:
-        began_s = time.monotonic()
-        if specimens and not await self._judge(specimens):
+        began_s, tip = time.monotonic(), self._journal.tip
+        if specimens:
+            await self._judge(self._dated(specimens), tip)
+        if not self._scoring.holders(tip):
+            self._probed = 0  # their successors will be asked
+        elif specimens and self._verdict is None:
             self._probes.charge(len(specimens), time.monotonic() - began_s)
         if routine and self._verdict is None and (prompt := self._groups.last_prompt_ids):
             async with self._one_at_a_time:
-                await self._hear([], [prompt])
+                await self._hear([], [prompt], tip)
 
-    async def _hear_objection(self, batch_id: int, specimens: list[Specimen]) -> None:
-        gap = await self._judge(specimens, whole=True)
-        if self._verdict is None and self._scoring.holders(self._journal.tip):
+    async def _hear_objection(self, batch_id: int, specimens: list[Specimen], tip: Version) -> None:
+        gap = await self._judge(specimens, tip, whole=True)
+        if self._verdict is None and self._scoring.holders(tip):
             self._cleared = batch_id
             self._context.metrics.cleared_refusals += 1
-            self._futile.append((self._journal.tip.step, gap))
+            self._futile.append((tip.step, gap))
 
-    async def _judge(self, specimens: list[Specimen], *, whole: bool = False) -> float:
+    async def _judge(
+        self, specimens: list[Specimen], tip: Version, *, whole: bool = False
+    ) -> float:
         """Returns the largest gap that has led to a hearing, or 0. If the specimens are a `whole`,
         their mean counts, and not only that of the suspicious ones."""
         async with self._one_at_a_time:
-            if not (answers := await self._scoring.ask(specimens, self._journal.tip)):
-                self._probed *= bool(self._scoring.holders(self._journal.tip))  # or ask the next
+            if not (answers := await self._scoring.ask(specimens, tip)):
                 return 0.0
             gaps, excused = answers[0].gaps, self._excused_gap() if self._warned else 0.0
             if not (found := hearing.suspicious(specimens, answers[0], excused)):
                 return 0.0
             prompts = [hearing.prompt_of(specimens[i], gaps[i]) for i in found]
-            await self._hear(specimens if whole else [specimens[i] for i in found], prompts)
+            await self._hear(specimens if whole else [specimens[i] for i in found], prompts, tip)
             return fmean(gaps[found[0]])
 
-    async def _hear(self, accused: list[Specimen], prompts: list[list[int]]) -> None:
-        tip = self._journal.tip
+    async def _hear(self, accused: list[Specimen], prompts: list[list[int]], tip: Version) -> None:
         finding = await hearing.hear(self._context, tip, accused, prompts)
         if finding is None or self._journal.tip != tip:
             return
@@ -178,7 +181,7 @@ class EngineGuard(Reviewer):
         faults = [
             {
                 "phase": str(ev.Symptom.WRONG_LOGPROBS),
-                "verdict": str(ev.Verdict.PERSISTENT if source else ev.Verdict.UNDECIDED),
+                "verdict": str(_verdict_on(source, finding)),
                 "parts": engine_names(source),
                 "step": step + 1,
                 "cause": f"{'its' if source else 'resumed'} log-probs differ from the trainers' by "
@@ -208,12 +211,22 @@ class EngineGuard(Reviewer):
             self._head = batch_id, _decode(self._journal.origins_in(batch_id))
         return self._head[1]
 
+    def _dated(self, specimens: list[Specimen]) -> list[Specimen]:
+        return [replace(each, fresh=self._is_fresh(each.version)) for each in specimens]
+
     def _is_fresh(self, version_number: int) -> bool:
         return self._journal.is_published_as(self._journal.tip, version_number)
 
     def _excused_gap(self) -> float:
         recent = [gap for step, gap in self._futile if step > self._journal.tip.step - FUTILE_STEPS]
         return 2 * min(recent) if len(recent) == FUTILE_REFUSALS else 0.0
+
+
+def _verdict_on(source: str, finding: hearing.Finding) -> ev.Verdict:
+    """An engine that has ended by itself needs no replacement."""
+    if source == UNKNOWN:
+        return ev.Verdict.UNDECIDED
+    return ev.Verdict.PERSISTENT if source in finding.present else ev.Verdict.TRANSIENT
 
 
 def _decode(origins: Iterable[str]) -> list[GroupOrigin]:

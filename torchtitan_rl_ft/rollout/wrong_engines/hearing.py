@@ -40,6 +40,9 @@ class Finding:
     peer_gap: float | None = None
     """That of the best engine. None if no trainer group agrees with any."""
 
+    present: frozenset[str] = frozenset()
+    """The sources that have continued the prompts."""
+
 
 def suspicious(specimens: Sequence[Specimen], scores: Scores, excused: float) -> list[int]:
     """The indices of the specimens whose gap calls for a hearing, the largest first."""
@@ -78,7 +81,7 @@ def decide(
         return Finding()
     first = findings[0]
     wrong = {s: gap for s, gap in first.wrong.items() if all(s in f.wrong for f in findings)}
-    return Finding(wrong, first.peer_gap)
+    return Finding(wrong, first.peer_gap, frozenset(each.source for each in continued))
 
 
 def _by_source(

@@ -35,9 +35,8 @@ class BatchProbes:
         needed, others = [], []
         for group in sorted(groups, key=lambda g: (self._solved(g), -g.finished_wall_s)):
             for specimen in group.specimens:
-                (others if specimen.source in covered or self._solved(group) else needed).append(
-                    specimen
-                )
+                optional = specimen.source in covered or self._solved(group)
+                (others if optional else needed).append(specimen)
                 covered.add(specimen.source)
         left_s = FIRST_ALLOWANCE_S + TIME_SHARE * (self._mono_s() - self._began_s) - self._spent_s
         room = min(MAX_OPTIONAL, int(left_s / self._each_s) - len(needed)) if self._optional else 0

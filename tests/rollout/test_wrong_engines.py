@@ -1,0 +1,153 @@
+"""A wrong engine is named, and nothing that it has sampled is trained or reported."""
+
+import numpy as np
+import pytest
+from episode_hosts import EpisodeJob
+from rollout_parts import MEMBER, Host, Running, ScriptedServing
+from wrong_engines import RIGHT, Engines, train
+
+from torchtitan_rl_ft.journal.specimens import Scores, Specimen
+from torchtitan_rl_ft.rollout.wrong_engines import guard, probes
+from torchtitan_rl_ft.rollout.wrong_engines.hearing import decide
+from torchtitan_rl_ft.rollout.wrong_engines.origins import GroupOrigin, spans_of
+from torchtitan_rl_ft.samples import Sample
+
+
+@pytest.fixture(autouse=True)
+def no_optional_probes(monkeypatch):
+    monkeypatch.setattr(probes, "MAX_OPTIONAL", 0)
+
+
+def named(host):
+    return [(e["parts"], e["step"]) for e in host.kinds("fault")]
+
+
+def contents(batches):
+    return [{name: array.tolist() for name, array in b.arrays.items()} for b in batches]
+
+
+async def run(folder, wrong=(), after=1, garbage=False, logprob=RIGHT, **settings):
+    """The engines with the numbers `wrong` go wrong `after` that step."""
+    engines = Engines(serving := ScriptedServing(), garbage)
+
+    def strike(step):
+        if step == after:
+            engines.wrong = {engines.sources[i] for i in wrong}
+
+    async with Running(host := Host(folder, serving, groups=4, **settings)):
+        strike(0)
+        host.ledger.live(MEMBER, host.journal.tip, "waiting_for_batch")
+        host.publish()
+        batches = await train(host, logprob=logprob, after_step=strike)
+        assert host.journal.audit().problems == []
+        return host, batches
+
+
+@pytest.mark.parametrize("engine", [0, 1])
+@pytest.mark.parametrize("after", [0, 2])
+@pytest.mark.parametrize("samples", ["trained", "skipped", "filtered"])
+async def test_the_batches_are_those_of_a_healthy_job(tmp_path, engine, after, samples):
+    limits = {"dynamic_sampling": samples == "filtered"}
+    healthy, expected = await run(tmp_path / "healthy", limits=limits)
+    host, batches = await run(tmp_path, [engine], after, samples != "trained", limits=limits)
+    assert named(healthy) == [] and named(host) == [([f"engine-{engine}"], after + 1)]
+    assert contents(batches) == contents(expected)
+
+
+@pytest.mark.parametrize("after", [0, 1, 3])
+async def test_an_evaluation_is_repeated_before_it_is_recorded(tmp_path, after):
+    settings = {"eval_prompts": 6, "eval_interval": 1, "garbage": True}
+    healthy, _ = await run(tmp_path / "healthy", **settings)
+    host, _ = await run(tmp_path, [1], after, **settings)
+    assert [parts for parts, _ in named(host)] == [["engine-1"]]
+    assert host.kinds("eval") == healthy.kinds("eval") and len(host.kinds("eval")) == 4
+
+
+@pytest.mark.parametrize("garbage", [False, True])
+async def test_async_mode_trains_none_of_its_samples(tmp_path, garbage):
+    host, batches = await run(tmp_path, [0], 2, garbage, mode="async", max_policy_age=2, steps=8)
+    assert [parts for parts, _ in named(host)] == [["engine-0"]]
+    assert [b.arrays["logprobs"].min() for b in batches] == [RIGHT] * 8
+
+
+async def test_a_routine_hearing_finds_an_error_that_age_would_excuse(tmp_path, monkeypatch):
+    monkeypatch.setattr("wrong_engines.WRONG", RIGHT - 0.05)
+    monkeypatch.setattr(guard, "ROUTINE_STEPS", 6)
+    monkeypatch.setattr(guard.EngineGuard, "_is_fresh", lambda *_: False)
+    host, _ = await run(tmp_path, [0], mode="async", max_policy_age=2, steps=7)
+    assert named(host) == [(["engine-0"], 6)]
+
+
+@pytest.mark.parametrize("case", [{"wrong": [0, 1]}, {"logprob": -1.0}])
+async def test_no_engine_is_replaced_if_none_agrees_with_the_trainer(tmp_path, case):
+    host, batches = await run(tmp_path, eval_prompts=4, eval_interval=1, **case)
+    assert named(host) == [] and len(batches) == 3
+    assert sum("no engine agrees" in e["cause"] for e in host.kinds("warn")) == 1
+
+
+async def test_a_verdict_survives_the_loss_of_serving_and_of_rollout(tmp_path):
+    _, expected = await run(tmp_path / "healthy")
+    engines = Engines(serving := ScriptedServing())
+    engines.wrong, engines.down = {"engine-0@a"}, True
+    async with Running(host := Host(tmp_path, serving, groups=4)):
+        host.publish()
+        assert await train(host, until=lambda: named(host)) == []
+    engines.down = False
+    async with Running(host := Host(tmp_path, serving, groups=4)):
+        assert contents(await train(host)) == contents(expected)
+        assert named(host) == [] and host.journal.audit().ok
+
+
+@pytest.mark.parametrize(("recovery", "group"), [("replay", 1), ("abandon", 2)])
+async def test_episodes_are_played_again_only_if_their_calls_may_repeat(tmp_path, recovery, group):
+    job = EpisodeJob(tmp_path, environment__recovery=recovery)
+    Engines(job.model).wrong = {"engine-0@a"}  # it answers some turns of each episode
+    async with job.running() as host:
+        (batch,) = await train(host)
+        assert named(host) == [(["engine-0"], 1)] and host.journal.audit().ok
+        assert sum(host.journal.counts()["dropped"].values()) == group - 1
+    assert set(batch.arrays["group_ids"]) == {group} and batch.arrays["logprobs"].min() == RIGHT
+
+
+def test_spans_end_at_observations_and_where_a_sample_moved():
+    versions = [1, 1, 2, 2, -1, -1, 2, 2, 2]
+    sample = Sample([0] * 9, [0] * 9, versions, sources=[(0, 2, "a"), (2, 4, "b"), (7, 9, "a")])
+    assert [(s.start, s.end, s.source, s.version) for s in spans_of(sample, 10)] == [
+        (10, 12, "a", 1),
+        (12, 14, "b", 1),
+        (16, 17, "", 2),
+        (17, 19, "a", 2),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("groups", "fresh", "tokens", "wrong"),
+    [  # each trainer group's gaps: of a's samples, of a now, and of b now
+        ([(2, 2, 0.01)], False, 64, {"a"}),
+        ([(2, 0.01, 0.01)], True, 64, {"a"}),  # it was wrong for a while
+        ([(2, 0.01, 0.01)], False, 64, set()),  # age
+        ([(2, 2, 2)], True, 64, set()),  # the prompt, the model or the trainer
+        ([(0.3, 0.3, 0.15)], True, 64, set()),
+        ([(0.5, 0.01, 0.01)], True, 3, set()),  # a few tokens scatter
+        ([(2, 2, 0.01), (0.01, 0.01, 0.01)], True, 64, set()),  # the groups contradict each other
+        ([(2, 2, 0.01), (3, 3, 3)], True, 64, {"a"}),  # a wrong group protects no engine
+    ],
+)
+def test_the_verdict(groups, fresh, tokens, wrong):
+    now = [Specimen(source, [], [], 1.0) for source in "ab"]
+    answers = [Scores(np.outer(gaps, np.ones(tokens)).tolist(), 0.2) for gaps in groups]
+    assert set(decide([Specimen("a", [], [], 1.0, fresh=fresh)], now, answers).wrong) == wrong
+
+
+def test_probes_are_needed_for_unseen_engines_and_otherwise_keep_to_their_time(monkeypatch):
+    def flat(source, reward):
+        return GroupOrigin([], [], [Specimen(source, [], [], 1.0)], [reward, reward], 0.0)
+
+    monkeypatch.setattr(probes, "MAX_OPTIONAL", 16)
+    now_s = 0.0
+    chooser = probes.BatchProbes(True, lambda: now_s)
+    groups = [GroupOrigin([], ["a"], [], [0, 1], 0.0), flat("c", 1), flat("a", 0), flat("b", 0)]
+    chooser.charge(1, 1.0)
+    assert [s.source for s in chooser.choose(groups)] == ["b"]
+    now_s = 3 / probes.TIME_SHARE
+    assert [s.source for s in chooser.choose(groups)] == ["b", "a"]
