@@ -8,7 +8,6 @@ a sample explains another engine's gap.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from statistics import fmean
@@ -23,6 +22,7 @@ from torchtitan_rl_ft.journal.specimens import (
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, ServingUnavailable
 from torchtitan_rl_ft.rpc.serving import Examine
+from torchtitan_rl_ft.storage.pause import clock
 from torchtitan_rl_ft.version import Version
 
 SAMPLES, TOKENS = 8, 16
@@ -113,8 +113,8 @@ async def hear(
         timeout_s=min(ANSWER_TIMEOUT_S, rollout.request_timeout_s),
     )
     finding, heard = None, set()
-    end_s = time.monotonic() + rollout.engine_start_timeout_s
-    while context.journal.tip == tip and scoring.holders(tip) and time.monotonic() < end_s:
+    end_s = clock() + rollout.engine_start_timeout_s
+    while context.journal.tip == tip and scoring.holders(tip) and clock() < end_s:
         context.ledger.note_progress()
         try:
             examined = await context.serving.examine(request)
