@@ -159,10 +159,7 @@ class EnginePool:
     @property
     def adopting(self) -> bool:
         """Whether `engines` may lack one that an earlier serving role has started."""
-        launching = self._shared.launching
-        return self._assigning is None or any(
-            s.index in launching and not s.starts for s in self.slots
-        )
+        return self._assigning is None or any(slot.adopting for slot in self.slots)
 
     async def wait_until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
         return await self._shared.changes.wait_until(condition, timeout_s)

@@ -58,7 +58,7 @@ class Slot(SupervisedProcess):
         self.parked_reason: str | None = None
         """Why the slot is parked. It stays parked until an engine serves or stands by in it."""
         self.parked_mono_s = 0.0
-        self.leaving = False
+        self.leaving = self.adopting = False
         self.lent: LentSlot | None = None
         """Set while a trainer has the slot's devices. No engine starts meanwhile."""
         self._incarnation: Incarnation | None = None
@@ -87,6 +87,7 @@ class Slot(SupervisedProcess):
             self._lost = RefillGate("at_once", 0)
         if record is not None:
             self._shared.launching.add(self.index)
+            self.adopting = True
         self._task = asyncio.create_task(self._run(record), name=self.name)
         self._task.add_done_callback(lambda _: self._shared.changes.notify())
 
@@ -203,6 +204,7 @@ class Slot(SupervisedProcess):
                 engine.unproved = False  # it holds no weights to verify
             self.attach(engine.process.main)
             self._shared.launching.discard(self.index)
+            self.adopting = False
         await self.run()
 
     async def wait_for_start(self) -> bool:
