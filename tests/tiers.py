@@ -112,6 +112,8 @@ EXTENDED = {
     "test_trainer_exits.py": 60,
     "test_wrong_trainer_job.py": 220,
     "test_wrong_ranks.py": 50,
+    "test_corrupt_state.py": 120,
+    "test_corrupt_state_job.py": 140,
     "test_numeric_safety.py": 40,
     "test_semi_sync_groups.py": 90,
     "test_double_faults.py": 40,

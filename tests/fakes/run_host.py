@@ -146,10 +146,10 @@ async def host(run: RunFolder, args: argparse.Namespace) -> None:
             if wanted and not (run.path / "pause-host").exists():
                 seal_one(journal, args)
             await asyncio.sleep(args.slow_s)
-    last = journal.tip
+    last = journal.tip.step  # a rewind may still replace its version
     # Not `journal.published()`: this host numbers versions from 1 again after a restart.
     published = "SELECT 1 FROM published WHERE step = ? AND token = ?"
-    while not journal._db.one(published, last.step, last.history_id) and ledger.outcome is None:
+    while not journal._db.one(published, last, journal.tip.history_id) and ledger.outcome is None:
         await asyncio.sleep(0.02)
     ledger.set_outcome("done", f"{steps} steps")  # the first outcome stays
     if ledger.outcome is not None and ledger.outcome.kind == "requeue":

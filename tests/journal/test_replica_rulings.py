@@ -129,7 +129,8 @@ def test_replays_are_bounded(run):
 
 
 @pytest.mark.parametrize(
-    "steps, last", [((5, 5), "leave"), ((5, 9, 60), "leave"), ((5, 9, 200), "drop")]
+    "steps, last",
+    [((5, 5), "leave"), ((5, 6), "leave"), ((5, 9, 60), "leave"), ((5, 9, 200), "drop")],
 )
 def test_a_fault_that_recurs_is_persistent(run, steps, last):
     told = []

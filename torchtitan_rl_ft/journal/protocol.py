@@ -21,7 +21,8 @@ A new trainer calls `attach` to learn what to load. Then, in every step, each gr
 1. waits in `next` until the head is sealed,
 2. joins torchft's quorum, which heals groups that are behind (attendance.py keeps it complete),
 3. presents its version and tail to `begin`, and trains only if the answer is GO,
-4. all-reduces, votes, steps the optimizer and derives the new history id,
+4. all-reduces, votes, steps the optimizer and derives the new history id; the ledger then compares
+   the groups' checksums (replicas.py),
 5. reports the commit. The first report extends the chain, an equal one confirms it, and any other
    is refused.
 

@@ -213,9 +213,9 @@ class Replicas:
         return self._blame(wrong.member, _Finding.of([*right, wrong], f"this one {evidence}"))
 
     def _blame(self, member: Member, finding: _Finding) -> Ruling:
-        """A fault that recurs at its step, or in the replay of a difference, is persistent."""
+        """A fault that recurs within a step, or in the replay of a difference, is persistent."""
         steps = self._count(member.replica_id, finding.step)
-        again = steps.count(finding.step) > 1 or self._dispute is not None
+        again = self._dispute is not None or any(finding.step - s <= 1 for s in steps[:-1])
         persistent = again or len(steps) >= MAX_FAULTS
         verdict = ev.Verdict.PERSISTENT if persistent else ev.Verdict.TRANSIENT
         self._emit(verdict, [member], finding)

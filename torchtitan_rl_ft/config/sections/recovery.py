@@ -213,7 +213,7 @@ class RecoverySection:
     rerun_interval: PositiveInt = 1
     """Steps between recomputations by rerun_mode."""
 
-    check_replica_state: bool = False
+    check_replica_state: bool = True
     """Compare the groups' weights by checksum after each update, and verify them before they are
     used. A corrupt state is healed or replayed."""
 

@@ -43,14 +43,19 @@ def folded(data: torch.Tensor) -> torch.Tensor:
 def hashes(tensors: Mapping[str, torch.Tensor]) -> list[int]:
     """The hash of each tensor, in the mapping's order."""
     values = list(tensors.values())
-    if (
-        any(t.device.type != "cpu" for t in values)
-        or sum(t.nbytes for t in values) < THREADED_BYTES
-    ):
+    on_host = all(t.device.type == "cpu" for t in values)
+    if not on_host or sum(t.nbytes for t in values) < THREADED_BYTES:
         return list(map(tensor_hash, values))
-    # One core cannot use all of the memory's bandwidth.
-    with ThreadPoolExecutor(max(2, torch.get_num_threads()), "hash") as pool:
-        return list(pool.map(tensor_hash, values))
+    found, remaining = [0] * len(values), enumerate(values)
+
+    def hash_remaining(_: int) -> None:
+        for index, tensor in remaining:
+            found[index] = tensor_hash(tensor)
+
+    threads = max(2, torch.get_num_threads())  # one core cannot use all of the memory's bandwidth
+    with ThreadPoolExecutor(threads, "hash") as pool:
+        list(pool.map(hash_remaining, range(threads)))
+    return found
 
 
 def platform_of(device: torch.device) -> str:
