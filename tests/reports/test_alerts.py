@@ -21,6 +21,7 @@ from torchtitan_rl_ft.reports.alerts import watch
 from torchtitan_rl_ft.reports.alerts.notifier import Notifier
 from torchtitan_rl_ft.reports.alerts.selection import AlertSelection
 from torchtitan_rl_ft.reports.health import HealthLimits
+from torchtitan_rl_ft.storage import pause
 
 ROOT = Path(__file__).parents[2]
 CRASH = {"phase": "fault", "cause": "killed by SIGKILL"}
@@ -72,6 +73,11 @@ class TestSelection:
         assert [self.due(at_s) for at_s in (599, 601, 900)] == [[], ["stall"], []]
         self.add(Kind.COMMIT, 900, step=2)
         assert [self.due(at_s) for at_s in (901, 902)] == [["recovered"], []]
+
+    def test_a_pause_ends_no_stall(self, monkeypatch):
+        assert self.due(601) == ["stall"]
+        monkeypatch.setattr(pause, "cause", lambda: "the storage fails")
+        assert self.due(602) == []
 
     def test_a_checkpoint_is_told_again_only_if_its_step_is_trained_again(self):
         self.add(Kind.CHECKPOINT, step=1)

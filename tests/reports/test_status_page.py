@@ -20,6 +20,7 @@ from torchtitan_rl_ft.reports import status_page
 from torchtitan_rl_ft.reports.following import follower_of
 from torchtitan_rl_ft.reports.status_page import is_loopback, page, page_of, served
 from torchtitan_rl_ft.rpc import limited_runner
+from torchtitan_rl_ft.storage import pause
 
 ROUTES = ("/", "/api/status", "/api/events", "/api/transcripts", "/metrics", "/health")
 NASTY = "<img src=x onerror=\"document.title='owned'\"></script><b>&amp;"
@@ -60,6 +61,12 @@ async def test_only_strict_health_fails_while_a_part_is_slow(client, log):
                 found = await answer.json()
                 assert (answer.status, found["state"]) == (status, state)
                 assert ("engine-1: is slow" in found["reason"]) == (state == "degraded")
+
+
+async def test_strict_health_fails_in_a_pause(client, monkeypatch):
+    monkeypatch.setattr(pause, "cause", lambda: "the storage fails")
+    async with client.get("/health?strict=1") as answer:
+        assert (answer.status, (await answer.json())["state"]) == (503, "paused")
 
 
 async def test_every_route_answers(client):

@@ -145,9 +145,10 @@ class StatusPage:
         return web.Response(body=body, headers={"Content-Type": content_type})
 
     async def _health(self, request: web.Request) -> web.Response:
-        """200 while the job starts or makes progress, else 503. With `?strict`, degraded is 503."""
+        """200 while the job starts or makes progress, else 503. `?strict` needs full strength."""
         verdict = self._check()
-        if verdict.state == "degraded" and request.query.get("strict", "0") not in ("0", "false"):
+        strict = request.query.get("strict", "0") not in ("0", "false")
+        if strict and verdict.state in ("degraded", "paused"):
             verdict = dataclasses.replace(verdict, ok=False)
         return _json(dataclasses.asdict(verdict), status=200 if verdict.ok else 503)
 

@@ -36,6 +36,7 @@ class AlertSelection:
         self._parked: set[str] = set()
         self._saved_step = model.checkpoint_step
         self._stalled = False
+        self._progress_mono_s: float | None = None  # the last before the stall
 
     def add(self, event: ev.TypedEvent) -> None:
         if self._model.faults.new is not None:
@@ -85,9 +86,9 @@ class AlertSelection:
     def _stall(self, now_mono_s: float) -> list[Alert]:
         found, step = health(self._model, now_mono_s, self._limits), self._model.done
         if found.state == "stalled" and not self._stalled:
-            self._stalled = True
+            self._stalled, self._progress_mono_s = True, self._model.progress_mono_s
             return [stall(found.reason, step)]
-        if found.ok and self._stalled:
+        if self._stalled and self._model.progress_mono_s != self._progress_mono_s:
             self._stalled = False
             return [recovered("stall", [], "the job makes progress again", step)]
         return []
