@@ -67,9 +67,11 @@ def shared(tmp_path_factory) -> Iterator[SharedJob]:
 
 @pytest.fixture
 def job(shared, request) -> Iterator[EndlessJob]:
-    """A whole job on three workers."""
+    """A whole job on three workers, none of which it avoids for an earlier test."""
     failures = request.session.testsfailed
-    yield shared.get()
+    job = shared.get()
+    (job.folder.path / "nodes.jsonl").unlink(missing_ok=True)
+    yield job
     if request.session.testsfailed > failures:
         shared.discard()
 
