@@ -34,7 +34,7 @@ PROMPTS, WARM_UP_STEPS, CLEARING_STEPS, ENDLESS = 4, 3, 30, 10_000
 PATIENT = """
     --rollout.retain_ttl 0 --rl.reward_timeout_s 300 --rollout.request_timeout_s 300
     --rollout.health_check_timeout 30 --fault_tolerance.heartbeat_timeout_ms 3000
-    --fault_tolerance.process_group_timeout_ms 20000
+    --fault_tolerance.process_group_timeout_ms 10000
 """
 # The low rate keeps the answers random, so that every share has a gradient. The short windows make
 # each restart a first one.
