@@ -87,6 +87,7 @@ def test_failures_without_a_kill_and_plans_without_effect_are_named(tmp_path):
     assert [*outcome.spread(events), *outcome.skipped(events, job)] == [
         "trainer-0 failed: signal 9",
         "engine-0 was started 2 times",
+        f"not injected: {plan.WRONG_SHARE}",
         f"not injected: {job.faults[2]}",
         "no promote event",
         "step 6 was not evaluated",

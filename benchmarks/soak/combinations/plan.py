@@ -80,6 +80,9 @@ FAULTS = {
 }
 """Overlapping faults, each with its delay in seconds."""
 
+WRONG_SHARE = "corrupt trainer-0 gradient with nan once in step 2"
+"""Every job on one host has this fault too."""
+
 FACTORS = {
     factor: list(levels)
     for factor, levels in {**FEATURES, "stretched": STRETCHES, "faults": FAULTS}.items()
@@ -128,7 +131,7 @@ class Combination:
             for deed, delay_s in FAULTS[self.levels["faults"]]
             for group in range(self.groups)
         )
-        return list(dict.fromkeys(lines))
+        return [*dict.fromkeys(lines), *([] if self.has("Ray") else [WRONG_SHARE])]
 
     @property
     def fault_keys(self) -> list[str]:
