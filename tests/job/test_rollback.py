@@ -113,6 +113,7 @@ def test_into_and_a_dry_run_change_no_byte_of_the_original(run, command):
         ("run --to-step 4 --into run", "name a folder outside"),
         ("run --to-step 4 --into .", "is in use"),
         ("run --to-step 4 --into job.toml", "is in use"),
+        ("run --to-step 4 --into job.toml/new", "is not a directory"),
         ("run --to-step 4 --rl.seed 1", "takes no --section.key"),
     ],
 )

@@ -61,6 +61,8 @@ def require_unused(job: Resolved, new: RunFolder) -> None:
     for taken in (run, (run / job.get(homes.CHECKPOINTS)).resolve()):
         if new.path.is_relative_to(taken):
             raise ConfigError(f"--into {new.path}: name a folder outside {taken}")
+    if file := next(filter(Path.is_file, new.path.parents), None):
+        raise ConfigError(f"--into {new.path}: {file} is not a directory")
     if new.path.exists() and (not new.path.is_dir() or any(new.path.iterdir())):
         raise ConfigError(f"--into {new.path} is in use: name a new or empty folder")
 
