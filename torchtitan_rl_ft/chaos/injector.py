@@ -187,7 +187,10 @@ class Injector:
         if not wrapped:
             why = f"{victim.name} was started without {failing_reduce.SITE} in its PYTHONPATH"
             remedy = "with chaos.enable, and either no planned fault or one of this kind"
-            self._skip(due, f"{why}: start the job and its engines {remedy}")
+            remedy = f"start the job and its engines {remedy}"
+            if victim.node:
+                remedy = f"add that folder to the PYTHONPATH of `ray start` on {victim.node}"
+            self._skip(due, f"{why}: {remedy}")
             return
         fault = due.fault if due.fault.target == BATCH else replace(due.fault, target=victim.name)
         name = self._log.order_name(due.key)
