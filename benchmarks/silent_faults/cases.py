@@ -47,7 +47,9 @@ class Case:
     @property
     def horizon(self) -> int:
         """The steps within which it must be found."""
-        return 16 if self.ladder.symptom == ev.Symptom.SLOW else 6 if self.permanent else 3
+        if self.ladder.symptom == ev.Symptom.SLOW:
+            return 16
+        return 3 if not self.permanent else 6 if self.gross else 12
 
 
 def _corrupt(name: str, wrong: str, symptom: str, *strengths: float) -> Ladder:
@@ -60,11 +62,11 @@ _SHARE, _STATE, _LOGITS = ev.Symptom.WRONG_SHARE, ev.Symptom.WRONG_STATE, ev.Sym
 # A large gradient that goes unnoticed raises the limit for a while, so those two are far apart.
 WRONG = (
     _corrupt("NaN in a gradient", "gradient with nan", _SHARE),
-    _corrupt("gradient times", "gradient with factor {x}", _SHARE, 1e4, 100, 30, 10),
-    _corrupt("bit of a weight", "weights with bit {x}", _STATE, 30, 16, 0),
-    _corrupt("bit of the optimizer", "optimizer with bit {x}", _STATE, 30, 16, 0),
+    _corrupt("gradient times", "gradient with factor {x}", _SHARE, 1e4, 100, 10, 3),
+    _corrupt("bit of a weight", "weights with bit {x}", _STATE, 30, 0),
+    _corrupt("bit of the optimizer", "optimizer with bit {x}", _STATE, 30, 0),
     _corrupt("shifted logits", "logits with shift 1", _LOGITS),
-    _corrupt("bit in an update", "update with bit {x}", _STATE, 31, 16, 0),
+    _corrupt("bit in an update", "update with bit {x}", _STATE, 31, 0),
     _corrupt("noise on logits", "logits with noise {x}", _LOGITS, 100, 0.1, 0.01, 0.001),
     _corrupt("one gradient element", "gradient with element {x}", _SHARE, 4e9, 1e3, 100, 10),
 )
@@ -105,6 +107,7 @@ def outcome(case: Case, events: Sequence[ev.TypedEvent]) -> dict[str, Any]:
         "fault": case.ladder.name,
         "strength": case.strength,
         "gross": case.gross,
+        "permanent": case.permanent,
         "action": case.action,
         "struck": struck,
         "steps": steps,

@@ -56,7 +56,7 @@ def gross(folder: Path, ladders: Sequence[Ladder], *, quick: bool) -> dict[str, 
     """Try the gross strengths, and compare the job with its twin without faults."""
     todo = [case for each in ladders for case in each.cases(each.strengths[0], quick=quick)]
     slow = ladders[0] in cases.SLOW
-    steps = WARM_UP_STEPS + 8 + sum(18 if slow else case.horizon + 1 for case in todo)
+    steps = WARM_UP_STEPS + 8 + sum(24 if slow else case.horizon + 1 for case in todo)
     with _job(folder / "faulty", steps, wide=slow, faults=True) as driver:
 
         def drive() -> None:
@@ -80,7 +80,7 @@ def gross(folder: Path, ladders: Sequence[Ladder], *, quick: bool) -> dict[str, 
 
 
 def weak(folder: Path, ladders: Sequence[Ladder], *, quick: bool) -> dict[str, Any]:
-    """Go down each ladder until a case goes unnoticed. Such cases change the weights."""
+    """Go down each ladder until a case of each span goes unnoticed, which changes the weights."""
     with _job(folder, ENDLESS, wide=ladders[0] in cases.SLOW, faults=True) as driver:
 
         def drive() -> None:
@@ -90,9 +90,10 @@ def weak(folder: Path, ladders: Sequence[Ladder], *, quick: bool) -> dict[str, A
                 todo = (
                     c for x in rest[: 1 if quick else None] for c in ladder.cases(x, quick=quick)
                 )
+                missed = set()
                 for case in todo:
-                    if driver.attempt(case)["steps"] is None:
-                        break
+                    if case.permanent not in missed and driver.attempt(case)["steps"] is None:
+                        missed.add(case.permanent)
             driver.job.interrupt()
             driver.job.end()
 

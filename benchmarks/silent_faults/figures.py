@@ -17,20 +17,32 @@ def all_cases(parts: Parts) -> list[dict[str, Any]]:
 
 
 def fault_table(parts: Parts) -> str:
-    """A strength counts as found if all its cases were, and those of all greater strengths."""
     table = []
     for ladder in LADDERS:
         if not (rows := [row for row in all_cases(parts) if row["fault"] == ladder.name]):
             continue
-        missed = max((row["strength"] for row in rows if not named(row)), default=-1)
-        found = [row for row in rows if row["strength"] > missed]
-        gross = [row for row in rows if row["gross"]]
-        strengths = ladder.strengths[0], min((r["strength"] for r in found), default=-1), missed
-        shown = (f"{x:g}" if x >= 0 and "{x}" in ladder.action else "" for x in strengths)
-        steps = span((row["steps"] for row in found), "d") if found else ""
-        table.append((ladder.name, f"{sum(map(named, gross))} of {len(gross)}", *shown, steps))
-    head = "gross cases named", "gross", "smallest found", "largest missed", "commits until named"
+        gross, steps = [r for r in rows if r["gross"]], [r["steps"] for r in rows if named(r)]
+        cells = [f"{ladder.strengths[0]:g}"]
+        cells += [_smallest([r for r in rows if r["permanent"] == p]) for p in (False, True)]
+        cells = cells if "{x}" in ladder.action else [""] * 3
+        share = f"{sum(map(named, gross))} of {len(gross)}"
+        table.append((ladder.name, share, *cells, span(steps, "d") if steps else ""))
+    head = (
+        "gross cases named",
+        "gross",
+        "smallest found, once",
+        "permanently",
+        "commits until named",
+    )
     return "\n".join(markdown_table(("fault", *head), table))
+
+
+def _smallest(rows: list[dict[str, Any]]) -> str:
+    """A strength counts as found if all its cases were, and those of all greater strengths."""
+    missed = max((row["strength"] for row in rows if not named(row)), default=-1)
+    found = [row["strength"] for row in rows if row["strength"] > missed]
+    words = [f"{min(found):g}"] if found else []
+    return ", ".join(words + [f"not {missed:g}"] * (missed >= 0))
 
 
 def healthy_table(parts: Parts) -> str:

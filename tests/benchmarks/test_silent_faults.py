@@ -49,7 +49,7 @@ def test_the_page_shows_the_smallest_strength_that_was_always_found_and_each_mis
     missed = [name for name, aim in aims.items() if not aim.met]
     assert missed == ["exports_that_differ", "false_verdicts", "healthy_steps", "checks_percent"]
     finish("silent_faults", {"parts": parts}, aims, out=tmp_path / "silent_faults.json")
-    assert "| gradient times | 1 of 1 | 10000 | 100 | 30 | 0 |" in pages.page(tmp_path)
+    assert "| gradient times | 1 of 1 | 10000 | 100, not 30 |  | 0 |" in pages.page(tmp_path)
     assert "2.00 %" in pages.page(tmp_path)
 
 
