@@ -43,6 +43,21 @@ def test_how_many_faults_were_there(events, faults):
     assert model.faults.count == faults
 
 
+@pytest.mark.parametrize(
+    ("phase", "data", "code"),
+    [
+        (None, {"subject": "batch 7"}, 3),
+        ("wrong_share", {"verdict": "undecided", "parts": ["trainer-0", "trainer-1"]}, 4),
+    ],
+)
+def test_a_fault_for_which_all_groups_exit_counts_once(phase, data, code):
+    model = RunModel(JobRecord())
+    model.add(typed(Kind.FAULT, phase=phase, data=data))
+    for name in ("trainer-0", "trainer-1"):
+        model.add(typed(Kind.EXIT, phase="fault", data={"subject": name, "returncode": code}))
+    assert model.faults.count == 1
+
+
 def test_faults_that_are_no_longer_listed_still_count():
     model = RunModel(JobRecord())
     for _ in range(1100):

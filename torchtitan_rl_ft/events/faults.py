@@ -19,6 +19,7 @@ from torchtitan_rl_ft.events.nodes import on_nodes
 from torchtitan_rl_ft.events.outage import Outage
 from torchtitan_rl_ft.events.outages import Outages
 from torchtitan_rl_ft.events.processes import role_of
+from torchtitan_rl_ft.exit_codes import ExitCode
 
 SIGNAL_S = 5.0
 """A scheduler may signal every process this long before the job reports that it stops."""
@@ -164,13 +165,24 @@ class Faults:
 
     def _evidence(self, event: ev.TypedEvent) -> FaultRecord:
         name = event.subject
-        record = self._joins.get(name) or self._under_way(name)
+        record = self._joins.get(name) or self._shared_cause(event) or self._under_way(name)
         if record is None and not (isinstance(event, ev.Exit) and event.signal == signal.SIGKILL):
             record = self._lasting.get(_STORAGE)  # it explains any error
         record = record or self._open(event, [name])
         if not record.noticed:
             record.noticed, record.cause, record.nodes = True, first_line(event.cause), event.nodes
         return self._blame(name, record)
+
+    def _shared_cause(self, event: ev.TypedEvent) -> FaultRecord | None:
+        """The bad batch, or the undecided verdict, for which all groups exit."""
+        code = event.returncode if isinstance(event, ev.Exit) else None
+        for record in reversed(self.of_last_segment()):
+            undecided = record.verdict == ev.Verdict.UNDECIDED and event.subject in record.parts
+            if code == ExitCode.WRONG_RESULT and undecided:
+                return record
+            if code == ExitCode.NUMERIC and record.role == "batch":
+                return record
+        return None
 
     def _under_way(self, name: str) -> FaultRecord | None:
         """The fault that explains why a replacement does not answer yet."""
