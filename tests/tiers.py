@@ -110,7 +110,7 @@ EXTENDED = {
     "test_trainer_checkpoints.py": 80,
     "test_replica_loss.py": 70,
     "test_trainer_exits.py": 60,
-    "test_wrong_trainer_job.py": 220,
+    "test_wrong_trainer_job.py": 120,
     "test_wrong_ranks.py": 50,
     "test_corrupt_state.py": 120,
     "test_corrupt_state_job.py": 140,

@@ -31,7 +31,7 @@ def test_wrong_groups_are_replaced_or_parked_and_change_no_bit(tmp_path_factory)
         job.start_holdable(
             *flags(
                 "corrupt trainer-0 gradient with element 4e9 until replaced in step 1",
-                "corrupt trainer-1 gradient with factor 1000 once in step 2",
+                "corrupt trainer-1 gradient with factor 1000 once in step 6",
                 "corrupt trainer-1 gradient with nan permanently in step 15",
             )
         )

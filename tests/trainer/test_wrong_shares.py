@@ -231,10 +231,11 @@ def test_a_suspect_that_loses_its_peer_waits_for_it(mode, error):
     assert job.verdicts() == [(PERSISTENT, "trainer-1")]
 
 
-def test_the_wait_for_a_peer_has_a_limit():
-    job = Job(2, below_minimum_timeout_s=0)
+@pytest.mark.parametrize(("spike", "patience_s"), [(HUGE, 0), (50.0, 300)])
+def test_a_survivor_waits_neither_forever_nor_for_a_mere_spike(spike, patience_s):
+    job = Job(2, below_minimum_timeout_s=patience_s)
     del job.living[0]
-    job.groups[1].spikes = {3: HUGE}
+    job.groups[1].spikes = {3: spike}
     assert job.step() == 2 and job.events("warn") and not job.verdicts()
 
 

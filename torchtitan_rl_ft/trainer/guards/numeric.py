@@ -45,11 +45,6 @@ class Comparison:
         """The refusal is for a second computation or its verdict, and so spends no budget."""
         return bool(self.ruling.dispute)
 
-    @property
-    def objection(self) -> str:
-        """Why the step must not be committed, or an empty string."""
-        return self.ruling.dispute
-
 
 class NumericGuards:
     """All ranks of all groups make the same calls. The first group of the quorum emits events."""

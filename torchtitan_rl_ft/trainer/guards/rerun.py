@@ -32,6 +32,7 @@ from torchtitan_rl_ft.trainer.guards.fingerprints import COLUMNS, EXACT, GROSS, 
 from torchtitan_rl_ft.trainer.guards.plausibility import (
     ABSURD,
     LOPSIDED_STEPS,
+    ORDINARY,
     Scale,
     lean,
     sum_is_plausible,
@@ -104,7 +105,7 @@ class Case:
     tables: int = 0
     disputes: dict[int, _Dispute] = field(default_factory=dict)  # by update
     genuine: float = 0.0  # the largest norm that a second computation has confirmed
-    suspicions: int = 0
+    suspicions: int = 0  # since the last commit
     since_s: float = math.inf  # the first suspicion whose cost is not reported yet
     norms: dict[int, list[float]] = field(default_factory=dict)  # of the shares, by update
     difference: float = 0.0  # the largest between two results for one share
@@ -224,7 +225,7 @@ class Rerun:
     def begin(self, batch: object, quorum: Quorum) -> None:
         """Call it before each attempt. `batch` identifies the weights and the samples."""
         if (key := (batch, quorum.members)) != self.case.key:
-            self.case = Case(key)
+            self.case = Case(key, suspicions=self.case.suspicions)
         if quorum.participants > 1:
             self._has_peers, self._waiting_since_s = True, math.inf
 
@@ -260,7 +261,7 @@ class Rerun:
         cells = np.sum(self.link.gather(table.sum(axis=1)), axis=0) / table.shape[1]
         head, results = table[:, 0], read(cells[:, len(Column) :], self._tolerance)
         if np.ptp(head[:, Column.TABLES]):  # a group has missed a table, so all start over
-            self.case = Case(self.case.key)
+            self.case = Case(self.case.key, suspicions=self.case.suspicions)
         case, groups = self.case, quorum.participants
         case.tables += 1
         pairs = ((a, b) for by in results.values() for a in by.values() for b in by.values())
@@ -301,10 +302,11 @@ class Rerun:
             case.suspect()
         return replace(ruling, findings=findings)
 
-    def pause_for_peer(self, quorum: Quorum) -> float:
+    def pause_for_peer(self, quorum: Quorum, norm: float) -> float:
         """Seconds for which a group that has lost its peers puts off an implausible result, or 0 if
         it must decide now. Collective over the group."""
-        if quorum.participants > 1 or not self._has_peers:
+        mere_spike = norm < max(10 * self.limit(), ORDINARY[1])  # no reason to stall a job
+        if quorum.participants > 1 or not self._has_peers or mere_spike:
             return 0.0
         self._waiting_since_s = min(self._waiting_since_s, pause.clock())
         waited_s = self.link.ask(lambda: pause.clock() - self._waiting_since_s)
@@ -335,7 +337,7 @@ class Rerun:
         # A group that is alone has only its first result to agree with.
         agreed = [s for s in first.shares if s not in shares and (len(norms) > 1 or not findings)]
         if (largest := max((norms[s] for s in agreed), default=0.0)) >= self.limit(norms):
-            pause_s = self.pause_for_peer(quorum)
+            pause_s = self.pause_for_peer(quorum, largest)
             if pause_s or math.isinf(largest):
                 case.disputes[update] = _Dispute(results, agreed)
                 return Ruling(findings, NO_PEER if pause_s else "", pause_s)

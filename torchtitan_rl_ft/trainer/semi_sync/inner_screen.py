@@ -76,7 +76,7 @@ class InnerScreen:
             what = f"{in_words(seen)} (recomputed norm: {right.norm:.3g}), and was wrong again"
             finding = RerunFinding(Verdict.PERSISTENT, (suspect,), what)
             return Ruling([finding], finding.describe(quorum))
-        if right.norm >= limit and (pause_s := rerun.pause_for_peer(quorum)):
+        if pause_s := rerun.pause_for_peer(quorum, right.norm):
             return Ruling(dispute=NO_PEER, pause_s=pause_s)
         # The inner steps before it can explain a spike that the base does not show. An absurd one
         # must come back once more, after those steps were discarded.

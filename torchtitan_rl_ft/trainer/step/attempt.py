@@ -230,8 +230,8 @@ class Attempt:
             return Result(cause=str(e))
         comparison = self.guards.compare(work.step, work.quorum, outcome.table, work.update.index)
         result = Result(outcome=outcome, grad_norm=norm, comparison=comparison)
-        if comparison.objection:
-            return replace(result, cause=comparison.objection)
+        if comparison.arbitrating:
+            return replace(result, cause=comparison.ruling.dispute)
         if self.guards.check_finite and (outcome.nonfinite or not math.isfinite(norm)):
             cause = f"loss or gradients of {outcome.nonfinite} rank(s) are not finite"
             return replace(result, cause=f"{cause} (gradient norm {norm})", numeric=True)
