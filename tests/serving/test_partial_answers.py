@@ -98,7 +98,7 @@ async def test_what_comes_is_told_and_goes_on_in_another_request(
         drawn = pool.service.status()["drawn_tokens"]
         done = [Sample(s.output_ids, s.logprobs, s.versions) for s in whole]
         finished = await client.generate(request("done", held=done))
-        assert finished == [replace(sample, engine="") for sample in again]
+        assert finished == [replace(sample, engine="", sources=[]) for sample in again]
         assert pool.service.status()["drawn_tokens"] == drawn
 
 
@@ -192,7 +192,7 @@ async def test_invalid_requests_get_a_400_that_names_the_field(tmp_path: Path, m
             nulls = {"seeds": None, "held": None, "trace": None}
             response = await http.post("/v1/generate", json=valid | nulls)
             [sample, _] = (await response.json())["samples"]
-    assert set(sample) == {*good, "engine", "min_version", "max_version"}
+    assert set(sample) == {*good, "engine", "sources", "min_version", "max_version"}
 
 
 async def test_a_packed_answer_is_the_same_and_sends_no_token_twice(tmp_path, model):
@@ -210,7 +210,8 @@ async def test_a_packed_answer_is_the_same_and_sends_no_token_twice(tmp_path, mo
         with pytest.raises(GenerationFailed, match="never arrived"):
             PartialGroup(2).complete(packed)
         partial.complete(packed)
-        assert [replace(s, engine="") for s in packed] == [replace(s, engine="") for s in plain]
+        nobody = {"engine": "", "sources": []}
+        assert [replace(s, **nobody) for s in packed] == [replace(s, **nobody) for s in plain]
 
 
 async def test_finished_answers_are_kept_up_to_a_number_of_tokens(tmp_path, model, monkeypatch):
