@@ -196,6 +196,8 @@ class _RunTrace:
                 text = f"superseded: steps after {event.to_step} are trained again"
                 self._steps.instant(at_us, text, {"cause": event.cause, **data}, scope="g")
             case _ if event.kind not in NOT_DRAWN:
+                if isinstance(event, ev.Discard):
+                    self._count_buffer(at_us, -self._accepted, -(event.batches or 0))
                 if isinstance(event, ev.Drop):
                     self._samples.drop(event)
                 text = " ".join(filter(None, (event.phase, first_line(event.cause))))
