@@ -29,7 +29,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.preflight import checks
 
 K = FaultKind
-KINDS = "kill, stop, slow, blackhole, fail, fill"
+KINDS = "kill, stop, slow, blackhole, fail, fill, break, corrupt, throttle"
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import time
 
 import pytest
 from gated_job import GROUPS, STEPS, GatedJob
-from job_run import COMMAND
+from job_run import COMMAND, SUPERVISOR, Job
 from small_disks import mounted
 
 from torchtitan_rl_ft.chaos import broken_disk, disk
@@ -128,3 +128,33 @@ def test_parts_die_in_a_pause_and_the_run_resumes_after_too_long_a_one(tmp_path,
         assert len(job.error_lines()) == 1 and not job.left(5)
         job.start(*job.keys).finish()
         assert weights(job) == calm_weights
+
+
+def test_outages_at_the_start_and_in_any_phase_of_a_sharded_async_job(tmp_path):
+    keys = """
+        --chaos.enable --training.steps 100000 --fault_tolerance.ranks_per_group 2 --lora.rank 4
+        --rl.mode async --rl.max_policy_age 1 --checkpoint.async_mode async
+        --recovery.exit_signal_handler
+        --rollout.save_debug_train_data train/{rollout_id}.safetensors
+    """
+    with Job(tmp_path / "run") as job:
+
+        def outage(error, seconds):
+            with broken_disk.broken(job.folder, job.folder.path, error):
+                wait_for_pause(job)
+                time.sleep(seconds)
+            job.wait_for(lambda: not paused(job), "the end of the pause")
+
+        job.start(*KEYS.split(), *keys.split()).wait_event(Kind.SPAWN, subject="rollout")
+        outage("ESTALE", 5)
+        job.wait_until_whole()
+        restarts = job.events(Kind.RESTART)
+        for i, error in enumerate(["EIO", "EROFS", "ENOSPC", "EDQUOT"]):
+            time.sleep(0.15 * i)
+            outage(error, 6)
+            job.wait_until_whole()
+        job.processes[SUPERVISOR].terminate()
+        assert job.end() == ExitCode.REQUEUE, job.story()
+        print(job.out(), job.err())
+        assert job.events(Kind.RESTART) == restarts and not job.audit().problems
+        assert job.newest_checkpoint() == job.step() == len([*job.folder.path.glob("train/[0-9]*")])

@@ -44,6 +44,7 @@ rpc.limited_runner:LimitedRunner server
 trainer.checkpoint.manager:RLCheckpointManager.Config __post_init__
 trainer.checkpoint.manager:RLCheckpointManager dcp_load _find_load_step _states_to_load
     _create_checkpoint_id _should_save _save dcp_save _purge_stale_checkpoints _close
+trainer.checkpoint.storage:Writer finish prepare_local_plan write_data
 trainer.checkpoint.storage:_SyncingFiles create_stream
 trainer.checkpoint.storage:LoadPlanner commit_tensor
 trainer.losses.policy_loss:PolicyLoss __call__
