@@ -85,6 +85,20 @@ async def test_no_engine_is_replaced_if_none_agrees_with_the_trainer(tmp_path, c
     assert sum("no engine agrees" in e["cause"] for e in host.kinds("warn")) == 1
 
 
+async def test_false_alarms_do_not_excuse_a_gross_error(tmp_path, monkeypatch):
+    monkeypatch.setattr(guard.EngineGuard, "_is_fresh", lambda *_: False)
+    engines = Engines(serving := ScriptedServing())
+    engines.wrong = {"engine-0@a"}
+    serving.examine = Engines(ScriptedServing()).examine  # so far, age explains the gap
+    async with Running(host := Host(tmp_path, serving, groups=4, steps=5)):
+        host.publish()
+        batches = await train(host, until=lambda: host.journal.tip.step == 4)
+        assert [b.meta["logprob_diff/cleared_refusals"] for b in batches] == [0, 1, 1, 1]
+        serving.examine = engines.examine
+        await train(host)
+        assert named(host) == [(["engine-0"], 5)]
+
+
 async def test_a_verdict_survives_the_loss_of_serving_and_of_rollout(tmp_path):
     _, expected = await run(tmp_path / "healthy")
     engines = Engines(serving := ScriptedServing())

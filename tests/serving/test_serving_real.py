@@ -302,6 +302,7 @@ def router_of_one(client: EngineClient, version: int, told: Callable[[], None]) 
     engine = SimpleNamespace(
         slot=0,
         name=client.name,
+        source=f"{client.name}@1",
         client=client,
         version=version,
         group=SimpleNamespace(name="policy"),

@@ -32,6 +32,9 @@ ROUTINE_STEPS = 50
 FUTILE_REFUSALS, FUTILE_STEPS = 3, 100
 """After so many cleared refusals within so many steps, the next one needs twice their gap."""
 
+GROSS_GAP = 1.0
+"""It always gets a hearing, unless no engine has agreed with the trainers before."""
+
 
 class _Verdict(msgspec.Struct):
     step: int  # the last one that was trained
@@ -219,7 +222,8 @@ class EngineGuard(Reviewer):
 
     def _excused_gap(self) -> float:
         recent = [gap for step, gap in self._futile if step > self._journal.tip.step - FUTILE_STEPS]
-        return 2 * min(recent) if len(recent) == FUTILE_REFUSALS else 0.0
+        gap = 2 * min(recent) if len(recent) == FUTILE_REFUSALS else 0.0
+        return gap if self._warned else min(gap, GROSS_GAP)
 
 
 def _verdict_on(source: str, finding: hearing.Finding) -> ev.Verdict:
