@@ -117,6 +117,35 @@ def test_the_replay_gives_one_verdict(run, replayed, verdict):
     assert run.verdicts() == [verdict]
 
 
+@pytest.mark.parametrize(
+    "checks, told, verdict",
+    [
+        ({"rehearsed": True}, "keep", ("transient_error", "trainer-1")),
+        ({"rehearsed": True, "doubted": True}, "leave", ("persistent_error", "trainer-0")),
+        ({}, "keep", ("undecided", "trainer-0", "trainer-1")),
+    ],
+)
+def test_a_group_that_replays_alone_must_compute_its_update_twice(run, checks, told, verdict):
+    run.step(1, 2)
+    assert run.step(1, **checks) == told and run.verdicts() == [verdict]
+
+
+def test_a_second_computation_that_fails_in_equal_groups_convicts_nobody(run):
+    checks = {"rehearsed": True, "doubted": True}
+    assert (run.step(1, 1, **checks), run.step(1, **checks)) == ("keep keep", "keep")
+
+
+def test_a_replacement_starts_with_a_clean_record(run):
+    told = [run.step(2, 1, 1, step=step).split()[0] for step in (5, 6, 20)]
+    assert told == ["drop", "leave", "drop"]
+
+
+def test_unlike_hardware_excuses_no_other_evidence(run):
+    assert run.step(1, 1, 2, tensors="abcde", first={"platform": "H100"}) == "keep keep drop"
+    first = {"platform": "H100", "doubted": True}
+    assert run.step(2, 1, tensors="abcde", first=first) == "drop keep"
+
+
 def test_a_job_that_ends_in_the_replay_reports_the_fault(run):
     run.step(1, 2)
     run.ledger.set_outcome("drained", "asked")

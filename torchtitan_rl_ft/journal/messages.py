@@ -139,6 +139,7 @@ class CompareRequest(VersionRequest):
     platform: str
     participants: int
     patience_s: float  # how long to wait for the other participants
+    rehearsed: bool = False  # the group has computed the update twice
     at_exit: bool = False  # a second comparison of this version, for the job's last save
 
 

@@ -74,6 +74,7 @@ class Replicas:
         self._dispute: _Dispute | None = None
         self._careful_until = 0
         self._rounding_differs = False
+        self._rehearsals_hold = True  # not so for an optimizer that couples its parameters
 
     def attaches(self, uuid: str) -> None:
         for by_uuid in (self._idle_with, self._dropped):
@@ -135,8 +136,14 @@ class Replicas:
 
     def _judge(self, reports: list[CompareRequest]) -> dict[str, Ruling]:
         step, names = reports[0].step, differing(r.checksums for r in reports)
+        if not names and all(r.rehearsed and r.doubted for r in reports):
+            self._rehearsals_hold &= len(reports) == 1
+            if self._rehearsals_hold:
+                cause = f"two computations of the update of step {step} differ"
+                member = reports[0].member
+                return {member.uuid: self._blame(member, _Finding(step, "update", cause))}
         if not names or self._is_rounding(reports, names):
-            self._check_replay(reports[0])
+            self._check_replay(reports[0], verified=len(reports) > 1 or reports[0].rehearsed)
             return {r.member.uuid: self._keep() for r in reports}
         self._careful_until = step + MEMORY_STEPS
         if not (right := _right_ones(reports, names)):
@@ -170,7 +177,11 @@ class Replicas:
         """Unlike hardware may round differently. That shows in many tensors, or in each replay."""
         platforms = sorted({r.platform for r in reports})
         systematic = len(names) > TENSORS_PER_PARAMETER or self._dispute is not None
-        if not self._rounding_differs and len(platforms) > 1 and systematic:
+        explained = len({r.doubted for r in reports}) == 1 and not any(
+            differing(r.checksums for r in reports if r.platform == platform)
+            for platform in platforms
+        )
+        if not self._rounding_differs and systematic and explained:
             self._rounding_differs, self._dispute, self._careful_until = True, None, 0
             cause = (
                 f"{_describe(reports)}. They run on unlike hardware ({'; '.join(platforms)}), "
@@ -196,12 +207,12 @@ class Replicas:
             ev.emit(self._events, ev.Warn, cause=warning, step=step)
         return {r.member.uuid: self._drop(r.member, cause, leave=hopeless) for r in reports}
 
-    def _check_replay(self, replayed: CompareRequest) -> None:
-        """If the replay has reproduced one group's bits, the others were wrong."""
+    def _check_replay(self, replayed: CompareRequest, *, verified: bool) -> None:
+        """If a verified replay has reproduced one group's bits, the others were wrong."""
         if (dispute := self._dispute) is None or replayed.step < dispute.step:
             return
         wrong = [r for r in dispute.reports if differing([r.checksums, replayed.checksums])]
-        if len(wrong) < len(dispute.reports):
+        if verified and len(wrong) < len(dispute.reports):
             finding = _Finding.of(dispute.reports, "the replay gave another group's result")
             for r in wrong:
                 self._count(r.member.replica_id, dispute.step)
@@ -215,10 +226,12 @@ class Replicas:
     def _blame(self, member: Member, finding: _Finding) -> Ruling:
         """A fault that recurs within a step, or in the replay of a difference, is persistent."""
         steps = self._count(member.replica_id, finding.step)
-        again = self._dispute is not None or any(finding.step - s <= 1 for s in steps[:-1])
+        again = self._dispute is not None or any(abs(finding.step - s) <= 1 for s in steps[:-1])
         persistent = again or len(steps) >= MAX_FAULTS
         verdict = ev.Verdict.PERSISTENT if persistent else ev.Verdict.TRANSIENT
         self._emit(verdict, [member], finding)
+        if persistent:
+            steps.clear()  # its replacement starts with a clean record
         return self._drop(member, finding.cause, leave=persistent)
 
     def _count(self, group: int | None, step: int) -> list[int]:

@@ -121,7 +121,7 @@ class ChecksumCheck(StateCheck):
         self._changed: list[str] = []  # found on this rank, and not yet known to the others
         self._doubted = self._inherited = self._uncompared = self._with_optimizer = False
         self._bad_heals = 0  # since the last commit
-        self._update_s = 0.0
+        self._update_s, self._rehearsed = 0.0, False
         self._ruling = Ruling()
 
     def loaded(self) -> None:
@@ -150,6 +150,7 @@ class ChecksumCheck(StateCheck):
         if thorough := self._careful or self._cheap:
             self._find_changes(with_optimizer=True)
         expected = self._state.rehearse() if self._careful else []
+        self._rehearsed = bool(expected)
         yield
         whole = thorough or self._cheap_optimizer or self._optimizer_due(step)
         self._current = self._measure(with_optimizer=whole) if last or thorough else {}
@@ -218,6 +219,7 @@ class ChecksumCheck(StateCheck):
             platform=self._platform,
             participants=state.tail.participants if state.tail else 1,
             patience_s=PATIENCE * max(1.0, self._update_s),
+            rehearsed=self._rehearsed,
             at_exit=at_exit,
         )
 
