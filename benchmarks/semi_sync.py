@@ -82,7 +82,7 @@ def measure(flags: list[str], seed: int, windows: int) -> dict[str, float]:
             f"--rl.seed={seed}",
             "--rollout.engines=1",
             "--fault_tolerance.min_replica_size=2",
-            "--recovery.replica_hash_interval=1",  # refuses a window if the groups' bits differ
+            "--recovery.replica_hash_interval=1",  # the outer momentum must be equal too
         ]
         job.spawn(SUPERVISOR, *COMMAND, "run", "rl_ft_semi_sync.toml", *keys, *flags)
         sent = {}
