@@ -19,7 +19,7 @@ from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.reports.alerts import notifier as notifier_module
 from torchtitan_rl_ft.reports.alerts import watch
 from torchtitan_rl_ft.reports.alerts.notifier import Notifier
-from torchtitan_rl_ft.reports.alerts.selection import AlertSelection
+from torchtitan_rl_ft.reports.alerts.selection import AlertSelection, storage_fault
 from torchtitan_rl_ft.reports.health import HealthLimits
 from torchtitan_rl_ft.storage import pause
 
@@ -49,6 +49,11 @@ class TestSelection:
         assert self.due(0) == ["fault"]
         self.add(Kind.EXIT, subject="trainer-1", **CRASH)
         assert self.due(60) == []
+
+    def test_a_verdict_names_the_node_of_its_part(self):
+        self.add(Kind.SPAWN, subject="engine-1", nodes=["b"])
+        self.add(Kind.FAULT, phase="slow", verdict="persistent_error", parts=["engine-1"])
+        assert [alert.data["nodes"] for alert in self.selection.due(0)] == [["b"]]
 
     def test_a_lost_node_is_one_fault(self):
         for at_s, name in enumerate(["trainer-1", "engine-0"]):
@@ -156,6 +161,14 @@ class TestCalls:
             for event in unwritten:
                 log.append(event)
         assert self.told() == ["checkpoint", "fault", "recovered", "end"]
+
+    def test_a_storage_fault_during_the_start_is_told_once(self):
+        with self.running() as log:
+            self.notifier.send(storage_fault("the storage fails"))
+            for verdict in ("persistent_error", "cleared") * 2:
+                log.emit(Kind.FAULT, verdict=verdict, **STORAGE)
+            self.told(4)
+        assert sorted(self.told()) == ["end", "fault", "fault", "recovered", "recovered"]
 
     def test_storage_that_blocks_is_a_stall(self, monkeypatch):
         answers, read = threading.Event(), RunFollower.read

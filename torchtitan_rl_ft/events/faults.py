@@ -70,6 +70,7 @@ class Faults:
         self._last_number = self._earlier = self._step = 0
         self._joins: dict[str, FaultRecord] = {}  # by part: where further evidence belongs
         self._lasting: dict[tuple[str, tuple[str, ...]], FaultRecord] = {}  # by symptom and parts
+        self._nodes: dict[str, tuple[str, ...]] = {}  # by process, as of its last start
         self._lost_nodes: dict[str, FaultRecord] = {}
         self._awaited: dict[str, Outage] = {}  # by process
         self._stop_s, self._trained = math.inf, False
@@ -126,6 +127,7 @@ class Faults:
                 self._crash(event)
             case ev.Spawn() if event.phase != "adopted":
                 self._replaced(name)
+                self._nodes[name] = event.nodes
                 for node in event.nodes:
                     self._lost_nodes.pop(node, None)
             case ev.Scale(phase="removed"):
@@ -254,6 +256,8 @@ class Faults:
             record = known if repeats or not known.noticed else None
         record = record or self._open(event, parts)
         record.parts, record.cause, record.noticed = list(parts), first_line(event.cause), True
+        nodes = (node for part in parts for node in self._nodes.get(part, ()))
+        record.nodes = tuple(dict.fromkeys(nodes)) or record.nodes
         record.symptom, record.verdict = symptom, event.verdict
         record.lost_s += event.lost_s
         for name in event.convicted:

@@ -24,6 +24,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.json_text import text_of
 from torchtitan_rl_ft.events.log import EventLog, first_line, warn
+from torchtitan_rl_ft.events.types import Symptom
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.bounded_command import STOP_SIGNALS, BoundedCommand
@@ -87,6 +88,7 @@ class Notifier:
         self._watch: AlertWatch | None = None
         self._outcome: tuple[int | None, str] = None, "the supervisor was killed"
         self._ending = threading.Event()
+        self._told_at_start = False
         self._warned_s, self._problem = -WARN_EVERY_S, ""
         self._lock = threading.RLock()  # for the following
         self._commands: set[BoundedCommand] = set()
@@ -128,6 +130,10 @@ class Notifier:
         return {*keepers, *process.descendants_of(keepers)} if keepers else set()
 
     def send(self, alert: Alert) -> None:
+        if alert.data.get("symptom") == Symptom.STORAGE:
+            known, self._told_at_start = self._told_at_start, alert.step is None
+            if known:  # a fault during the start gets its record later
+                return
         self._put(self._checkpoints if alert.event == "checkpoint" else self._others, alert)
 
     def _put(self, queue: _Queue, alert: Alert, command: BoundedCommand | None = None) -> None:
