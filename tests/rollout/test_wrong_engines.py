@@ -1,5 +1,7 @@
 """A wrong engine is named, and nothing that it has sampled is trained or reported."""
 
+from unittest.mock import AsyncMock
+
 import numpy as np
 import pytest
 from episode_hosts import EpisodeJob
@@ -7,6 +9,7 @@ from rollout_parts import MEMBER, Host, Running, ScriptedServing
 from wrong_engines import RIGHT, Engines, train
 
 from torchtitan_rl_ft.journal.specimens import Scores, Specimen
+from torchtitan_rl_ft.rollout.serving_client import GenerationFailed
 from torchtitan_rl_ft.rollout.wrong_engines import guard, probes
 from torchtitan_rl_ft.rollout.wrong_engines.hearing import decide
 from torchtitan_rl_ft.rollout.wrong_engines.origins import GroupOrigin, spans_of
@@ -97,6 +100,12 @@ async def test_false_alarms_do_not_excuse_a_gross_error(tmp_path, monkeypatch):
         serving.examine = engines.examine
         await train(host)
         assert named(host) == [(["engine-0"], 5)]
+
+
+async def test_a_hearing_that_fails_gets_a_warning(tmp_path, monkeypatch):
+    monkeypatch.setattr(Engines, "examine", AsyncMock(side_effect=GenerationFailed))
+    host, _ = await run(tmp_path, [0], after=2)
+    assert [e["step"] for e in host.kinds("warn") if "unchecked" in e["cause"]] == [3]
 
 
 async def test_a_verdict_survives_the_loss_of_serving_and_of_rollout(tmp_path):

@@ -156,6 +156,8 @@ class EngineGuard(Reviewer):
         their mean counts, and not only that of the suspicious ones."""
         async with self._one_at_a_time:
             if not (answers := await self._scoring.ask(specimens, tip)):
+                if whole:
+                    self._warn_unheard(tip)
                 return 0.0
             gaps, excused = answers[0].gaps, self._excused_gap() if self._warned else 0.0
             if not (found := hearing.suspicious(specimens, answers[0], excused)):
@@ -166,6 +168,8 @@ class EngineGuard(Reviewer):
 
     async def _hear(self, accused: list[Specimen], prompts: list[list[int]], tip: Version) -> None:
         finding = await hearing.hear(self._context, tip, accused, prompts)
+        if finding is None and accused:
+            self._warn_unheard(tip)
         if finding is None or self._journal.tip != tip:
             return
         if finding.wrong:
@@ -175,6 +179,14 @@ class EngineGuard(Reviewer):
             cause = (
                 "no engine agrees with the trainers' log-probs, so none is replaced; check "
                 "rollout.engine_args and the trainers' devices, or raise recovery.logprob_tolerance"
+            )
+            ev.emit(self._context.events, ev.Warn, cause=cause, step=tip.step + 1)
+
+    def _warn_unheard(self, tip: Version) -> None:
+        if self._journal.tip == tip and self._scoring.holders(tip):
+            cause = (
+                "samples with a large log-prob gap are used unchecked, because serving or the "
+                "trainers did not answer; watch logprob_diff/engine/*"
             )
             ev.emit(self._context.events, ev.Warn, cause=cause, step=tip.step + 1)
 
