@@ -231,7 +231,7 @@ ALONE = {
 # The other core tests that `make test-fast` leaves out.
 SLOW = {
     "test_patient_writers.py",
-    "test_alerts.py::TestCalls",
+    "test_alerts.py",
     "test_alert_rules.py",
     "test_bounded_command.py",
     "test_engine_options.py",
