@@ -1,6 +1,7 @@
 """`torchtitan rollback`, and copied runs, on the killed runs of the releases. Each has committed
 step 5 and saved step 4."""
 
+import errno
 import json
 import os
 import shutil
@@ -10,6 +11,7 @@ import subprocess
 import sys
 import traceback
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from compat import harness
@@ -156,9 +158,9 @@ def test_a_job_and_a_rollback_exclude_each_other(run, command):
 
 
 def test_a_user_at_a_terminal_is_asked(run, command, monkeypatch):
-    for stream in (sys.stdin, sys.stdout):
+    for stream in (sys.stdin, sys.stderr):
         monkeypatch.setattr(stream, "isatty", lambda: True)
-    monkeypatch.setattr("builtins.input", lambda prompt: "")
+    monkeypatch.setattr("builtins.input", lambda: "")
     assert "nothing was changed" in command("rollback", run, "--to-step", 4, code=130)
     assert "at step 5" in command("rollback", run, "--to-step", 4, "--yes")
 
@@ -184,6 +186,15 @@ def test_the_snapshots_of_a_long_run_stay_valid(run, command, step):
     assert follower_of(Resolved.read(run)).model.totals[Kind.COMMIT] == 5
     assert_at(command, run, step)
     assert command("report", run, "--json")["wall_s"] == wall_s
+
+
+def test_the_next_command_finishes_what_a_full_disk_has_interrupted(run, command):
+    full = mock.patch("shutil.copyfile", side_effect=OSError(errno.ENOSPC, "full"))
+    with full, pytest.raises(SystemExit) as ended:
+        command("rollback", run, "--to-step", 4)
+    assert ended.value.code == 75
+    assert "finished an interrupted rollback to step 4" in command("status", run)
+    assert_at(command, run, 4)
 
 
 def killed_at(nth, *words):

@@ -166,7 +166,8 @@ def test_two_folders_of_one_version_count_as_one_checkpoint():
         return CheckpointFolder(step, "t" if complete else None, folder_name(step, "t") + suffix)
 
     folders = [folder(1), folder(2), folder(2, "-x", False), folder(3), folder(3, "-x")]
-    register = CheckpointRegister(Mock(), flaw=lambda ref: None, find=lambda: folders, keep=2)
+    journal = Mock(keeps_position=lambda step: False)
+    register = CheckpointRegister(journal, flaw=lambda ref: None, find=lambda: folders, keep=2)
     assert register.removable([]) == ["step-1-t", "step-2-t-x"]
     assert register.removable([folder(2).ref.version]) == ["step-1-t"]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shlex
 import sys
 from collections import defaultdict
@@ -20,6 +21,7 @@ from torchtitan_rl_ft.journal.errors import JournalError, JournalWriteError
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.serving.policy.versions import VersionsCorrupt
 from torchtitan_rl_ft.session_folder import SessionUnreadable
+from torchtitan_rl_ft.storage.errors import storage_failure
 
 
 def main(folder: RunFolder, step: int, into: RunFolder | None, *, dry_run: bool, yes: bool) -> int:
@@ -107,10 +109,12 @@ def _steps(steps: Iterable[int]) -> str:
 
 def _confirmed() -> bool:
     """Only a user at a terminal is asked."""
-    if not (sys.stdin and sys.stdin.isatty() and sys.stdout.isatty()):
+    if not (sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()):
         return True
+    question = "This cannot be undone; --into keeps the original. Continue? [y/N] "
+    print(question, end="", file=sys.stderr, flush=True)
     try:
-        answer = input("This cannot be undone; --into keeps the original. Continue? [y/N] ")
+        answer = input()
     except EOFError:
         return False
     return answer.strip().lower() in ("y", "yes")
@@ -127,8 +131,10 @@ def _errors(folder: RunFolder) -> Generator[None]:
         yield
     except (OSError, JournalWriteError) as e:
         state = f"{folder.path} is unchanged"
-        if folder.rollback.exists():
+        if os.path.exists(folder.rollback):
             state = f"the next command on {folder.path} finishes the rollback"
-        raise SystemExit(f"torchtitan: error: {e}; {state}") from None
+        print(f"torchtitan: error: {e}; {state}", file=sys.stderr)
+        again = os.path.exists(folder.rollback) and storage_failure(e)
+        raise SystemExit(ExitCode.REQUEUE if again else ExitCode.FAILED) from None
     except (JournalError, VersionsCorrupt, SessionUnreadable) as e:
         raise ConfigError(str(e)) from None
