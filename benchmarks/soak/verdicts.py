@@ -9,6 +9,7 @@ from typing import Any
 from benchmarks.live.driver import Job, lost_groups
 from benchmarks.soak.watch import Failed
 
+from lost_groups import without_discarded
 from torchtitan_rl_ft.events.log import Event, Kind
 from torchtitan_rl_ft.journal import drop_kinds
 from torchtitan_rl_ft.journal.audit import Audit, audit_rows, snapshot
@@ -62,7 +63,7 @@ def _accounts(job: Job) -> tuple[Audit, list[str]]:
         *found.problems,
         *lost.values(),
         *_shrunk(found),
-        *_against_events(groups, events),
+        *_against_events(groups, without_discarded(events)),
     ]
 
 
