@@ -23,6 +23,8 @@ from torchtitan_rl_ft.models.tiny import make_tiny_model
 _TASKS = "benchmarks.silent_faults.tasks"
 _TINY = f"{PATIENT} --checkpoint.interval 50 --rl.eval_interval 50 --optimizer.lr 1e-3"
 _BFLOAT16 = '--training.mixed_precision_param bfloat16 --rollout.engine_args ["--dtype=bfloat16"]'
+_UNSAVED = """--rollout.retain_ttl 0 --recovery.disable_last_saving --export.final false
+    --rl.eval_prompts 0"""
 
 JOBS = {
     "sparse": (
@@ -54,16 +56,16 @@ JOBS = {
     "smollm2": (
         "SmolLM2-135M",
         21,  # with the checkpoint of step 20
-        """--fault_tolerance.replica_groups 2 --rollout.engines 2 --rollout.retain_ttl 0
-        --recovery.disable_last_saving --export.final false --rl.eval_prompts 0""",
+        f"{_UNSAVED} --fault_tolerance.replica_groups 2 --rollout.engines 2",
     ),
+    "smollm2_alone": ("SmolLM2-135M, one group and one engine", 11, _UNSAVED),
 }
 """By name: a description, the steps, and the keys."""
 
 
 def run(folder: Path, name: str, *, quick: bool) -> dict[str, Any]:
     description, steps, _ = JOBS[name]
-    steps, timed = max(4, steps // 20) if quick else steps, name == "smollm2"
+    steps, timed = max(4, steps // 20) if quick else steps, name.startswith("smollm2")
     folder.mkdir(parents=True)
     with TimedJob(folder / "run", PRETRAINED if timed else CONFIG) as job:
         for path in (FAKES, ROOT, *[timing.SITE] * timed):
@@ -87,7 +89,8 @@ def run(folder: Path, name: str, *, quick: bool) -> dict[str, Any]:
         "description": description,
         "steps": len(rows),
         "false_verdicts": [cases.describe(e) for e in cases.verdicts(events)],
-        "suspicions": len({e.step for e in events if isinstance(e, ev.Refuse)}),
+        "suspicions": len({e.step for e in events if isinstance(e, ev.Refuse)})
+        + int(sum(row.get("logprob_diff/cleared_refusals") or 0 for row in rows)),
         "reward": [fmean(rewards[:tenth]), fmean(rewards[-tenth:])],
         "problems": problems,
     }
