@@ -223,3 +223,10 @@ def test_a_corrupt_group_gives_up_its_duties_and_the_tip(run):
     run.ledger.live(GROUPS[0], tip, "publish")  # sent before
     assert not tip_is_held(run.ledger.view())
     assert all(run.ledger.duty(GROUPS[1], kind, tip)[0] for kind in (PUBLISH, SAVE))
+
+
+def test_a_difference_names_its_tensor_and_rank(run):
+    run.step(2, 1, 1, rank_digests=["a", "b"], first={"rank_digests": ["a", "c"]})
+    (fault,) = (e for e in run.events.events if e["kind"] == "fault")
+    assert (fault["parts"], fault["subject"], fault["rank"]) == (["trainer-0"], "w", 1)
+    assert "differ in w on rank 1 after step 5" in fault["cause"]

@@ -141,6 +141,7 @@ class CompareRequest(VersionRequest):
     patience_s: float  # how long to wait for the other participants
     rehearsed: bool = False  # the group has computed the update twice
     at_exit: bool = False  # a second comparison of this version, for the job's last save
+    rank_digests: list[str] = []  # of each rank's own checksums
 
 
 class CorruptRequest(MemberRequest):

@@ -59,7 +59,7 @@ class _Finding:
     @classmethod
     def of(cls, reports: Sequence[CompareRequest], evidence: str) -> _Finding:
         tensor = differing(r.checksums for r in reports)[0]
-        return cls(reports[0].step, tensor, f"{_describe(reports)}; {evidence}")
+        return cls(reports[0].step, tensor, f"{_describe(reports)}; {evidence}", _rank(reports))
 
 
 class Replicas:
@@ -293,7 +293,16 @@ def _right_ones(reports: Sequence[CompareRequest], names: Sequence[str]) -> list
 def _describe(reports: Sequence[CompareRequest]) -> str:
     first, *more = differing(r.checksums for r in reports)
     tensors = f"{first} and {len(more)} more tensor(s)" if more else first
-    return f"replica groups differ in {tensors} after step {reports[0].step}"
+    where = "" if (rank := _rank(reports)) is None else f" on rank {rank}"
+    return f"replica groups differ in {tensors}{where} after step {reports[0].step}"
+
+
+def _rank(reports: Sequence[CompareRequest]) -> int | None:
+    """The first rank whose shards differ. None unless all groups have hashed the same tensors."""
+    if any(r.checksums.keys() != reports[0].checksums.keys() for r in reports):
+        return None
+    by_rank = zip(*(r.rank_digests for r in reports), strict=False)
+    return next((rank for rank, digests in enumerate(by_rank) if len(set(digests)) > 1), None)
 
 
 def _name(member: Member) -> str:

@@ -221,6 +221,7 @@ class ChecksumCheck(StateCheck):
             patience_s=PATIENCE * max(1.0, self._update_s),
             rehearsed=self._rehearsed,
             at_exit=at_exit,
+            rank_digests=[_digest(sorted(of_rank.items())) for of_rank in checksums],
         )
 
         def ask() -> Ruling | str | None:
