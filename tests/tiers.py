@@ -15,6 +15,7 @@ EXTENDED = {
     "test_paused_job.py": 40,
     "test_logprob_warning_job.py": 70,
     "test_wrong_engine_job.py": 90,
+    "test_wrong_parts_job.py": 150,
     "test_smoke.py::test_each_kind_of_model_passes": 400,
     "test_smoke.py::test_the_job_of_each_kind_is_valid_on_gpus": 20,
     "test_smoke.py::test_several_kinds_are_told_apart_and_a_failure_stops_no_other": 10,
