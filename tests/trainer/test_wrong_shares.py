@@ -275,6 +275,24 @@ def test_a_share_that_is_plausible_but_always_lopsided_is_computed_again(factor,
     assert job.verdicts() == [verdict]
 
 
+@pytest.mark.parametrize(
+    ("factors", "verdict"),
+    [
+        ((15, 1), (PERSISTENT, "trainer-0")),
+        ((1, 15), (PERSISTENT, "trainer-1")),
+        ((0.1, 1), (PERSISTENT, "trainer-0")),
+        ((1, 0.1), (PERSISTENT, "trainer-1")),
+        ((4, 0.25), (UNDECIDED, "trainer-0", "trainer-1")),
+    ],
+)
+def test_of_a_pair_that_disagrees_the_one_that_has_changed_is_wrong(factors, verdict):
+    job = Job(2, steps=3)
+    for group, factor in zip(job.groups, factors, strict=True):
+        group.factor = factor
+    assert [job.step() > 1 for _ in range(8)] == [False] * 7 + [True]
+    assert job.verdicts() == [verdict]
+
+
 def test_a_share_that_is_rightly_lopsided_is_computed_again_only_once():
     job = Job(2, steps=0)
     for group in job.groups:

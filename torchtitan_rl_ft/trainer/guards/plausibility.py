@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from statistics import median_low
+from statistics import geometric_mean, median_low
 
 NOISE = 1e-4
 """A smaller norm says nothing about the next one: its samples had no advantage."""
@@ -65,6 +65,41 @@ def lean(norms: Sequence[float], group: int) -> int | None:
         return None
     ratio = norms[group] / median_low(peers)
     return (ratio >= LOPSIDED) - (ratio <= 1 / LOPSIDED)
+
+
+@dataclass
+class Streak:
+    """The commits in a row in which one group's share was lopsided."""
+
+    steps: int = 0  # negative if the share was the smaller one
+    log_norms: float = 0.0  # their sum over those commits
+    level: float = 0.0  # a moving geometric mean of the shares in other commits; 0: there was none
+
+    def learn(self, norms: Sequence[float], group: int) -> None:
+        if (side := lean(norms, group)) is None or math.inf in norms:
+            return
+        if self.steps * side <= 0:
+            self.steps, self.log_norms = 0, 0.0
+        if side:
+            self.steps += side
+            self.log_norms += math.log(norms[group])
+        else:
+            now = geometric_mean(norm for norm in norms if norm > NOISE)
+            self.level = (self.level or now) ** 0.75 * now**0.25
+
+
+def steady_one(streaks: Sequence[Streak], norms: Sequence[float]) -> int | None:
+    """The member of a lopsided pair whose shares have stayed at the level that both had before.
+    None unless the other's have moved twice as far. `norms` are those of the current attempt."""
+    level = max(streak.level for streak in streaks)
+    lasted = max(abs(streak.steps) for streak in streaks) == LOPSIDED_STEPS - 1
+    if len(norms) != 2 or not (level and lasted and lean(norms, 0)):
+        return None
+    moved = [
+        abs((streak.log_norms + math.log(norm)) / (abs(streak.steps) + 1) - math.log(level))
+        for streak, norm in zip(streaks, norms, strict=True)
+    ]
+    return moved.index(min(moved)) if 2 * min(moved) < max(moved) else None
 
 
 def sum_is_plausible(norm: float, shares: Sequence[float]) -> bool:

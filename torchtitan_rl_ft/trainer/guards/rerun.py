@@ -19,7 +19,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import astuple, dataclass, field, replace
 from enum import IntEnum
 
 import numpy as np
@@ -34,7 +34,9 @@ from torchtitan_rl_ft.trainer.guards.plausibility import (
     LOPSIDED_STEPS,
     ORDINARY,
     Scale,
+    Streak,
     lean,
+    steady_one,
     sum_is_plausible,
 )
 from torchtitan_rl_ft.trainer.replica.group import Quorum, trainer_name
@@ -57,7 +59,9 @@ class Column(IntEnum):
     SUM = 3  # squared norm of its shards after the sum over groups
     INNER_NORM = 4
     INNER_ERROR = 5
-    LEAN = 6  # commits in a row with a much larger share than its peers'; negative if smaller
+    LEAN = 6  # this and the next two: `Streak`
+    LEAN_LOG_NORMS = 7
+    LEVEL = 8
 
 
 @dataclass(frozen=True)
@@ -148,15 +152,19 @@ def disputed(results: Results) -> list[int]:
     ]
 
 
-def judge(first: Results, again: Results, limit: float = math.inf) -> list[RerunFinding]:
+def judge(
+    first: Results, again: Results, limit: float = math.inf, steady: int | None = None
+) -> list[RerunFinding]:
     """Decide who was wrong in `first`, from the second computation. Norms below `limit` are
-    plausible. A group that is wrong only in `again` gets no verdict yet."""
+    plausible. A group that is wrong only in `again` gets no verdict yet. The group `steady`
+    wins a tie."""
     before: dict[int, str] = {}
     now: set[int] = set()
     doubtful = {s for s, by in first.items() if any(r.norm >= limit for r in by.values())}
     for share in sorted(doubtful.union(disputed(first))):
         votes = again[share]
-        if (right := right_result(votes, limit)) is None:
+        right = right_result(votes, limit) or (None if steady is None else votes[steady])
+        if right is None:
             what = "a wrong result: they disagree again, and no majority says which is right"
             return [RerunFinding(Verdict.UNDECIDED, tuple(sorted(votes)), what)]
         now |= {g for g, result in votes.items() if not result.same(right)}
@@ -219,7 +227,7 @@ class Rerun:
         self._has_peers, self._patience_s = groups > 1, config.below_minimum_timeout_s
         self._waiting_since_s = math.inf
         self._strikes: list[int] = []  # the steps of this process's transient errors
-        self._lean = 0
+        self._streak = Streak()
         self._unchecked = 0  # commits in a row with an absurd gradient that no peer has seen
 
     def begin(self, batch: object, quorum: Quorum) -> None:
@@ -249,7 +257,7 @@ class Rerun:
             cells[share] = result.row()
         strikes = sum(step - earlier < STRIKE_STEPS for earlier in self._strikes)
         head = [self.case.tables, self.scale.usual, strikes, sum_square, inner.norm, inner.erred]
-        return np.concatenate([head, [self._lean], cells.reshape(-1)])
+        return np.concatenate([head, astuple(self._streak), cells.reshape(-1)])
 
     def limit(self, norms: Sequence[float] = ()) -> float:
         """Gradient norms below this are plausible for the current batch."""
@@ -274,7 +282,10 @@ class Rerun:
             leans = head[:, Column.LEAN] if case.tables == 1 and self.scale.factor else []
             due = [g for g, steps in enumerate(leans) if abs(steps) == LOPSIDED_STEPS - 1]
             lopsided = [g for g in due if lean(norms, g)]
-            ruling = self._compare_shares(quorum, first, results, update, lopsided)
+            streaks = [Streak(*row) for row in head[:, Column.LEAN : len(Column)].tolist()]
+            self._streak.level = max(streak.level for streak in streaks)
+            steady = steady_one(streaks, norms)
+            ruling = self._compare_shares(quorum, first, results, update, lopsided, steady)
         else:
             case.norms[update] = head[:, Column.INNER_NORM].tolist()
             what = "implausible numbers in an inner step, which were discarded"
@@ -320,19 +331,22 @@ class Rerun:
         else:
             self._unchecked = 0
             self.scale.learn(norms)
-        if (
-            0 in self.case.norms
-            and (side := lean(self.case.norms[0], quorum.rank or 0)) is not None
-        ):
-            self._lean = self._lean + side if self._lean * side > 0 else side
+        if 0 in self.case.norms:
+            self._streak.learn(self.case.norms[0], quorum.rank or 0)
         closed, self.case = self.case, Case()
         return closed
 
     def _compare_shares(
-        self, quorum: Quorum, first: _Dispute, results: Results, update: int, lopsided: list[int]
+        self,
+        quorum: Quorum,
+        first: _Dispute,
+        results: Results,
+        update: int,
+        lopsided: list[int],
+        steady: int | None,
     ) -> Ruling:
         case, norms = self.case, self.case.norms[update]
-        findings = judge(first.results, results, self.limit(norms))
+        findings = judge(first.results, results, self.limit(norms), steady)
         shares = disputed(results) if self.validates or first.shares else []
         # A group that is alone has only its first result to agree with.
         agreed = [s for s in first.shares if s not in shares and (len(norms) > 1 or not findings)]
