@@ -16,7 +16,7 @@ def silent_faults_headline(r: Result) -> str:
     steps = sum(part.get("steps", 0) for part in parts.values())
     return f"""the right part is named in {sum(map(named, gross))} of {len(gross)} gross cases, and
         {steps:,} healthy steps have {count(int(r.value("false_verdicts")), "false verdict")}. The
-        checks take {r.value("checks_percent"):.2f} % of a step of SmolLM2-135M with two groups.
+        checks take {r.value("checks_percent"):.2f} % of a step of SmolLM2-135M.
         {r.judged("checks_percent", " %")}"""
 
 
@@ -26,10 +26,6 @@ def silent_faults(r: Result) -> list[str]:
     checks = sorted({name for step in steps for name in step} - {"step"})
     times = ", ".join(f"{c} {1e3 * fmean(s.get(c, 0) for s in steps):.0f} ms" for c in checks)
     exports = "**differ** from" if r.value("exports_that_differ") else "are bitwise equal to"
-    alone = ""
-    if "smollm2_alone" in parts:
-        alone = f"""With one group and one engine, and no checkpoint, they take
-            {r.value("checks_percent_alone"):.2f} % ({r.verdict("checks_percent_alone", " %")})."""
     return [
         f"""`torchtitan chaos` injects {len(rows)} faults, one after the other, into float32 sync
         jobs with two groups and two engines. Each strikes either member of its pair, once and
@@ -46,8 +42,7 @@ def silent_faults(r: Result) -> list[str]:
         """A step is repeated after a suspicion that is not confirmed. The reward is the mean of the
         first and of the last tenth of the steps.""",
         f"""The checks take {r.value("checks_percent"):.2f} % of the time of `smollm2_135m.toml`
-        with two groups and two engines ({r.verdict("checks_percent", " %")}). Its mean step of
+        ({r.verdict("checks_percent", " %")}). Its mean step of
         {fmean(s["step"] for s in steps):.1f} s includes these checks: {times}. They are timed
-        inside the job, with their waits: in the slower group, in rollout and in serving.
-        {alone}""",
+        inside the job, with their waits: in the slower group, in rollout and in serving.""",
     ]

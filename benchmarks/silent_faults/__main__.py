@@ -3,7 +3,7 @@
     python -m benchmarks.silent_faults [--only PART...] [--quick] [--verify] [--out FILE]
                                        [--folder DIR]
 
-Every job but the last has two trainer groups and two engines, and the guards' default limits.
+Every job has two trainer groups and two engines, and the guards' default limits.
 
 gross, slow: `torchtitan chaos` injects one gross fault after the other into a sync job, on either
     member of a pair, once and permanently. A permanent fault also meets the replacement, unless the
@@ -12,7 +12,6 @@ gross, slow: `torchtitan chaos` injects one gross fault after the other into a s
 weak, less_slow: the same at falling strengths, until a case goes unnoticed. The guards remember
     earlier cases, so an unnoticed gradient can hide a later one.
 sparse, moe, unequal, episodes, smollm2: healthy jobs. The last one times the checks' functions.
-smollm2_alone: the same with one group and one engine, as the recipe runs on a CPU.
 
 Aims: every gross case names the right part and leaves the export bitwise equal. No verdict in 2,000
 healthy steps. The checks take under 1 % of a step of SmolLM2.

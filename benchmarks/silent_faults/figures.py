@@ -82,6 +82,4 @@ def aims(parts: Parts, *, complete: bool) -> dict[str, Aim]:
         found["healthy_steps"] = Aim(sum(part["steps"] for part in healthy), 2000, at_most=False)
     if steps := parts.get("smollm2", {}).get("cost"):
         found["checks_percent"] = cost(steps)
-    if steps := parts.get("smollm2_alone", {}).get("cost"):
-        found["checks_percent_alone"] = cost(steps)
     return found

@@ -23,8 +23,6 @@ from torchtitan_rl_ft.models.tiny import make_tiny_model
 _TASKS = "benchmarks.silent_faults.tasks"
 _TINY = f"{PATIENT} --checkpoint.interval 50 --rl.eval_interval 50 --optimizer.lr 1e-3"
 _BFLOAT16 = '--training.mixed_precision_param bfloat16 --rollout.engine_args ["--dtype=bfloat16"]'
-_UNSAVED = """--rollout.retain_ttl 0 --recovery.disable_last_saving --export.final false
-    --rl.eval_prompts 0"""
 
 JOBS = {
     "sparse": (
@@ -56,16 +54,16 @@ JOBS = {
     "smollm2": (
         "SmolLM2-135M",
         21,  # with the checkpoint of step 20
-        f"{_UNSAVED} --fault_tolerance.replica_groups 2 --rollout.engines 2",
+        """--fault_tolerance.replica_groups 2 --rollout.engines 2 --rollout.retain_ttl 0
+        --recovery.disable_last_saving --export.final false --rl.eval_prompts 0""",
     ),
-    "smollm2_alone": ("SmolLM2-135M, one group and one engine", 11, _UNSAVED),
 }
 """By name: a description, the steps, and the keys."""
 
 
 def run(folder: Path, name: str, *, quick: bool) -> dict[str, Any]:
     description, steps, _ = JOBS[name]
-    steps, timed = max(4, steps // 20) if quick else steps, name.startswith("smollm2")
+    steps, timed = max(4, steps // 20) if quick else steps, name == "smollm2"
     folder.mkdir(parents=True)
     with TimedJob(folder / "run", PRETRAINED if timed else CONFIG) as job:
         for path in (FAKES, ROOT, *[timing.SITE] * timed):
