@@ -23,7 +23,7 @@ from torchtitan_rl_ft.plugins.call_log import Crash, died_in_call
 from torchtitan_rl_ft.plugins.history import PluginHistory
 from torchtitan_rl_ft.rewards.failure_limit import FailureLimit, FailureLimits, RewardBroken
 from torchtitan_rl_ft.rewards.functions import InProcessReward, RewardFailed
-from torchtitan_rl_ft.rollout.judging import open_judge
+from torchtitan_rl_ft.rollout.judging import open_scorer
 from torchtitan_rl_ft.rollout.protocols import Prompt, Response
 from torchtitan_rl_ft.run_folder import ProcessId
 
@@ -73,7 +73,7 @@ class Run:
 
     async def live(self):
         source = loading.load("source", "poison_plugins:TenPrompts", self.context)
-        async with open_judge(self.job, self.context, print, lambda: 0) as judge:
+        async with open_scorer(self.job, self.context, print, lambda: 0) as judge:
             result = await self.train(source, judge)
         Path("result.json").write_text(json.dumps(result))
 

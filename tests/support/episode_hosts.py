@@ -11,7 +11,7 @@ from support.tool_models import call_text, reply_ids, save_tool_model
 
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
-from torchtitan_rl_ft.rollout.judging import open_environment, open_judge
+from torchtitan_rl_ft.rollout.judging import open_environment, open_scorer
 from torchtitan_rl_ft.rollout.serving_client import sample_seed
 from torchtitan_rl_ft.samples import Sample
 
@@ -164,7 +164,7 @@ class EpisodeJob:
         context = PluginContext(0, self.codec.tokenizer, self.folder / "model")
         async with (
             open_environment(resolved, context, self.codec, warn) as environment,
-            open_judge(resolved, context, warn, lambda: 0, environment) as judge,
+            open_scorer(resolved, context, warn, lambda: 0, environment) as judge,
         ):
             host = Host(
                 self.folder,

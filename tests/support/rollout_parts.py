@@ -33,7 +33,7 @@ from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
 from torchtitan_rl_ft.rollout.evaluation.sets import evaluation_sets
 from torchtitan_rl_ft.rollout.group_pool import GroupPool
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
-from torchtitan_rl_ft.rollout.judging import Judge
+from torchtitan_rl_ft.rollout.judging import Scorer
 from torchtitan_rl_ft.rollout.loop import RolloutLoop
 from torchtitan_rl_ft.rollout.protocols import PluginContext
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy, ServingUnavailable
@@ -52,11 +52,11 @@ def context(seed: int = 0) -> PluginContext:
     return PluginContext(seed, TOKENIZER, Path("nowhere"))
 
 
-def judge_of(reward, group_filter=None, *, timeout_s: float) -> Judge:
+def judge_of(reward, group_filter=None, *, timeout_s: float) -> Scorer:
     rewards = WeightedRewards([Term("reward", "reward", InProcessReward(reward, timeout_s))])
     if group_filter is None:
-        return Judge(rewards)
-    return Judge(rewards, InProcessFilter(group_filter).reason_to_drop)
+        return Scorer(rewards)
+    return Scorer(rewards, InProcessFilter(group_filter).reason_to_drop)
 
 
 class ScriptedServing:
@@ -129,7 +129,7 @@ class Host:
         start_fraction: float = 0.5,
         reward=reward,
         group_filter=None,
-        judge: Judge | None = None,
+        judge: Scorer | None = None,
         source=None,
         max_prompt_tokens: int = 16,
         max_failures: int = 3,

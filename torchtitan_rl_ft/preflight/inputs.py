@@ -33,7 +33,7 @@ from torchtitan_rl_ft.rewards.weighted import describe_prompt, open_rewards
 from torchtitan_rl_ft.rollout import plugins
 from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.rollout.input_checks import Inputs, Warn
-from torchtitan_rl_ft.rollout.judging import Judge, open_environment
+from torchtitan_rl_ft.rollout.judging import Scorer, open_environment
 from torchtitan_rl_ft.rollout.reward_probe import open_tag
 from torchtitan_rl_ft.rollout.settings import load_codec
 
@@ -219,7 +219,7 @@ async def _reward(
         rewards = await open_rewards(resolved, inputs.context, failures.append, given=given)
         stack.push_async_callback(rewards.close)
         try:
-            judged = await Judge(rewards).score(prompt, [episode], [response])
+            judged = await Scorer(rewards).score(prompt, [episode], [response])
             for prompt in others:  # their columns may differ
                 await rewards.judge(prompt, [response])
         except RewardFailed as e:

@@ -54,7 +54,7 @@ from torchtitan_rl_ft.rollout.group_pool import GroupPool
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.initial_policy import announce_initial_policy
 from torchtitan_rl_ft.rollout.input_checks import Inputs, checking
-from torchtitan_rl_ft.rollout.judging import Judge, open_environment, open_judge
+from torchtitan_rl_ft.rollout.judging import Scorer, open_environment, open_scorer
 from torchtitan_rl_ft.rollout.loop import RolloutLoop
 from torchtitan_rl_ft.rollout.outdated_samples import reissue_outdated
 from torchtitan_rl_ft.rollout.protocols import DataSource, PluginContext
@@ -249,7 +249,7 @@ def _ledger(
 
 class _Plugins(NamedTuple):
     source: DataSource
-    judge: Judge
+    scorer: Scorer
     held_out: list[EvaluationSet]
 
 
@@ -272,10 +272,12 @@ async def _load_plugins(
     environment = await stack.enter_async_context(
         open_environment(resolved, context, codec, warn, step)
     )
-    judge = await stack.enter_async_context(open_judge(resolved, context, warn, step, environment))
+    scorer = await stack.enter_async_context(
+        open_scorer(resolved, context, warn, step, environment)
+    )
     note = note_of(resolved.run_folder, Owner.from_environment(), "checked.json")
     await stack.enter_async_context(checking(Inputs(resolved, context, codec, source), note, warn))
-    return _Plugins(source, judge, evaluation_sets(source, resolved.sections, codec))
+    return _Plugins(source, scorer, evaluation_sets(source, resolved.sections, codec))
 
 
 def _evaluations(
@@ -303,7 +305,7 @@ def _loop(
     settings = dump_settings(resolved)
     dumps = DumpWriter(context, settings) if settings is not None else None
     batches = BatchBuilder(context, int(resolved.get("training.steps")), evaluations, dumps)
-    rollout = GroupRollout(context, plugged.judge)
+    rollout = GroupRollout(context, plugged.scorer)
     log_mb = resolved.sections.observability.log_mb
     transcripts = TranscriptLog(resolved.run_folder, log_mb, context.events)
     try:

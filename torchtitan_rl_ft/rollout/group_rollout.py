@@ -30,7 +30,7 @@ from torchtitan_rl_ft.rollout.advantages import has_signal
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.environment_episode import EnvironmentEpisode
 from torchtitan_rl_ft.rollout.episode import Episode, GroupDropped
-from torchtitan_rl_ft.rollout.judging import Judge
+from torchtitan_rl_ft.rollout.judging import Scorer
 from torchtitan_rl_ft.rollout.partials import PartialGroup
 from torchtitan_rl_ft.rollout.protocols import Prompt
 from torchtitan_rl_ft.rollout.replies import Evaluated, Replies
@@ -67,8 +67,8 @@ class ScoredGroup:
 class GroupRollout:
     """Many tasks may use one instance at the same time."""
 
-    def __init__(self, context: RolloutContext, judge: Judge) -> None:
-        self._context, self._judge, self.environment = context, judge, judge.environment
+    def __init__(self, context: RolloutContext, scorer: Scorer) -> None:
+        self._context, self._scorer, self.environment = context, scorer, scorer.environment
         self._named: set[str] = set()
         self._decoding = asyncio.Lock()
 
@@ -100,7 +100,7 @@ class GroupRollout:
             await _play_all(await _sharing_requests(episodes), replies)
 
         try:
-            await self._judge.watch_environment(prompt, episodes, play, held_out=held_out)
+            await self._scorer.watch_environment(prompt, episodes, play, held_out=held_out)
             played_s = time.monotonic()
             group = await self._score_with_retries(prompt, episodes, replies, held_out)
         except Quarantined as e:
@@ -161,7 +161,7 @@ class GroupRollout:
             for episode in episodes:
                 await turn(len(episode.sample.output_ids))
                 responses.append(episode.response())
-        judged = await self._judge.score(prompt, episodes, responses, held_out=held_out)
+        judged = await self._scorer.score(prompt, episodes, responses, held_out=held_out)
         for episode, reward in zip(episodes, judged.rewards, strict=True):
             episode.reward = reward
         any_prompt = next((e.prompt_ids for e in episodes if e.prompt_ids), [])
@@ -182,7 +182,7 @@ class GroupRollout:
                 for e in episodes
             ]
             return group
-        if (reason := await self._judge.filter(prompt, group.rewards)) is not None:
+        if (reason := await self._scorer.filter(prompt, group.rewards)) is not None:
             raise GroupDropped(f"{FILTER}: {reason}")
         # The penalty comes last: DAPO filters by accuracy, which lengths must not blur.
         rl = self._context.config.rl

@@ -50,7 +50,7 @@ async def keep_all(prompt: Prompt, rewards: Sequence[float]) -> None:
 
 
 @dataclass(frozen=True)
-class Judge:
+class Scorer:
     """The user's code for a prompt group. Calls raise RewardFailed, Quarantined, RewardBroken."""
 
     rewards: WeightedRewards
@@ -165,14 +165,14 @@ async def _open_after_outage(
 
 
 @contextlib.asynccontextmanager
-async def open_judge(
+async def open_scorer(
     resolved: Resolved,
     context: PluginContext,
     warn: Callable[[str], None],
     step: Callable[[], int],
     environment: JobEnvironment | None = None,
-) -> AsyncIterator[Judge]:
-    """Load `rl.reward` and `rl.filter`. A process may have only one judge open at a time. Raises
+) -> AsyncIterator[Scorer]:
+    """Load `rl.reward` and `rl.filter`. A process may have only one scorer open at a time. Raises
     ConfigError, OSError."""
     rl, timeout_s = resolved.sections.rl, resolved.sections.rollout.request_timeout_s
     silence_s = BLOCKED_SHARE * resolved.sections.recovery.rank_silence_timeout_s
@@ -196,7 +196,7 @@ async def open_judge(
         stack.push_async_callback(rewards.close)
         opened = stack.pop_all()
     try:
-        yield Judge(rewards, ask, environment, limit)
+        yield Scorer(rewards, ask, environment, limit)
     finally:
         try:
             async with asyncio.timeout(resolved.sections.rollout.cleanup_timeout):
