@@ -11,6 +11,7 @@ from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.rollout.background import Background
+from torchtitan_rl_ft.rollout.frozen_groups import FrozenGroups
 from torchtitan_rl_ft.rollout.pipeline_metrics import PipelineMetrics
 from torchtitan_rl_ft.rollout.policy_watch import PolicyWatch
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy, ServingClient
@@ -33,6 +34,7 @@ class RolloutContext:
         self.background = Background()
         self.policy = PolicyWatch(serving, self._served)
         self.starvation = Starvation(config, events)
+        self.frozen = FrozenGroups(config, events)
         self.metrics = PipelineMetrics()
         ledger.on_published(self.metrics.published)
         self.journal.on_change(self.background.wake)

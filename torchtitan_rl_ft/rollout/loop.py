@@ -63,7 +63,7 @@ class RolloutLoop:
             while self._ledger.outcome is None:
                 await pause.wait_async()
                 self._groups.collect_finished()
-                self._context.starvation.check(self._groups.in_flight)
+                self._check_waits()
                 self._ledger.try_exit()
                 dumps = self._batches.dumps
                 if not await self._engine_guard.advance(dumps is None or dumps.idle):
@@ -71,6 +71,14 @@ class RolloutLoop:
                 if self._ledger.outcome is None:
                     await asyncio.sleep(0)  # `wait` does not yield if this pass changed anything
                     await background.wait()
+
+    def _check_waits(self) -> None:
+        context = self._context
+        context.frozen.check()
+        if context.frozen.waiting:  # that wait has its own limit
+            self._ledger.note_progress()
+            context.starvation.working()
+        context.starvation.check(self._groups.in_flight)
 
     async def _advance(self) -> None:
         """Decide, and apply the plan. Only its last action may yield, or it would be outdated."""
@@ -175,7 +183,7 @@ class RolloutLoop:
             "accepted": len(self._batches.accepted),
             "sealed_ahead": journal.sealed_ahead,
             "draining": self._drain_reason,
-            "trouble": context.starvation.reason,
+            "trouble": context.starvation.reason or context.frozen.trouble,
             "serving_unavailable": policy.unavailable,
             "counts": journal.counts(),
         }

@@ -65,6 +65,10 @@ class GenerationFailed(Exception):
     """Serving was reached, but returned an error, unusable samples, or nothing in time."""
 
 
+class RequestInvalid(GenerationFailed):
+    """Serving or an engine refused the request, and would do so again."""
+
+
 @dataclass(frozen=True)
 class ServedPolicy:
     """Weights that an engine serves, and the version number that serving gave them."""
@@ -180,7 +184,8 @@ class ServingClient:
             return answer
         if answer["status"] == 503:
             raise ServingUnavailable(f"{path}: {answer['error'][:200]}")
-        raise GenerationFailed(f"{path}: status {answer['status']}: {answer['error'][:200]}")
+        failure = RequestInvalid if answer["status"] == 400 else GenerationFailed
+        raise failure(f"{path}: status {answer['status']}: {answer['error'][:200]}")
 
     async def _send(self, path: str, body: object) -> aiohttp.ClientResponse:
         if (url := self._find_url()) is None:
