@@ -34,7 +34,7 @@ class RolloutContext:
         self.background = Background()
         self.policy = PolicyWatch(serving, self._served)
         self.starvation = Starvation(config, events)
-        self.frozen = FrozenGroups(config, events)
+        self.frozen = FrozenGroups(config, serving, events)
         self.metrics = PipelineMetrics()
         ledger.on_published(self.metrics.published)
         self.journal.on_change(self.background.wake)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeVar
+
+from msgspec.structs import replace
 
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.events import types as ev
@@ -13,13 +14,13 @@ from torchtitan_rl_ft.rollout.serving_client import (
     UNAVAILABLE_RETRY_S,
     GenerationFailed,
     RequestInvalid,
+    ServingClient,
     ServingUnavailable,
     pause,
 )
 from torchtitan_rl_ft.rollout.starvation import NothingToLearn, serving_timeout_s
+from torchtitan_rl_ft.samples import GenerateRequest, Sample
 from torchtitan_rl_ft.storage.pause import clock
-
-T = TypeVar("T")
 
 SILENCE_S = 15.0
 """A group is reported once it has been silent for this long. It spans several heartbeats."""
@@ -45,24 +46,28 @@ class _Wait:
 
 class FrozenGroups:
     def __init__(
-        self, config: Sections, events: EventSink, mono_s: Callable[[], float] = clock
+        self,
+        config: Sections,
+        serving: ServingClient,
+        events: EventSink,
+        mono_s: Callable[[], float] = clock,
     ) -> None:
-        self._events, self._mono_s = events, mono_s
+        self._serving, self._events, self._mono_s = serving, events, mono_s
         # Serving gives up on parked engines first, because it knows why they fail.
         self._limit_s = serving_timeout_s(config) + config.recovery.below_minimum_timeout_s
         self._waits: dict[str, _Wait] = {}
 
-    async def call(self, group: str, send: Callable[[], Awaitable[T]]) -> T:
-        """Repeat `send`, a call of ServingClient, until `group` answers. `check` ends a wait that
-        lasts too long. Raises RequestInvalid, and GenerationFailed if the request itself keeps
-        making engines fail."""
+    async def generate(self, request: GenerateRequest) -> list[Sample]:
+        """Repeat `request` until its group answers. `check` ends a wait that lasts too long. Raises
+        GenerationFailed if the request is invalid, or itself keeps making engines fail."""
+        group, request = request.group, replace(request, packed=True)  # for the heartbeats
         wait = self._waits.setdefault(group, _Wait(self._mono_s()))
         wait.requests += 1
         tries = failures = 0
         try:
             while True:
                 try:
-                    answer = await send()
+                    samples = await self._serving.generate(request, lambda _: self._heard(wait))
                 except (ServingUnavailable, GenerationFailed) as e:
                     failures += isinstance(e, GenerationFailed)
                     if isinstance(e, RequestInvalid) or failures >= MAX_FAILURES:
@@ -71,16 +76,14 @@ class FrozenGroups:
                     await pause(tries, longest_s=UNAVAILABLE_RETRY_S)
                     tries += 1
                 else:
-                    self.heard(group)
-                    return answer
+                    self._heard(wait)
+                    return samples
         finally:
             wait.requests -= 1
             if not wait.requests:
                 del self._waits[group]
 
-    def heard(self, group: str) -> None:
-        """An open request to `group` has advanced."""
-        wait = self._waits[group]
+    def _heard(self, wait: _Wait) -> None:
         wait.heard_s, wait.warn_s, wait.error = self._mono_s(), SILENCE_S, ""
 
     @property

@@ -14,6 +14,7 @@ import aiohttp
 import msgspec
 
 from torchtitan_rl_ft.concurrency.fairness import turn
+from torchtitan_rl_ft.config.derived.groups import POLICY
 from torchtitan_rl_ft.liveness.stall_limit import stall_limit
 from torchtitan_rl_ft.rpc.client import Answer, Request
 from torchtitan_rl_ft.rpc.json_body import JsonBody
@@ -27,9 +28,12 @@ from torchtitan_rl_ft.rpc.serving import (
     TimedRequest,
 )
 from torchtitan_rl_ft.samples import (
+    FROZEN_VERSION,
     MANY_HELD_TOKENS,
     NDJSON,
+    Column,
     GenerateRequest,
+    Ids,
     Sample,
     SampleChunk,
     count_tokens,
@@ -112,6 +116,8 @@ class ServingClient:
         without chunks means that the samples grow."""
         timeout_s = request.timeout_s + GRACE_S
         answer = await self._request(request.route, request, timeout_s, on_chunks)
+        if request.group != POLICY:
+            return [_frozen_sample(fields) for fields in answer["samples"]]
         return checked_samples(answer, request.n)
 
     async def policy(self, after: int, timeout_s: float) -> ServedPolicy | None:
@@ -230,6 +236,14 @@ def checked_samples(answer: object, n: int) -> list[Sample]:
         if not 1 <= sample.min_version <= sample.max_version:
             raise GenerationFailed("a sample has no policy version")
     return samples
+
+
+def _frozen_sample(fields: dict[str, Any]) -> Sample:
+    """Serving sends null for its versions. They become FROZEN_VERSION."""
+    tokens = len(Column("i", msgspec.convert(fields["output_ids"], Ids)))
+    given = {key: value for key, value in fields.items() if value is not None}
+    versions = Column("i", [FROZEN_VERSION] * tokens).tobytes()
+    return msgspec.convert(given | {"versions": versions}, Sample)
 
 
 def sample_seed(run_seed: int, epoch: int, index: int, sample: int) -> int:
