@@ -195,6 +195,7 @@ class StopRules(Struct):
     max_new_tokens: Count = 128
     min_new_tokens: Count = 0
     stop_token_ids: list[int] | None = None
+    stop: str | list[str] | None = None
 
 
 class GenerateRequest(Struct, frozen=True, omit_defaults=True):
@@ -233,6 +234,9 @@ class GenerateRequest(Struct, frozen=True, omit_defaults=True):
 
     affinity: str = ""
     """Requests with the same key share a prefix, so they prefer the engine that has it."""
+
+    stop_in_thinking: bool = True
+    """Whether `sampling.stop` also applies between `<think>` and `</think>`."""
 
     def __post_init__(self) -> None:
         if not self.timeout_s > 0:

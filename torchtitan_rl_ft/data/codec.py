@@ -11,6 +11,7 @@ from pathlib import Path
 from tokenizers import Tokenizer
 
 from torchtitan_rl_ft.data.chat_template import ChatTemplate
+from torchtitan_rl_ft.data.stop_strings import StopStrings, opens_thinking
 from torchtitan_rl_ft.models.hf_config import configured_token_ids
 from torchtitan_rl_ft.models.tokenizer import STANDARD_TOKENS, load_tokenizer, named_tokens
 from torchtitan_rl_ft.plugins.protocols import Response
@@ -31,8 +32,11 @@ class Codec:
     hidden_ids: Collection[int]
     """Left out of a response's text: end, padding, start and unknown tokens, but no tags."""
 
+    stop: Sequence[str] = ()
+    """The strings that end every reply. Its text keeps them, because rewards look for them."""
+
     @classmethod
-    def of(cls, folder: Path, stop_ids: Sequence[int] = ()) -> Codec:
+    def of(cls, folder: Path, stop_ids: Sequence[int] = (), stop: Sequence[str] = ()) -> Codec:
         """`stop_ids` end a response besides the model's end tokens. Raises ModelConfigError."""
         tokenizer = load_tokenizer(folder)
         added = tokenizer.get_added_tokens_decoder()
@@ -51,7 +55,7 @@ class Codec:
         stops = [*ends, *(i for i in stop_ids if i in added and added[i].special)]
         # A response that stops at </answer> keeps that tag.
         hidden.update(i for i in stops if i in added and not _closes_tag(tokenizer, i))
-        return cls(tokenizer, tuple(dict.fromkeys([*turn_end, *ends, *stop_ids])), hidden)
+        return cls(tokenizer, tuple(dict.fromkeys([*turn_end, *ends, *stop_ids])), hidden, stop)
 
     def encode(self, text: str) -> list[int]:
         return self.tokenizer.encode(text, add_special_tokens=False).ids
@@ -60,6 +64,10 @@ class Codec:
         shown = list(itertools.filterfalse(self.hidden_ids.__contains__, ids))
         return self.tokenizer.decode(shown, skip_special_tokens=False)
 
+    def reply_text(self, ids: Sequence[int], prompt_ids: Sequence[int] = ()) -> str:
+        """The text of one reply, without what its last token has after a stop string."""
+        return self._stops(self.stop, prompt_ids).cut(self.response_text(ids), keep=True)
+
     def unknown_tokens(self, text: str) -> int:
         """How many tokens of `text` stand for something that the vocabulary lacks."""
         if (unknown := getattr(self.tokenizer.model, "unk_token", None)) is None:
@@ -67,12 +75,20 @@ class Codec:
         count = sum(self.tokenizer.id_to_token(i) == unknown for i in self.encode(text))
         return max(0, count - text.count(unknown))
 
-    def as_sampled(self, text: str) -> Response:
+    def as_sampled(
+        self, text: str, prompt_ids: Sequence[int] = (), stop: Sequence[str] = ()
+    ) -> Response:
         """What a reward gets if the model writes `text` and stops. Text outside the vocabulary
-        stays as it is, so that any reward can be tried with the toy model."""
+        stays as it is, so that any reward can be tried with the toy model. `stop` adds strings."""
         ids = [*self.encode(text), *self.end_ids[:1]]
         ids = ids[: next((n for n, i in enumerate(ids, 1) if i in self.end_ids), None)]
-        return Response(text if self.unknown_tokens(text) else self.response_text(ids), ids, "stop")
+        stops = self._stops([*self.stop, *stop], prompt_ids)
+        ids = ids[: stops.length(self.tokenizer, ids)]
+        text = text if self.unknown_tokens(text) else self.response_text(ids)
+        return Response(stops.cut(text, keep=True), ids, "stop")
+
+    def _stops(self, strings: Sequence[str], prompt_ids: Sequence[int]) -> StopStrings:
+        return StopStrings(strings, bool(strings) and opens_thinking(self.tokenizer, prompt_ids))
 
 
 def _turn_end(folder: Path, tokenizer: Tokenizer, ends: Sequence[int]) -> list[int]:

@@ -22,7 +22,8 @@ from torchtitan_rl_ft.data.messages import Messages, structure
 from torchtitan_rl_ft.data.quoting import Quoter, clip
 from torchtitan_rl_ft.data.records import excerpt
 from torchtitan_rl_ft.data.rendering import Renderer
-from torchtitan_rl_ft.data.tool_calls import END_THINK, THINK, new_call, parse_reply
+from torchtitan_rl_ft.data.stop_strings import StopStrings, ends_in_thinking
+from torchtitan_rl_ft.data.tool_calls import THINK, ToolChoice, new_call, parse_reply, require_call
 from torchtitan_rl_ft.data.tool_template import ROLES, TOOL_ROLES, ToolTemplate
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
 
@@ -153,17 +154,32 @@ class Dialogue:
     def prompt_ids(self) -> list[int]:
         return list(self._ids)
 
-    def parse(
-        self, reply_ids: Sequence[int], *, truncated: bool = False, first: bool = True
-    ) -> dict[str, Any]:
-        """The assistant's message. It has no calls if it is truncated or there are no tools.
+    def text(
+        self, reply_ids: Sequence[int], *, first: bool = True, stop: Sequence[str] = ()
+    ) -> str:
+        """A reply with its thinking, also the tag that the template opened. It ends after a string
+        of rollout.stop, but before one of a request's `stop`, as in OpenAI's API.
         The `first` reply continues the prompt, which may end inside an assistant's message."""
-        style, text = self._style, self._codec.response_text(reply_ids)
-        start = self._start if first else style.opening
-        if start.rfind(THINK) > start.rfind(END_THINK):
-            text = THINK + text
-        form = style.template.form if style.tools and not truncated else None
-        return parse_reply(text, form, style.tools, self._limits.max_calls)
+        thinks = ends_in_thinking(self._start if first else self._style.opening)
+        text = StopStrings(stop, thinks).cut(self._codec.response_text(reply_ids), keep=False)
+        return THINK * thinks + StopStrings(self._codec.stop, thinks).cut(text, keep=True)
+
+    def parse(
+        self,
+        reply_ids: Sequence[int],
+        *,
+        truncated: bool = False,
+        first: bool = True,
+        stop: Sequence[str] = (),
+        tool_choice: ToolChoice = "auto",
+    ) -> dict[str, Any]:
+        """The assistant's message in `text`. It has no calls if it is truncated, there are no tools
+        or `tool_choice` is "none"."""
+        style, text = self._style, self.text(reply_ids, first=first, stop=stop)
+        if truncated or not style.tools or tool_choice == "none":
+            return parse_reply(text, None, style.tools, self._limits.max_calls)
+        message = parse_reply(text, style.template.form, style.tools, self._limits.max_calls)
+        return require_call(message, tool_choice, style.tools)
 
     def observe(
         self, reply_ids: Sequence[int], observations: Messages

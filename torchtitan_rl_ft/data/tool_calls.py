@@ -15,6 +15,9 @@ CallForm = Literal["tagged", "bare"]
 
 Call = dict[str, Any]
 
+ToolChoice = str | dict[str, Any]
+"""As in OpenAI's chat API: "auto", "none", "required" or {"function": {"name": ...}}."""
+
 CALL, END_CALL, THINK, END_THINK = "<tool_call>", "</tool_call>", "<think>", "</think>"
 
 _THINKING = f"{THINK}|{END_THINK}"
@@ -67,6 +70,21 @@ def parse_reply(
     if thoughts:
         message["reasoning_content"] = "\n".join(thought.strip("\n") for thought in thoughts)
     return message | ({"tool_calls": calls} if calls else {})
+
+
+def require_call(
+    message: dict[str, Any], choice: ToolChoice, tools: Collection[str]
+) -> dict[str, Any]:
+    """`message`, in which a missing call or one of another tool has an error, if `choice` asks."""
+    if isinstance(choice, dict):
+        tools = [choice["function"]["name"]]
+    elif choice != "required":
+        return message
+    wanted = "the tool" if len(tools) == 1 else "one of the tools"
+    error = {"error": f"This reply must call {wanted} {', '.join(tools)}."}
+    calls = message.get("tool_calls") or [new_call("", {})]
+    calls = [call if call["function"]["name"] in tools else error | call for call in calls]
+    return message | {"tool_calls": calls}
 
 
 def new_call(name: str, arguments: Any) -> Call:

@@ -20,8 +20,9 @@ if TYPE_CHECKING:
 
 def load_codec(resolved: Resolved, folder: Path) -> Codec:
     """`folder` holds the job's model. Raises ConfigError."""
+    rollout = resolved.sections.rollout
     with model_errors(resolved):
-        return Codec.of(folder, resolved.sections.rollout.stop_token_ids)
+        return Codec.of(folder, rollout.stop_token_ids, rollout.stop_strings)
 
 
 def model_identity(resolved: Resolved, folder: Path | None = None) -> ModelIdentity:

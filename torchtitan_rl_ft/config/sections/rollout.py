@@ -16,6 +16,7 @@ from torchtitan_rl_ft.config.markers import (
     REAL_PATH,
     SETS_PACE,
     SHAPES_SAMPLES,
+    SHAPES_SCORES,
     Automatic,
     Case,
     Computed,
@@ -274,6 +275,10 @@ class RolloutSection:
     """Token ids that end a response, in addition to the model's own end tokens and the token that
     closes an assistant's turn in its chat template."""
 
+    stop: Annotated[str | list[str], SHAPES_SAMPLES, SHAPES_SCORES] = ""
+    """A string, or a list of strings, that ends a reply outside its thinking, such as
+    `</answer>`. The reply keeps the string (docs/rollout.md)."""
+
     # Weights ----------------------------------------------------------------------------
     weight_transport: Annotated[Literal["auto", "disk", "nixl"], MUTABLE] = "auto"
     """How new weights reach the engines. nixl: in memory, through weight servers. disk: through
@@ -295,6 +300,10 @@ class RolloutSection:
     journal: bool = True
     """Store every accepted sample on disk before it is trained on, so that faults lose no samples
     (docs/journal.md)."""
+
+    @property
+    def stop_strings(self) -> list[str]:
+        return [self.stop] * bool(self.stop) if isinstance(self.stop, str) else self.stop
 
     def response_limit(self, held_out: bool) -> int:
         return (held_out and self.eval_max_response_tokens) or self.max_response_tokens
