@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass
 from enum import StrEnum
 from typing import Any, NamedTuple
@@ -16,7 +16,8 @@ from torchtitan_rl_ft.version import Version
 
 BATCH_FORMAT = 1
 
-# dtype of each array of a sealed batch; N samples, T tokens over all samples.
+# dtype of each array of a sealed batch; N samples, T tokens over all samples. To the trainer,
+# each row of an episode is a sample, with the episode's reward and advantage.
 ARRAYS: dict[str, Any] = {
     "tokens": np.int32,  # [T] prompt then response of each sample
     "sample_offsets": np.int64,  # [N + 1] sample i is tokens[offsets[i]:offsets[i + 1]]
@@ -29,10 +30,20 @@ ARRAYS: dict[str, Any] = {
     "rewards": np.float32,  # [N]
     "group_ids": np.int64,  # [N] journal id of the prompt group
 }
+# A batch that needs none of these has the bytes and the digest that earlier releases gave it.
+OPTIONAL_ARRAYS: dict[str, Any] = {
+    "episode_of": np.int32,  # [N] ascending from 0; absent if each episode has one row
+}
+KNOWN_ARRAYS = ARRAYS | OPTIONAL_ARRAYS
 PER_TOKEN = ("tokens", "logprobs", "loss_mask", "versions", "weights")
 
 # The names of safetensors' types, in the order in which that library stores arrays.
 _DTYPES: dict[Any, str] = {np.int64: "I64", np.float32: "F32", np.int32: "I32", np.uint8: "U8"}
+
+
+def episode_of(arrays: Mapping[str, np.ndarray]) -> np.ndarray:
+    """The episode of each row of a batch or a prompt group."""
+    return arrays.get("episode_of", np.arange(len(arrays["prompt_lens"]), dtype=np.int32))
 
 
 class BatchCorrupt(Exception):
@@ -64,7 +75,7 @@ class SealedBatch:
         return np.diff(self.arrays["sample_offsets"])
 
     def streamed(self) -> StreamedBatch:
-        sizes = {name: len(self.arrays[name]) for name in ARRAYS}
+        sizes = {name: len(self.arrays[name]) for name in KNOWN_ARRAYS if name in self.arrays}
         return StreamedBatch(self.meta, sizes, lambda name: [self.arrays[name]])
 
     def to_bytes(self) -> bytes:
@@ -81,12 +92,12 @@ class SealedBatch:
             head = json.loads(header.pop("__metadata__")["batch"])
             dtypes = {name: entry["dtype"] for name, entry in header.items()}
             if head["format"] != BATCH_FORMAT or dtypes != {
-                k: _DTYPES[t] for k, t in ARRAYS.items()
+                k: _DTYPES[t] for k, t in KNOWN_ARRAYS.items() if k in ARRAYS or k in dtypes
             }:
                 raise BatchCorrupt(f"the sealed batch has an unknown format ({head['format']})")
             arrays = {
                 name: np.frombuffer(
-                    data, ARRAYS[name], at["shape"][0], body + at["data_offsets"][0]
+                    data, KNOWN_ARRAYS[name], at["shape"][0], body + at["data_offsets"][0]
                 )
                 for name, at in header.items()
             }
@@ -99,7 +110,7 @@ class SealedBatch:
 
 @dataclass(frozen=True)
 class StreamedBatch:
-    """A batch that need not be in memory at once. `parts(name)` yields one of ARRAYS in parts,
+    """A batch that need not be in memory at once. `parts(name)` yields an array in parts,
     which have `sizes[name]` elements in all."""
 
     meta: dict[str, Any]
@@ -110,10 +121,10 @@ class StreamedBatch:
         """Exactly the bytes that the safetensors library would write: stored digests cover them."""
         head = {"format": BATCH_FORMAT, "batch_id": batch_id, "meta": self.meta}
         header: dict[str, Any] = {"__metadata__": {"batch": json.dumps(head, sort_keys=True)}}
-        names = [name for dtype in _DTYPES for name in sorted(ARRAYS) if ARRAYS[name] is dtype]
+        names = [k for dtype in _DTYPES for k in sorted(self.sizes) if KNOWN_ARRAYS[k] is dtype]
         end = 0
         for name in names:
-            dtype, size = ARRAYS[name], self.sizes[name]
+            dtype, size = KNOWN_ARRAYS[name], self.sizes[name]
             start, end = end, end + size * np.dtype(dtype).itemsize
             header[name] = {"dtype": _DTYPES[dtype], "shape": [size], "data_offsets": [start, end]}
         text = json.dumps(header, separators=(",", ":")).encode()
@@ -121,7 +132,7 @@ class StreamedBatch:
         yield len(text).to_bytes(8, "little") + text
         for name in names:
             for part in self.parts(name):
-                yield np.ascontiguousarray(part, ARRAYS[name]).data
+                yield np.ascontiguousarray(part, KNOWN_ARRAYS[name]).data
 
 
 def digest(data: bytes | memoryview) -> str:

@@ -25,7 +25,13 @@ from torchtitan_rl_ft.journal.dump_files import (
     to_json_array,
     write_dump,
 )
-from torchtitan_rl_ft.journal.records import ARRAYS, SealedBatch, digest
+from torchtitan_rl_ft.journal.records import (
+    ARRAYS,
+    OPTIONAL_ARRAYS,
+    SealedBatch,
+    digest,
+    episode_of,
+)
 from torchtitan_rl_ft.models.served_model import vocabulary_size
 from torchtitan_rl_ft.rollout.serving_client import sample_seed
 from torchtitan_rl_ft.samples import NOT_SAMPLED
@@ -82,6 +88,8 @@ class DumpedSample:
     reward: float
     advantage: float
     response: str
+    episode: int = 0  # in its prompt group
+    row: int = 0  # in its episode
 
 
 @dataclass(frozen=True)
@@ -102,12 +110,16 @@ class RolloutDump:
         return self.origin.rollout_id
 
     def samples(self) -> Iterator[DumpedSample]:
-        """The samples in the order of the batch; `index` is the position in it."""
-        a, visits = self.batch.arrays, dict.fromkeys(self.prompts, 0)
-        for i in range(self.batch.n_samples):
+        """The samples in the order of the batch; `index` is the position in it. Each row of an
+        episode is a sample."""
+        a = self.batch.arrays
+        first_episodes: dict[int, int] = {}
+        first_rows: dict[int, int] = {}
+        for i, episode in enumerate(episode_of(a).tolist()):
             group_id = int(a["group_ids"][i])
-            prompt, n = self.prompts[group_id], visits[group_id]
-            visits[group_id] += 1
+            prompt = self.prompts[group_id]
+            n = episode - first_episodes.setdefault(group_id, episode)
+            row = i - first_rows.setdefault(episode, i)
             start, end = (int(x) for x in a["sample_offsets"][i : i + 2])
             answer = start + int(a["prompt_lens"][i])
             yield DumpedSample(
@@ -123,6 +135,8 @@ class RolloutDump:
                 reward=float(a["rewards"][i]),
                 advantage=float(a["advantages"][i]),
                 response=self.responses[i],
+                episode=n,
+                row=row,
             )
 
 
@@ -167,7 +181,7 @@ def load_dump(path: Path) -> RolloutDump:
     try:
         groups = from_json_array(arrays.pop(_GROUPS))
         responses = from_json_array(arrays.pop(_RESPONSES))
-        if set(arrays) != set(ARRAYS):
+        if set(arrays) - set(OPTIONAL_ARRAYS) != set(ARRAYS):
             raise DumpInvalid(f"{path} is a dump of another format: it holds {sorted(arrays)}")
         batch = SealedBatch(head["batch_id"], arrays, head["meta"])
         prompts = {int(g["group_id"]): g["prompt"] for g in groups}

@@ -10,7 +10,7 @@ from typing import Any, Literal
 import numpy as np
 
 from torchtitan_rl_ft.events.episodes import EpisodeSums
-from torchtitan_rl_ft.journal.records import PER_TOKEN, StreamedBatch
+from torchtitan_rl_ft.journal.records import PER_TOKEN, StreamedBatch, episode_of
 from torchtitan_rl_ft.journal.store import PromptGroup
 from torchtitan_rl_ft.rewards.scores import RewardLog, reward_metrics
 from torchtitan_rl_ft.rollout.advantages import (
@@ -21,11 +21,12 @@ from torchtitan_rl_ft.rollout.advantages import (
 )
 from torchtitan_rl_ft.samples import NOT_SAMPLED, Sample
 
-# Arrays of an accepted group in the journal; S samples, T tokens over the group's samples.
+# Arrays of an accepted group in the journal; S samples (episodes), R rows, T tokens.
 GROUP_ARRAYS: dict[str, Any] = {
-    "tokens": np.int32,  # [T] prompt then response of each sample
-    "sample_offsets": np.int64,  # [S + 1]
-    "prompt_lens": np.int32,  # [S]
+    "tokens": np.int32,  # [T] prompt then response of each row
+    "sample_offsets": np.int64,  # [R + 1]
+    "prompt_lens": np.int32,  # [R]
+    "episode_of": np.int32,  # [R] ascending from 0; absent if each episode has one row
     "logprobs": np.float32,  # [T] 0 on prompts and observations
     "versions": np.int32,  # [T] -1 on prompts and observations
     "rewards": np.float32,  # [S] NaN where there is none
@@ -34,9 +35,14 @@ GROUP_ARRAYS: dict[str, Any] = {
 
 
 def group_arrays(
-    prompts: Sequence[Sequence[int]], samples: Sequence[Sample], rewards: Sequence[float]
+    prompts: Sequence[Sequence[int]],
+    samples: Sequence[Sample],
+    rewards: Sequence[float],
+    episodes: Sequence[int] = (),
 ) -> dict[str, np.ndarray]:
-    """GROUP_ARRAYS of one prompt group. Each sample has its prompt, usually the same object."""
+    """GROUP_ARRAYS of one prompt group. Each row has a prompt (usually the same object), a sample,
+    and in `episodes` the index of its episode's reward. By default each row is an episode."""
+    episodes = episodes or range(len(samples))
     distinct = {id(prompt): prompt for prompt in prompts}
     rows = list(zip(prompts, samples, strict=True))
 
@@ -55,8 +61,10 @@ def group_arrays(
         "logprobs": joined("logprobs", np.float32, 0),
         "versions": joined("versions", np.int32, NOT_SAMPLED),
         "rewards": rewards,
-        "truncated": [s.finish_reason == "length" for s in samples],
+        "truncated": np.bincount(episodes, [s.finish_reason == "length" for s in samples]) > 0,
     }
+    if len(rows) > len(rewards):
+        arrays["episode_of"] = episodes
     return {k: np.asarray(v, dtype=GROUP_ARRAYS[k]) for k, v in arrays.items()}
 
 
@@ -99,7 +107,10 @@ class _MaskedGroup:
         mask_truncated: bool,
     ) -> None:
         self.arrays = a = group.arrays
-        starts, self.lengths = a["sample_offsets"][:-1], np.diff(a["sample_offsets"])
+        self.rows = np.bincount(episode_of(a))  # [S]
+        # An episode's rows are adjacent, so all below treats their tokens as one sample.
+        offsets = a["sample_offsets"][np.cumsum([0, *self.rows])]
+        starts, self.lengths = offsets[:-1], np.diff(offsets)
         response = a["versions"] != NOT_SAMPLED
         self.sampled = [np.count_nonzero(part) for part in np.split(response, starts[1:])]  # [S]
         finite = np.isfinite(a["logprobs"])
@@ -144,6 +155,8 @@ def seal(
     """The batch of `groups`, to be trained by policy `version`. The journal assigns its id.
     `age_of` gives the age of the tokens that a version sampled.
 
+    A sample is an episode, however many rows it has. Each row gets its reward and advantage.
+
     Samples without a reward and tokens without a finite log-prob are masked out of the loss and of
     its denominator. `newest_version_only` also masks the tokens of a sample that are older than its
     newest ones, and `mask_truncated` the samples that were cut at a length limit.
@@ -156,15 +169,18 @@ def seal(
         _sample_weights(np.concatenate([m.trained for m in masked]), loss_norm),
         np.cumsum([len(m.lengths) for m in masked[:-1]], dtype=int),
     )
+    rows = np.concatenate([m.rows for m in masked])
+    lengths = [np.diff(g.arrays["sample_offsets"]) for g in groups]
     arrays = {
-        "sample_offsets": np.cumsum(np.concatenate([[0], *(m.lengths for m in masked)])),
+        "sample_offsets": np.cumsum(np.concatenate([[0], *lengths])),
         "prompt_lens": np.concatenate([g.arrays["prompt_lens"] for g in groups]),
-        "rewards": np.concatenate([g.arrays["rewards"] for g in groups]),
-        "advantages": np.concatenate([m.advantages(advantage_norm) for m in masked]),
-        "group_ids": np.repeat(
-            [g.group_id for g in groups], [len(g.arrays["rewards"]) for g in groups]
-        ),
+        "rewards": np.concatenate([g.arrays["rewards"] for g in groups]).repeat(rows),
+        "advantages": np.concatenate([m.advantages(advantage_norm) for m in masked]).repeat(rows),
+        "group_ids": np.repeat([g.group_id for g in groups], list(map(len, lengths))),
     }
+    meta = _meta(groups, masked, version)
+    if rows.max() > 1:
+        arrays["episode_of"], meta["samples"] = np.arange(len(rows)).repeat(rows), len(rows)
 
     def parts(name: str) -> Iterable[np.ndarray]:
         if name in arrays:
@@ -173,7 +189,7 @@ def seal(
 
     sizes = {name: len(array) for name, array in arrays.items()}
     sizes |= dict.fromkeys(PER_TOKEN, int(arrays["sample_offsets"][-1]))
-    return StreamedBatch(_meta(groups, arrays, masked, version), sizes, parts)
+    return StreamedBatch(meta, sizes, parts)
 
 
 def loss_weights(
@@ -196,20 +212,18 @@ def _sample_weights(trained: np.ndarray, norm: Literal["token", "sample"]) -> np
 
 
 def _meta(
-    groups: Sequence[AcceptedGroup],
-    arrays: dict[str, np.ndarray],
-    masked: Sequence[_MaskedGroup],
-    version_number: int,
+    groups: Sequence[AcceptedGroup], masked: Sequence[_MaskedGroup], version_number: int
 ) -> dict[str, Any]:
     """Batch statistics."""
-    rewards = arrays["rewards"][np.isfinite(arrays["rewards"])].astype(np.float64)
+    given = np.concatenate([g.arrays["rewards"] for g in groups])
+    rewards = given[np.isfinite(given)].astype(np.float64)
     lengths = np.concatenate([m.sampled for m in masked])
     tokens = int(lengths.sum())
     truncated = np.concatenate([g.arrays["truncated"] for g in groups])
     return {
         "reward/mean": _mean(rewards),
         "reward/std": float(rewards.std()) if len(rewards) else None,
-        "reward/missing": int(len(arrays["rewards"]) - len(rewards)),
+        "reward/missing": len(given) - len(rewards),
         **reward_metrics(g.reward_log for g in groups),
         "policy_version": version_number,
         "policy_age/mean": sum(m.age_sum for m in masked) / tokens if tokens else None,

@@ -7,11 +7,10 @@ from typing import Literal
 import numpy as np
 
 from torchtitan_rl_ft.journal.dump_files import SAMPLE_INDICES
-from torchtitan_rl_ft.journal.records import SealedBatch
+from torchtitan_rl_ft.journal.records import PER_TOKEN, SealedBatch, episode_of
 from torchtitan_rl_ft.rollout.sealing import loss_weights
 
 _PER_SAMPLE = ("prompt_lens", "advantages", "rewards", "group_ids")
-_PER_TOKEN = ("tokens", "logprobs", "loss_mask", "versions")
 
 
 def subsample(
@@ -36,16 +35,19 @@ def subsample(
     lengths = batch.lengths()
     tokens = np.isin(np.repeat(np.arange(batch.n_samples), lengths), samples)
     arrays = {name: a[name][samples] for name in _PER_SAMPLE}
-    arrays |= {name: a[name][tokens] for name in _PER_TOKEN}
+    arrays |= {name: a[name][tokens] for name in PER_TOKEN if name in a}
     arrays["sample_offsets"] = np.concatenate([[0], np.cumsum(lengths[samples])]).astype(np.int64)
-    sample_of = np.repeat(np.arange(len(samples)), lengths[samples])
+    _, firsts, episodes = np.unique(episode_of(a)[samples], return_index=True, return_inverse=True)
+    sample_of, rewards = episodes.repeat(lengths[samples]), arrays["rewards"][firsts]
     arrays["weights"] = loss_weights(arrays["loss_mask"] > 0, sample_of, loss_norm)
-    judged = arrays["rewards"][np.isfinite(arrays["rewards"])].astype(np.float64)
+    judged = rewards[np.isfinite(rewards)].astype(np.float64)
     meta = batch.meta | {
         "groups": count,
         "reward/mean": float(judged.mean()) if len(judged) else None,
         "reward/std": float(judged.std()) if len(judged) else None,
-        "reward/missing": len(samples) - len(judged),
+        "reward/missing": len(rewards) - len(judged),
         SAMPLE_INDICES: samples.tolist(),
     }
+    if "episode_of" in a:
+        arrays["episode_of"], meta["samples"] = episodes.astype(np.int32), len(rewards)
     return SealedBatch(batch.batch_id, arrays, meta)
