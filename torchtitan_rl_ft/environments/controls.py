@@ -13,10 +13,11 @@ import logging
 import math
 import secrets
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.environments.asking import Cue
 from torchtitan_rl_ft.environments.pool import EnvironmentPool, InstanceLost
 from torchtitan_rl_ft.environments.protocol import Message
 from torchtitan_rl_ft.files import read_if_exists, write_atomic
@@ -42,6 +43,9 @@ class Control:
     ends: bool
     """Whether `get_reward` follows."""
 
+    cues: list[dict[str, Any]] = field(default_factory=list)
+    """For an agent, the fields of the `Cue` of `reset` and of each reply."""
+
     async def play(
         self, pool: EnvironmentPool, calling: Callable[[], contextlib.AbstractContextManager[None]]
     ) -> InstanceLost | None:
@@ -52,9 +56,14 @@ class Control:
                 instance = await pool.acquire(fresh=True)
                 stack.callback(instance.release)
                 stack.enter_context(calling())
-                same_task = (await instance.reset(self.row, self.seed))[0] == self.prompt
+                cues = (Cue(**each) for each in self.cues)
+                prompt, _ = await instance.reset(self.row, self.seed, next(cues, Cue()).expected)
+                same_task = not pool.mask.difference(self.prompt, prompt)
                 for turn, reply in enumerate(self.replies, 1):
-                    if (await instance.step(reply, episode, turn)).done:
+                    step = await instance.step(reply, episode, turn, next(cues, None))
+                    if step.error:  # these replies caused none before
+                        raise InstanceLost(f"step: {step.error}")
+                    if step.done:
                         break
                 if self.ends:
                     await instance.get_reward()

@@ -5,15 +5,18 @@ from __future__ import annotations
 import atexit
 import base64
 import gc
+import hashlib
 import inspect
 import pickle
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments import adapters, handover, names, results, seeding
 from torchtitan_rl_ft.environments.adapters.trl import ToolEnvironment, has_snapshots
+from torchtitan_rl_ft.environments.asking import Asking, Cue, ModelError
+from torchtitan_rl_ft.environments.masking import Mask
 from torchtitan_rl_ft.environments.protocol import Message
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.awaiting import awaited
@@ -36,9 +39,12 @@ class Setup:
     reward_context: dict[str, Any]
     """The other arguments of `RewardWorker`."""
 
+    replay_ignore: list[str] = field(default_factory=list)
+
 
 class EnvironmentHost:
     _setup: Setup
+    _mask: Mask
 
     def __init__(self) -> None:
         self._make: Any = None
@@ -49,6 +55,7 @@ class EnvironmentHost:
     def load(self, **setup: Any) -> None:
         """Import what is not imported yet. This alone also runs in the template."""
         self._setup = Setup(**setup)
+        self._mask = Mask(self._setup.replay_ignore)
         seeding.seed(self._setup.reward_context["seed"])
         self._make = self._make or adapters.load(**self._setup.source)
         for spec in self._setup.rewards:
@@ -78,18 +85,25 @@ class EnvironmentHost:
             "by_column": by_column,
         }
 
-    def reset(self, row: dict[str, Any], seed: int) -> Answer:
+    def reset(self, row: dict[str, Any], seed: int, expected: str = "") -> Answer:
         names.take(names.PLAYING)
         self._seed, self._playing = seed, True
         seeding.seed(seed, 0)
-        return results.of_reset(awaited(self._environment.reset(row, seed)))
+        environment = self._environment
+        if isinstance(environment, Asking):
+            environment.cue, environment.mask = Cue(expected=expected), self._mask
+        return results.of_reset(awaited(self._environment.reset(row, seed))) | {"ask": self._ask()}
 
     def restore(self, snapshot: str) -> None:
         state, generators = pickle.loads(base64.b64decode(snapshot))
         awaited(self._environment.load_state_dict(state))
         seeding.restore(generators)
 
-    def step(self, message: Message, turn: int, file: str | None) -> Answer:
+    def step(self, message: Message, turn: int, file: str | None, cue: dict[str, Any]) -> Answer:
+        if isinstance(self._environment, Asking):
+            self._environment.cue = Cue(**cue)
+            for n, call in enumerate(message.get("tool_calls") or ()):
+                call["id"] = _call_id(self._seed, cue["place"] or turn, n, call["function"])
         if file is None:
             return self._step(message, turn)
         # Serialized now, because the environment may change the message.
@@ -137,7 +151,17 @@ class EnvironmentHost:
         environment, snapshot = self._environment, None
         if not self._setup.stateful:  # there is no snapshot to carry the generators
             seeding.seed(self._seed, turn)
-        answer = results.of_step(awaited(environment.step(message)), self._setup.max_chars)
+        try:
+            answer = results.of_step(awaited(environment.step(message)))
+        except ModelError as e:
+            names.take(names.PLAYING)
+            ended = results.of_step(([], None, True))
+            return ended | {"snapshot": None, "calls": [], "error": str(e) or repr(e)}
+        ask = None if answer["done"] else self._ask()
+        answer |= {"ask": ask, "digest": self._mask.digest(answer["messages"])}
+        for each in answer["messages"]:
+            if each["role"] == "tool" or not (ask and ask["opens"]):
+                each["content"] = results.shorten(each["content"], self._setup.max_chars)
         if self._setup.snapshots:
             state = awaited(environment.state_dict())
             try:
@@ -148,6 +172,9 @@ class EnvironmentHost:
         names.take(names.PLAYING)
         return answer | {"snapshot": snapshot, "calls": calls}
 
+    def _ask(self) -> dict[str, Any] | None:
+        return vars(self._environment.ask) if isinstance(self._environment, Asking) else None
+
     def _reward(self, spec: str) -> RewardWorker:
         if spec not in self._rewards:
             with seeding.apart():
@@ -157,6 +184,13 @@ class EnvironmentHost:
     def _optional(self, name: str) -> Any:
         method = getattr(self._environment, name, None)
         return awaited(method()) if method else None
+
+
+def _call_id(*identity: Any) -> str:
+    """Agents print ids into prompts, so a seed must fix them. Mistral's templates require nine
+    letters or digits."""
+    digest = hashlib.sha256(repr(identity).encode()).digest()
+    return base64.b64encode(digest, altchars=b"Aa")[:9].decode()
 
 
 def _needs_instance(spec: str) -> bool:

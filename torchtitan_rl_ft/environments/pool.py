@@ -19,7 +19,9 @@ from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments import handover
+from torchtitan_rl_ft.environments.asking import Ask, Cue
 from torchtitan_rl_ft.environments.hosting import Answer, Setup
+from torchtitan_rl_ft.environments.masking import Mask
 from torchtitan_rl_ft.environments.processes import Disconnected, Template, accepted, call
 from torchtitan_rl_ft.environments.protocol import Message, Tool
 from torchtitan_rl_ft.environments.worker import OVERTIME_S
@@ -75,6 +77,15 @@ class Step:
     snapshot: str | None
     """Only with the recovery "resume", of an environment that has `state_dict`."""
 
+    ask: Ask | None = None
+    """Only from an agent that goes on."""
+
+    error: str = ""
+    """The text of a ModelError, which ends the episode."""
+
+    digest: str = ""
+    """`Mask.digest` of the messages before they were shortened."""
+
 
 class Instance:
     """One episode's environment. Methods raise InstanceLost; only `release` may follow that."""
@@ -83,12 +94,18 @@ class Instance:
         self._pool, self._worker, self._timeout_s = pool, worker, pool._config.timeout_s
         self._failed = self._released = False
         self._file: Path | None = None
+        self.first_ask: Ask | None = None
+        """An agent's, after `reset`."""
 
-    async def reset(self, row: dict[str, Any], seed: int) -> tuple[list[Message], list[Tool]]:
-        """Waits while the environment is busy."""
+    async def reset(
+        self, row: dict[str, Any], seed: int, expected: str = ""
+    ) -> tuple[list[Message], list[Tool]]:
+        """Waits while the environment is busy. For `expected`, see `Cue`."""
         pool, began_s, pause_s = self._pool, clock(), BUSY_RETRY_S
         try:
-            while "busy" in (answer := await self._ask("reset", row=row, seed=seed)):
+            while "busy" in (
+                answer := await self._ask("reset", row=row, seed=seed, expected=expected)
+            ):
                 if clock() - max(began_s, pool._progress_s) > self._timeout_s:
                     raise InstanceLost(
                         f"reset: the environment stayed busy for {self._timeout_s:g} s "
@@ -100,13 +117,14 @@ class Instance:
         finally:
             pool._waiting.pop(self, None)
         pool._progress_s = clock()
+        self.first_ask = Ask(**answer["ask"]) if answer["ask"] else None
         return answer["messages"], answer["tools"]
 
     async def restore(self, snapshot: str) -> None:
         """After `reset`."""
         await self._ask("restore", snapshot=snapshot)
 
-    async def step(self, message: Message, episode: str, turn: int) -> Step:
+    async def step(self, message: Message, episode: str, turn: int, cue: Cue | None = None) -> Step:
         """`episode` is a unique id, and `turn` counts from 1. Adds the ids of the calls."""
         pool, answer = self._pool, None
         if calls := message.get("tool_calls"):
@@ -119,11 +137,12 @@ class Instance:
             if self._file in pool._inherited:
                 answer = await self._ask("collect", self._timeout_s + OVERTIME_S, **request)
         pool._progress_s = clock()
-        answer = answer or await self._ask("step", job=pool._job, **request)
+        answer = answer or await self._ask("step", job=pool._job, cue=vars(cue or Cue()), **request)
         pool._progress_s = clock()
         for name, failure in answer.pop("calls"):
             pool._count_call(name, failure)
-        return Step(**answer)
+        ask = answer.pop("ask", None)
+        return Step(**answer, ask=Ask(**ask) if ask else None)
 
     async def get_reward(self) -> float | None:
         return (await self._ask("get_reward"))["reward"]
@@ -216,6 +235,7 @@ class EnvironmentPool:
         self._start_timeout_s = max(START_TIMEOUT_S, config.timeout_s)
         self._grace_s = resolved.sections.rollout.cleanup_timeout / 4  # for each stage of `close`
         self._setup = _setup(resolved)
+        self.mask = Mask(config.replay_ignore)
         automatic = "replay" if self._setup.stateful else "resume"
         self.recovery = automatic if config.recovery == "auto" else config.recovery
         self._template = Template(config.python, run.path, self._setup, self._start_timeout_s, warn)
@@ -372,6 +392,7 @@ def _setup(resolved: Resolved) -> Setup:
         stateful=stateful,
         snapshots=stateful and config.recovery == "resume",
         max_chars=MAX_TOKEN_CHARS * config.max_observation_tokens,
+        replay_ignore=config.replay_ignore,
         rewards=[],
         reward_context={
             "seed": resolved.sections.rl.seed,

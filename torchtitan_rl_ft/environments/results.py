@@ -25,13 +25,19 @@ def of_reset(result: Any) -> dict[str, Any]:
     return {"messages": prompt, "tools": tools}
 
 
-def of_step(result: Any, max_chars: int) -> dict[str, Any]:
+def of_step(result: Any) -> dict[str, Any]:
     messages, reward, done = _parts(result, "messages", "reward", "done")
     if done not in (True, False):
         raise BadResult("True or False for done", done)
     if (value := number(reward)) is None and reward is not None:
         raise BadResult("a finite reward or None", reward)
-    return {"messages": _messages(messages, max_chars), "reward": value, "done": bool(done)}
+    return {"messages": _messages(messages), "reward": value, "done": bool(done)}
+
+
+def shorten(content: str, max_chars: int) -> str:
+    if len(content) <= max_chars:
+        return content
+    return f"{content[: max_chars // 2]}\n...\n{content[-max_chars // 2 :]}"
 
 
 def number(reward: Any) -> float | None:
@@ -66,7 +72,7 @@ def _parts(result: Any, *names: str) -> Any:
     return result
 
 
-def _messages(messages: Any, max_chars: int = 0) -> list[Message]:
+def _messages(messages: Any) -> list[Message]:
     if not isinstance(messages, list | tuple):
         raise BadResult("a list of messages", messages)
     checked = []
@@ -75,8 +81,6 @@ def _messages(messages: Any, max_chars: int = 0) -> list[Message]:
         if not (has_role and message.keys() & {"content", "tool_calls"}):
             raise BadResult('a message with "role" and "content"', message)
         content = "" if message.get("content") is None else text(message["content"])
-        if 0 < max_chars < len(content):
-            content = f"{content[: max_chars // 2]}\n...\n{content[-max_chars // 2 :]}"
         checked.append({**message, "content": content})
     return _plain(checked)
 

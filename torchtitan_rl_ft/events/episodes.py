@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-OUTCOMES = ("done", "max_turns", "length", "timeout", "failed", "abandoned")
+OUTCOMES = ("done", "max_turns", "length", "error", "timeout", "failed", "abandoned")
 MEASURES = {
     "turns": "Replies",
     "calls": "Tool calls",

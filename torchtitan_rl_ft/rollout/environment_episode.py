@@ -16,8 +16,15 @@ from torchtitan_rl_ft.concurrency import fairness
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.data.dialogue import ChatFormat
+from torchtitan_rl_ft.environments.asking import END, Cue
 from torchtitan_rl_ft.environments.controls import Control
-from torchtitan_rl_ft.environments.pool import CallTimeout, EnvironmentPool, Instance, InstanceLost
+from torchtitan_rl_ft.environments.pool import (
+    CallTimeout,
+    EnvironmentPool,
+    Instance,
+    InstanceLost,
+    Step,
+)
 from torchtitan_rl_ft.environments.protocol import Message
 from torchtitan_rl_ft.journal.drop_kinds import TOO_LONG
 from torchtitan_rl_ft.journal.episode_turns import TurnRow
@@ -31,11 +38,11 @@ from torchtitan_rl_ft.rollout.episode_state import (
     EpisodeRecovery,
     EpisodeStart,
     EpisodeState,
-    Observation,
     Record,
     Reply,
     Turn,
 )
+from torchtitan_rl_ft.rollout.observations import observe, reset_difference, step_difference
 from torchtitan_rl_ft.rollout.partials import PartialGroup
 from torchtitan_rl_ft.rollout.serving_client import pause, sample_seed
 from torchtitan_rl_ft.rollout.transcript import Outcome
@@ -100,7 +107,7 @@ class EnvironmentEpisode(Episode):
         self._seed = sample_seed(*visit, prompt.index, -1)
         self._state = EpisodeState(
             self._config,
-            lambda start: environment.chat.open(prompt, start.messages, start.tools),
+            lambda messages, tools: environment.chat.open(prompt, messages, tools),
             held_out,
         )
         self._instance: Instance | None = None
@@ -118,19 +125,21 @@ class EnvironmentEpisode(Episode):
         return self._state
 
     def input_ids(self) -> list[int]:
-        return [*self.prompt_ids, *self._state.tokens(trailing=True).output_ids]
+        row = self._state.row
+        return [*row.prompt_ids, *row.tokens(trailing=True).output_ids]
 
     def add_reply(self, reply: Sample) -> None:
         self._act(reply)
 
     def response(self) -> Response:
         state, text = self._state, self._codec.response_text
-        row = state.tokens(trailing=False)
+        row, *later = (each.sample for each in state.trained_rows())
+        transcript = "\n".join(text(each.output_ids) for each in (row, *later))
+        for each in later:
+            row.output_ids += each.output_ids
         last = text(state.turns[-1].reply.output_ids) if state.turns else ""
         messages = state.messages(trailing=False)
-        return Response(
-            last, row.output_ids, str(row.finish_reason), messages, text(row.output_ids)
-        )
+        return Response(last, row.output_ids, str(row.finish_reason), messages, transcript)
 
     def close(self) -> None:
         assert self.acting is not None
@@ -230,9 +239,10 @@ class EnvironmentEpisode(Episode):
             self._furthest_turn = turns
             self._outages.advanced()
         ends = bool(state.end and self._environment.rewards)
+        cues = [vars(self._cue(n)) for n in range(turns + 1)] if state.start.ask else []
         for operation in self._qualified(operations):
             replies = [self._message(turn) for turn in state.turns[:turns]]
-            control = Control(self._row(), self._seed, state.start.messages, replies, ends)
+            control = Control(self._row(), self._seed, state.start.messages, replies, ends, cues)
             await outages.controls.add(operation, control)
 
     async def _load(self) -> None:
@@ -256,7 +266,7 @@ class EnvironmentEpisode(Episode):
         if abandons and not self._excused:
             return await self._end("abandoned", self._loss)
         instance = await self._acquire()
-        start = await self._reset(instance)
+        start = await self._reset(instance, self._cue(0).expected)
         if state.start is None:
             return await self._begin(start)
         if abandons:
@@ -294,10 +304,12 @@ class EnvironmentEpisode(Episode):
         columns = prompt.columns or ({} if prompt.answer is None else {"answer": prompt.answer})
         return columns | {"prompt": self._environment.chat.messages(prompt)}
 
-    async def _reset(self, instance: Instance) -> EpisodeStart:
-        messages, tools = await self._call(instance.reset(self._row(), self._seed))
+    async def _reset(self, instance: Instance, expected: str = "") -> EpisodeStart:
+        messages, tools = await self._call(instance.reset(self._row(), self._seed, expected))
         prompt_ids = self._environment.chat.open(self._prompt, messages, tools).prompt_ids
-        return EpisodeStart(secrets.token_hex(8), messages, tools, prompt_ids, 0.0)
+        return EpisodeStart(
+            secrets.token_hex(8), messages, tools, prompt_ids, 0.0, instance.first_ask
+        )
 
     async def _begin(self, start: EpisodeStart) -> None:
         length, limit = len(start.prompt_ids), self._config.rollout.max_prompt_tokens
@@ -315,25 +327,31 @@ class EnvironmentEpisode(Episode):
         if resumes and state.snapshot is not None:
             self._operations = [PLAY]
             return await self._call(instance.restore(state.snapshot))
-        if (new.messages, new.tools) != (old.messages, old.tools):
-            return "reset gave another prompt for the same seed"
+        mask = self._environment.pool.mask
+        if change := reset_difference(old, new, mask):
+            return f"reset gave another prompt for the same seed: {change}"
         # A class has no snapshot if an earlier job ran it with another recovery.
         if not resumes or self._config.environment.factory:
-            for turn, journaled in enumerate(state.observations, 1):
-                observation, _ = await self._observe(instance, turn)
-                if not observation.same_as(journaled):
-                    return f"the replay of turn {turn} gave another result"
+            for turn in range(1, len(state.observations) + 1):
+                if change := step_difference(state, turn, await self._send(instance, turn), mask):
+                    return f"the replay of turn {turn} gave another result: {change}"
         return None
 
     async def _step(self, instance: Instance) -> None:
         began_s = time.monotonic()
         try:
-            observation, snapshot = await self._observe(instance, len(self._state.turns))
+            step = await self._send(instance, len(self._state.turns))
         except CallTimeout as e:
             return await self._after_timeout(e, began_s)
+        if step.error:
+            return await self._end("error", step.error)
+        try:
+            observation = observe(self._state, len(self._state.turns), step)
+        except ValueError as e:  # an agent builds its requests from what the model wrote
+            return await self._end("error" if step.ask else "failed", str(e))
         observation.took_s = self.times.unsettled_s
-        await self._record(observation, snapshot)
-        failed = any(message.get("error") for message in observation.messages)
+        await self._record(observation, step.snapshot)
+        failed = any(message.get("error") for message in observation.news)
         await self._succeeded([] if failed else _tools(self._state.turns[-1].message))
 
     def _message(self, turn: Turn) -> Message:
@@ -346,18 +364,28 @@ class EnvironmentEpisode(Episode):
                 }
         return turn.sent
 
-    async def _observe(self, instance: Instance, number: int) -> tuple[Observation, str | None]:
+    def _cue(self, number: int) -> Cue:
+        """For the step after reply `number`, or for `reset` if that is 0."""
+        turn = self._state.turns[number - 1] if number else None
+        journaled = turn.observation if turn else self._state.start
+        expected = journaled.ask.key if journaled and journaled.ask else ""
+        if turn is None:
+            return Cue(expected=expected)
+        if turn.observation and turn.observation.done:
+            expected = END
+        place = f"{self.index}.{self._state.rows[turn.ask.row].seed}.{turn.prompt_tokens}"
+        tokens, reason = len(turn.reply.output_ids), str(turn.reply.finish_reason)
+        return Cue(turn.prompt_tokens, tokens, reason, expected, place)
+
+    async def _send(self, instance: Instance, number: int) -> Step:
         state, turn = self._state, self._state.turns[number - 1]
         assert state.start is not None
         self._operations = _tools(turn.message) or [PLAY]
-        step = await self._call(instance.step(self._message(turn), state.start.id, number))
-        messages, ids = [], []
-        if step.messages or not step.done:
-            messages, ids = state.dialogue.observe(turn.reply.output_ids, step.messages)
-        return Observation(messages, ids, step.reward, step.done, 0.0), step.snapshot
+        message, cue = self._message(turn), self._cue(number)
+        return await self._call(instance.step(message, state.start.id, number, cue))
 
     async def _finish(self, instance: Instance, outcome: Outcome) -> None:
-        await fairness.turn(self._state.max_tokens - self._state.room)
+        await fairness.turn(sum(row.used for row in self._state.rows))
         self._operations = [PLAY]
         reward, scores = await self._call(instance.finish(self._prompt, self.response()))
         await self._record(End(outcome, "", self.times.unsettled_s, reward, scores))
@@ -369,20 +397,23 @@ class EnvironmentEpisode(Episode):
         state = self._state
         assert state.start is not None
         self.prompt_ids, self.replies = state.start.prompt_ids, len(state.turns)
+        self.row_seed, self.stop = state.row.seed, state.ask.stop
         self.request_suffix = f".{state.start.id}.{self.replies}"
         limit = self._config.environment.max_reply_tokens
         self.max_reply_tokens = min(state.room, limit or state.room)
 
     def _conclude(self, end: End) -> None:
         state, timeout_reward = self._state, self._config.environment.timeout_reward
-        if state.start:
-            self.prompt_ids, self.has_tools = state.start.prompt_ids, bool(state.start.tools)
-        self.sample, self.transcript = state.tokens(trailing=False), state.transcript()
+        (self.prompt_ids, self.sample), *self.later_rows = state.trained_rows()
+        self.has_tools = bool(state.start and state.start.tools)
+        self.transcript = state.transcript()
         self.scores = end.scores | {ENVIRONMENT: Score.of(state.reward)}
         if end.outcome == "timeout" and (
             timeout_reward is not None or not self._environment.rewards
         ):
             self.fixed_reward = timeout_reward
+        elif end.outcome == "error":
+            self.fixed_reward = 0.0
         elif end.outcome in ("timeout", "failed", "abandoned"):
             self.fixed_reward = math.nan
         self.over = True

@@ -7,6 +7,7 @@ while await episode.wants_reply():
 from __future__ import annotations
 
 import asyncio
+from typing import NamedTuple
 
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.plugins.protocols import Response
@@ -20,6 +21,14 @@ class GroupDropped(Exception):
     """The group is not retried. The message is the reason that the journal stores."""
 
 
+class Row(NamedTuple):
+    """One sequence of tokens to train on."""
+
+    prompt_ids: list[int]
+    sample: Sample
+    """All tokens after the prompt."""
+
+
 class Episode:
     """The shortest episode: without an environment, it ends after the first reply."""
 
@@ -27,6 +36,10 @@ class Episode:
         self.index, self.prompt_ids, self._codec = index, prompt_ids, codec
         self.max_reply_tokens = max_tokens
         self.replies = 0
+        self.row_seed = 0
+        """Tells the row of the next reply from the episode's others. 0 for the first row."""
+        self.stop: list[str] = []
+        """The stop strings of the next reply."""
         self.request_suffix = ""
         """Tells the next request from the group's others."""
         self.acting: asyncio.Task[None] | None = None
@@ -35,7 +48,8 @@ class Episode:
         self.over = False
         """The attributes below are valid once this is set."""
         self.sample = Sample()
-        """All tokens after the prompt."""
+        """All tokens after the prompt, in the first row."""
+        self.later_rows: list[Row] = []
         self.has_tools = False
         self.transcript: Transcript | None = None
         self.scores: dict[str, Score] = {}
@@ -44,6 +58,11 @@ class Episode:
         """Replaces all rewards. NaN leaves the episode unjudged."""
         self.reward: float | None = None
         """Once its group is scored, without the overlong penalty."""
+
+    @property
+    def rows(self) -> list[Row]:
+        """The rows of a finished episode. Each sampled token is in the sample of exactly one."""
+        return [Row(self.prompt_ids, self.sample), *self.later_rows]
 
     async def wants_reply(self) -> bool:
         """If the caller is cancelled, the environment goes on. Raises GroupDropped."""

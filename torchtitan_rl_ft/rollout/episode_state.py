@@ -3,24 +3,29 @@
     Start  Reply Observation  Reply Observation  ...  End
 
 A Recovery can stand anywhere in between. Another Start begins the episode again.
+
+An agent's observation names the row that it and the next reply belong to, and can open a new one.
 """
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from msgspec import Struct
 
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.data.dialogue import Dialogue
+from torchtitan_rl_ft.environments.asking import Ask
 from torchtitan_rl_ft.environments.protocol import Message, Tool
 from torchtitan_rl_ft.rewards.scores import Score
+from torchtitan_rl_ft.rollout.episode import Row
 from torchtitan_rl_ft.rollout.transcript import Outcome, Transcript
 from torchtitan_rl_ft.samples import NOT_SAMPLED, Column, Ids, Sample
 
 
-class EpisodeStart(Struct, tag=True):
+class EpisodeStart(Struct, tag=True, omit_defaults=True):
     """The result of `reset`."""
 
     id: str
@@ -28,6 +33,7 @@ class EpisodeStart(Struct, tag=True):
     tools: list[Tool]
     prompt_ids: list[int]
     took_s: float
+    ask: Ask | None = None
 
 
 class Reply(Struct, tag=True):
@@ -36,20 +42,32 @@ class Reply(Struct, tag=True):
     sample: Sample
 
 
-class Observation(Struct, tag=True):
+class Observation(Struct, tag=True, omit_defaults=True):
     messages: list[Message]
     ids: Ids
-    """All tokens between the reply and the next one."""
+    """All tokens between the row's last reply and its next one, or the prompt of a new row."""
 
     reward: float | None
     done: bool
     took_s: float
+    ask: Ask | None = None
+    """None: the row of the last reply goes on."""
+
+    digest: str = ""
+    """See `Step.digest`."""
 
     def __post_init__(self) -> None:
         self.ids = Column("i", self.ids)
 
-    def same_as(self, other: Observation) -> bool:
-        return (self.ids, self.reward, self.done) == (other.ids, other.reward, other.done)
+    @property
+    def opens(self) -> bool:
+        return bool(self.ask and self.ask.opens)
+
+    @property
+    def news(self) -> list[Message]:
+        """The messages, without the history that a new row's prompt repeats."""
+        replies = [n for n, m in enumerate(self.messages, 1) if m["role"] == "assistant"]
+        return self.messages[replies[-1] :] if self.opens and replies else self.messages
 
 
 class EpisodeRecovery(Struct, tag=True):
@@ -72,19 +90,69 @@ Record = EpisodeStart | Reply | Observation | EpisodeRecovery | End
 class Turn:
     reply: Sample
     message: Message
+    ask: Ask
+    """What the reply answers."""
+
+    prompt_tokens: int
+    """The length of its row before the reply."""
+
     observation: Observation | None = None
+    """The result of the reply's step. It may belong to another row."""
+
     sent: Message | None = None
     """`message` as the environment gets it, once that was needed."""
 
 
+@dataclass
+class RowState:
+    prompt: list[Message]
+    prompt_ids: list[int]
+    dialogue: Dialogue
+    seed: int
+    """0 for the first row. It follows from the prompt and from how often that was asked before,
+    because the numbers of parallel rows depend on timing."""
+
+    parts: list[Turn | Observation] = field(default_factory=list)
+    used: int = 0
+    """The number of tokens in `parts`."""
+
+    def tokens(self, *, trailing: bool) -> Sample:
+        """All tokens after the prompt. `trailing`: also an observation after the last reply."""
+        row = Sample()
+        for part in self.parts:
+            if isinstance(part, Turn):
+                at, reply = len(row.output_ids), part.reply
+                row.sources += [(at + start, at + end, by) for start, end, by in reply.sources]
+                row.output_ids += reply.output_ids
+                row.logprobs += reply.logprobs
+                row.versions += reply.versions
+            elif trailing or part is not self.parts[-1]:
+                row.output_ids += part.ids
+                row.logprobs += Column("f", [0.0]) * len(part.ids)
+                row.versions += Column("i", [NOT_SAMPLED]) * len(part.ids)
+        replies = [part.reply for part in self.parts if isinstance(part, Turn)]
+        row.min_version = min((reply.min_version for reply in replies), default=0)
+        row.max_version = max((reply.max_version for reply in replies), default=0)
+        return row
+
+    def messages(self) -> list[Message]:
+        return [m for p in self.parts for m in ([p.message] if isinstance(p, Turn) else p.messages)]
+
+
 class EpisodeState:
     def __init__(
-        self, config: Sections, open_dialogue: Callable[[EpisodeStart], Dialogue], held_out: bool
+        self,
+        config: Sections,
+        open_dialogue: Callable[[list[Message], list[Tool]], Dialogue],
+        held_out: bool,
     ) -> None:
-        self._config, self._open_dialogue = config, open_dialogue
+        self._config, self.open_dialogue = config, open_dialogue
         self.max_tokens = config.rollout.response_limit(held_out)
+        self.max_row_tokens = config.rollout.max_prompt_tokens + self.max_tokens
         self.start: EpisodeStart | None = None
-        self.dialogue: Dialogue
+        self.rows: list[RowState] = []
+        self.ask = Ask()
+        """What the next reply is for."""
         self.turns: list[Turn] = []
         self.snapshot: str | None = None
         self.end: End | None = None
@@ -95,17 +163,24 @@ class EpisodeState:
         match record:
             case EpisodeStart():
                 self.restarts += bool(self.turns)
-                self.start, self.dialogue = record, self._open_dialogue(record)
+                self.start, self.rows, self.ask = record, [], record.ask or Ask()
+                self._open(record.messages, record.tools, record.prompt_ids)
                 self.turns, self.snapshot = [], None
                 self._recovery_s += self._tool_s
                 self._tool_s = record.took_s
             case Reply(sample):
-                cut = sample.finish_reason == "length"
-                message = self.dialogue.parse(
-                    sample.output_ids, truncated=cut, first=not self.turns
-                )
-                self.turns.append(Turn(sample, message))
+                row, cut = self.row, sample.finish_reason == "length"
+                message = row.dialogue.parse(sample.output_ids, truncated=cut, first=not row.parts)
+                self.turns.append(Turn(sample, message, self.ask, len(row.prompt_ids) + row.used))
+                row.parts.append(self.turns[-1])
+                row.used += len(sample.output_ids)
             case Observation():
+                self.ask = record.ask or Ask(self.ask.row)
+                if record.opens:
+                    self._open(record.messages, self.ask.tools, list(record.ids))
+                else:
+                    self.row.parts.append(record)
+                    self.row.used += len(record.ids)
                 self.turns[-1].observation, self.snapshot = record, snapshot
                 self._tool_s += record.took_s
             case EpisodeRecovery():
@@ -118,16 +193,27 @@ class EpisodeState:
                 self.end = record
                 self._tool_s += record.took_s
 
+    def _open(self, prompt: list[Message], tools: list[Tool], ids: list[int]) -> None:
+        repeats = sum(row.prompt_ids == ids for row in self.rows)
+        seed = 1 + repeats + zlib.crc32(Column("i", ids)) if self.rows else 0
+        self.rows.append(RowState(prompt, ids, self.open_dialogue(prompt, tools), seed))
+
+    @property
+    def row(self) -> RowState:
+        """The row of the next reply."""
+        return self.rows[self.ask.row]
+
     @property
     def observations(self) -> list[Observation]:
         return [turn.observation for turn in self.turns if turn.observation is not None]
 
     @property
     def room(self) -> int:
-        """What is left of `max_tokens`."""
-        used = sum(len(turn.reply.output_ids) for turn in self.turns)
-        used += sum(len(observation.ids) for observation in self.observations)
-        return self.max_tokens - used
+        """How many more tokens `row` can take. A later row's prompt holds history, so it may exceed
+        rollout.max_prompt_tokens, at the cost of the response."""
+        after_prompt = self.max_row_tokens - len(self.row.prompt_ids)
+        limit = min(self.max_tokens, after_prompt) if self.ask.row else self.max_tokens
+        return limit - self.row.used
 
     @property
     def outcome(self) -> Outcome | None:
@@ -150,36 +236,27 @@ class EpisodeState:
         given = [r.reward for r in (*self.observations, self.end) if r.reward is not None]
         return sum(given) if given or self.end.outcome != "done" else None
 
-    def tokens(self, *, trailing: bool) -> Sample:
-        """All tokens after the prompt. `trailing`: also an observation after the last reply."""
-        row = Sample()
-        for turn in self.turns:
-            at = len(row.output_ids)
-            row.sources += [(at + start, at + end, by) for start, end, by in turn.reply.sources]
-            row.output_ids += turn.reply.output_ids
-            row.logprobs += turn.reply.logprobs
-            row.versions += turn.reply.versions
-            if turn.observation and (trailing or turn is not self.turns[-1]):
-                ids = turn.observation.ids
-                row.output_ids += ids
-                row.logprobs += Column("f", [0.0]) * len(ids)
-                row.versions += Column("i", [NOT_SAMPLED]) * len(ids)
-        row.min_version = min((turn.reply.min_version for turn in self.turns), default=0)
-        row.max_version = max((turn.reply.max_version for turn in self.turns), default=0)
-        row.finish_reason = "length" if self.outcome == "length" else "stop"
-        return row
+    def trained_rows(self) -> list[Row]:
+        """The rows that have a reply, or else one without tokens after its prompt."""
+        rows = [Row(row.prompt_ids, row.tokens(trailing=False)) for row in self.rows if row.parts]
+        rows = rows or [Row(self.start.prompt_ids if self.start else [], Sample())]
+        for row in rows:
+            row.sample.finish_reason = "length" if self.outcome == "length" else "stop"
+        return rows
 
     def messages(self, *, trailing: bool) -> list[Message]:
-        """Like `tokens`."""
+        """What followed the first prompt, in all rows, in the order of time. `trailing`: also an
+        observation after the last reply."""
         messages = []
         for turn in self.turns:
             messages.append(turn.message)
             if turn.observation and (trailing or turn is not self.turns[-1]):
-                messages += turn.observation.messages
+                messages += turn.observation.news
         return messages
 
     def transcript(self) -> Transcript:
         assert self.end is not None
+        rows = self.rows if len(self.rows) > 1 else []
         return Transcript(
             prompt=self.start.messages if self.start else [],
             messages=self.messages(trailing=True),
@@ -187,9 +264,10 @@ class EpisodeState:
             error=self.end.error,
             turns=len(self.turns),
             calls=sum(len(turn.message.get("tool_calls", ())) for turn in self.turns),
-            call_errors=sum(bool(m.get("error")) for o in self.observations for m in o.messages),
+            call_errors=sum(bool(m.get("error")) for o in self.observations for m in o.news),
             recoveries=self._recoveries,
             restarts=self.restarts,
             tool_s=self._tool_s,
             recovery_s=self._recovery_s,
+            rows=[{"prompt": row.prompt, "messages": row.messages()} for row in rows],
         )

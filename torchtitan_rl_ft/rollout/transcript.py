@@ -10,18 +10,20 @@ from msgspec import Struct
 from torchtitan_rl_ft.environments.protocol import Message
 from torchtitan_rl_ft.events.episodes import MEASURES, EpisodeSums, total
 
-Outcome = Literal["done", "max_turns", "length", "timeout", "failed", "abandoned"]
-"""An episode that has failed or was abandoned is unjudged."""
+Outcome = Literal["done", "max_turns", "length", "error", "timeout", "failed", "abandoned"]
+"""An "error" is the model's failure, and is scored. An episode that has failed or was abandoned is
+unjudged."""
 
 
 class Transcript(Struct):
     prompt: list[Message]
     messages: list[Message]
-    """The replies, and the observations as the model saw them."""
+    """The replies, and the observations as the model saw them. Of a later row's prompt, this has
+    the messages after the last reply in it."""
 
     outcome: Outcome
     error: str
-    """Why it timed out, failed or was abandoned."""
+    """Why it ended in an error, timed out, failed or was abandoned."""
 
     turns: int
     calls: int
@@ -37,6 +39,9 @@ class Transcript(Struct):
 
     recovery_s: float
     """Time in calls that a lost worker did not finish, and in replays."""
+
+    rows: list[dict[str, list[Message]]] = []
+    """The "prompt" and the "messages" of each row, if there are several."""
 
 
 def sums_of(transcripts: Iterable[Transcript]) -> EpisodeSums:

@@ -70,6 +70,10 @@ class EnvironmentSection:
     instance. resume: continue from the journaled results. abandon: leave it unjudged. auto: resume
     for functions, otherwise replay."""
 
+    replay_ignore: Annotated[list[str], MUTABLE, SHAPES_SAMPLES] = field(default_factory=list)
+    """Regular expressions for text that may differ when an episode is replayed, such as timestamps.
+    The episode keeps the text that the model saw first."""
+
     @property
     def key(self) -> str:
         """The key that names the environment. Empty if the job has none."""
