@@ -13,6 +13,16 @@ CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "torc
 INSTALL_S = 600
 """Allow for this in the timeout of a test that may be the first to ask for an interpreter."""
 
+NO_SERVICES = {
+    "OPENAI_AGENTS_DISABLE_TRACING": "1",
+    "LANGSMITH_TRACING_V2": "false",  # which overrides the other spellings
+    "LANGSMITH_GATEWAY": "false",
+    "HF_HUB_DISABLE_TELEMETRY": "1",
+    "HF_HUB_OFFLINE": "1",
+    "OPENAI_API_KEY": "",
+}
+"""Keeps the agent frameworks from their hosted services."""
+
 
 def interpreter(name: str, *requirements: str) -> Path:
     """The Python of the environment `name`. It is built again when the requirements change."""
@@ -27,6 +37,18 @@ def interpreter(name: str, *requirements: str) -> Path:
             _run("pip", "--python", str(python), "install", *requirements)
             stamp.write_text(wanted)
     return python
+
+
+def agent_frameworks() -> Path:
+    """Run these libraries with `NO_SERVICES` in their environment."""
+    return interpreter(
+        "agents",
+        "openai-agents==0.30.0",
+        "langchain==1.7.1",
+        "langchain-openai==1.8.11",
+        "langgraph==1.3.6",
+        "smolagents[openai]==1.26.0",
+    )
 
 
 def _run(*arguments: str) -> None:
