@@ -74,6 +74,12 @@ class SealedBatch:
         """Tokens of each sample, [N]."""
         return np.diff(self.arrays["sample_offsets"])
 
+    def episodes_in(self, samples: np.ndarray | slice = slice(None)) -> float:
+        """The number of episodes among `samples`. Each of an episode's k rows counts as 1 / k."""
+        episodes = episode_of(self.arrays)
+        rows = np.bincount(episodes)
+        return float((np.bincount(episodes[samples], minlength=len(rows)) / rows).sum())
+
     def streamed(self) -> StreamedBatch:
         sizes = {name: len(self.arrays[name]) for name in KNOWN_ARRAYS if name in self.arrays}
         return StreamedBatch(self.meta, sizes, lambda name: [self.arrays[name]])

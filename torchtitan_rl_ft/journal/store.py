@@ -443,7 +443,8 @@ class Journal(History, Partials, TurnTable, EngineRecords):
             (batch_id, digest, json.dumps(batch.meta), batch.samples, batch.tokens, now_wall_s),
         )
         db.execute("INSERT INTO plan VALUES (?, ?)", (step, batch_id))
-        return SealedInfo(batch_id, step, digest, batch.samples, batch.tokens)
+        samples = batch.meta.get("samples", batch.samples)  # as in `batch_info`
+        return SealedInfo(batch_id, step, digest, samples, batch.tokens)
 
     def _seal_event(
         self, db: sqlite3.Connection, info: SealedInfo, group_ids: Sequence[int]
@@ -630,11 +631,13 @@ class Journal(History, Partials, TurnTable, EngineRecords):
         return {group_id: json.loads(prompt) for group_id, prompt in rows}
 
     def batch_info(self, batch_id: int) -> tuple[dict[str, Any], int, int]:
-        """(meta, samples, tokens) of a batch, also after it was freed."""
+        """(meta, samples, tokens) of a batch, also after it was freed. An episode counts once,
+        whereas the table and the trainers' shares count each of its rows."""
         row = self._db.one("SELECT meta, samples, tokens FROM batches WHERE id = ?", batch_id)
         if row is None:
             raise JournalStateError(f"there is no batch {batch_id}")
-        return json.loads(row[0]), row[1], row[2]
+        meta = json.loads(row[0])
+        return meta, meta.get("samples", row[1]), row[2]
 
     # Accounting -----------------------------------------------------------------------------
 

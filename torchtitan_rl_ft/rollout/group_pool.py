@@ -317,7 +317,7 @@ class GroupPool:
         await self._transcripts.add(group_id, prompt, partial.episodes)
         group = AcceptedGroup(
             group_id,
-            group_arrays(scored.prompts, scored.samples, scored.rewards),
+            group_arrays(scored.prompts, scored.samples, scored.rewards, scored.episode_of),
             min(sample.min_version for sample in scored.samples if sample.min_version),
             max(sample.max_version for sample in scored.samples),
             scored.reward_log,

@@ -50,9 +50,12 @@ need its worker."""
 @dataclass
 class ScoredGroup:
     prompts: list[list[int]]
-    """One per sample. They differ if the environment ignores its seed."""
+    """One per row, like `samples`. The rows of an episode are adjacent."""
 
     samples: list[Sample]
+    episode_of: list[int]
+    """Each row's index in the lists below, which have one entry per episode."""
+
     texts: list[str]
     rewards: list[float]
     reward_log: RewardLog
@@ -109,7 +112,7 @@ class GroupRollout:
             raise GroupDropped(self._failure_reason(e, prompt)) from e
         if config.observability.trace_samples and not held_out:
             at_s = started_s, replies.asked_s, played_s, time.monotonic()
-            times = GroupTimes(*at_s, replies.retries, [s.legs for s in group.samples])
+            times = GroupTimes(*at_s, replies.retries, [e.sample.legs for e in episodes])
             group.trace = times.to_json(group.rewards, [e.times for e in episodes if e.transcript])
         return group
 
@@ -159,15 +162,17 @@ class GroupRollout:
         responses = []
         async with self._decoding:  # or all groups would get their last turn together
             for episode in episodes:
-                await turn(len(episode.sample.output_ids))
+                await turn(sum(len(row.sample.output_ids) for row in episode.rows))
                 responses.append(episode.response())
         judged = await self._scorer.score(prompt, episodes, responses, held_out=held_out)
         for episode, reward in zip(episodes, judged.rewards, strict=True):
             episode.reward = reward
         any_prompt = next((e.prompt_ids for e in episodes if e.prompt_ids), [])
+        rows = [row for e in episodes for row in e.rows]
         group = ScoredGroup(
-            [e.prompt_ids or any_prompt for e in episodes],  # a failed reset leaves none
-            [e.sample for e in episodes],
+            [row.prompt_ids or any_prompt for row in rows],  # a failed reset leaves none
+            [row.sample for row in rows],
+            [i for i, e in enumerate(episodes) for _ in e.rows],
             [response.text for response in responses],
             judged.rewards,
             reward_log(judged.scores),
@@ -189,7 +194,7 @@ class GroupRollout:
         if rl.dynamic_sampling:
             self._require_signal(group)
         if rl.overlong_buffer_tokens:
-            self._penalize_overlong(group)
+            self._penalize_overlong(group, episodes)
         return group
 
     def _require_signal(self, group: ScoredGroup) -> None:
@@ -205,12 +210,13 @@ class GroupRollout:
         # Dropped groups reach no batch, so the next one that is kept logs their rewards.
         group.reward_log["reward/unfiltered"] = [*starvation.not_flat(), float(rewards.mean())]
 
-    def _penalize_overlong(self, group: ScoredGroup) -> None:
+    def _penalize_overlong(self, group: ScoredGroup, episodes: Sequence[Episode]) -> None:
+        """The limit holds for each row, so an episode's longest row decides."""
         rl, limit = self._context.config.rl, self._context.config.rollout.max_response_tokens
+        lengths = [max(row.sample.sampled_tokens for row in e.rows) for e in episodes]
         penalties = [
-            rl.overlong_penalty
-            * overlong_penalty(s.sampled_tokens, limit, rl.overlong_buffer_tokens)
-            for s in group.samples
+            rl.overlong_penalty * overlong_penalty(length, limit, rl.overlong_buffer_tokens)
+            for length in lengths
         ]
         group.rewards = [r + p for r, p in zip(group.rewards, penalties, strict=True)]
         group.reward_log["overlong/penalty"] = penalties

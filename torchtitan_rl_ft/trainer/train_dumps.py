@@ -31,8 +31,16 @@ from torchtitan_rl_ft.trainer.losses.policy_loss import MAX_LOG_RATIO
 from torchtitan_rl_ft.trainer.process.fence import Fence
 
 KIND = "train"
-COPIED = ("group_ids", "sample_offsets", "prompt_lens", "advantages", "loss_mask", "weights")
-"""The arrays that are copied from the batch."""
+COPIED = (
+    "group_ids",
+    "sample_offsets",
+    "prompt_lens",
+    "advantages",
+    "loss_mask",
+    "weights",
+    "episode_of",
+)
+"""The arrays that are copied from the batch, if it has them."""
 
 
 @dataclass(frozen=True)
@@ -141,7 +149,7 @@ def _arrays(batch: SealedBatch, logprobs: np.ndarray, ratio_cap: float) -> dict[
     log_ratio = np.clip(logprobs - behaviour, -MAX_LOG_RATIO, MAX_LOG_RATIO)
     ratio = np.where(trained, np.minimum(np.exp(log_ratio), ratio_cap), 0.0)
     index = batch.meta.get(SAMPLE_INDICES) or range(batch.n_samples)
-    return {name: a[name] for name in COPIED} | {
+    return {name: a[name] for name in COPIED if name in a} | {
         "index": np.asarray(index, dtype=np.int64),
         "policy_logprobs": logprobs.astype(np.float32),
         "behaviour_logprobs": behaviour.astype(np.float32),

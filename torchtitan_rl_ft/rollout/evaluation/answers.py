@@ -94,7 +94,7 @@ async def _fill(
         partial.close()
     for i, answer in enumerate(answers):
         answer.response, answer.log = group.texts[i], group.sample_logs[i]
-        answer.truncated = group.samples[i].finish_reason == "length"
+        answer.truncated = group.samples[group.episode_of.index(i)].finish_reason == "length"
         if math.isfinite(group.rewards[i]):
             answer.reward = group.rewards[i]
         elif any(sum(values) for key, values in answer.log.items() if key.endswith("/failed")):

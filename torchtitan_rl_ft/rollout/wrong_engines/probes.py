@@ -60,13 +60,18 @@ class EvaluationProbes:
     def add(self, episode: Episode, sampling: Sampling) -> None:
         temperature = logprob_temperature(sampling.temperature, sampling.top_k)
         # With top_k = 1, SGLang applies the temperature only beside requests that are not greedy.
-        if not episode.sample.sources or sampling.temperature not in (0, temperature):
+        if sampling.temperature not in (0, temperature):
             return
         reward = episode.reward
         rank = -math.inf if reward is None or math.isnan(reward) else reward
-        spans = list(spans_of(episode.sample, len(episode.prompt_ids)))
-        for source, span in {span.source: span for span in reversed(spans)}.items():
-            specimen = self._last[source] = specimen_of(span, episode, temperature)
+        spans = [
+            (span, row)
+            for row in episode.rows
+            if row.sample.sources
+            for span in spans_of(row.sample, len(row.prompt_ids))
+        ]
+        for source, (span, row) in {s.source: (s, row) for s, row in reversed(spans)}.items():
+            specimen = self._last[source] = specimen_of(span, row, temperature)
             ranked = sorted([*self._worst.get(source, ()), (rank, specimen)], key=lambda x: x[0])
             self._worst[source] = ranked[:WORST_ANSWERS]
 

@@ -161,7 +161,7 @@ class WindowAttempt:
         self, stream: FragmentStream, work: Work, plan: Plan, batches: list[np.ndarray]
     ) -> Result:
         """A group with fewer batches than inner steps still takes part in every fragment's sync."""
-        share = sum(map(len, batches)) / work.claim.n_samples
+        share = work.batch.episodes_in(plan.owner == work.rank) / work.batch.episodes_in()
         started_s, start = time.monotonic(), functools.partial(self._start_sum, work)
         for i in stream.steps(self._window.base(), share, start, self._reach()):
             if not self._link.all_agree(self._group.errored() is None):
@@ -304,7 +304,7 @@ class WindowAttempt:
         self._attempt.model.discard()
         gradients = local_gradients(self._attempt.parameters)
         # The shares of all groups sum to 1, or else the proof fails.
-        share = float(self._window.totals.done.sum()) / work.claim.n_samples
+        share = work.batch.episodes_in(self._window.totals.done) / work.batch.episodes_in()
         self._window.write_pseudo_gradients(gradients, share)
         if self._stream is not None:
             self._stream.exclude_offsets(gradients, share)

@@ -66,7 +66,7 @@ def step_metrics(
         "kl/mean": float(mean[Stat.KL]),
         "entropy/mean": float(mean[Stat.ENTROPY]),
         "trained_tokens": float(tokens + trained_tokens(work.batch)[work.skipped].sum()),
-        "skipped_samples": float(len(work.skipped)),
+        "skipped_samples": work.batch.episodes_in(work.skipped),
         "participants": float(outcome.groups),
         "lr": next(iter(rates.values()), 0.0),
         "time/step_s": sum(seconds.values()),
