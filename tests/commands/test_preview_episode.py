@@ -49,6 +49,10 @@ class Counter:
     def get_reward(self):
         return self.total
 
+class Timed(Counter):
+    def reset(self):
+        return super().reset() + __import__("time").strftime(" It is %H:%M:%S.")
+
 class Broken(Counter):
     def reset(self):
         note("reset")
@@ -104,7 +108,8 @@ def test_settings_without_effect_are_named(preview):
 def test_only_replies_carry_loss(preview, codec):
     _, out, err = preview(*GAME, "--json", replies=[ADD, "--rl.done", "unused"])
     found = json.loads(out)
-    assert (found["outcome"], found["reward"], calls()) == ("done", 2, ["reset", "add"])
+    assert (found["outcome"], found["reward"], calls()) == ("done", 2, ["reset", "add"] * 2)
+    assert found["replay_difference"] == ""
     assert found["turns"][0]["calls"][0]["function"] == {"name": "add", "arguments": {"n": 2}}
     assert "<tool_response>now 2</tool_response>" in found["turns"][0]["observation"]
     trained = [i for i, loss in zip(found["response_ids"], found["loss_mask"], strict=True) if loss]
@@ -130,7 +135,21 @@ def test_tool_output_reaches_the_terminal_as_text(preview):
     code, out, _ = preview(*TOOLS, replies=[call_text("lookup") + call_text("fly"), "Kyoto"])
     assert code == 0 and "Kyoto\\x1b[2J" in out and "\x1b" not in out
     assert "calls 1          lookup {}\n                 not run: " in out
-    assert "reward           1\n" in out
+    assert "reward           1\n" in out and calls() == ["lookup"]  # functions are not replayed
+
+
+def test_a_replay_shows_its_first_difference(preview):
+    timed = ("--environment.factory", "game.py:Timed")
+    code, _, err = preview(*timed, replies=[ADD])
+    assert code == 0 and "message 1 (user) changed from 'Count up. It is " in err
+    assert "environment.replay_ignore" in err
+    _, out, err = preview(*timed, "--environment.replay_ignore", r"\d+:\d+:\d+", replies=[ADD])
+    assert "replay           a new instance gave the same results" in out and not err
+
+
+def test_a_bad_pattern_is_one_error(preview):
+    code, _, err = preview(*GAME, "--environment.replay_ignore", "(took")
+    assert code == 2 and "'(took' is not a regular expression" in err and not calls()
 
 
 @pytest.mark.parametrize(

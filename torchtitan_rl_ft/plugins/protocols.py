@@ -70,13 +70,15 @@ class Response:
     stay. In an episode with an environment, this is the last reply."""
 
     token_ids: Sequence[int]
-    """As sampled, the end token included. Observations stand between the replies."""
+    """As sampled, the end token included. Observations stand between the replies. The rows of an
+    agent's episode follow one another, without their prompts."""
 
     finish_reason: str
     """Either "stop" (an end token) or "length" (cut at rollout.max_response_tokens)."""
 
     messages: Sequence[dict[str, Any]] = field(default=(), hash=False)
-    """With an environment, all chat messages after the prompt."""
+    """With an environment, all chat messages after the prompt. Each reply appears once, even if an
+    agent repeats it in the prompt of another row."""
 
     transcript: str = ""
     """With an environment, the text of all of `token_ids`."""

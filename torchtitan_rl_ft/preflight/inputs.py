@@ -42,7 +42,7 @@ def preview(resolved: Resolved, replies: Sequence[str], warn: Warn) -> dict[str,
     """The object that `--json` prints. Raises ConfigError."""
     with opened(resolved) as inputs:
         if resolved.sections.environment.key:
-            found = asyncio.run(_episode(inputs, replies, warn))
+            found = asyncio.run(_episode(inputs, replies, warn, replays=True))
             turns = len(found.get("turns", ()))
             preview_episode.warn_of_lost_replies(inputs.codec, replies, turns, warn)
             _warn_of_repeated_tag(found["prompt"], replies, warn)
@@ -126,17 +126,22 @@ def opened(resolved: Resolved, *, may_be_missing: bool = False) -> Generator[Inp
         yield Inputs(resolved, context, codec, source, drawn, stand_in)
 
 
-async def _episode(inputs: Inputs, replies: Sequence[str], warn: Warn) -> dict[str, Any]:
+async def _episode(
+    inputs: Inputs, replies: Sequence[str], warn: Warn, *, replays: bool = False
+) -> dict[str, Any]:
     async with open_environment(
         inputs.resolved, inputs.context, inputs.codec, warn, recovers=False
     ) as environment:
         assert environment is not None
         episode = await preview_episode.play(inputs, environment, replies)
+        replays &= bool(replies) and environment.pool.recovery == "replay"
+        difference = await preview_episode.replay(episode, warn) if replays else None
     start = episode.state.start
     assert start is not None
     found = _facts(replace(inputs, start=start), warn) | {"tools": start.tools}
     if replies:
         found |= preview_episode.episode_facts(inputs, episode, replies)
+        found["replay_difference"] = difference
         found |= await _reward(inputs, episode.response(), warn, episode, environment.rewards)
     return found
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import sys
 from collections.abc import Iterator, Sequence
@@ -14,10 +15,14 @@ from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.data.records import excerpt
 from torchtitan_rl_ft.plugins.protocols import describe_prompt
 from torchtitan_rl_ft.rollout.environment_episode import EnvironmentEpisode, JobEnvironment
+from torchtitan_rl_ft.rollout.episode import Row
 from torchtitan_rl_ft.rollout.episode_state import Turn
 from torchtitan_rl_ft.rollout.input_checks import Inputs, Warn
 from torchtitan_rl_ft.rollout.partials import PartialGroup
 from torchtitan_rl_ft.samples import NOT_SAMPLED, Sample
+
+CLOCK_TICK_S = 1.0
+"""A replay starts this much later, so that a time in whole seconds differs as it would in a job."""
 
 _OUTCOMES = {
     "unfinished": "scored as it stands; add a --response to go on",
@@ -39,6 +44,8 @@ async def play(
     config = resolved.with_overrides(overrides).sections
     limited = replace(environment, config=config)
     episode = EnvironmentEpisode(limited, prompt, PartialGroup(1))
+    state = episode.state
+    state.max_row_tokens = resolved.sections.rollout.max_prompt_tokens + state.max_tokens
     try:
         while await episode.wants_reply() and replies:
             written = inputs.codec.as_sampled(replies[episode.replies]).token_ids
@@ -56,11 +63,20 @@ async def play(
     return episode
 
 
+async def replay(episode: EnvironmentEpisode, warn: Warn) -> str:
+    """Replay the episode as a recovery would. Returns the first difference, or an empty string."""
+    await asyncio.sleep(CLOCK_TICK_S)
+    if difference := await episode.try_replay():
+        warn(printable(f"after a fault, this episode would start over, because {difference}"))
+    return difference or ""
+
+
 def episode_facts(
     inputs: Inputs, episode: EnvironmentEpisode, replies: Sequence[str]
 ) -> dict[str, Any]:
     """Return the turns, outcome and loss mask of a finished episode as JSON."""
-    played, turns, row = episode.transcript, episode.state.turns, episode.sample
+    played, turns = episode.transcript, episode.state.turns
+    rows = [_row_facts(row) for row in episode.rows]
     assert played is not None
     more_allowed = len(replies) < inputs.resolved.sections.environment.max_turns
     return {
@@ -69,8 +85,17 @@ def episode_facts(
         if played.outcome == "max_turns" and more_allowed
         else played.outcome,
         "error": played.error,
-        "response_ids": list(row.output_ids),
-        "loss_mask": [int(version != NOT_SAMPLED) for version in row.versions],
+        "response_ids": rows[0]["response_ids"],
+        "loss_mask": rows[0]["loss_mask"],
+        "token_rows": rows,
+    }
+
+
+def _row_facts(row: Row) -> dict[str, list[int]]:
+    return {
+        "prompt_ids": row.prompt_ids,
+        "response_ids": list(row.sample.output_ids),
+        "loss_mask": [int(version != NOT_SAMPLED) for version in row.sample.versions],
     }
 
 
@@ -87,6 +112,8 @@ def _turn_facts(turn: Turn, codec: Codec) -> dict[str, Any]:
     seen = turn.observation
     reply, observed = list(turn.reply.output_ids), list(seen.ids if seen else ())
     return {
+        "row": turn.ask.row,
+        "opens_row": bool(seen and seen.opens),
         "reply": codec.tokenizer.decode(reply, skip_special_tokens=False),
         "reply_tokens": len(reply),
         "calls": turn.message.get("tool_calls", []),
@@ -99,17 +126,23 @@ def _turn_facts(turn: Turn, codec: Codec) -> dict[str, Any]:
 
 def episode_rows(found: dict[str, Any]) -> Iterator[tuple[str, str]]:
     """`episode_facts` as labels and texts."""
+    rows, several = 1, any(turn["opens_row"] for turn in found["turns"])
     for n, turn in enumerate(found["turns"], 1):
-        yield f"reply {n}", f"[{turn['reply_tokens']} tokens, with loss]\n{turn['reply']}"
-        if found["tools"]:
+        where = f", in row {turn['row'] + 1}" if several else ""
+        yield f"reply {n}", f"[{turn['reply_tokens']} tokens, with loss{where}]\n{turn['reply']}"
+        if found["tools"] or turn["calls"]:
             yield f"calls {n}", "\n".join(map(_call, turn["calls"])) or "none"
         if tokens := turn["observation_tokens"]:
             use = "no loss" if n < len(found["turns"]) else "left out because no reply follows"
-            yield f"observation {n}", f"[{tokens} tokens, {use}]\n{turn['observation']}"
+            rows += turn["opens_row"]
+            label = f"prompt, row {rows}" if turn["opens_row"] else f"observation {n}"
+            yield label, f"[{tokens} tokens, {use}]\n{turn['observation']}"
         if turn["reward"] is not None:
             yield f"step reward {n}", f"{turn['reward']:g}"
     why = found["error"] or _OUTCOMES.get(found["outcome"])
     yield "outcome", found["outcome"] + (f": {why}" if why else "")
+    if (difference := found["replay_difference"]) is not None:
+        yield "replay", difference or "a new instance gave the same results"
 
 
 def _call(call: dict[str, Any]) -> str:

@@ -10,7 +10,7 @@ from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.reports.eval_samples import shortened
 from torchtitan_rl_ft.run_folder import RunFolder
 
-MAX_TRANSCRIPTS, MAX_MESSAGES = 10, 40
+MAX_TRANSCRIPTS, MAX_ROWS, MAX_MESSAGES = 10, 16, 40
 
 
 def episode_lines(sums: EpisodeSums) -> list[str]:
@@ -37,10 +37,16 @@ def recent_transcripts(folder: RunFolder) -> list[dict[str, Any]]:
         lines += reversed(JsonlTail(path).last(MAX_TRANSCRIPTS - len(lines)))
     return [
         line
-        | {key: _as_texts(line[key]) for key in ("prompt", "messages")}
+        | _row_texts(line)
+        | {"rows": [_row_texts(row) for row in line.get("rows", ())[:MAX_ROWS]]}
+        | {"row_count": len(line.get("rows", ())) or 1}
         | {key: shortened(line[key]) for key in ("error", "dropped")}
         for line in lines
     ]
+
+
+def _row_texts(row: dict[str, Any]) -> dict[str, Any]:
+    return {key: _as_texts(row[key]) for key in ("prompt", "messages")}
 
 
 def _as_texts(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:

@@ -33,7 +33,7 @@ from torchtitan_rl_ft.journal.records import (
     episode_of,
 )
 from torchtitan_rl_ft.models.served_model import vocabulary_size
-from torchtitan_rl_ft.rollout.serving_client import sample_seed
+from torchtitan_rl_ft.rollout.serving_client import row_label, row_seed, sample_seed
 from torchtitan_rl_ft.samples import NOT_SAMPLED
 
 KIND = "rollout"
@@ -115,6 +115,7 @@ class RolloutDump:
         a = self.batch.arrays
         first_episodes: dict[int, int] = {}
         first_rows: dict[int, int] = {}
+        prompts: list[list[int]] = []  # of the episode's rows so far
         for i, episode in enumerate(episode_of(a).tolist()):
             group_id = int(a["group_ids"][i])
             prompt = self.prompts[group_id]
@@ -122,12 +123,14 @@ class RolloutDump:
             row = i - first_rows.setdefault(episode, i)
             start, end = (int(x) for x in a["sample_offsets"][i : i + 2])
             answer = start + int(a["prompt_lens"][i])
+            prompts[row:] = [a["tokens"][start:answer].tolist()]
+            seed = sample_seed(self.origin.run_seed, prompt["epoch"], prompt["index"], n)
             yield DumpedSample(
                 index=i,
                 group_id=group_id,
                 prompt=prompt,
-                seed=sample_seed(self.origin.run_seed, prompt["epoch"], prompt["index"], n),
-                prompt_ids=a["tokens"][start:answer].tolist(),
+                seed=row_seed(seed, row_label(prompts)),
+                prompt_ids=list(prompts[-1]),
                 output_ids=a["tokens"][answer:end].tolist(),
                 logprobs=a["logprobs"][answer:end].tolist(),
                 versions=a["versions"][answer:end].tolist(),

@@ -67,6 +67,8 @@ class JobEnvironment:
     outages: Outages | None
     """None: the first lost instance fails its episode, so no call is repeated."""
 
+    warn: Callable[[str], None]
+    warned_of_restart: bool = False
     episode_calls: int = 0
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
 
@@ -146,6 +148,19 @@ class EnvironmentEpisode(Episode):
         self.acting.cancel()
         self.acting.add_done_callback(lambda task: task.cancelled() or task.exception())
         self.acting.add_done_callback(lambda task: self._release())
+
+    async def try_replay(self) -> str | None:
+        """Replay the finished episode on a new instance, and return the first difference."""
+        assert self._state.start is not None
+        self._needs_new_worker = True
+        try:
+            instance = await self._acquire()
+            start = await self._reset(instance, self._cue(0).expected)
+            return await self._catch_up(instance, self._state.start, start)
+        except (InstanceLost, ValueError) as e:
+            return f"the replay failed: {e}"
+        finally:
+            self._release()
 
     def _act(self, reply: Sample | None) -> None:
         self.acting = asyncio.create_task(self._until_next_reply(reply))
@@ -285,6 +300,9 @@ class EnvironmentEpisode(Episode):
             cause=cause,
             lost_worker=self._loss != ROLE_RESTARTED,
         )
+        if difference and not abandons and not self._environment.warned_of_restart:
+            self._environment.warned_of_restart = True
+            self._environment.warn(f"an episode starts over after a fault, because {difference}")
         self._excused_restarts += bool(difference and self._excused)
         restarts = state.restarts - self._excused_restarts
         if difference and restarts >= self._config.rl.max_prompt_failures:
@@ -373,7 +391,7 @@ class EnvironmentEpisode(Episode):
             return Cue(expected=expected)
         if turn.observation and turn.observation.done:
             expected = END
-        place = f"{self.index}.{self._state.rows[turn.ask.row].seed}.{turn.prompt_tokens}"
+        place = f"{self.index}.{self._state.rows[turn.ask.row].label}.{turn.prompt_tokens}"
         tokens, reason = len(turn.reply.output_ids), str(turn.reply.finish_reason)
         return Cue(turn.prompt_tokens, tokens, reason, expected, place)
 
@@ -382,7 +400,10 @@ class EnvironmentEpisode(Episode):
         assert state.start is not None
         self._operations = _tools(turn.message) or [PLAY]
         message, cue = self._message(turn), self._cue(number)
-        return await self._call(instance.step(message, state.start.id, number, cue))
+        step = await self._call(instance.step(message, state.start.id, number, cue))
+        if step.ask and step.ask.opens:  # the caller tokenizes a whole prompt
+            await fairness.turn(sum(len(each["content"]) for each in step.messages))
+        return step
 
     async def _finish(self, instance: Instance, outcome: Outcome) -> None:
         await fairness.turn(sum(row.used for row in self._state.rows))
@@ -397,7 +418,7 @@ class EnvironmentEpisode(Episode):
         state = self._state
         assert state.start is not None
         self.prompt_ids, self.replies = state.start.prompt_ids, len(state.turns)
-        self.row_seed, self.stop = state.row.seed, state.ask.stop
+        self.row_label, self.stop = state.row.label, state.ask.stop
         self.request_suffix = f".{state.start.id}.{self.replies}"
         limit = self._config.environment.max_reply_tokens
         self.max_reply_tokens = min(state.room, limit or state.room)

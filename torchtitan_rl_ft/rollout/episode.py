@@ -36,7 +36,7 @@ class Episode:
         self.index, self.prompt_ids, self._codec = index, prompt_ids, codec
         self.max_reply_tokens = max_tokens
         self.replies = 0
-        self.row_seed = 0
+        self.row_label = 0
         """Tells the row of the next reply from the episode's others. 0 for the first row."""
         self.stop: list[str] = []
         """The stop strings of the next reply."""

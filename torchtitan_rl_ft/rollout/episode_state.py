@@ -9,7 +9,6 @@ An agent's observation names the row that it and the next reply belong to, and c
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -21,6 +20,7 @@ from torchtitan_rl_ft.environments.asking import Ask
 from torchtitan_rl_ft.environments.protocol import Message, Tool
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rollout.episode import Row
+from torchtitan_rl_ft.rollout.serving_client import row_label
 from torchtitan_rl_ft.rollout.transcript import Outcome, Transcript
 from torchtitan_rl_ft.samples import NOT_SAMPLED, Column, Ids, Sample
 
@@ -106,11 +106,10 @@ class Turn:
 @dataclass
 class RowState:
     prompt: list[Message]
-    prompt_ids: list[int]
+    prompt_ids: Column
     dialogue: Dialogue
-    seed: int
-    """0 for the first row. It follows from the prompt and from how often that was asked before,
-    because the numbers of parallel rows depend on timing."""
+    label: int
+    """See `row_label`."""
 
     parts: list[Turn | Observation] = field(default_factory=list)
     used: int = 0
@@ -164,7 +163,7 @@ class EpisodeState:
             case EpisodeStart():
                 self.restarts += bool(self.turns)
                 self.start, self.rows, self.ask = record, [], record.ask or Ask()
-                self._open(record.messages, record.tools, record.prompt_ids)
+                self._open(record.messages, record.tools, Column("i", record.prompt_ids))
                 self.turns, self.snapshot = [], None
                 self._recovery_s += self._tool_s
                 self._tool_s = record.took_s
@@ -177,7 +176,7 @@ class EpisodeState:
             case Observation():
                 self.ask = record.ask or Ask(self.ask.row)
                 if record.opens:
-                    self._open(record.messages, self.ask.tools, list(record.ids))
+                    self._open(record.messages, self.ask.tools, record.ids)
                 else:
                     self.row.parts.append(record)
                     self.row.used += len(record.ids)
@@ -193,10 +192,9 @@ class EpisodeState:
                 self.end = record
                 self._tool_s += record.took_s
 
-    def _open(self, prompt: list[Message], tools: list[Tool], ids: list[int]) -> None:
-        repeats = sum(row.prompt_ids == ids for row in self.rows)
-        seed = 1 + repeats + zlib.crc32(Column("i", ids)) if self.rows else 0
-        self.rows.append(RowState(prompt, ids, self.open_dialogue(prompt, tools), seed))
+    def _open(self, prompt: list[Message], tools: list[Tool], ids: Column) -> None:
+        label = row_label([*(row.prompt_ids for row in self.rows), ids])
+        self.rows.append(RowState(prompt, ids, self.open_dialogue(prompt, tools), label))
 
     @property
     def row(self) -> RowState:
@@ -238,7 +236,11 @@ class EpisodeState:
 
     def trained_rows(self) -> list[Row]:
         """The rows that have a reply, or else one without tokens after its prompt."""
-        rows = [Row(row.prompt_ids, row.tokens(trailing=False)) for row in self.rows if row.parts]
+        rows = [
+            Row(row.prompt_ids.tolist(), row.tokens(trailing=False))
+            for row in self.rows
+            if row.parts
+        ]
         rows = rows or [Row(self.start.prompt_ids if self.start else [], Sample())]
         for row in rows:
             row.sample.finish_reason = "length" if self.outcome == "length" else "stop"

@@ -136,7 +136,7 @@ async def open_environment(
         outages = Outages(config.environment, pool, controls, warn)
     else:
         pool, outages = await EnvironmentPool.open(resolved, warn, step), None
-    environment = JobEnvironment(config, codec, chat, pool, outages)
+    environment = JobEnvironment(config, codec, chat, pool, outages, warn)
     async with contextlib.aclosing(environment):
         if not environment.rewards and not reward_specs(config.rl.reward):
             raise ConfigError(

@@ -21,6 +21,7 @@ from torchtitan_rl_ft.rollout.serving_client import (
     GenerationFailed,
     ServingUnavailable,
     pause,
+    row_seed,
     sample_seed,
 )
 from torchtitan_rl_ft.samples import GenerateRequest, Sample, SampleChunk
@@ -137,19 +138,15 @@ class Replies:
             sampling |= evaluated.sampling._asdict()
         if evaluated and evaluated.sampling.temperature:  # the same seeds at every step
             epoch, offset = -1 - zlib.crc32(evaluated.eval_set.encode()), evaluated.first_sample
-        # The turns of a row share a seed, because SGLang draws from seed and position. Each row has
-        # its own, or an agent that asks again would get the same reply.
         seeds = [
             sample_seed(config.rl.seed, epoch, prompt.index, offset + e.index) for e in episodes
         ]
-        if first.row_seed:
-            seeds = [sample_seed(seed, epoch, prompt.index, first.row_seed) for seed in seeds]
         return GenerateRequest(
             request_id=self._name + first.request_suffix,
             input_ids=first.input_ids(),
             n=len(episodes),
             sampling=sampling,
-            seeds=seeds,
+            seeds=[row_seed(seed, first.row_label) for seed in seeds],
             timeout_s=config.rollout.request_timeout_s,
             partial_interval_tokens=0 if evaluated else config.recovery.partial_interval_tokens,
             trace=config.observability.trace_samples and not evaluated,

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import zlib
+from array import array
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -250,6 +252,19 @@ def sample_seed(run_seed: int, epoch: int, index: int, sample: int) -> int:
     """The seed of one sample. It differs for each visit of a prompt and is equal on a retry."""
     text = f"{run_seed}|{epoch}|{index}|{sample}".encode()
     return int.from_bytes(hashlib.sha256(text).digest()[:4], "big") >> (32 - SEED_BITS)
+
+
+def row_label(prompts: Sequence[Sequence[int]]) -> int:
+    """Tells the last of an episode's rows so far from the others, given their prompts. It is 0 for
+    the first row. A later row's number is no part of it, because parallel requests may swap."""
+    *earlier, own = prompts
+    return 1 + earlier.count(own) + zlib.crc32(array("i", own)) if earlier else 0
+
+
+def row_seed(seed: int, label: int) -> int:
+    """Each row of a sample has its own seed, or an agent that asks again would get the same reply.
+    The turns of a row share it, because SGLang draws from seed and position."""
+    return sample_seed(seed, 0, 0, label) if label else seed
 
 
 async def pause(attempt: int, *, longest_s: float = 5.0) -> None:

@@ -15,6 +15,7 @@ from torchtitan_rl_ft.preflight.rules.engines import NO_SECRETS
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob, is_url
 
 TOOLS, FACTORY, AGENT = "environment.tools", "environment.factory", "environment.agent"
+IGNORE = "environment.replay_ignore"
 _FORMS = {
     TOOLS: "file.py:function or module:function, with commas between several",
     FACTORY: "file.py:Class, module:Class, textarena:ID, skyrl:ID, verifiers:ID or http://HOST:PORT",
@@ -32,7 +33,7 @@ def problems(job: CheckedJob) -> Iterator[str]:
     if secrets := list(_secrets(job)):  # other messages would repeat them
         yield from secrets
     elif _plays(job):
-        for rule in (_conflicts, _names, _interpreter):
+        for rule in (_conflicts, _names, _patterns, _interpreter):
             yield from rule(job)
 
 
@@ -104,6 +105,15 @@ def _is_id_or_url(factory: str) -> bool:
     return is_url(factory, ("http", "https", "ws", "wss"))
 
 
+def _patterns(job: CheckedJob) -> Iterator[str]:
+    for pattern in job.resolved.get(IGNORE):
+        try:
+            re.compile(pattern)
+        except (re.error, OverflowError) as e:
+            rule = f"{pattern!r} is not a regular expression ({e}); escape literal symbols with \\"
+            yield job.broken(rule, IGNORE)
+
+
 def _interpreter(job: CheckedJob) -> Iterator[str]:
     path = "environment.python"
     if (python := job.resolved.get(path)) and not job.machine.find_program(python):
@@ -124,6 +134,10 @@ def _limits(job: CheckedJob) -> Iterator[str]:
         if resolved.given(path) and resolved.get(path) >= resolved.get(total):
             rule = f"one {what} can use all tokens of an episode and leave none for another turn"
             yield job.broken(rule, path, total)
+    replays = section.recovery != "abandon" if section.factory else section.recovery == "replay"
+    if section.replay_ignore and not replays and section.adapter not in ("agent", "verifiers"):
+        rule = "this has no effect, because no episode is replayed"
+        yield job.broken(rule, IGNORE, "environment.recovery")
     if section.adapter in ("textarena", "skyrl") and resolved.given("environment.max_calls"):
         rule = "this has no effect, because the environment takes text and not tool calls"
         yield job.broken(rule, "environment.max_calls")
