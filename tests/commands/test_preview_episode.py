@@ -143,7 +143,7 @@ def test_a_replay_shows_its_first_difference(preview):
     code, _, err = preview(*timed, replies=[ADD])
     assert code == 0 and "message 1 (user) changed from 'Count up. It is " in err
     assert "environment.replay_ignore" in err
-    _, out, err = preview(*timed, "--environment.replay_ignore", r"\d+:\d+:\d+", replies=[ADD])
+    _, out, err = preview(*timed, "--environment.replay_ignore", r"\d{1,2}:\d+:\d+", replies=[ADD])
     assert "replay           a new instance gave the same results" in out and not err
 
 

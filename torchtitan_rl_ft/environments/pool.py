@@ -235,7 +235,7 @@ class EnvironmentPool:
         self._start_timeout_s = max(START_TIMEOUT_S, config.timeout_s)
         self._grace_s = resolved.sections.rollout.cleanup_timeout / 4  # for each stage of `close`
         self._setup = _setup(resolved)
-        self.mask = Mask(config.replay_ignore)
+        self.mask = Mask(config.ignored_patterns)
         automatic = "replay" if self._setup.stateful else "resume"
         self.recovery = automatic if config.recovery == "auto" else config.recovery
         self._template = Template(config.python, run.path, self._setup, self._start_timeout_s, warn)
@@ -392,7 +392,7 @@ def _setup(resolved: Resolved) -> Setup:
         stateful=stateful,
         snapshots=stateful and config.recovery == "resume",
         max_chars=MAX_TOKEN_CHARS * config.max_observation_tokens,
-        replay_ignore=config.replay_ignore,
+        replay_ignore=config.ignored_patterns,
         rewards=[],
         reward_context={
             "seed": resolved.sections.rl.seed,

@@ -70,9 +70,9 @@ class EnvironmentSection:
     instance. resume: continue from the journaled results. abandon: leave it unjudged. auto: resume
     for functions, otherwise replay."""
 
-    replay_ignore: Annotated[list[str], MUTABLE, SHAPES_SAMPLES] = field(default_factory=list)
-    """Regular expressions for text that may differ when an episode is replayed, such as timestamps.
-    The episode keeps the text that the model saw first."""
+    replay_ignore: Annotated[str | list[str], MUTABLE, SHAPES_SAMPLES] = ""
+    """A regular expression, or a list of them, for text that may differ when an episode is
+    replayed, such as a timestamp. The episode keeps the text that the model saw first."""
 
     @property
     def key(self) -> str:
@@ -93,6 +93,11 @@ class EnvironmentSection:
         if "://" in self.factory:
             return "openenv"
         return split_library(self.factory)[0] or "trl"
+
+    @property
+    def ignored_patterns(self) -> list[str]:
+        given = self.replay_ignore
+        return [each for each in ([given] if isinstance(given, str) else given) if each]
 
     @property
     def tool_specs(self) -> list[str]:

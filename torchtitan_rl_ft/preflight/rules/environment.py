@@ -106,7 +106,7 @@ def _is_id_or_url(factory: str) -> bool:
 
 
 def _patterns(job: CheckedJob) -> Iterator[str]:
-    for pattern in job.resolved.get(IGNORE):
+    for pattern in job.resolved.sections.environment.ignored_patterns:
         try:
             re.compile(pattern)
         except (re.error, OverflowError) as e:
