@@ -8,75 +8,25 @@ import os
 import socket
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import httpx
 import openai
 import pytest
+from support import scripted_agents
+from support.scripted_agents import ASK, MORE, ROW, TOOLS, call, client, result, say
 
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.environments import openai_format
+from torchtitan_rl_ft.environments import exchanges
 from torchtitan_rl_ft.environments.adapters import agent
+from torchtitan_rl_ft.environments.asking import END, Cue, ModelError
 from torchtitan_rl_ft.environments.endpoint import Endpoint
+from torchtitan_rl_ft.environments.masking import Mask
 from torchtitan_rl_ft.environments.openai_format import Refusal
 
-ASK = {"role": "user", "content": "Where is Ann?"}
-MORE = {"role": "user", "content": "Sure?"}
-ROW = {"prompt": [], "city": "Oslo"}
-TOOLS = [{"type": "function", "function": {"name": "find", "parameters": {"type": "object"}}}]
-
-
-def say(text="Oslo", *calls):
-    return {"role": "assistant", "content": text} | ({"tool_calls": list(calls)} if calls else {})
-
-
-def call(who, **more):
-    function = {"name": "find", "arguments": {"who": who}}
-    return {"id": f"id-{who}", "type": "function", "function": function, **more}
-
-
-def result(text, **more):
-    return {"role": "tool", "name": "find", "content": text, **more}
-
-
-def client(base_url, api_key, **options):
-    http = httpx.Client(verify=False, **options)  # loading certificates is slow
-    return openai.OpenAI(base_url=base_url, api_key=api_key, http_client=http)
-
-
-@pytest.fixture
-def warnings(monkeypatch):
-    found = []
-    for module in (agent, openai_format):
-        monkeypatch.setattr(module, "warn", found.append)
-    yield found
-    assert not found
-
-
-@pytest.fixture
-def load(monkeypatch, warnings):
-    with mock.patch.dict(os.environ), contextlib.ExitStack() as stack:
-
-        def load(function, **options):
-            monkeypatch.setattr(agent, "find", lambda key, spec: function)
-            return stack.enter_context(contextlib.closing(agent.load("a.py:play", options)()))
-
-        yield load
-
-
-@pytest.fixture
-def chatting(load):
-    """The environment of a function that takes `chat.completions.create`."""
-
-    def chatting(function):
-        def play(base_url, api_key, model):
-            create = client(base_url, api_key).chat.completions.create
-            return function(functools.partial(create, model=model))
-
-        return load(play)
-
-    return chatting
+warnings, load, chatting = scripted_agents.warnings, scripted_agents.load, scripted_agents.chatting
 
 
 def tool_loop(base_url, api_key, model, row, stream=False):
@@ -137,16 +87,12 @@ def test_an_echo_is_compared_by_meaning(chatting):
 @pytest.mark.parametrize(
     ("second", "code", "text"),
     [
-        ([ASK, say("Bern"), MORE], "rewritten_history", "[1] (assistant) changed from 'Oslo' to"),
-        ([MORE, say(), MORE], "rewritten_history", "content of messages[0] (user)"),
-        ([ASK, MORE], "rewritten_history", "role of messages[1]"),
-        ([ASK, say("Oslo", call("Ann")), MORE], "rewritten_history", "tool_calls of messages[1]"),
-        ([ASK], "rewritten_history", "messages[1] (assistant) is missing"),
-        ([ASK, say(), MORE, say(), MORE], "rewritten_history", "[3] is a reply that the model"),
-        ([ASK, say()], "invalid_request", "for the model to answer"),
         ([{"content": "Hi"}], "invalid_request", "'role'"),
         ([ASK | {"content": [{"type": "image_url"}]}], "unsupported_content", "image_url"),
-        ({"tools": TOOLS}, "changed_tools", "'find' was added"),
+        ({"tools": [{"type": "custom"}]}, "unsupported_tool", "'custom'"),
+        ({"tool_choice": {"function": {"name": "lose"}}}, "invalid_request", "names 'lose'"),
+        ({"stop": [1]}, "invalid_request", "stop must be"),
+        ({"response_format": {"type": "regex"}}, "invalid_request", "'regex'"),
         ({"n": 2}, "unsupported_parameter", "remove n"),
     ],
 )
@@ -169,23 +115,177 @@ def test_a_refusal_reaches_the_client_and_fails_the_episode(chatting, second, co
     assert heard == [(code, str(refused.value))] and text in str(refused.value)
 
 
-@pytest.mark.parametrize("other", [ASK, MORE])
-def test_parallel_requests_are_refused(chatting, other):
-    codes, ended = [], threading.Event()
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"messages": [ASK, say("Bern"), MORE]},
+        {"messages": [MORE, say(), MORE]},
+        {"messages": [ASK, MORE]},
+        {"messages": [ASK]},
+        {"messages": [ASK, say(), MORE, say(), MORE]},
+        {"tools": TOOLS},
+        {"response_format": {"type": "json_object"}},
+    ],
+)
+def test_any_other_request_opens_a_row_and_the_first_can_go_on(chatting, changes):
+    second = {"messages": [ASK, say(), MORE]} | changes
 
     def play(create):
-        with ThreadPoolExecutor() as pool:
-            both = [pool.submit(create, messages=[each]) for each in (ASK, other)]
-        codes.extend(each.exception().code for each in both)
-        ended.set()
+        create(messages=[ASK])
+        create(**second)
+        create(messages=[ASK, say(), ASK])
+        create(messages=[ASK, say(), ASK, say("")])
 
     env = chatting(play)
-    with pytest.raises(Refusal, match="parallel_requests"):
+    env.reset(ROW, 0)
+    assert env.step(say())[0]["response_format" in changes :] == second["messages"]
+    assert (env.ask.row, env.ask.opens, env.ask.tools) == (1, True, changes.get("tools", []))
+    for reply, news in [("Rome", [ASK]), ("", [])]:
+        assert env.step(say(reply)) == (news, None, False)
+        assert (env.ask.row, env.ask.opens) == (0, False)
+
+
+@pytest.mark.parametrize(("patterns", "row"), [([], 1), ([r"\d+:\d+"], 0)])
+def test_a_clock_opens_a_row_unless_it_is_ignored(chatting, patterns, row):
+    def play(create):
+        create(messages=[{"role": "system", "content": "It is 9:00."}, ASK])
+        create(messages=[{"role": "system", "content": "It is 9:01."}, ASK, say(), MORE])
+
+    env = chatting(play)
+    env.mask = Mask(patterns)
+    env.reset(ROW, 0)
+    env.step(say())
+    assert env.ask.row == row
+
+
+def user(text):
+    return {"role": "user", "content": text}
+
+
+def echo(env, expected=()):
+    """Answers each request with its last message. Returns those, with their rows and keys."""
+    cues, asked = (Cue(expected=key) for key in expected), []
+    env.cue = next(cues, Cue())
+    news, done = env.reset(ROW, 0)[0], False
+    while not done:
+        asked.append((news[-1]["content"], env.ask.row, env.ask.key.split()[0]))
+        env.cue = next(cues, Cue())
+        news, _, done = env.step(say(news[-1]["content"]))
+    assert env.get_reward() == 1
+    return asked
+
+
+def test_parallel_requests_are_answered_in_one_order(chatting, monkeypatch):
+    monkeypatch.setattr(exchanges, "IDLE_S", 60)
+
+    def agent_of(texts):
+        def branch(create, place, text):
+            until_s = time.thread_time() + 0.02 * place
+            while time.thread_time() < until_s:
+                pass
+            reply = create(messages=[user(text)]).choices[0].message
+            last = create(messages=[user(text), reply, user(text * 2)]).choices[0].message
+            return (reply.content, last.content) == (text, text * 2)
+
+        def play(create):
+            with ThreadPoolExecutor(4) as pool:
+                return all(pool.map(functools.partial(branch, create), range(4), texts))
+
+        return chatting(play)
+
+    asked = echo(agent_of("abcc"))
+    assert echo(agent_of("ccba")) == asked
+    assert [row for _, row, _ in asked] == [0, 1, 2, 3] * 2
+
+
+def test_a_replay_waits_for_the_request_of_the_journal(chatting, monkeypatch):
+    monkeypatch.setattr(agent, "REPLAY_S", 60)
+    asked = echo(chatting(lambda create: all(create(messages=[user(text)]) for text in "ab")))
+
+    def play(create):
+        late = threading.Timer(0.1, create, kwargs={"messages": [user("a")]})
+        late.start()
+        create(messages=[user("b")])
+        late.join()
+        return 1
+
+    keys = [*(key for *_, key in asked), END]
+    assert echo(chatting(play), keys) == asked
+    monkeypatch.setattr(agent, "REPLAY_S", 0.01)
+    assert echo(chatting(lambda create: bool(create(messages=[user("c")]))), keys)[0][0] == "c"
+
+
+@pytest.mark.parametrize("then", ["returns", "raises", "asks"])
+def test_the_first_of_three_replies_is_enough(load, monkeypatch, then):
+    monkeypatch.setattr(exchanges, "IDLE_S", 60)
+
+    async def play(base_url, api_key):
+        http = httpx.AsyncClient(verify=False)
+        async with openai.AsyncOpenAI(base_url=base_url, api_key=api_key, http_client=http) as api:
+            create = functools.partial(api.chat.completions.create, model="")
+            tasks = [asyncio.create_task(create(messages=[user(text)])) for text in "abc"]
+            _, others = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            if then == "raises":
+                raise ValueError("tripwire")
+            if then == "asks":
+                for task in others:
+                    task.cancel()
+                await create(messages=[MORE])
+        return 1
+
+    if then == "raises":
+        with pytest.raises(ModelError, match="tripwire"):
+            echo(load(play))
+    else:
+        assert [text for text, *_ in echo(load(play))[1:]] == ["Sure?"] * (then == "asks")
+
+
+def caused(cause):
+    error = RuntimeError("the step failed")
+    error.__cause__ = cause
+    return error
+
+
+@pytest.mark.parametrize(
+    ("error", "of_model"),
+    [
+        (ValueError("bad \ud800"), True),
+        (SystemExit(503), True),
+        (ExceptionGroup("tasks", [caused(KeyError())]), True),
+        (httpx.HTTPStatusError("", request=None, response=httpx.Response(404)), True),
+        (httpx.HTTPStatusError("", request=None, response=httpx.Response(429)), False),
+        (ConnectionResetError(), False),
+        (caused(httpx.RemoteProtocolError("no answer")), False),
+        (caused(ExceptionGroup("tasks", [KeyError(), caused(TimeoutError())])), False),
+    ],
+)
+@pytest.mark.parametrize("at_limit", [False, True])
+def test_an_exception_after_a_reply_is_the_models(chatting, error, of_model, at_limit):
+    def play(create):
+        create(messages=[ASK])
+        raise error
+
+    env = chatting(play)
+    env.reset(ROW, 0)
+    with pytest.raises(ModelError if of_model else type(error)) as raised:
+        env.get_reward() if at_limit else env.step(say())
+    assert not of_model or type(error).__name__.encode() in str(raised.value).encode()
+
+
+def test_a_caught_timeout_is_not_scored(chatting):
+    gave_up = threading.Event()
+
+    def play(create):
+        with contextlib.suppress(openai.APITimeoutError):
+            create(messages=[ASK], timeout=httpx.Timeout(None, read=0.01))
+        gave_up.set()
+        return 0
+
+    env = chatting(play)
+    with pytest.raises(RuntimeError, match="timeout=None"):
         env.reset(ROW, 0)
-        ended.wait()
+        gave_up.wait()
         env.step(say())
-    env.close()
-    assert codes == ["parallel_requests"] * 2
 
 
 @pytest.mark.parametrize("own_loop", [False, True])
@@ -212,7 +312,9 @@ def test_a_retry_after_a_timeout_gets_the_reply(load, own_loop):
     assert (env.get_reward(), len(attempts)) == (1, 2)
 
 
-def test_an_agent_that_gave_up_waiting_does_not_score(load):
+@pytest.mark.parametrize("waited_long", [False, True])
+def test_an_agent_that_cancels_scores_unless_the_job_was_slow(load, monkeypatch, waited_long):
+    monkeypatch.setattr(exchanges, "GAVE_UP_S", 0 if waited_long else 600)
     asked, gave_up = threading.Event(), threading.Event()
 
     async def play(base_url, api_key):
@@ -228,12 +330,15 @@ def test_an_agent_that_gave_up_waiting_does_not_score(load):
     env.reset(ROW, 0)
     asked.set()
     gave_up.wait()
-    with pytest.raises(RuntimeError, match="before its request was answered"):
-        env.step(say())
+    if waited_long:
+        with pytest.raises(RuntimeError, match="before its request was answered"):
+            env.step(say())
+    else:
+        assert (env.step(say()), env.get_reward()) == (([], None, True), 0)
 
 
 def test_parameters_without_effect_are_named(chatting, warnings):
-    ignored = {"temperature": 0, "max_tokens": 5, "stop": ["\n"], "tool_choice": "none"}
+    ignored = {"temperature": 0, "max_tokens": 5, "presence_penalty": 1}
     chatting(lambda create: create(messages=[ASK], n=1, top_p=None, **ignored)).reset(ROW, 0)
     assert {text.split()[4] for text in warnings} == set(ignored)
     warnings.clear()
@@ -252,7 +357,7 @@ def test_a_plain_loop_is_scored_at_a_limit(load):
 
 
 @pytest.mark.parametrize("catches", [True, False])
-def test_requests_after_a_limit_find_the_context_full(chatting, warnings, catches):
+def test_requests_after_a_limit_find_the_context_full(chatting, catches):
     def play(create):
         assert create(messages=[ASK]).choices[0].finish_reason == "length"
         with contextlib.suppress(*[openai.BadRequestError] * catches):
@@ -261,23 +366,32 @@ def test_requests_after_a_limit_find_the_context_full(chatting, warnings, catche
 
     env = chatting(play)
     env.reset(ROW, 0)
-    assert env.get_reward() == (0.5 if catches else None)
-    assert catches or "context_length_exceeded" in warnings.pop()
+    if catches:
+        assert env.get_reward() == 0.5
+    else:
+        with pytest.raises(ModelError, match="maximum context length is.*context_length_exceeded"):
+            env.get_reward()
 
 
-def test_an_agent_that_never_stops_retires_its_worker(chatting, warnings, monkeypatch):
+@pytest.mark.parametrize("pauses_after", [2, 3, None])
+def test_an_agent_that_never_stops_retires_its_worker(chatting, monkeypatch, pauses_after):
     released = threading.Event()
 
     def play(create):
-        while not released.is_set():
+        sent = 0
+        while not released.wait(None if sent == pauses_after else 0):
+            sent += 1
             with contextlib.suppress(openai.APIError):
                 create(messages=[ASK])
 
+    monkeypatch.setattr(agent, "SCORING_SHARE", 0 if pauses_after == 2 else 100)
+    monkeypatch.setattr(exchanges, "RETRYING_S", 0 if pauses_after == 3 else 1e4)
     monkeypatch.setattr(agent, "STOP_S", 0.01)
     env = chatting(play)
     env.reset(ROW, 0)
     try:
-        assert env.get_reward() is None and "did not stop" in warnings.pop()
+        with pytest.raises(ModelError, match="did not stop"):
+            env.get_reward()
         with pytest.raises(RuntimeError, match="still runs"):
             env.close()
     finally:
@@ -306,13 +420,17 @@ def test_closing_cancels_an_async_agent_and_keeps_its_loop(load):
         (lambda base_url, api_key: 1, "without a request"),
         (lambda base_url, api_key: 1 / 0, "division by zero"),
         (lambda base_url, api_key: sys.exit(3), "SystemExit: 3"),
-        (lambda base_url, api_key: "1", "a number or None, not '1'"),
-        (lambda base_url, api_key: client(base_url, api_key).responses.create(), "/v1/responses"),
+        (lambda base_url, api_key: "1", "a number or None from the agent, got '1'"),
+        (
+            lambda base_url, api_key: client(base_url, api_key).moderations.create(input=""),
+            "not /v1/moderations",
+        ),
     ],
 )
 def test_a_broken_agent_fails_its_episode(load, play, text):
-    with pytest.raises(Exception, match=text):
+    with pytest.raises(Exception, match=text) as raised:
         load(play).reset(ROW, 0)
+    assert not isinstance(raised.value, ModelError)
 
 
 def test_each_episode_has_its_own_secret(load):
@@ -365,4 +483,4 @@ def test_an_endpoint_that_cannot_accept_fails_the_episode():
         mock.patch.object(socket.socket, "accept", side_effect=error),
         pytest.raises(Refusal, match="Too many open files"),
     ):
-        Endpoint().next_request()
+        Endpoint().exchanges.next(Mask())

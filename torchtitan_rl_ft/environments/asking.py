@@ -67,3 +67,6 @@ class Asking:
 
     mask = Mask()
     """The host sets this from environment.replay_ignore."""
+
+    timeout_s = 300.0
+    """The host sets this from environment.timeout_s."""

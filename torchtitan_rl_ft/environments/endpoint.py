@@ -1,39 +1,23 @@
-"""The chat endpoint of one episode. It holds each request until the model has replied."""
+"""The HTTP server of one episode. It holds each request until the model has replied."""
 
 from __future__ import annotations
 
 import contextlib
 import json
+import math
 import os
 import secrets
 import socket
 import threading
-from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler
 from typing import Any
 
-from torchtitan_rl_ft.environments.openai_format import MODEL, Refusal, Request, completion
-from torchtitan_rl_ft.environments.protocol import Message
+from torchtitan_rl_ft.environments.exchanges import Attempt, Exchanges
+from torchtitan_rl_ft.environments.openai_format import MODEL, Refusal, Request, completion, loads
+from torchtitan_rl_ft.environments.responses_format import Responses
 
 HOST = "127.0.0.1"
-MAX_LATE_REQUESTS = 32
-"""An agent that sends this many requests after the end of its episode is not going to stop."""
-
-
-@dataclass
-class Exchange:
-    """A request, its retries and its answer."""
-
-    request: Request
-    news: list[Message]
-    """The messages that no earlier request had."""
-
-    connection: socket.socket
-    """Of the latest attempt."""
-
-    reply: Message | None = None
-    finish_reason: str = ""
-    delivered: bool = False
+CHAT, RESPONSES = "/v1/chat/completions", "/v1/responses"
 
 
 class Endpoint:
@@ -43,107 +27,27 @@ class Endpoint:
         self._listener.settimeout(None)
         self.base_url = f"http://{HOST}:{self._listener.getsockname()[1]}/v1"
         self.api_key = secrets.token_hex(24)
-        self.last: Exchange | None = None
-        self.late_requests = 0
-        self._changed = threading.Condition()
-        self._refusal: Refusal | None = None
-        self._over = self._client_ended = False
+        self.exchanges, self.responses = Exchanges(), Responses()
         threading.Thread(target=self._accept, name="endpoint", daemon=True).start()
-
-    def next_request(self) -> Exchange | None:
-        """Waits for a request to answer. None if there will be no more. Raises Refusal."""
-        with self._changed:
-            while self._refusal is None:
-                if self._client_ended or self.late_requests >= MAX_LATE_REQUESTS:
-                    return None
-                if self.last and self.last.reply is None and not self._over:
-                    return self.last
-                self._changed.wait()
-            raise self._refusal
-
-    def answer(self, reply: Message, finish_reason: str) -> None:
-        with self._changed:
-            assert self.last is not None
-            self.last.reply, self.last.finish_reason = reply, finish_reason
-            self._changed.notify_all()
-
-    def end(self, last_reply: Message | None = None) -> None:
-        """Every request that has no reply is told that the context is full."""
-        with self._changed:
-            if last_reply:
-                self.answer(last_reply, "length")
-            self._over = True
-            self._changed.notify_all()
-
-    def client_ended(self) -> None:
-        with self._changed:
-            self._client_ended = True
-            self._changed.notify_all()
 
     def close(self) -> None:
         self._listener.shutdown(socket.SHUT_RDWR)  # ends `_accept`
-
-    def refuse(self, refusal: Refusal) -> None:
-        """Fail the episode, whatever the client makes of its error."""
-        with self._changed:
-            if self._over:
-                self.late_requests += 1
-            else:
-                self._refusal = self._refusal or refusal
-            self._changed.notify_all()
-
-    def complete(self, request: Request, connection: socket.socket, is_retry: bool) -> str:
-        """Waits for the answer. Raises Refusal."""
-        with self._changed:
-            exchange = self._admit(request, connection, is_retry)
-            self._changed.notify_all()
-            while exchange.reply is None:
-                self._check_open()
-                self._changed.wait()
-            exchange.delivered |= _is_connected(connection)
-            return completion(exchange.reply, exchange.finish_reason, request.stream)
-
-    def _admit(self, request: Request, connection: socket.socket, is_retry: bool) -> Exchange:
-        last = self.last
-        unheard = last and not last.delivered and not _is_connected(last.connection)
-        if last and request == last.request and (is_retry or unheard):
-            last.connection = connection
-            return last
-        self._check_open()
-        if last is None:
-            news = request.messages
-        elif last.reply is not None:
-            news = request.after(last.request, last.reply)
-        else:
-            raise Refusal(
-                "parallel_requests",
-                "a request arrived before the previous one was answered. An episode is one row of "
-                "tokens, so send one request at a time",
-            )
-        self.last = Exchange(request, news, connection)
-        return self.last
-
-    def _check_open(self) -> None:
-        if self._refusal:
-            raise self._refusal
-        if self._over:
-            raise Refusal("context_length_exceeded", "the episode has reached a limit")
 
     def _accept(self) -> None:
         with self._listener:
             while True:
                 try:
                     client = self._listener.accept()
-                except OSError as e:
-                    if not self._over:  # or the agent may score the fault as a wrong answer
-                        self.refuse(Refusal("server_error", f"cannot accept a connection: {e}"))
-                    return
+                except OSError as e:  # the agent must not score this as a wrong answer
+                    reason = f"cannot accept a connection: {e}"
+                    return self.exchanges.refuse(Refusal("server_error", reason))
                 threading.Thread(target=self._serve, args=client, daemon=True).start()
 
     def _serve(self: Any, connection: socket.socket, address: tuple[str, int]) -> None:
-        with connection, contextlib.suppress(ConnectionError):
+        with connection, contextlib.suppress(OSError):
             connection.settimeout(None)
             _Handler(connection, address, self)
+            connection.shutdown(socket.SHUT_RDWR)  # ends the thread that waits for a hang-up
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -157,42 +61,58 @@ class _Handler(BaseHTTPRequestHandler):
         if page := pages.get(self.path.partition("?")[0]):
             self._send(200, json.dumps(page))
         else:
-            self._fail(404, Refusal("unsupported_route", f"there is no {self.path}"))
+            self._fail(Refusal("unsupported_route", f"there is no {self.path}", 404))
 
     def do_POST(self) -> None:
         if not self._authorize():
             return
         try:
-            request = self._read()
-            is_retry = self.headers.get("X-Stainless-Retry-Count", "0") != "0"  # OpenAI's clients
-            body = self.server.complete(request, self.connection, is_retry)
+            self._answer(self.path.partition("?")[0], self._read())
         except Refusal as refusal:
-            self.server.refuse(refusal)
-            self._fail(400, refusal)
-        else:
-            self._send(200, body, "text/event-stream" if request.stream else "application/json")
+            self.server.exchanges.refuse(refusal)
+            self._fail(refusal)
 
-    def _read(self) -> Request:
+    def _answer(self, route: str, data: bytes) -> None:
+        responses = self.server.responses
+        if route not in (CHAT, RESPONSES):
+            raise Refusal("unsupported_route", f"use {CHAT} or {RESPONSES}, not {route}", 404)
+        try:
+            body = loads(data)
+            request = Request.parse(body if route == CHAT else responses.as_chat(body))
+        except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as e:
+            reason = f"send JSON with messages and function tools ({type(e).__name__}: {e})"
+            raise Refusal("invalid_request", reason) from e
+        retries, timeout_s = self._stated("Retry-Count", 0), self._stated("Read-Timeout", math.inf)
+        attempt = Attempt(self.connection, retries, timeout_s)
+        answer = self.server.exchanges.complete(request, attempt)
+        text = completion(body, answer) if route == CHAT else responses.write(body, answer)
+        self._send(200, text, "text/event-stream" if body.get("stream") else "application/json")
+
+    def _stated(self, name: str, default: float) -> float:
+        """A number that OpenAI's clients send about themselves."""
+        try:
+            return float(self.headers.get(f"X-Stainless-{name}", default))
+        except ValueError:
+            return default
+
+    def _read(self) -> bytes:
         length = self.headers.get("Content-Length", "")
         if not length.isdecimal():
             raise Refusal("invalid_request", "send a Content-Length header")
         data = self.rfile.read(int(length))
         if len(data) < int(length):
             raise ConnectionResetError
-        if self.path.partition("?")[0] != "/v1/chat/completions":
-            raise Refusal("unsupported_route", f"use /v1/chat/completions, not {self.path}")
-        return Request.parse(data)
+        return data
 
     def _authorize(self) -> bool:
         sent = self.headers.get("Authorization", "").encode()
         if secrets.compare_digest(sent, f"Bearer {self.server.api_key}".encode()):
             return True
-        self._fail(401, Refusal("invalid_api_key", "use the api_key of this episode"))
+        self._fail(Refusal("invalid_api_key", "use the api_key of this episode", 401))
         return False
 
-    def _fail(self, status: int, refusal: Refusal) -> None:
-        error = {"message": str(refusal), "type": "invalid_request_error", "code": refusal.code}
-        self._send(status, json.dumps({"error": error}))
+    def _fail(self, refusal: Refusal) -> None:
+        self._send(refusal.status, json.dumps(refusal.body()))
 
     def _send(self, status: int, body: str, content_type: str = "application/json") -> None:
         data = body.encode()
@@ -201,13 +121,6 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_header("Content-Length", str(len(data)))
         self.end_headers()
         self.wfile.write(data)
-
-
-def _is_connected(connection: socket.socket) -> bool:
-    try:
-        return bool(connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT))
-    except OSError as e:
-        return isinstance(e, BlockingIOError)
 
 
 def _bypass_proxies() -> None:

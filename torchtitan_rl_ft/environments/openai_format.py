@@ -2,32 +2,38 @@
 
 from __future__ import annotations
 
+import contextlib
+import hashlib
 import json
-import os
-import secrets
-import time
 from dataclasses import dataclass, field
 from typing import Any
 
+from torchtitan_rl_ft.environments.masking import Mask
 from torchtitan_rl_ft.environments.protocol import Message, Tool, warn
 
-MODEL = "policy"
+Json = dict[str, Any]
 
-_READ = {"messages", "tools", "stream", "stream_options"}
+MODEL = "policy"
+CREATED = 1_700_000_000
+"""The time of every answer. An agent may print an answer into a prompt, which must replay."""
+
+_READ = {"messages", "tools", "tool_choice", "parallel_tool_calls", "stop", "response_format"}
+_READ |= {"stream", "stream_options"}
 _LABELS = {"model", "user", "metadata", "store", "prompt_cache_key", "safety_identifier"}
+_LABELS |= {"prompt_cache_retention", "service_tier"}
 _NEUTRAL = {
     "n": 1,
     "logprobs": False,
     "top_logprobs": 0,
     "modalities": ["text"],
-    "tool_choice": "auto",
-    "parallel_tool_calls": True,
-    "response_format": {"type": "text"},
     "frequency_penalty": 0,
     "presence_penalty": 0,
+    "background": False,
+    "truncation": "disabled",
 }
 # The answer would lack what these ask for.
 _REFUSED = {"n", "logprobs", "top_logprobs", "modalities", "audio", "functions", "function_call"}
+_REFUSED |= {"web_search_options", "background", "conversation", "prompt"}
 _KEYS = {
     "temperature": "rollout.temperature",
     "top_p": "rollout.top_p",
@@ -35,97 +41,222 @@ _KEYS = {
     "seed": "rl.seed",
     "max_tokens": "environment.max_reply_tokens",
     "max_completion_tokens": "environment.max_reply_tokens",
-    "parallel_tool_calls": "environment.max_calls",
+    "max_output_tokens": "environment.max_reply_tokens",
 }
+_TEXT_PARTS = {"text": "text", "input_text": "text", "output_text": "text", "refusal": "refusal"}
+_MEDIA_PARTS = ("image", "image_url", "input_image", "audio", "input_audio", "file", "input_file")
+_MEDIA_PARTS += ("audio_url", "video", "video_url")
 
 
 class Refusal(Exception):
     """A request that cannot be part of the episode."""
 
-    def __init__(self, code: str, reason: str) -> None:
+    def __init__(self, code: str, reason: str, status: int = 400) -> None:
         super().__init__(f"{code}: {reason}")
-        self.code = code
+        self.code, self.status = code, status
+
+    def body(self) -> Json:
+        error = {"message": str(self), "type": "invalid_request_error", "param": None}
+        return {"error": error | {"code": self.code}}
+
+
+def context_full(tokens: int) -> Refusal:
+    """Some frameworks recognize this error by its code, and others by OpenAI's wording."""
+    return Refusal(
+        "context_length_exceeded",
+        f"This model's maximum context length is {tokens} tokens. However, your messages resulted "
+        "in more tokens. Please reduce the length of the messages. (The training episode has "
+        "reached a limit, so no further request is answered.)",
+    )
 
 
 @dataclass(frozen=True)
 class Request:
+    """What the model is asked, through either API."""
+
     messages: list[Message]
     tools: list[Tool]
-    stream: bool = field(compare=False)
+    """Those that the model sees, and can call."""
+
+    tool_choice: Any
+    parallel_calls: bool
+    stop: list[str]
+    format: str
+    """The instruction that stands for `response_format`, or nothing."""
+
+    meaning: list[list[str]] = field(compare=False, repr=False)
 
     @classmethod
-    def parse(cls, data: bytes) -> Request:
-        """Raises Refusal."""
-        try:
-            body = json.loads(data)
-            _check_parameters(body)
-            messages = _order_results([_message(each) for each in body["messages"]])
-            request = cls(messages, body.get("tools") or [], bool(body.get("stream")))
-            _by_name(request.tools)
-        except (ValueError, KeyError, TypeError, AttributeError) as e:
-            reason = f"send JSON with chat messages and function tools ({type(e).__name__}: {e})"
-            raise Refusal("invalid_request", reason) from e
-        if not messages or messages[-1]["role"] == "assistant":
-            raise Refusal("invalid_request", "end the messages with one for the model to answer")
-        return request
+    def parse(cls, body: Json) -> Request:
+        """Raises Refusal, or whatever reading a malformed body raises."""
+        _check_parameters(body)
+        # An agent that trims its history may have nothing left after a long reply.
+        sent = body["messages"] or [{"role": "user"}]
+        messages = _order_results([_message(each) for each in sent])
+        tools, choice = _offered(body.get("tools") or [], body.get("tool_choice") or "auto")
+        stop = body.get("stop") or []
+        stop = [stop] if isinstance(stop, str) else stop
+        if not isinstance(stop, list) or not all(isinstance(each, str) for each in stop):
+            raise TypeError("stop must be a string or a list of strings")
+        return cls(
+            messages,
+            tools,
+            choice,
+            parallel_calls=body.get("parallel_tool_calls") is not False,
+            stop=[each for each in stop if each],
+            format=_instruction(body.get("response_format") or {"type": "text"}),
+            meaning=[_meaning(each) for each in messages],
+        )
 
-    def after(self, previous: Request, reply: Message) -> list[Message]:
-        """The messages that follow `previous` and its reply. Raises Refusal."""
-        history = [*previous.messages, reply]
-        if change := _rewrite(history, self.messages):
-            remedy = "An episode is one row of tokens, so an agent may only append messages"
-            raise Refusal("rewritten_history", f"{change}. {remedy}")
-        old, new = _by_name(previous.tools), _by_name(self.tools)
-        for name in old | new:
-            if old.get(name) != new.get(name):
-                how = "added" if name not in old else "changed" if name in new else "removed"
-                reason = f"the tool {name!r} was {how}. Send the same tools with every request"
-                raise Refusal("changed_tools", reason)
-        return self.messages[len(history) :]
+    def prompt(self) -> list[Message]:
+        """The messages that open a row."""
+        if not self.format:
+            return list(self.messages)
+        first, *rest = self.messages
+        if first["role"] != "system":
+            return [{"role": "system", "content": self.format}, first, *rest]
+        return [first | {"content": f"{first['content']}\n\n{self.format}"}, *rest]
+
+    def after(self, previous: Request, reply: Message, mask: Mask) -> list[Message] | None:
+        """The messages that follow `previous` and its reply. None if this is no continuation."""
+        at = len(previous.messages)
+        news = self.messages[at + 1 :]
+        continues = (
+            self.meaning[at : at + 1] == [_meaning(reply)]
+            and all(each["role"] != "assistant" for each in news)
+            and mask(self._shown(at)) == mask(previous._shown(at))
+        )
+        return news if continues else None
+
+    def digest(self, mask: Mask) -> str:
+        """The same for requests that differ only in what `mask` removes."""
+        whole = [mask(self._shown(None)), self.tool_choice, self.parallel_calls, self.stop]
+        return hashlib.sha256(json.dumps(whole, sort_keys=True).encode()).hexdigest()[:16]
+
+    def _shown(self, messages: int | None) -> list[Any]:
+        return [self.meaning[:messages], _by_name(self.tools), self.format]
 
 
-def _check_parameters(body: dict[str, Any]) -> None:
+@dataclass(frozen=True)
+class Answer:
+    """The reply to a request, through either API."""
+
+    message: Message
+    finish_reason: str
+    id: str
+    """Unique in the episode, and the same in a replay."""
+
+    prompt_tokens: int = 0
+    completion_tokens: int = 0
+
+    @property
+    def total_tokens(self) -> int:
+        return self.prompt_tokens + self.completion_tokens
+
+    def calls(self) -> list[tuple[str, Json]]:
+        """The id and the function of each call, with the arguments as text."""
+        return [
+            (call["id"], call["function"] | {"arguments": _dumps(call["function"]["arguments"])})
+            for call in self.message.get("tool_calls", ())
+        ]
+
+
+def loads(text: str | bytes) -> Any:
+    """Replaces half a surrogate pair, which the model can write as an escape in JSON."""
+    return json.loads(_dumps(json.loads(text, strict=False)).encode(errors="replace"))
+
+
+def _dumps(value: Any) -> str:
+    return json.dumps(value, ensure_ascii=False)
+
+
+def _check_parameters(body: Json) -> None:
     for name, value in body.items():
         if name in _READ or name in _LABELS or value in (None, [], {}, _NEUTRAL.get(name)):
             continue
         if name in _REFUSED:
-            reason = f"the endpoint answers with one message of text and tool calls; remove {name}"
-            raise Refusal("unsupported_parameter", reason)
+            reason = "the endpoint answers the messages of a request with one reply of text and"
+            raise Refusal("unsupported_parameter", f"{reason} tool calls; remove {name}")
         remedy = f"set {_KEYS[name]} instead" if name in _KEYS else "remove it"
         warn(f"the agent's request parameter {name} has no effect: {remedy}")
+
+
+def _offered(tools: list[Tool], choice: Any) -> tuple[list[Tool], Any]:
+    """The tools that `tool_choice` leaves, and that choice. SGLang's server shows the same ones."""
+    for tool in tools:
+        if tool.get("type", "function") != "function":
+            reason = f"there are no hosted or custom tools: replace {tool['type']!r} by a function"
+            raise Refusal("unsupported_tool", reason)
+    known = _by_name(tools)
+    if isinstance(choice, dict):
+        allowed = choice.get("allowed_tools") or {"tools": [choice], "mode": choice}
+        names, choice = _by_name(allowed["tools"]), allowed["mode"]
+        if unknown := sorted(names.keys() - known.keys()):
+            raise ValueError(f"tool_choice names {unknown[0]!r}, which is not among the tools")
+        tools = [known[name] for name in names]
+    elif choice not in ("auto", "none", "required"):
+        raise ValueError(f"unknown tool_choice {choice!r}")
+    return (tools, choice) if tools and choice != "none" else ([], "auto")
+
+
+def _instruction(response_format: Json) -> str:
+    """Constrained decoding would sample from another distribution than the one that is trained."""
+    kind, start = response_format["type"], "Write your final answer as one JSON object, with no"
+    if kind == "text":
+        return ""
+    if kind not in ("json_object", "json_schema"):
+        raise ValueError(f"unknown response_format {kind!r}")
+    spec = response_format[kind] if kind == "json_schema" else response_format
+    lines = [f"{start} other text.", spec.get("description")]
+    if spec.get("schema"):
+        lines += ["It must match this JSON schema:", _dumps(spec["schema"])]
+    return "\n".join(filter(None, lines))
 
 
 def _by_name(tools: list[Tool]) -> dict[str, Tool]:
     return {tool["function"]["name"]: tool for tool in tools}
 
 
-def _message(sent: dict[str, Any]) -> Message:
+def _message(sent: Json) -> Message:
     role = "system" if sent["role"] == "developer" else sent["role"]
     if role not in ("system", "user", "assistant", "tool"):
         raise ValueError(f"unknown role {role!r}")
     message: Message = {"role": role, "content": _text(sent.get("content"))}
     for key in ("name", "tool_call_id", "reasoning_content"):
         if sent.get(key):
-            message[key] = sent[key]
+            message[key] = str(sent[key])
     for call in sent.get("tool_calls") or ():
-        arguments = call["function"].get("arguments") or {}
-        if isinstance(arguments, str):
-            arguments = json.loads(arguments)
-        function = {"name": call["function"]["name"], "arguments": arguments}
+        name, arguments = call["function"].get("name"), call["function"].get("arguments")
+        function = {"name": str(name or ""), "arguments": _arguments(arguments or {})}
         calls = message.setdefault("tool_calls", [])
-        calls.append({"id": call.get("id"), "type": "function", "function": function})
+        calls.append({"id": str(call.get("id")), "type": "function", "function": function})
     return message
 
 
+def _arguments(sent: Any) -> Json:
+    """An agent that finds calls in the model's text may send anything. Templates need an object."""
+    if isinstance(sent, str):
+        with contextlib.suppress(ValueError, RecursionError):
+            if isinstance(value := loads(sent), dict):
+                return value
+    return sent if isinstance(sent, dict) else {"arguments": sent}
+
+
 def _text(content: Any) -> str:
+    """Any other value than text is printed, because an agent may have read it from a reply."""
     if content is None or isinstance(content, str):
         return content or ""
-    if not isinstance(content, list):
-        raise TypeError(f"content must be text or a list of parts, not {type(content).__name__}")
-    for part in content:
-        if part["type"] != "text":
-            raise Refusal("unsupported_content", f"send text, not a part of type {part['type']!r}")
-    return "\n".join(part["text"] for part in content)
+    if not isinstance(parts := content, list):
+        return _dumps(content)
+    kinds = [str(part.get("type")) if isinstance(part, dict) else "" for part in parts]
+    if media := [kind for kind in kinds if kind in _MEDIA_PARTS]:
+        raise Refusal("unsupported_content", f"send text, not a part of type {media[0]!r}")
+    if parts and not _TEXT_PARTS.keys() & kinds:
+        return _dumps(content)
+    return "\n".join(
+        _text(part.get(_TEXT_PARTS[kind]) if kind in _TEXT_PARTS else part)
+        for part, kind in zip(parts, kinds, strict=True)
+    )
 
 
 def _order_results(messages: list[Message]) -> list[Message]:
@@ -144,55 +275,43 @@ def _order_results(messages: list[Message]) -> list[Message]:
     return messages
 
 
-def _rewrite(history: list[Message], messages: list[Message]) -> str:
-    """How `messages` fails to continue `history`. Empty if it does."""
-    for index, known in enumerate(history):
-        where = f"messages[{index}] ({known['role']})"
-        if index == len(messages):
-            return f"{where} is missing"
-        sent = _meaning(messages[index])
-        for name, old in _meaning(known).items():
-            if old != sent[name]:
-                start = max(0, len(os.path.commonprefix([old, sent[name]])) - 30)
-                was, now = (text[start : start + 80] for text in (old, sent[name]))
-                return f"the {name} of {where} changed from {was!r} to {now!r}"
-    for index in range(len(history), len(messages)):
-        if messages[index]["role"] == "assistant":
-            return f"messages[{index}] is a reply that the model did not write"
-    return ""
-
-
-def _meaning(message: Message) -> dict[str, str]:
+def _meaning(message: Message) -> list[str]:
+    """What a client must keep when it sends a message again."""
     calls = [call["function"] for call in message.get("tool_calls", ())]
-    return {
-        "role": message["role"],
-        "content": (message["content"] or "").strip(),
-        "tool_calls": json.dumps(calls, sort_keys=True),
-    }
+    text = (message["content"] or "").strip()
+    return [message["role"], text, json.dumps(calls, sort_keys=True, ensure_ascii=False)]
 
 
-def completion(reply: Message, finish_reason: str, stream: bool) -> str:
-    """The body of the answer. A stream has the whole reply in its first chunk."""
+def completion(body: Json, answer: Answer) -> str:
+    """The answer to `body`. A stream has the whole reply in its first chunk."""
+    reply, stream, reason = answer.message, body.get("stream"), answer.finish_reason
     message: Message = {"role": "assistant", "content": reply["content"] or ""}
     if reply.get("reasoning_content"):
         message["reasoning_content"] = reply["reasoning_content"]
-    for index, call in enumerate(reply.get("tool_calls", ())):
-        function = call["function"] | {"arguments": json.dumps(call["function"]["arguments"])}
-        sent = call | {"function": function} | ({"index": index} if stream else {})
-        message.setdefault("tool_calls", []).append(sent)
+    for index, (call_id, function) in enumerate(answer.calls()):
+        call = {"id": call_id, "type": "function", "function": function}
+        message.setdefault("tool_calls", []).append(call | ({"index": index} if stream else {}))
     head = {
-        "id": f"chatcmpl-{secrets.token_hex(8)}",
+        "id": f"chatcmpl-{answer.id}",
         "object": "chat.completion.chunk" if stream else "chat.completion",
-        "created": int(time.time()),
+        "created": CREATED,
         "model": MODEL,
-        # Environments see no tokens, but many clients require these fields.
-        "usage": {"prompt_tokens": 0, "completion_tokens": 0, "total_tokens": 0},
     }
 
-    def body(**choice: Any) -> str:
-        return json.dumps(head | {"choices": [{"index": 0, **choice}]})
+    def part(**choice: Any) -> Json:
+        return head | {"choices": [{"index": 0, **choice}] if choice else []}
 
-    if not stream:
-        return body(message=message, finish_reason=finish_reason)
-    chunks = [body(delta=message, finish_reason=None), body(delta={}, finish_reason=finish_reason)]
-    return "".join(f"data: {chunk}\n\n" for chunk in [*chunks, "[DONE]"])
+    if stream:
+        parts = [part(delta=message, finish_reason=None), part(delta={}, finish_reason=reason)]
+        options = body.get("stream_options")
+        if isinstance(options, dict) and options.get("include_usage"):
+            parts.append(part())
+    else:
+        parts = [part(message=message, finish_reason=reason)]
+    parts[-1]["usage"] = {  # only once, because clients add up the chunks
+        "prompt_tokens": answer.prompt_tokens,
+        "completion_tokens": answer.completion_tokens,
+        "total_tokens": answer.total_tokens,
+    }
+    texts = [json.dumps(each) for each in parts]
+    return "".join(f"data: {text}\n\n" for text in [*texts, "[DONE]"]) if stream else texts[0]

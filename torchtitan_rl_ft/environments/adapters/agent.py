@@ -3,6 +3,8 @@
 reset        start the agent in a thread      -> its first request
 step         answer that request with a reply -> its next request, or its end
 get_reward   tell it about a limit, if any    -> its result
+
+A request that continues the last exchange of a row extends that row. Any other opens a new one.
 """
 
 from __future__ import annotations
@@ -10,20 +12,36 @@ from __future__ import annotations
 import asyncio
 import copy
 import functools
+import hashlib
 import inspect
 import threading
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError, listed, near_miss
-from torchtitan_rl_ft.environments.endpoint import Endpoint, Exchange
-from torchtitan_rl_ft.environments.openai_format import MODEL
+from torchtitan_rl_ft.environments.asking import Ask, Asking, ModelError
+from torchtitan_rl_ft.environments.endpoint import Endpoint
+from torchtitan_rl_ft.environments.exchanges import Exchange
+from torchtitan_rl_ft.environments.masking import Mask
+from torchtitan_rl_ft.environments.openai_format import MODEL, Answer
 from torchtitan_rl_ft.environments.protocol import Environment, Message, Tool, warn
+from torchtitan_rl_ft.environments.results import BadResult
+from torchtitan_rl_ft.plugins.connections import disconnected
 from torchtitan_rl_ft.plugins.loading import describe_error, find
 
 GIVEN = ("base_url", "api_key", "model", "messages", "row", "seed", "options")
 STOP_S = 10.0
 """How long an agent may go on after its episode is closed."""
+
+REPLAY_S = 5.0
+"""How long a replay waits for the journal's next request while others wait, beyond twice the time
+that this request took to come before."""
+
+SCORING_SHARE = 0.2
+"""Of environment.timeout_s: how long an agent may go on after it has found the context full."""
+
+ONE_CALL = "Too many tool calls in one reply: the limit is 1."
 
 Play = Callable[[Endpoint, dict[str, Any], int], Any]
 """Takes the row and the seed. Returns a reward or None, or an awaitable of that."""
@@ -67,50 +85,62 @@ def _wanted(where: str, function: Callable[..., Any], options: dict[str, Any]) -
     return wanted
 
 
-class AgentEnvironment:
+@dataclass
+class _Row:
+    last: Exchange
+    errors: dict[int, Message] = field(default_factory=dict)
+    """The results of the last reply's calls that the agent has not seen, by their place."""
+
+
+class AgentEnvironment(Asking):
     def __init__(self, play: Play) -> None:
         self._play = play
         self._run: _Run | None = None
+        self._rows: list[_Row] = []
+        self._follows_journal = True
 
     def reset(self, row: dict[str, Any], seed: int) -> tuple[list[Message], list[Tool]]:
-        self._run = _Run(self._play, row, seed)
-        first = self._run.next_request()
+        run = self._run = _Run(self._play, row, seed)
+        self._rows, self._follows_journal = [], True
+        # An episode needs a reply, even if the agent has returned without waiting for it.
+        first = self._next(run) or min(
+            run.exchanges.unanswered(), key=lambda each: each.rank(self.mask), default=None
+        )
         if first is None:
             raise RuntimeError("the agent returned without a request with its base_url and api_key")
-        return first.news, first.request.tools
+        prompt = self._place(first)
+        self.ask = replace(self.ask, opens=False, tools=[])  # the result has the tools
+        return prompt, first.request.tools
 
     def step(self, message: Message) -> tuple[list[Message], None, bool]:
         """The agent does not see the calls that must not run, nor a reply that has only those."""
-        assert self._run is not None
-        calls = message.get("tool_calls") or []
-        valid = [call for call in calls if "error" not in call]
-        news: list[Message] = []
-        if valid or not calls:
-            reason = "tool_calls" if valid else "stop"
-            self._run.endpoint.answer(message | {"tool_calls": valid}, reason)
-            exchange = self._run.next_request()
-            if exchange is None:
-                return [], None, True
-            news += exchange.news
-        for place, call in enumerate(calls):
-            if "error" in call:
-                name, text = call["function"]["name"], call["error"]
-                news.insert(place, {"role": "tool", "name": name, "content": text, "error": True})
-        return news, None, False
+        run, row, cue = self._run, self._rows[self.ask.row], self.cue
+        assert run is not None
+        valid, row.errors = _split_calls(message, row.last.request.parallel_calls)
+        if row.errors and not valid:
+            self.ask = replace(self.ask, opens=False, tools=[])
+            return list(row.errors.values()), None, False
+        place = cue.place or f"{self.ask.row} {len(row.last.request.messages)}"
+        answer = Answer(
+            message | {"tool_calls": valid},
+            "tool_calls" if valid else cue.finish_reason,
+            hashlib.sha256(f"{run.seed} {place}".encode()).hexdigest()[:16],
+            cue.prompt_tokens,
+            cue.completion_tokens,
+        )
+        run.exchanges.answer(row.last, answer)
+        exchange = self._next(run)
+        return (self._place(exchange), None, False) if exchange else ([], None, True)
 
     def get_reward(self) -> float | None:
+        """Raises ModelError if the agent makes no reward of a limit."""
         run = self._run
         assert run is not None
-        if run.next_request():
-            # Unlike an error, an empty reply ends a plain tool loop, which then scores itself.
-            run.endpoint.end({"role": "assistant", "content": ""})
-            run.endpoint.next_request()
-            if run.error or not run.ended:
-                how = f"raised {describe_error(run.error)}" if run.error else "did not stop"
-                warn(
-                    f"an episode at a limit has no reward from the agent, which {how}. Return a "
-                    'reward when finish_reason is "length"'
-                )
+        run.exchanges.end(at_limit=True)
+        run.exchanges.wait_for_client(SCORING_SHARE * self.timeout_s)
+        if not run.ended:
+            raise ModelError("the agent did not stop when its episode reached a limit")
+        run.check()
         return run.reward
 
     def close(self) -> None:
@@ -118,12 +148,63 @@ class AgentEnvironment:
         if run is not None:
             run.stop()
 
+    def _next(self, run: _Run) -> Exchange | None:
+        """The request to answer. None if the agent has returned. Raises if it has failed."""
+        if self.cue.expected and self._follows_journal:
+            digest, _, took_s = self.cue.expected.partition(" ")  # END matches no request
+            timeout_s = min(REPLAY_S + 2 * float(took_s or 0), self.timeout_s / 2)
+            if exchange := run.exchanges.find(digest, self.mask, timeout_s):
+                return exchange
+            self._follows_journal = False
+        if exchange := run.exchanges.next(self.mask):
+            return exchange
+        return run.check()
+
+    def _place(self, exchange: Exchange) -> list[Message]:
+        """Make `exchange` the last one of its row. Returns the messages that are new there."""
+        request, took_s = exchange.request, exchange.pause_s
+        if continued := self._continued(exchange):
+            number, news = continued
+            row, self._rows[number] = self._rows[number], _Row(exchange)
+            for place, result in row.errors.items():
+                news.insert(place, result)
+            ask, took_s = Ask(number), exchange.attempt.sent_s - row.last.answered_s
+        else:
+            ask, news = Ask(len(self._rows), opens=True, tools=request.tools), request.prompt()
+            self._rows.append(_Row(exchange))
+        key = f"{request.digest(self.mask)} {max(took_s, 0):.0f}"
+        self.ask = replace(ask, stop=request.stop, tool_choice=request.tool_choice, key=key)
+        return news
+
+    def _continued(self, exchange: Exchange) -> tuple[int, list[Message]] | None:
+        """With the mask, a clock in the prompt gives the same rows whenever it ticks."""
+        for mask in (Mask(), self.mask):
+            for number, row in enumerate(self._rows):
+                assert row.last.answer is not None
+                news = exchange.request.after(row.last.request, row.last.answer.message, mask)
+                if news is not None:
+                    return number, news
+        return None
+
+
+def _split_calls(reply: Message, parallel: bool) -> tuple[list[Any], dict[int, Message]]:
+    """The calls for the agent, and the results of the others by their place."""
+    valid, errors = [], {}
+    for place, call in enumerate(reply.get("tool_calls") or ()):
+        if "error" in call or (valid and not parallel):
+            name, text = call["function"]["name"], call.get("error", ONE_CALL)
+            errors[place] = {"role": "tool", "name": name, "content": text, "error": True}
+        else:
+            valid.append(call)
+    return valid, errors
+
 
 class _Run:
     """One call of the agent."""
 
     def __init__(self, play: Play, row: dict[str, Any], seed: int) -> None:
-        self.endpoint = Endpoint()
+        self.endpoint, self.seed = Endpoint(), seed
+        self.exchanges = self.endpoint.exchanges
         self.reward: float | None = None
         self.error: BaseException | None = None
         self.ended = False
@@ -133,25 +214,28 @@ class _Run:
         )
         self._thread.start()
 
-    def next_request(self) -> Exchange | None:
-        """None if the agent has returned. Raises its error."""
-        if exchange := self.endpoint.next_request():
-            return exchange
-        if isinstance(self.error, Exception):
-            raise self.error
-        if self.error:
-            raise RuntimeError(f"the agent ended with {describe_error(self.error)}")
-        if self.endpoint.last and not self.endpoint.last.delivered:
+    def check(self) -> None:
+        """Once the agent has ended: raises ModelError if the model made it fail, and any other
+        error if the episode must be played again."""
+        error = self.error
+        if self.exchanges.timed_out:
             raise RuntimeError(
-                "the agent returned before its request was answered: give its client timeout=None"
-            )
-        return None
+                "the agent gave up before its request was answered: give its client timeout=None"
+            ) from error
+        if error is None:
+            return
+        if self.exchanges.delivered and not (isinstance(error, BadResult) or disconnected(error)):
+            text = describe_error(error).encode(errors="replace").decode()  # it may quote a reply
+            raise ModelError(f"the agent raised {text}") from error
+        if isinstance(error, Exception):
+            raise error
+        raise RuntimeError(f"the agent ended with {describe_error(error)}") from error
 
     def stop(self) -> None:
         """Raises if the thread lives on, so that the worker gets no other episode."""
         if self._task:
             self._task.get_loop().call_soon_threadsafe(self._task.cancel)
-        self.endpoint.end()
+        self.exchanges.end()
         self._thread.join(STOP_S)
         self.endpoint.close()
         if self._thread.is_alive():
@@ -163,12 +247,12 @@ class _Run:
             if inspect.isawaitable(result):
                 result = self._await(result)
             if result is not None and not hasattr(result, "__float__"):
-                raise TypeError(f"the agent must return a number or None, not {result!r:.80}")
+                raise BadResult("a number or None from the agent", result)
             self.reward = None if result is None else float(result)
         except BaseException as e:  # the user's code, which may also exit or be cancelled
             self.error = e
         self.ended = True
-        self.endpoint.client_ended()
+        self.exchanges.client_ended()
 
     def _await(self, result: Awaitable[Any]) -> Any:
         loop = _event_loop()
