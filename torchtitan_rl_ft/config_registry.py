@@ -84,6 +84,8 @@ def finished(
             clip_ratio_high=rl.clip_ratio_high,
             ratio_cap=rl.ratio_cap,
             kl_coef=rl.kl_coef,
+            teacher_coef=rl.teacher_coef if rl.teacher else 0.0,
+            teacher_only=rl.teacher_only,
             entropy_coef=rl.entropy_coef,
             decoupled=rl.clip_against == "trainer",
             temperature=logprob_temperature(rollout.temperature, rollout.top_k),

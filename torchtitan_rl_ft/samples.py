@@ -142,8 +142,13 @@ class Sample(Struct):
     """(start, end, source) for the tokens that this request has added. A source names one
     incarnation of an engine, such as "engine-0@1f2e3d4c", or a pair of them joined by "+"."""
 
+    input_logprobs: Logprobs | None = None
+    """Those that `GenerateRequest.score_from` asked for."""
+
     def __post_init__(self) -> None:
         _make_columns(self)
+        if self.input_logprobs is not None:
+            self.input_logprobs = Column("f", self.input_logprobs)
 
     @classmethod
     def copy_of(cls, other: Sample) -> Self:
@@ -184,6 +189,8 @@ class Sample(Struct):
             fields["omitted"] = omit
         if not self.legs:
             del fields["legs"]
+        if self.input_logprobs is None:
+            del fields["input_logprobs"]
         if self.max_version == FROZEN_VERSION:
             fields |= {"versions": None, "min_version": None, "max_version": None}
         return fields
@@ -235,6 +242,10 @@ class GenerateRequest(Struct, frozen=True, omit_defaults=True):
     affinity: str = ""
     """Requests with the same key share a prefix, so they prefer the engine that has it."""
 
+    score_from: Count = 0
+    """Also return the log-probs of `input_ids[score_from:]`, at temperature 1. The request must
+    generate one token. 0 turns this off."""
+
     stop_in_thinking: bool = True
     """Whether `sampling.stop` also applies between `<think>` and `</think>`."""
 
@@ -252,6 +263,10 @@ class GenerateRequest(Struct, frozen=True, omit_defaults=True):
             self.stop_rules()
         except msgspec.ValidationError as e:
             raise ValueError(str(e).replace("`$.", "`$.sampling.")) from e
+        if self.score_from and self.score_from >= len(self.input_ids):
+            raise ValueError("score_from must be less than the number of input_ids")
+        if self.score_from and (self.held or self.stop_rules().max_new_tokens != 1):
+            raise ValueError("score_from needs sampling.max_new_tokens = 1, and no held samples")
 
     def stop_rules(self) -> StopRules:
         return msgspec.convert(self.sampling, StopRules)

@@ -63,6 +63,17 @@ class Scene:
     def other_model(self):
         make_tiny_model("own", seed=9)
 
+    def teacher(self):
+        groups = [{"name": "student"}, {"name": "t", "role": "frozen", "model": "teacher"}]
+        make_tiny_model("teacher", seed=1)
+        Path("job.toml").write_text(re.sub("(?m)^engines =.*", "", Path("job.toml").read_text()))
+        return ["--rl.teacher=t", f"--rollout.groups={json.dumps(groups)}"]
+
+    def foreign_teacher(self):
+        keys, file = self.teacher(), Path("teacher/tokenizer.json")
+        file.write_text(file.read_text().replace('"+"', '"-"'))
+        return keys
+
     def without_model(self):
         shutil.rmtree("run/model")
 
@@ -187,6 +198,8 @@ SORTING = "--rl.data_source=torchtitan_rl_ft.rollout.tasks.sorting:SortDigits"
         ("untouched", [SORTING, "--rl.reward=exact_match"], "the original data", 0),
         ("untouched", ["--lora.rank=2"], "no LoRA adapter", 0),
         ("untouched", ["--model.init_seed=9"], "not the tiny model of this seed", 0),
+        ("teacher", [], "samples that no teacher has scored", 0),
+        ("foreign_teacher", [NEW], "another tokenizer", 2),
         ("other_model", [OWN], "differs in: weights", 0),
         ("recorded_without_model", ["--model.init_seed=9"], "differs in: weights", 0),
         ("untouched", [OWN, "--model.flavor=0.6B"], "directory does not exist", 0),

@@ -26,7 +26,7 @@ from torchtitan_rl_ft.preflight.findings import Finding
 from torchtitan_rl_ft.preflight.host_check import capacity_report
 from torchtitan_rl_ft.preflight.start import Start
 
-INVALID = ("URLs", "layout", "steps", "keys", "cluster", "GPUs", "model", "data")
+INVALID = ("URLs", "layout", "steps", "keys", "cluster", "GPUs", "model", "teacher", "data")
 """The checks whose refusals are errors."""
 
 WOULD_REFUSE = "`torchtitan run` would refuse to start"

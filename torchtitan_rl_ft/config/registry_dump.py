@@ -38,6 +38,8 @@ _REFUSED = {
     "loss.temperature": "set rollout.temperature, which the loss must follow",
     "loss.on_policy": "it follows from rl.mode",
     "loss.decoupled": "it follows from rl.clip_against",
+    "loss.teacher_coef": "set rl.teacher and rl.teacher_coef",
+    "loss.teacher_only": "set rl.teacher_only",
     "loss.record": "set rollout.save_debug_train_data",
     "dataloader": "batches come from the journal; set data.path or rl.data_source",
     "tokenizer": "the model's own tokenizer.json is used",

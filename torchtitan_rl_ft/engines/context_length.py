@@ -13,19 +13,25 @@ from torchtitan_rl_ft.models.served_model import text_config
 UNUSED_TOKENS = 2
 """SGLang ends a response this many tokens before the end of its context."""
 
+UNUSED_BY_INPUT = 7
+"""SGLang refuses an input that leaves fewer tokens of its context or its cache free."""
+
 
 def widened_context(
-    rollout: RolloutSection, arguments: Sequence[str], model: Path
+    rollout: RolloutSection, arguments: Sequence[str], model: Path, *, frozen: bool
 ) -> tuple[list[str], dict[str, str]]:
     """The arguments and variables to add if the longest sample fits the context, but SGLang would
-    cut it short. The added positions are never computed, so they may exceed the model's."""
+    cut it short. The added positions are never computed, so they may exceed the model's. A
+    `frozen` engine may be a teacher, whose input is a whole training sample."""
     try:
         positions = text_config(read_hf_config(model)).get("max_position_embeddings")
         context = SGLangArguments(arguments).context_length() or positions
     except ValueError:  # SGLang reports an unreadable file
         return [], {}
     longest = rollout.longest_sample
-    needed = longest + UNUSED_TOKENS
+    if frozen:
+        longest = rollout.max_prompt_tokens + rollout.max_response_tokens
+    needed = longest + (UNUSED_BY_INPUT if frozen else UNUSED_TOKENS)
     if context is None or not longest <= context < needed:
         return [], {}
     beyond_model = positions is not None and longest <= positions < needed

@@ -124,7 +124,9 @@ class SGLangCommands:
         if bootstrap_port is not None:
             shared.append(f"--disaggregation-bootstrap-port={bootstrap_port}")
         model = self.model_path(plan.group)
-        wider, variables = widened_context(self._rollout, self._fixed(plan.group), model)
+        wider, variables = widened_context(
+            self._rollout, self._fixed(plan.group), model, frozen=not plan.takes_versions
+        )
         shared += wider
         colocated = self._rollout.placement == "colocated"
         hosts = await hosts_of(places, self._folder, slot, self._rollout.engine_python, colocated)
@@ -235,6 +237,9 @@ class SGLangCommands:
         if self._rollout.router == "smg":
             env[sglang_server.GATEWAY_ENV] = "1"
         env["SGLANG_RETURN_ORIGINAL_LOGPROB"] = "0"  # the trainer expects tempered log-probs
+        # A teacher holds up to three float32 copies of the logits of this many tokens. With
+        # SGLang's 2,048 and Qwen's vocabulary, they would fill a small GPU's whole reserve.
+        env.setdefault("SGLANG_LOGPROB_CHUNK_SIZE", "512")
         # How soon SGLang sees that the caller of a running request has gone (4 s by default).
         env.setdefault("SGLANG_REQUEST_STATE_WAIT_TIMEOUT", "1")
         # A busy server that closes idle connections after 5 s can close one with a request in it.

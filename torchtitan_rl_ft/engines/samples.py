@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from torchtitan_rl_ft.engines.sample_times import LegTimes
-from torchtitan_rl_ft.samples import FROZEN_VERSION, Sample
+from torchtitan_rl_ft.samples import FROZEN_VERSION, Column, Sample
 
 ABORTED = "abort"
 _INT32 = struct.Struct("i").pack
@@ -52,7 +52,7 @@ class Draft(Sample):
         assert self.finish_reason is not None
         sample = Sample(finish_reason=self.finish_reason, engine=self.engine, legs=self.legs)
         sample.share_tokens(self)
-        sample.sources = self.sources
+        sample.sources, sample.input_logprobs = self.sources, self.input_logprobs
         sample.min_version, sample.max_version = self.versions.bounds(self.max_version)
         return sample
 
@@ -65,9 +65,10 @@ class Leg:
     all its tokens get the older version. That estimate stays only if the engine dies early.
     """
 
-    def __init__(self, draft: Draft, engine: str, version_number: int) -> None:
-        """The engine serves `version_number`; an older one in a message is invalid."""
-        self.draft, self.engine = draft, engine
+    def __init__(self, draft: Draft, engine: str, version_number: int, scored: int = 0) -> None:
+        """The engine serves `version_number`; an older one in a message is invalid. It was asked
+        for the log-probs of the last `scored` input tokens."""
+        self.draft, self.engine, self._scored = draft, engine, scored
         self._start = len(draft.output_ids)
         self._oldest = self._newest = version_number
         self._newest_text: object = object()
@@ -107,6 +108,8 @@ class Leg:
         new, ids, logprobs = self._new_tokens(message, reason == ABORTED)
         text, oldest = meta.get("weight_version"), self._newest
         newest = oldest if text == self._newest_text else self._version(text)
+        if new and self._scored:
+            draft.input_logprobs = self._input_logprobs(meta["input_token_logprobs"])
         spans: list[dict[str, Any]] | None = meta.get("weight_versions")
         if spans is None:
             draft.versions.frombytes(_INT32(newest if newest < oldest else oldest) * new)
@@ -153,6 +156,18 @@ class Leg:
             raise NotFinite(f"{self.engine}: a log-prob is not finite")
         pack_ids, pack_logprobs = _packers(new)
         return new, pack_ids(*ids), pack_logprobs(*logprobs)
+
+    def _input_logprobs(self, triples: list[list[Any]]) -> Column:
+        """SGLang begins one token early, with null. Its ids cannot be compared, because it reports
+        the last token of the vocabulary as 0."""
+        logprobs = [triple[0] for triple in triples[1:]]
+        if len(logprobs) != self._scored:
+            raise AnswerInvalid(
+                f"{self.engine}: {self._scored} input tokens have {len(logprobs)} log-probs"
+            )
+        if None in logprobs or not math.isfinite(sum(logprobs)):
+            raise NotFinite(f"{self.engine}: a log-prob of the input is not finite")
+        return Column("f", logprobs)
 
     def _spanned(self, spans: list[dict[str, Any]], total: int) -> array[int]:
         """Policy version of each of the leg's `total` tokens."""

@@ -122,7 +122,7 @@ class Resume:
         self._sealed_step = self._journal.last_sealed_step()
         note = ResumeNote.read(resolved)
         self._sampled_with = note.sampled_with if note else SampledWith.of(self.earlier)
-        self._tempered = self._sampled_with.temperature != SampledWith.of(resolved).temperature
+        self._unusable = self._sampled_with.why_not_trained(SampledWith.of(resolved))
 
     def check(
         self, source: Path | None = None, data: Literal["never", "cheap", "always"] = "cheap"
@@ -181,7 +181,7 @@ class Resume:
             )
         batches = max(0, self._sealed_step - saved)
         groups = self._journal.unsealed_groups()
-        if self._outdated or self._tempered:
+        if self._outdated or self._unusable:
             batches, groups = self._outdated[0] - 1 - saved if self._outdated else 0, 0
         if (batches or groups) and (keys := self._marked(SHAPES_SAMPLES)):
             yield (
@@ -254,9 +254,12 @@ class Resume:
     def _outdated(self) -> tuple[int, str, tuple[str, ...]] | None:
         """The first step whose sealed batch this job cannot train, why, and the keys at fault."""
         steps = range(self._saved_step + 1, self._sealed_step + 1)
-        if steps and self._tempered:
+        if steps and self._sampled_with.temperature != SampledWith.of(self._job).temperature:
             keys = ("rollout.temperature", "rollout.top_k")
             return steps[0], "log-probs at the earlier temperature", keys
+        if steps and self._unusable:
+            keys = ("rl.teacher",) if self._keys("rl.teacher") else ("rl.teacher", "rollout.groups")
+            return steps[0], f"samples that {self._unusable} has scored", keys
         if step := next(filter(self._too_long, steps), None):
             return step, "longer samples", ("training.seq_len", *self._sampled_with.token_limits)
         return None

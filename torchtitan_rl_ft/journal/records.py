@@ -30,12 +30,15 @@ ARRAYS: dict[str, Any] = {
     "rewards": np.float32,  # [N]
     "group_ids": np.int64,  # [N] journal id of the prompt group
 }
+TEACHER_LOGPROBS = "teacher_logprobs"
+
 # A batch that needs none of these has the bytes and the digest that earlier releases gave it.
 OPTIONAL_ARRAYS: dict[str, Any] = {
     "episode_of": np.int32,  # [N] ascending from 0; absent if each episode has one row
+    TEACHER_LOGPROBS: np.float32,  # [T] 0 where not sampled; absent without a teacher
 }
 KNOWN_ARRAYS = ARRAYS | OPTIONAL_ARRAYS
-PER_TOKEN = ("tokens", "logprobs", "loss_mask", "versions", "weights")
+PER_TOKEN = ("tokens", "logprobs", "loss_mask", "versions", "weights", TEACHER_LOGPROBS)
 
 # The names of safetensors' types, in the order in which that library stores arrays.
 _DTYPES: dict[Any, str] = {np.int64: "I64", np.float32: "F32", np.int32: "I32", np.uint8: "U8"}

@@ -36,6 +36,8 @@ def step_line(model: RunModel) -> str:
     ):
         if (value := row.get(key)) is not None:
             parts.append(f"{label} {value:{form}}")
+    if kl := row.get("kl/mean"):  # 0 without a reference or a teacher
+        parts.append(f"kl {kl:z.3f}")
     # `participants` includes groups that were started by hand.
     parts.append(f"groups {row.get('participants') or model.groups_alive:.0f}/{model.groups}")
     if model.engines:

@@ -89,8 +89,11 @@ class WeightedRewards:
         terms: list[Term],
         warn: Callable[[str], None] = logger.warning,
         limit: FailureLimit | None = None,
+        *,
+        optional: bool = False,
     ) -> None:
-        self.terms, self._warn, self._limit = terms, warn, limit
+        """If rewards are `optional`, a training group that gets none trains with rewards of 0."""
+        self.terms, self._warn, self._limit, self._optional = terms, warn, limit, optional
         self._failures: Counter[str] = Counter()
 
     async def judge(
@@ -103,6 +106,8 @@ class WeightedRewards:
     ) -> Judged:
         """Raises RewardFailed, Quarantined, RewardBroken."""
         call = functools.partial(self._judge, prompt, responses, given, held_out)
+        if self._optional:
+            return _filled(await call(), len(responses), math.nan if held_out else 0.0)
         # One function may return None for most prompts, but their sum must yield a number.
         name = f"the reward ({', '.join(term.spec for term in self.terms)})"
         if self._limit is None or not self._limit.is_initial(name):
@@ -163,6 +168,14 @@ def _group_error(scores: Sequence[Score]) -> str | None:
     return scores[0].error if all(score.error for score in scores) else None
 
 
+def _filled(judged: Judged, responses: int, reward: float) -> Judged:
+    """If no response has a reward, give `reward` to those for which no function failed."""
+    if not _no_number(judged):
+        return judged
+    failed = (any(each[i].error for each in judged.scores.values()) for i in range(responses))
+    return Judged([math.nan if each else reward for each in failed], judged.scores)
+
+
 def _no_number(judged: Judged) -> str | None:
     if any(math.isfinite(reward) for reward in judged.rewards):
         return None
@@ -188,7 +201,7 @@ async def open_rewards(
         specs, weights = [*specs, ENVIRONMENT], [*weights, 1.0]
     args = _slime_args(resolved, context)
     settings = WorkerSettings(rl.reward_timeout_s, rl.reward_workers, args, step)
-    rewards = WeightedRewards([], warn, limit)
+    rewards = WeightedRewards([], warn, limit, optional=bool(rl.teacher) and not rl.reward)
     try:
         for name, spec, weight in zip(_names(specs), specs, weights, strict=True):
             if spec in given:

@@ -126,7 +126,8 @@ class BatchBuilder:
         sealed = self._journal.seal(written, group_ids)
         if self.dumps is not None:
             self.dumps.add(sealed.step)
-        context.starvation.sealed(any(part.any() for part in batch.parts("advantages")))
+        if not rl.teacher:  # which gives every batch a signal
+            context.starvation.sealed(any(part.any() for part in batch.parts("advantages")))
 
     def _age(self, version_number: int) -> int:
         """The age in the next batch of the tokens that `version_number` sampled."""

@@ -28,6 +28,7 @@ from torchtitan_rl_ft.journal.dump_files import (
 from torchtitan_rl_ft.journal.records import (
     ARRAYS,
     OPTIONAL_ARRAYS,
+    TEACHER_LOGPROBS,
     SealedBatch,
     digest,
     episode_of,
@@ -175,6 +176,8 @@ def save_dump(path: Path, dump: RolloutDump) -> None:
         "meta": dump.batch.meta,
         "longest_tokens": int(dump.batch.lengths().max(initial=0)),
     }
+    if TEACHER_LOGPROBS in dump.batch.arrays:
+        head["teacher"] = True
     write_dump(path, KIND, head, {**dump.batch.arrays, **texts})
 
 
@@ -197,10 +200,15 @@ def load_dump(path: Path) -> RolloutDump:
 
 
 def check_dump(
-    path: Path, rollout_id: int, model: ModelIdentity, seq_len: int | None = None
+    path: Path,
+    rollout_id: int,
+    model: ModelIdentity,
+    seq_len: int | None = None,
+    teacher: bool | None = None,
 ) -> Origin:
     """Read only the header. Raises DumpInvalid if the dump belongs to another step or another
-    model, or has a sample that does not fit into `seq_len` tokens."""
+    model, or has a sample that does not fit into `seq_len` tokens. `teacher` says whether it must
+    hold a teacher's log-probs."""
     head = read_head(path, KIND)
     try:
         origin, longest = msgspec.convert(head, Origin), int(head["longest_tokens"])
@@ -214,6 +222,10 @@ def check_dump(
             f"{path} was sampled from another model: {differs} {getattr(origin.model, differs)}, "
             f"the model of this job has {getattr(model, differs)}"
         )
+    if teacher and not head.get("teacher"):
+        raise DumpInvalid(f"{path} holds no log-probs of a teacher: remove rl.teacher")
+    if head.get("teacher") and teacher is False:
+        raise DumpInvalid(f"{path} was scored by a teacher: set rl.teacher to train on it")
     if seq_len is not None and longest - 1 > seq_len:  # the last token is a target only
         raise DumpInvalid(
             f"{path} holds a sample of {longest} tokens, training.seq_len = {seq_len} takes "

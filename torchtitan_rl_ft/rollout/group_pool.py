@@ -13,12 +13,14 @@ from typing import Any
 
 import msgspec
 
+from torchtitan_rl_ft.config.derived.groups import teacher_group
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.episodes import EpisodeSums
 from torchtitan_rl_ft.journal.drop_kinds import CRASHED, GENERATION, TOO_LONG
 from torchtitan_rl_ft.journal.engine_records import ORIGIN
 from torchtitan_rl_ft.journal.errors import JournalError
+from torchtitan_rl_ft.journal.records import TEACHER_LOGPROBS
 from torchtitan_rl_ft.journal.store import FinishedGroup, NewGroup, PromptGroup
 from torchtitan_rl_ft.platform.heap import trim_heap
 from torchtitan_rl_ft.plugins.loading import describe_error
@@ -31,6 +33,7 @@ from torchtitan_rl_ft.rollout.protocols import DataSource, Prompt
 from torchtitan_rl_ft.rollout.schedule import Groups, Plan
 from torchtitan_rl_ft.rollout.sealing import AcceptedGroup, group_arrays
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled
+from torchtitan_rl_ft.rollout.teacher import Teacher
 from torchtitan_rl_ft.rollout.transcript import sums_of
 from torchtitan_rl_ft.rollout.transcript_log import TranscriptLog
 from torchtitan_rl_ft.rollout.wrong_engines.origins import origin_of
@@ -67,6 +70,8 @@ class GroupPool:
         self._context, self._journal, self._config = context, context.journal, context.config
         self._source, self._rollout, self._batches = source, rollout, batches
         self._transcripts = transcripts
+        teacher = teacher_group(context.config)
+        self._teacher = Teacher(context, teacher) if teacher else None
         interval = context.config.recovery.partial_interval_tokens
         self.partials = PartialWriter(self._journal, context.events, interval)
         self._load_pending()
@@ -308,6 +313,9 @@ class GroupPool:
             scored = await self._rollout.run(
                 f"group-{group_id}", prompt, partial, self._batches.why_too_old
             )
+            arrays = group_arrays(scored.prompts, scored.samples, scored.rewards, scored.episode_of)
+            if self._teacher is not None:
+                arrays[TEACHER_LOGPROBS] = await self._teacher.logprobs(f"group-{group_id}", arrays)
         except GroupDropped as e:
             sums = sums_of(x.transcript for x in partial.episodes if x.transcript)
             await self._transcripts.add(group_id, prompt, partial.episodes, str(e))
@@ -317,7 +325,7 @@ class GroupPool:
         await self._transcripts.add(group_id, prompt, partial.episodes)
         group = AcceptedGroup(
             group_id,
-            group_arrays(scored.prompts, scored.samples, scored.rewards, scored.episode_of),
+            arrays,
             min(sample.min_version for sample in scored.samples if sample.min_version),
             max(sample.max_version for sample in scored.samples),
             scored.reward_log,

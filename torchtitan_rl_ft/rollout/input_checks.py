@@ -114,6 +114,8 @@ class Inputs:
         yield from self._no_room_for_a_call()
 
     async def check_reward(self, rewards: WeightedRewards, warn: Warn) -> None:
+        if not rewards.terms:  # a job with a teacher needs none
+            return
         timeout_s = self.resolved.sections.rl.reward_timeout_s
         for name, prompts in self._probed.items():
             if warning := await reference_warning(rewards, self.codec, prompts, timeout_s):

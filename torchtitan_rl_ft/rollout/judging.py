@@ -138,7 +138,7 @@ async def open_environment(
         pool, outages = await EnvironmentPool.open(resolved, warn, step), None
     environment = JobEnvironment(config, codec, chat, pool, outages, warn)
     async with contextlib.aclosing(environment):
-        if not environment.rewards and not reward_specs(config.rl.reward):
+        if not (environment.rewards or reward_specs(config.rl.reward) or config.rl.teacher):
             raise ConfigError(
                 f"{resolved.where(config.environment.key)} gives no reward: add a method "
                 "get_reward() to it, or set rl.reward"

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import msgspec
 import numpy as np
 
+from torchtitan_rl_ft.config.derived.groups import teacher_group
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
@@ -34,6 +35,9 @@ class SampledWith(msgspec.Struct):
     snapshots_of: str
     """The environment that can load the episodes' snapshots."""
 
+    teacher: str = ""
+    """The model that scored them."""
+
     @classmethod
     def of(cls, job: Resolved) -> SampledWith:
         rollout, environment = job.sections.rollout, job.sections.environment
@@ -44,7 +48,17 @@ class SampledWith(msgspec.Struct):
             or rollout.max_response_tokens,
         }
         factory = Path(environment.factory).name if environment.recovery == "resume" else ""
-        return cls(logprob_temperature(rollout.temperature, rollout.top_k), limits, factory)
+        temperature = logprob_temperature(rollout.temperature, rollout.top_k)
+        group = teacher_group(job.sections)
+        return cls(temperature, limits, factory, group.model if group else job.sections.rl.teacher)
+
+    def why_not_trained(self, now: SampledWith) -> str:
+        """What makes the log-probs of all samples unusable, if anything."""
+        if self.temperature != now.temperature:
+            return "another temperature"
+        if Path(self.teacher).resolve() == Path(now.teacher).resolve():
+            return ""
+        return f"the teacher {self.teacher}" if self.teacher else "no teacher"
 
     def why_not_continued(self, now: SampledWith) -> str:
         """What keeps unfinished samples from being continued, if anything."""
@@ -91,8 +105,8 @@ def reissue_outdated(journal: Journal, job: Resolved, events: EventSink) -> None
     if (note := ResumeNote.read(job)) is None:
         return
     now, first, batches = SampledWith.of(job), note.first_outdated_step, 0
-    tempered = now.temperature != note.sampled_with.temperature
-    what = "another temperature" if tempered else "a longer training.seq_len"
+    unusable = note.sampled_with.why_not_trained(now)
+    what = unusable or "a longer training.seq_len"
     reason = f"{TOO_OLD}: sampled with {what}"
     if first is not None:
         if journal.tip.step >= first:
@@ -102,7 +116,7 @@ def reissue_outdated(journal: Journal, job: Resolved, events: EventSink) -> None
             journal.drop_batch(batch.batch_id, reason, reissue=True)
             batches += 1
     # What follows a replaced batch may come from a policy that will not exist again.
-    everything = tempered or first is not None
+    everything = unusable or first is not None
     accepted = [
         group.group_id
         for group in journal.accepted()

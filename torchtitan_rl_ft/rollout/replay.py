@@ -32,6 +32,7 @@ class DumpSource:
     seed: int
     loss_norm: Literal["token", "sample"]
     seq_len: int
+    teacher: bool = False
 
     def path(self, step: int) -> Path:
         return dump_path(self.template, self.run_folder, step)
@@ -47,7 +48,8 @@ class DumpSource:
                     "set rollout.load_debug_rollout_data to the dumps' template"
                     + (f", or training.steps to {step - 1}" if step > 1 else "")
                 )
-            journals.add(check_dump(self.path(step), step, model, self.seq_len).journal)
+            origin = check_dump(self.path(step), step, model, self.seq_len, self.teacher)
+            journals.add(origin.journal)
             if len(journals) > 1:
                 raise DumpInvalid(f"{self.path(step)} is from another run than {self.path(1)}")
 

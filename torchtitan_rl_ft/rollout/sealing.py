@@ -10,7 +10,7 @@ from typing import Any, Literal
 import numpy as np
 
 from torchtitan_rl_ft.events.episodes import EpisodeSums
-from torchtitan_rl_ft.journal.records import PER_TOKEN, StreamedBatch, episode_of
+from torchtitan_rl_ft.journal.records import PER_TOKEN, TEACHER_LOGPROBS, StreamedBatch, episode_of
 from torchtitan_rl_ft.journal.store import PromptGroup
 from torchtitan_rl_ft.rewards.scores import RewardLog, reward_metrics
 from torchtitan_rl_ft.rollout.advantages import (
@@ -29,6 +29,7 @@ GROUP_ARRAYS: dict[str, Any] = {
     "episode_of": np.int32,  # [R] ascending from 0; absent if each episode has one row
     "logprobs": np.float32,  # [T] 0 on prompts and observations
     "versions": np.int32,  # [T] -1 on prompts and observations
+    TEACHER_LOGPROBS: np.float32,  # [T] from teacher.py; absent without a teacher
     "rewards": np.float32,  # [S] NaN where there is none
     "truncated": np.uint8,  # [S] 1: cut at the length limit
 }
@@ -189,6 +190,8 @@ def seal(
 
     sizes = {name: len(array) for name, array in arrays.items()}
     sizes |= dict.fromkeys(PER_TOKEN, int(arrays["sample_offsets"][-1]))
+    if TEACHER_LOGPROBS not in groups[0].arrays:
+        del sizes[TEACHER_LOGPROBS]
     return StreamedBatch(meta, sizes, parts)
 
 

@@ -62,4 +62,5 @@ def dump_source(resolved: Resolved) -> DumpSource:
         seed=rl.seed,
         loss_norm=rl.loss_norm,
         seq_len=int(resolved.get("training.seq_len")),
+        teacher=bool(rl.teacher),
     )

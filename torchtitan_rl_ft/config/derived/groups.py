@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
-from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
+from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection, Sections
 
 BACKEND_OPTION = "--disaggregation-transfer-backend"
 
@@ -21,6 +21,12 @@ def engine_groups(rollout: RolloutSection) -> list[EngineGroup]:
 def takes_versions(group: EngineGroup) -> bool:
     """Whether the group's engines load each new policy version."""
     return group.role != "frozen"
+
+
+def teacher_group(sections: Sections) -> EngineGroup | None:
+    """The frozen group that `rl.teacher` names."""
+    frozen = (g for g in sections.rollout.groups if not takes_versions(g))
+    return next((g for g in frozen if g.name == sections.rl.teacher), None)
 
 
 def policy_engines(groups: Sequence[EngineGroup]) -> int:

@@ -51,8 +51,8 @@ class RecoverySection:
 
     regenerate_batches: Annotated[bool, PER_START] = False
     """If a resumed job cannot train the sealed batches after its checkpoint, because its
-    temperature differs or its seq_len is too short, generate them again from the same prompts.
-    False: refuse."""
+    temperature or teacher differs or its seq_len is too short, generate them again from the same
+    prompts. False: refuse."""
 
     role_max_restarts: NonNegativeInt = 3
     """Restarts of one role allowed within role_restart_window_s. After that the role is parked: the

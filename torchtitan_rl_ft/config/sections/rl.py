@@ -15,14 +15,17 @@ from torchtitan_rl_ft.config.markers import (
     SETS_PACE,
     SHAPES_SAMPLES,
     SHAPES_SCORES,
+    Automatic,
     Case,
     Condition,
     Default,
+    Needs,
     Refused,
     Unused,
     unless,
     when,
 )
+from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.ranges import (
     NOT_NEGATIVE,
     UP_TO_ONE,
@@ -35,6 +38,8 @@ from torchtitan_rl_ft.config.ranges import (
 from torchtitan_rl_ft.config.sections.rollout import TOP_K
 
 _LOWER_CLIP = replace(ZERO_TO_ONE, rule="be between 0 and 1 (with cispo, 1 means no lower bound)")
+
+_DEFAULTS = Source.DEFAULT, Source.DATA_DEFAULT, Source.ENVIRONMENT_DEFAULT
 
 _OWN_LOSS = Condition(
     "rl.loss_function",
@@ -51,6 +56,7 @@ _CISPO_AGAINST_ENGINE = Condition(
     'cispo and rl.clip_against = "engine"',
     lambda job: job.get("rl.loss") == "cispo" and job.get("rl.clip_against") == "engine",
 )
+_TEACHER = unless("rl.teacher", "")
 
 NUMBERED_ROWS = "torchtitan_rl_ft.rollout.tasks.numbered:NumberedRows"
 
@@ -114,6 +120,16 @@ class RLSection:
     kl_reference: Annotated[str, NODE_FOLDER, REAL_PATH, Refused(when("rl.kl_coef", 0))] = ""
     """Hugging Face folder of the reference model. Empty: the initial model."""
 
+    teacher: Annotated[str, SETS_PACE] = ""
+    """Name of a frozen engine group whose model the policy learns to imitate, by on-policy
+    distillation (docs/distillation.md). It needs the policy's tokenizer. Empty: no teacher."""
+
+    teacher_coef: Annotated[PositiveFloat, Unused(when("rl.teacher", ""))] = 1.0
+    """Weight of the reverse KL divergence to the teacher in each token's advantage."""
+
+    teacher_only: Annotated[bool, Needs("rl.teacher")] = False
+    """Learn from the teacher alone. Rewards are still computed, for metrics and evaluations."""
+
     entropy_coef: NonNegativeFloat = 0.0
     """Weight of the entropy bonus, which is subtracted from the loss of each trained token."""
 
@@ -135,7 +151,7 @@ class RLSection:
     skip_zero_gradient: bool = True
     """Leave out the forward and backward pass of samples whose advantage is 0. The gradient is the
     same, but the ratio, entropy and log-prob metrics cover only the other samples. No effect with
-    kl_coef, entropy_coef, loss_function or train dumps."""
+    kl_coef, teacher, entropy_coef, loss_function or train dumps."""
 
     data_source: Annotated[
         str, PLUGIN, SELECTS_PROMPTS, Default(NUMBERED_ROWS, Case.ENVIRONMENT_TASK)
@@ -149,6 +165,7 @@ class RLSection:
         SHAPES_SAMPLES,
         Default("exact_match", Case.DATA),
         Default([], Case.ENVIRONMENT_TASK),
+        Automatic([], _TEACHER, replaces=_DEFAULTS),
     ] = "torchtitan_rl_ft.rollout.tasks.sorting:reward"
     """The reward function: file.py:name, module:name, "exact_match" or "math", or a list of these.
     Functions written for verl, TRL and slime work (docs/rewards.md)."""
@@ -240,7 +257,7 @@ class RLSection:
     """Stop the job when this many batches' worth of prompt groups are dropped in a row. If
     dynamic_sampling dropped them, the job ends normally after its last full batch."""
 
-    max_flat_batches: NonNegativeInt = 0
+    max_flat_batches: Annotated[NonNegativeInt, Unused(_TEACHER)] = 0
     """Stop the job after this many batches in a row in which every prompt group has equal rewards,
     and so no gradient. 0: never, because a model that has mastered its task looks the same."""
 

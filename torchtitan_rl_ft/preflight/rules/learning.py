@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.groups import teacher_group
 from torchtitan_rl_ft.config.derived.plugin_spec import (
     BUILT_IN_REWARDS,
     FORMS,
@@ -66,12 +68,38 @@ def algorithm(job: CheckedJob) -> Iterator[str]:
             "rl.overlong_buffer_tokens",
             "rollout.max_response_tokens",
         )
+    if rl.teacher:
+        yield from _teacher(job)
+
+
+def _teacher(job: CheckedJob) -> Iterator[str]:
+    rl, rollout = job.resolved.sections.rl, job.resolved.sections.rollout
+    if not teacher_group(job.resolved.sections) and debug_mode(rollout) is not DebugMode.TRAIN_ONLY:
+        frozen = ", ".join(group.name for group in rollout.groups if group.role == "frozen")
+        yield job.broken(
+            'the teacher must be the name of a [[rollout.groups]] table with role = "frozen" '
+            f"(this job has {frozen or 'none'}; see docs/distillation.md)",
+            "rl.teacher",
+        )
+    if rl.kl_coef:
+        yield job.broken(
+            "a teacher replaces the reference model; set rl.teacher_coef instead of kl_coef",
+            "rl.kl_coef",
+            "rl.teacher",
+        )
+    if rl.dynamic_sampling:
+        yield job.broken(
+            "dynamic sampling drops prompt groups with equal rewards, from which a policy with a "
+            "teacher still learns; turn it off, or drop them with rl.filter",
+            "rl.dynamic_sampling",
+            "rl.teacher",
+        )
 
 
 def plug_ins(job: CheckedJob) -> Iterator[str]:
     rl = job.resolved.sections.rl
     rewards = reward_specs(rl.reward)
-    if not rewards and not job.resolved.sections.environment.sets_task:
+    if not (rewards or rl.teacher or job.resolved.sections.environment.sets_task):
         rewards = [""]
     yield from _plug_in(job, "rl.data_source", rl.data_source)
     for reward in rewards:

@@ -45,7 +45,9 @@ def _learning(job: CheckedJob) -> Iterator[str]:
             "recovery.check_for_nan_in_loss_and_grad",
         )
     no_signal = "every advantage is 0 and the model does not learn"
-    if sections.rl.samples_per_prompt == 1 and not sections.rl.advantage_function:
+    if sections.rl.teacher:
+        no_signal = "the teacher corrects only the most likely tokens"
+    elif sections.rl.samples_per_prompt == 1 and not sections.rl.advantage_function:
         yield job.broken(f"with one sample per prompt, {no_signal}", "rl.samples_per_prompt")
     if sections.rollout.temperature == 0:
         yield job.broken(f"greedy samples are all equal, so {no_signal}", "rollout.temperature")

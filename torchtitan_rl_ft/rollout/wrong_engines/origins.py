@@ -43,7 +43,7 @@ def origin_of(
         e.index: e.reward for e in episodes if e.reward is not None and math.isfinite(e.reward)
     }
     rewards = [min(judged.values()), max(judged.values())] if judged else []
-    skips = rl.skip_zero_gradient and not (rl.kl_coef or rl.entropy_coef)
+    skips = rl.skip_zero_gradient and not (rl.kl_coef or rl.teacher or rl.entropy_coef)
     trained &= not (skips and len(set(rewards)) < 2) and not in_windows(config.fault_tolerance)
     temperature = logprob_temperature(rollout.temperature, rollout.top_k)
     spans, seen, specimens = [], set(), {}

@@ -107,6 +107,7 @@ def request_body(
         "input_ids": ids,
         "sampling_params": parameters,
         "return_logprob": True,
+        **({"logprob_start_len": request.score_from - 1} if request.score_from else {}),
         "stream": rules.max_new_tokens - min(lengths) > interval,
     }
 

@@ -208,7 +208,8 @@ class Router:
             finish_if_complete(draft, request, stops)
         if not (indices := work.missing[: attempt.samples]):
             return
-        legs = [Leg(work.drafts[i], engine.name, engine.version or 0) for i in indices]
+        scored = request.score_from and len(request.input_ids) - request.score_from
+        legs = [Leg(work.drafts[i], engine.name, engine.version or 0, scored) for i in indices]
         if request.trace:
             for leg in legs:
                 leg.times = LegTimes(self._clock())

@@ -50,6 +50,8 @@ class PolicyLoss(BaseLoss):
     with d = log ref - log pi (arXiv 2402.03300, eq. 4). The weights w are normalized over the
     global batch when it is sealed, so the loss does not depend on the number of replica groups.
 
+    With a teacher, the reference channel holds its log-probs, and they change the advantages.
+
     A sequence-level objective reads the channel SAMPLE_LOG_RATIO, which `packed_loss` fills.
     """
 
@@ -72,6 +74,12 @@ class PolicyLoss(BaseLoss):
 
         kl_coef: float = 0.0
         """Weight of the KL term to the reference policy."""
+
+        teacher_coef: float = 0.0
+        """Weight of the reverse KL divergence to a teacher. It excludes `kl_coef`."""
+
+        teacher_only: bool = False
+        """Ignore the advantages of the rewards."""
 
         entropy_coef: float = 0.0
         """Weight of the entropy bonus."""
@@ -158,6 +166,23 @@ class PolicyLoss(BaseLoss):
             return log_ratio
         return log_ratio - torch.where(log_ratio.abs() < ROUNDING, log_ratio.detach(), 0.0)
 
+    def _log_ratio_to_teacher(
+        self, pred: torch.Tensor, logprob: torch.Tensor, labels: torch.Tensor
+    ) -> torch.Tensor:
+        """log pi - log teacher at temperature 1, without a gradient; 0 where untrained.
+
+        As a negative advantage, it gives the gradient of KL(pi || teacher) at each position. k3
+        would give that of the forward KL, with weights that grow exponentially with the gap.
+
+        Engines score an input only at temperature 1. Divided by another temperature, this differs
+        from the log-ratio of the two tempered distributions by a constant for each position, which
+        adds nothing to the expected gradient.
+        """
+        own: Any = logprob.detach()
+        if self.config.temperature != 1.0:
+            own = compute_logprobs(pred.detach(), labels[..., TARGET].long())
+        return torch.where(labels[..., WEIGHT] > 0, own - labels[..., REFERENCE_LOGPROB], 0.0)
+
     def _token_losses(
         self, pred: torch.Tensor, labels: torch.Tensor
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
@@ -168,7 +193,11 @@ class PolicyLoss(BaseLoss):
             logprob, entropy = logprobs_and_entropy(logits, targets)
         else:
             logprob, entropy = compute_logprobs(logits, targets, return_entropy=True)
-        trained = weight > 0
+        trained, kl = weight > 0, torch.zeros_like(logprob)
+        if c.teacher_coef > 0:
+            kl = self._log_ratio_to_teacher(pred, logprob, labels)
+            taught = -c.teacher_coef / c.temperature * kl
+            advantage = taught if c.teacher_only else advantage + taught
         # Tokens without weight keep a finite value, so that 0 * loss stays 0.
         behaviour = torch.where(trained, labels[..., BEHAVIOUR_LOGPROB], logprob.detach())
         old = self.old_logprobs(logprob, labels)
@@ -189,7 +218,6 @@ class PolicyLoss(BaseLoss):
             token_loss = token_loss * self._without_rounding(to_engine).exp().clamp(max=c.ratio_cap)
         if c.entropy_coef > 0:
             token_loss = token_loss - c.entropy_coef * entropy
-        kl = torch.zeros_like(logprob)
         if c.kl_coef > 0:
             gap = torch.where(trained, labels[..., REFERENCE_LOGPROB] - logprob, 0.0)
             gap = gap.clamp(-MAX_LOG_RATIO, MAX_LOG_RATIO)

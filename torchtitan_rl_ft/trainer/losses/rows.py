@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 
-from torchtitan_rl_ft.journal.records import SealedBatch
+from torchtitan_rl_ft.journal.records import TEACHER_LOGPROBS, SealedBatch
 from torchtitan_rl_ft.trainer.titan import IGNORE_INDEX
 
 # Channels of the labels. Everything the loss needs travels in that one tensor, which TorchTitan
@@ -59,4 +59,6 @@ def token_labels(batch: SealedBatch, tokens: np.ndarray) -> np.ndarray:
     labels[:, ADVANTAGE] = a["advantages"][samples]
     labels[:, BEHAVIOUR_LOGPROB] = np.where(mask, logprobs, 0.0)
     labels[:, OLD_LOGPROB] = np.nan
+    if TEACHER_LOGPROBS in a:
+        labels[:, REFERENCE_LOGPROB] = a[TEACHER_LOGPROBS][tokens]
     return labels

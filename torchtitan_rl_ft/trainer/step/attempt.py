@@ -139,9 +139,8 @@ class Attempt:
         table = self.guards.table_shape(quorum)
         claim = StepClaim(version, digest, batch.n_samples, self._n_logprobs(batch), table)
         config = self.loss.config
-        skips = self.skip_zero_gradient and not (
-            config.kl_coef or config.entropy_coef or config.function or config.record
-        )
+        per_token = config.kl_coef or config.teacher_coef or config.entropy_coef
+        skips = self.skip_zero_gradient and not (per_token or config.function or config.record)
         skipped = without_gradient(batch) if skips else NO_SAMPLES
         if self._refused is not None:
             before = self._refused[0].claim
