@@ -10,10 +10,13 @@ TICKS = 8
 
 
 @contextlib.asynccontextmanager
-async def stall_limit(limit_s: float, progress: Callable[[], object]) -> AsyncGenerator[None]:
+async def stall_limit(
+    limit_s: float, progress: Callable[[], object], paused: Callable[[], bool] = bool
+) -> AsyncGenerator[None]:
     """Raise TimeoutError once `progress()` has kept its value for `limit_s`.
 
     It counts ticks instead of reading the clock, so a stall of this process costs only one tick.
+    A tick does not count if `paused()` is true.
     """
     loop = asyncio.get_running_loop()
     async with asyncio.timeout(None) as timeout:
@@ -21,7 +24,7 @@ async def stall_limit(limit_s: float, progress: Callable[[], object]) -> AsyncGe
         def tick(before: object, left: int) -> None:
             nonlocal timer
             now = progress()
-            if left := left - 1 if now == before else TICKS:
+            if left := left - (not paused()) if now == before else TICKS:
                 timer = loop.call_later(limit_s / TICKS, tick, now, left)
             else:
                 timeout.reschedule(0)
@@ -31,4 +34,5 @@ async def stall_limit(limit_s: float, progress: Callable[[], object]) -> AsyncGe
             yield
         finally:
             timer.cancel()
-            progress = object  # `tick` is in a cycle, which must not keep the caller's data alive
+            # `tick` is in a cycle, which must not keep the caller's data alive.
+            progress, paused = object, bool

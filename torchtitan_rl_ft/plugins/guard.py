@@ -11,6 +11,7 @@ from typing import Any
 from torchtitan_rl_ft.plugins.call_log import CallLog
 from torchtitan_rl_ft.plugins.history import PluginHistory, Suspect
 from torchtitan_rl_ft.plugins.protocols import Prompt, describe_prompt
+from torchtitan_rl_ft.plugins.time_limit import call_limit
 
 Launch = Callable[[], asyncio.Future[Any]]
 
@@ -33,7 +34,7 @@ class CallGuard:
         self._log, self._history = log, history
         self._blocked_s, self._stuck_s = blocked_s, stuck_s
         self._admission = asyncio.Lock()
-        self._deadlines: dict[asyncio.Future[Any], asyncio.TimerHandle] = {}
+        self._deadlines: dict[asyncio.Future[Any], asyncio.Task[None]] = {}
         self._alone = False
         self._heartbeat: asyncio.TimerHandle | None = None
 
@@ -67,11 +68,16 @@ class CallGuard:
         except BaseException:
             self._release(slot)
             raise
-        self._deadlines[call] = asyncio.get_running_loop().call_later(
-            self._stuck_s, self._log.abort, f"no return within {self._stuck_s:g} s"
-        )
+        self._deadlines[call] = asyncio.create_task(self._abort_if_stuck(call))
         call.add_done_callback(lambda _: self._finished(call, key, slot))
         return call
+
+    async def _abort_if_stuck(self, call: asyncio.Future[Any]) -> None:
+        try:
+            async with call_limit(self._stuck_s):
+                await asyncio.wait([call])
+        except TimeoutError:
+            self._log.abort(f"no return within {self._stuck_s:g} s")
 
     def _finished(self, call: asyncio.Future[Any], key: str, slot: int) -> None:
         self._deadlines.pop(call).cancel()

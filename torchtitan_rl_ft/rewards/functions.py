@@ -3,29 +3,36 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import functools
 import inspect
 import json
 import logging
 import os
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.plugins.guard import Launch
 from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response, Reward
+from torchtitan_rl_ft.plugins.time_limit import call_limit
 from torchtitan_rl_ft.plugins.workers.channel import WorkerTimeout
 from torchtitan_rl_ft.plugins.workers.process import WorkerDied, WorkerRefused
 from torchtitan_rl_ft.rewards.conventions import NATIVE, native_caller
+from torchtitan_rl_ft.rewards.judge import Ticket, holding
 from torchtitan_rl_ft.rewards.pool import WorkerPool
+from torchtitan_rl_ft.rewards.questions import with_judges
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rewards.threads import DaemonThreads
 
 logger = logging.getLogger(__name__)
 
 MAX_DEFAULT_WORKERS = 8
+DEFAULT_CONCURRENCY = 256
 THREADS = min(32, (os.cpu_count() or 1) + 4)  # as in asyncio's default executor
 
 Start = Callable[[Prompt, Launch], Awaitable[asyncio.Future[Any]]]
@@ -58,18 +65,23 @@ class InProcessReward:
 
     convention: str = NATIVE.name
 
-    def __init__(self, reward: Reward, timeout_s: float, start: Start = unguarded) -> None:
+    def __init__(
+        self, reward: Reward, timeout_s: float, start: Start = unguarded, concurrency: int = 0
+    ) -> None:
         """`timeout_s` limits the calls for one group together, from when they start."""
         self._reward, self._timeout_s, self._start = reward, timeout_s, start
         self._caller = native_caller(reward)
         called = reward if inspect.isroutine(reward) else reward.__call__
         self._is_async = inspect.iscoroutinefunction(called)
-        self._threads, self._free_threads = DaemonThreads(), asyncio.Semaphore(THREADS)
+        most = concurrency or DEFAULT_CONCURRENCY
+        self._most = most if self._is_async else min(most, THREADS)
+        self._threads, self._free = DaemonThreads(), asyncio.Semaphore(self._most)
+        self._line = asyncio.Lock()
 
     async def scores(self, prompt: Prompt, responses: Sequence[Response]) -> list[Score]:
         run = self._on_loop if self._is_async else self._in_thread
         try:
-            scores = await run(prompt, responses)
+            scores = await with_judges(functools.partial(run, prompt, responses))
         except TimeoutError as e:
             raise RewardFailed(f"no reward within {self._timeout_s:g} s") from e
         if errors := [score.error for score in scores if score.error]:
@@ -82,31 +94,49 @@ class InProcessReward:
         """The user's code gets a list. A response that waits holds a compact array."""
         return self._caller(prompt, replace(response, token_ids=list(response.token_ids)))
 
-    async def _on_loop(self, prompt: Prompt, responses: Sequence[Response]) -> list[Score]:
+    async def _on_loop(
+        self, prompt: Prompt, responses: Sequence[Response], ticket: Ticket | None
+    ) -> list[Score]:
+        turns = asyncio.Semaphore(self._most)
+
         async def score(response: Response) -> Score:
             try:
-                return Score.of(await self._call(prompt, response))
+                async with turns:
+                    return Score.of(await self._call(prompt, response))
             except (Exception, SystemExit) as e:  # the user's code
                 return _failed(e)
 
-        call = await self._start(prompt, lambda: asyncio.gather(*map(score, responses)))
-        async with asyncio.timeout(self._timeout_s):
-            return await call
+        async with self._room_for(min(len(responses), self._most)):
+            with holding(ticket):
+                call = await self._start(prompt, lambda: asyncio.gather(*map(score, responses)))
+                async with call_limit(self._timeout_s):
+                    return await call
 
-    async def _in_thread(self, prompt: Prompt, responses: Sequence[Response]) -> list[Score]:
+    async def _in_thread(
+        self, prompt: Prompt, responses: Sequence[Response], ticket: Ticket | None
+    ) -> list[Score]:
         def score_all() -> list[Score]:
             scores = []
             try:
-                for response in responses:
-                    scores.append(Score.of(self._call(prompt, response)))
+                with holding(ticket):
+                    for response in responses:
+                        scores.append(Score.of(self._call(prompt, response)))
             except BaseException as e:  # the user's code
                 scores.append(_failed(e))
             return scores
 
-        async with self._free_threads:
+        async with self._free:
             call = await self._start(prompt, lambda: self._threads.submit(score_all))
-            async with asyncio.timeout(self._timeout_s):
+            async with call_limit(self._timeout_s):
                 return await asyncio.shield(call)  # the thread goes on, and the guard must know
+
+    @contextlib.asynccontextmanager
+    async def _room_for(self, calls: int) -> AsyncGenerator[None]:
+        async with contextlib.AsyncExitStack() as stack:
+            async with self._line:  # or two groups could each hold half of what they need
+                for _ in range(calls):
+                    await stack.enter_async_context(self._free)
+            yield
 
     async def close(self) -> None:
         self._threads.close()
@@ -132,6 +162,11 @@ class WorkerSettings:
     step: Callable[[], int] = lambda: 0
     """The last committed step."""
 
+    concurrency: int = 0
+    """0: DEFAULT_CONCURRENCY, or one call per worker if that is more."""
+
+    warn: Callable[[str], None] = logger.warning
+
 
 class PluginWorkers:
     """The worker processes of one function. `key` is "rl.reward" or "rl.filter"."""
@@ -152,6 +187,15 @@ class PluginWorkers:
             [sys.executable, "-P", "-m", "torchtitan_rl_ft.rewards.worker", json.dumps(setup)],
             size=settings.workers or max(2, min(MAX_DEFAULT_WORKERS, cores)),
             timeout_s=settings.timeout_s,
+            concurrency=settings.concurrency or max(DEFAULT_CONCURRENCY, settings.workers),
+            on_crowded=functools.cache(self._warn_of_crowding),
+        )
+        open_files.raise_limit()  # workers inherit it, and each call may hold connections
+
+    def _warn_of_crowding(self) -> None:
+        self._settings.warn(
+            f"{self._name}: a call timed out beside many others, and finished when it was "
+            "repeated. If calls slow each other down, lower rl.reward_concurrency"
         )
 
     async def greeting(self) -> dict[str, Any]:
@@ -208,7 +252,8 @@ class WorkerReward(PluginWorkers):
         return [score for scores in await asyncio.gather(*calls) for score in scores]
 
     async def _call(self, request: dict[str, Any], responses: Sequence[Response]) -> list[Score]:
-        answer = await self.ask({**request, "responses": list(map(vars, responses))})
+        request = {**request, "responses": list(map(vars, responses))}
+        answer = await with_judges(lambda t: self.ask({**request, "ticket": t and vars(t)}))
         if "error" in answer:
             return [Score(error=answer["error"])] * len(responses)
         return [Score(**score) for score in answer["scores"]]

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from torchtitan_rl_ft.host.process import bound_to_parent
 from torchtitan_rl_ft.plugins.workers.channel import Channel, WorkerTimeout
 from torchtitan_rl_ft.plugins.workers.process import (
+    CallCancelled,
     StackLog,
     Worker,
     WorkerDied,
@@ -20,6 +23,20 @@ from torchtitan_rl_ft.plugins.workers.process import (
     kill,
 )
 
+FEW_CALLS = 8
+"""A call that has failed among many others is repeated in a worker with this many at most."""
+
+HARMLESS_STALL = 0.1
+"""The share of its time limit for which others may block a call without excusing its failure."""
+
+
+@dataclass(eq=False)
+class _Call:
+    most: int
+    """The most calls that its worker may have while it runs."""
+
+    shared: bool = False
+
 
 class WorkerPool:
     """At most `size` processes of `command`, started when first needed.
@@ -27,46 +44,148 @@ class WorkerPool:
     A worker prints a greeting (an object; with "error" if it cannot work), then answers each line
     on its stdin with one on its stdout, and exits when its stdin closes. A late worker is killed
     with its subprocesses and replaced: a user's code cannot be trusted to interrupt itself.
+
+    `concurrency` limits the calls of all workers together. If it exceeds `size`, the workers must
+    use `plugins/workers/overlap.py`. A call that may have failed because of others in its worker is
+    then repeated among a few, and at last alone. `on_crowded` is told if that cures a timeout.
     """
 
     def __init__(
-        self, command: Sequence[str], *, size: int, timeout_s: float, start_timeout_s: float = 300.0
+        self,
+        command: Sequence[str],
+        *,
+        size: int,
+        timeout_s: float,
+        start_timeout_s: float = 300.0,
+        concurrency: int = 0,
+        on_crowded: Callable[[], None] = lambda: None,
     ) -> None:
-        self._command = tuple(command)
+        self._command, self._size, self._on_crowded = tuple(command), size, on_crowded
         self._timeout_s, self._start_timeout_s = timeout_s, start_timeout_s
-        self._free = asyncio.Semaphore(size)
+        self._free = asyncio.Semaphore(concurrency or size)
+        self._slots = math.ceil((concurrency or size) / size)
         self._stacks = StackLog()
-        self._idle: list[Worker] = []
-        self._busy: set[Worker] = set()
+        self._calls: dict[Worker, list[_Call]] = {}
+        self._idle: list[Worker] = []  # all of their calls are waiting
+        self._leaving: set[Worker] = set()  # killed after their last call
+        self._spawning, self._closed = 0, False
+        self._line, self._changed = asyncio.Lock(), asyncio.Event()
 
     async def start(self) -> dict[str, Any]:
         """Add an idle worker and return its greeting. Raises WorkerDied, OSError."""
-        worker = await self._spawn()
-        try:
-            greeting = await self._exchange(worker, None, self._start_timeout_s)
-        except WorkerTimeout as e:
-            raise WorkerDied(f"its process did not start within {self._start_timeout_s:g} s") from e
-        if "error" in greeting:
-            await kill([worker])
-            raise WorkerRefused(greeting["error"])
-        self._idle.append(worker)
+        worker, greeting = await self._start()
+        self._offer(worker)
         return greeting
 
     async def ask(self, question: Mapping[str, Any]) -> Any:
         """Raises WorkerTimeout, WorkerDied, OSError."""
+        call, harmless_s, late = _Call(self._slots), HARMLESS_STALL * self._timeout_s, False
         async with self._free:
-            self._idle = [worker for worker in self._idle if not worker.ended]
-            if not self._idle:
-                await self.start()
-            worker = self._idle.pop()
-            answer = await self._exchange(worker, question, self._timeout_s)
-            self._idle.append(worker)
-            return answer
+            while True:
+                try:
+                    answer = await self._exchange(call, question)
+                except (WorkerTimeout, WorkerDied) as e:
+                    late = isinstance(e, WorkerTimeout)
+                    unhindered = isinstance(e, CallCancelled) and e.stalled_s < harmless_s
+                    if not call.shared or (unhindered and call.most <= FEW_CALLS):
+                        raise
+                else:
+                    # A stall can trip a timeout in the user's code.
+                    raised = call.shared and "error" in answer
+                    if not raised or answer.get("stalled_s", 0) < harmless_s:
+                        if late:
+                            self._on_crowded()
+                        return answer
+                call = _Call(FEW_CALLS if call.most > FEW_CALLS else 1)
 
     async def close(self) -> None:
         """End all workers."""
-        workers, self._idle = [*self._idle, *self._busy], []
-        await asyncio.gather(*(worker.stop() for worker in workers))
+        self._closed, self._idle = True, []
+        self._changed.set()
+        await asyncio.gather(*(worker.stop() for worker in self._calls))
+
+    async def _exchange(self, call: _Call, question: Any) -> Any:
+        """Ask a worker. It leaves if the call gets no answer, or the caller stops waiting."""
+        worker, offered = await self._take(call), False
+        calls = self._calls[worker]
+        if calls:
+            call.shared = calls[0].shared = True  # the others are marked already
+        calls.append(call)
+
+        def offer() -> None:
+            nonlocal offered
+            if not offered:
+                offered = True
+                self._offer(worker)
+
+        try:
+            if call.most == 1:
+                return await worker.ask(question, self._timeout_s)
+            return await worker.ask_overlapping(question, self._timeout_s, offer)
+        except BaseException:
+            self._leaving.add(worker)
+            raise
+        finally:
+            calls.remove(call)
+            offer()
+            self._changed.set()
+            if worker in self._leaving and not calls:
+                await self._remove(worker)
+
+    async def _take(self, call: _Call) -> Worker:
+        """Wait for a worker that has room, first come first served."""
+        async with self._line:
+            while not self._closed:
+                self._changed.clear()
+                for worker in [w for w in self._idle if w.ended and not self._calls[w]]:
+                    await self._remove(worker)
+                if roomy := [w for w in reversed(self._idle) if self._has_room(w, call)]:
+                    self._idle.remove(worker := min(roomy, key=lambda w: len(self._calls[w])))
+                    return worker
+                if len(self._calls) + self._spawning < self._size:
+                    break
+                await self._changed.wait()
+        return (await self._start())[0]
+
+    def _has_room(self, worker: Worker, call: _Call) -> bool:
+        calls = self._calls[worker]
+        fits = all(len(calls) < each.most for each in (call, *calls))
+        return fits and worker.usable and worker not in self._leaving
+
+    def _offer(self, worker: Worker) -> None:
+        self._idle.append(worker)
+        self._changed.set()
+
+    async def _remove(self, worker: Worker) -> None:
+        self._idle = [other for other in self._idle if other is not worker]
+        try:
+            await kill([worker])
+        finally:
+            self._calls.pop(worker, None)
+            self._leaving.discard(worker)
+            self._changed.set()
+
+    async def _start(self) -> tuple[Worker, dict[str, Any]]:
+        if self._closed:
+            raise WorkerDied("its pool is closed")
+        self._spawning += 1
+        try:
+            worker = await self._spawn()
+            self._calls[worker] = []
+        finally:
+            self._spawning -= 1
+            self._changed.set()
+        try:
+            greeting = await worker.ask(None, self._start_timeout_s)
+            if "error" in greeting:
+                raise WorkerRefused(greeting["error"])
+        except BaseException as e:
+            await self._remove(worker)
+            if isinstance(e, WorkerTimeout):
+                limit_s = self._start_timeout_s
+                raise WorkerDied(f"its process did not start within {limit_s:g} s") from e
+            raise
+        return worker, greeting
 
     async def _spawn(self) -> Worker:
         ours, theirs = socket.socketpair()
@@ -85,16 +204,3 @@ class WorkerPool:
                 raise died(await child.wait()) from e
             stack.pop_all()
         return worker
-
-    async def _exchange(self, worker: Worker, question: Any, timeout_s: float) -> Any:
-        """Ask `worker`, and kill it if the caller stops waiting."""
-        self._busy.add(worker)
-        try:
-            return await worker.ask(question, timeout_s)
-        except (WorkerTimeout, WorkerDied):
-            raise
-        except BaseException:
-            await kill([worker])
-            raise
-        finally:
-            self._busy.discard(worker)

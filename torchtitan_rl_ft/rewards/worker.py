@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import json
 import os
 import sys
+from collections.abc import Awaitable
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -16,8 +18,10 @@ from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.awaiting import awaited, event_loop
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.plugins.stacks import log_stack_on_signals, logging_stack_on_exit
-from torchtitan_rl_ft.plugins.workers.child import ParentChannel, failure
+from torchtitan_rl_ft.plugins.workers.child import failure
+from torchtitan_rl_ft.plugins.workers.overlap import OverlappingCalls
 from torchtitan_rl_ft.rewards.conventions import NATIVE, SIGNATURES, RewardCall, detect
+from torchtitan_rl_ft.rewards.judge import Ticket, holding
 from torchtitan_rl_ft.rewards.scores import Score
 
 
@@ -43,10 +47,21 @@ class RewardWorker:
         self.greeting = {"convention": convention.name, "batched": convention.batched}
 
     def answer(self, request: dict[str, Any]) -> dict[str, Any]:
+        return awaited(self.start(request))
+
+    def start(self, request: dict[str, Any]) -> Any:
+        """The answer, or an awaitable of it. A plain function runs outside the event loop."""
         request["prompt"] = Prompt.from_json(request["prompt"])
         request["responses"] = [Response(**response) for response in request["responses"]]
         call = RewardCall(**request, args=self._args, options=self._options)
-        result = awaited(self.convention.call(self._function, call))
+        result = self.convention.call(self._function, call)
+
+        async def later() -> dict[str, Any]:
+            return self._scores(await result)
+
+        return later() if inspect.isawaitable(result) else self._scores(result)
+
+    def _scores(self, result: Any) -> dict[str, Any]:
         results = result if self.convention.batched else [result]
         return {"scores": [asdict(Score.of(each)) for each in results]}
 
@@ -63,7 +78,7 @@ class FilterWorker:
             raise ConfigError(f"rl.filter = {spec!r} cannot be called")
         self.greeting: dict[str, Any] = {}
 
-    def answer(self, request: dict[str, Any]) -> dict[str, Any]:
+    def start(self, request: dict[str, Any]) -> Any:
         reason = self._filter(Prompt.from_json(request["prompt"]), request["rewards"])
         return {"reason": None if reason is None else str(reason)}
 
@@ -75,24 +90,43 @@ def _context(seed: int, model_path: str) -> PluginContext:
     return PluginContext(seed, load_tokenizer(Path(model_path)), Path(model_path))
 
 
-def _answer(worker: RewardWorker | FilterWorker, request: dict[str, Any]) -> dict[str, Any]:
+def _answer(
+    worker: RewardWorker | FilterWorker, calls: OverlappingCalls, request: dict[str, Any]
+) -> dict[str, Any]:
+    if "cancel" in request:
+        return calls.cancel(request["cancel"])
+    call_id, ticket = request.pop("id", None), request.pop("ticket", None)
+    ticket = ticket and Ticket(**ticket)
     try:
-        return worker.answer(request)
+        with holding(ticket):
+            answer = worker.start(request)
     except Exception as e:  # the user's code
+        return failure(e)
+    if not inspect.isawaitable(answer):
+        return answer
+    call = _finish(answer, ticket)
+    return awaited(call) if call_id is None else calls.start(call_id, call)
+
+
+async def _finish(answer: Awaitable[dict[str, Any]], ticket: Ticket | None) -> dict[str, Any]:
+    try:
+        with holding(ticket):
+            return await answer
+    except (Exception, SystemExit, asyncio.CancelledError) as e:  # the user's code
         return failure(e)
 
 
 def serve(key: str, args: dict[str, Any], **plugin: Any) -> None:
     # The function and its subprocesses must neither read requests nor print into the answers.
-    channel = ParentChannel(os.dup(0), os.dup(1))
+    calls = OverlappingCalls(os.dup(0), os.dup(1))
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)
     try:
         worker = FilterWorker(**plugin) if key == "rl.filter" else RewardWorker(**plugin, args=args)
     except ConfigError as e:
-        channel.send({"error": str(e)})
+        calls.channel.send({"error": str(e)})
         return
-    channel.serve(worker.greeting, lambda request: _answer(worker, request))
+    calls.channel.serve(worker.greeting, lambda request: _answer(worker, calls, request))
     if isinstance(worker, RewardWorker):
         worker.close()
 

@@ -13,6 +13,7 @@ from typing import Any
 
 from torchtitan_rl_ft.concurrency.tasks import in_background
 from torchtitan_rl_ft.liveness.stall_limit import stall_limit
+from torchtitan_rl_ft.plugins.time_limit import call_limit
 from torchtitan_rl_ft.plugins.workers.child import MAX_ANSWER_BYTES
 
 LAST_LOOK_S = 0.05
@@ -25,7 +26,8 @@ class WorkerTimeout(Exception):
 
 class Channel:
     """Several calls may wait at once, each with its own time limit. Answers belong to requests in
-    their order, also to those whose callers have given up."""
+    their order, also to those whose callers have given up. A request with an id may also get a
+    second answer, in any order (overlap.py)."""
 
     def __init__(
         self,
@@ -35,6 +37,7 @@ class Channel:
     ) -> None:
         self._reader, self._writer, self._warn = reader, writer, warn
         self._waiting: deque[asyncio.Future[Any]] = deque()
+        self._pending: dict[int, asyncio.Future[Any]] = {}
         self._delivery: asyncio.Task[None] | None = None
 
     @classmethod
@@ -50,13 +53,27 @@ class Channel:
         """
         if request is not None:
             self._writer.write(json.dumps(request, default=array.tolist).encode() + b"\n")
-        answer, unsent = self._expect(), self._writer.transport.get_write_buffer_size
+        return await self._wait(self._expect(), timeout_s)
+
+    def expect_result(self, call_id: int) -> None:
+        """Call this before sending a request with that id, and `forget` afterwards."""
+        self._pending[call_id] = asyncio.get_running_loop().create_future()
+
+    async def result(self, call_id: int, timeout_s: float) -> Any:
+        """The second answer to a request. Raises as `ask` does."""
+        return await self._wait(self._pending[call_id], timeout_s)
+
+    def forget(self, call_id: int) -> None:
+        self._pending.pop(call_id).cancel()
+
+    async def _wait(self, answer: asyncio.Future[Any], timeout_s: float) -> Any:
+        unsent = self._writer.transport.get_write_buffer_size
         try:
             with contextlib.suppress(TimeoutError):
                 if unsent():
                     async with stall_limit(timeout_s, unsent):
                         await self._writer.drain()
-                async with stall_limit(timeout_s, lambda: None):
+                async with call_limit(timeout_s):
                     await asyncio.wait([answer])
             if not answer.done():
                 await asyncio.wait([answer], timeout=LAST_LOOK_S)
@@ -84,21 +101,26 @@ class Channel:
             self._writer.get_extra_info("socket").shutdown(how)
 
     def _expect(self) -> asyncio.Future[Any]:
-        if not self._waiting:
+        if self._delivery is None or self._delivery.done():
             self._delivery = in_background(self._deliver())
         self._waiting.append(asyncio.get_running_loop().create_future())
         return self._waiting[-1]
 
     async def _deliver(self) -> None:
         try:
-            while self._waiting:
+            while self._waiting or self._pending:
                 answer = json.loads(await self._reader.readuntil())
                 if self._warn is not None:
                     for text in answer.pop("warnings", ()):
                         self._warn(text)
-                if not (caller := self._waiting.popleft()).done():
+                if isinstance(answer, dict) and "finished" in answer:
+                    caller = self._pending.get(answer.pop("finished"))
+                else:
+                    caller = self._waiting.popleft()
+                if caller is not None and not caller.done():
                     caller.set_result(answer)
         except Exception as e:  # raised in the callers
-            while self._waiting:
-                if not (caller := self._waiting.popleft()).done():
+            for caller in (*self._waiting, *self._pending.values()):
+                if not caller.done():
                     caller.set_exception(e)
+            self._waiting.clear()

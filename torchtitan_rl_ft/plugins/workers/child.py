@@ -61,11 +61,13 @@ class ParentChannel:
         line, self._unread = self._unread[:end], self._unread[end + 1 :]
         return json.loads(line)
 
-    def send(self, answer: Json) -> None:
+    def send(self, answer: Json, **header: Any) -> None:
         """Write one answer. A lone surrogate, which no tokenizer accepts, becomes "?"."""
-        line = memoryview(json.dumps(answer, ensure_ascii=False).encode(errors="replace") + b"\n")
+        text = json.dumps(answer | header, ensure_ascii=False)
+        line = memoryview(text.encode(errors="replace") + b"\n")
         if len(line) > MAX_ANSWER_BYTES:
-            self.send({"error": f"its result or snapshot exceeds {MAX_ANSWER_BYTES >> 20} MiB"})
+            error = f"its result or snapshot exceeds {MAX_ANSWER_BYTES >> 20} MiB"
+            self.send({"error": error}, **header)
             return
         while line:
             line = line[os.write(self._answers, line) :]

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Coroutine, Mapping
 from typing import Any
 
 from torchtitan_rl_ft.concurrency.tasks import in_background
@@ -20,6 +21,14 @@ EXIT_GRACE_S = 2.0
 
 class WorkerDied(Exception):
     """The worker ended instead of answering."""
+
+
+class CallCancelled(WorkerTimeout):
+    """A late call was cancelled, and its worker goes on with the others."""
+
+    def __init__(self, message: str, stalled_s: float) -> None:
+        super().__init__(message)
+        self.stalled_s = stalled_s
 
 
 class WorkerRefused(WorkerDied):
@@ -52,7 +61,8 @@ class Worker:
     ) -> None:
         """Raises ProcessLookupError."""
         self._channel, self.id, self._stacks = channel, ProcessId.of(pid), stacks
-        self._unanswered = 0
+        self._unanswered, self._ids = 0, itertools.count()
+        self._stopping: asyncio.Task[None] | None = None
         self._exit = in_background(child.wait() if child else process.wait_gone(self.id))
         self._exit.add_done_callback(lambda _: channel.close())  # a fork may hold it open
 
@@ -60,6 +70,10 @@ class Worker:
     def ready(self) -> bool:
         """Whether every call has returned an answer. One that was cancelled has not."""
         return not self._unanswered
+
+    @property
+    def usable(self) -> bool:
+        return self._stopping is None and not self.ended
 
     @property
     def ended(self) -> bool:
@@ -72,17 +86,50 @@ class Worker:
         try:
             answer = await self._channel.ask(request, timeout_s)
         except WorkerTimeout:
-            children = await asyncio.to_thread(process.descendants, self.id)
-            try:
-                await self._stacks.dump(self.id)
-            finally:
-                await kill([self], children)
+            await self._once(self._kill_late)
             raise
         except (EOFError, OSError) as e:
-            await self.stop()  # its subprocesses must not run beside a recovery
-            raise died(self._exit.result() if self.ended else None) from e
+            raise await self._death() from e
         self._unanswered -= 1
         return answer
+
+    async def ask_overlapping(
+        self, request: Mapping[str, Any], timeout_s: float, on_waiting: Callable[[], None]
+    ) -> Any:
+        """`ask` for a worker that uses overlap.py. After `on_waiting`, it can take another request.
+        Also raises CallCancelled."""
+        self._channel.expect_result(call_id := next(self._ids))
+        try:
+            answer = await self.ask({**request, "id": call_id}, timeout_s)
+            if "pending" not in answer:
+                return answer
+            on_waiting()
+            left_s = max(timeout_s - answer["took_s"], timeout_s / 2)  # others may have run too
+            try:
+                return await self._channel.result(call_id, left_s)
+            except WorkerTimeout as e:
+                answer = await self.ask({"cancel": call_id}, EXIT_GRACE_S)
+                raise CallCancelled(str(e), answer.get("stalled_s", timeout_s)) from e
+            except (EOFError, OSError) as e:
+                raise await self._death() from e
+        finally:
+            self._channel.forget(call_id)
+
+    async def _death(self) -> WorkerDied:
+        await self._once(self.stop)  # its subprocesses must not run beside a recovery
+        return died(self._exit.result() if self.ended else None)
+
+    async def _kill_late(self) -> None:
+        children = await asyncio.to_thread(process.descendants, self.id)
+        try:
+            await self._stacks.dump(self.id)
+        finally:
+            await kill([self], children)
+
+    async def _once(self, end: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Hundreds of calls may see the same failure."""
+        self._stopping = self._stopping or in_background(end())
+        await asyncio.shield(self._stopping)
 
     async def stop(self) -> None:
         """Give the worker EXIT_GRACE_S to exit, then kill what is left of it."""

@@ -1,0 +1,145 @@
+"""Lets a reward function ask a judge: a model that the job serves in a frozen engine group.
+
+Each question is one connection to `questions.py` in the rollout process, so it works from any
+thread and event loop. An environment's interpreter imports this module, so it must work on
+Python 3.10 without libraries.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import socket
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any
+
+Question = str | Sequence[Mapping[str, str]]
+
+BLOCKS_LOOP = "Judge.ask() would block the event loop: in async code, use `await judge.ask_async()`"
+_FULL_BACKLOG_S = 0.01
+
+
+class JudgeError(Exception):
+    """The judge cannot answer this question, for example because it is too long. An outage never
+    raises this."""
+
+
+class Judge:
+    """A chat model that reward functions can ask.
+
+    Args:
+        group: The name of a `[[rollout.groups]]` table with `role = "frozen"`.
+        chat_template_kwargs: Arguments for the judge's chat template, such as
+            `{"enable_thinking": False}`.
+    """
+
+    def __init__(
+        self, group: str, *, chat_template_kwargs: Mapping[str, Any] | None = None
+    ) -> None:
+        self._settings = {"group": group, "chat_template_kwargs": dict(chat_template_kwargs or {})}
+
+    def ask(self, messages: Question, *, max_tokens: int | None = None) -> str:
+        """Return the judge's greedy reply. While the judge is away, this waits.
+
+        Args:
+            messages: The text of one user message, or messages with "role" and "content". The
+                judge continues a final assistant message.
+            max_tokens: The most tokens of the reply. By default 1024, or as many as fit.
+
+        Raises:
+            JudgeError: The question is too long, or the judge cannot read it.
+        """
+        tickets, blocks = _tickets(), _in_event_loop()
+        if blocks and tickets[0].pid == os.getpid():  # this loop may be the one that answers
+            tickets[0].blocked = True
+            raise JudgeError(BLOCKS_LOOP)
+        with socket.socket(socket.AF_UNIX) as line:
+            line.settimeout(None)  # whatever default the user's code has set
+            line.connect(tickets[0].address)
+            line.sendall(self._encode(tickets, messages, max_tokens, blocks))
+            with line.makefile("rb") as reply:
+                return _text(reply.readline())
+
+    async def ask_async(self, messages: Question, *, max_tokens: int | None = None) -> str:
+        """`ask` for an `async` reward."""
+        tickets, loop, reply = _tickets(), asyncio.get_running_loop(), b""
+        with socket.socket(socket.AF_UNIX) as line:
+            line.setblocking(False)
+            while True:
+                with contextlib.suppress(BlockingIOError):
+                    line.connect(tickets[0].address)
+                    break
+                await asyncio.sleep(_FULL_BACKLOG_S)
+            await loop.sock_sendall(line, self._encode(tickets, messages, max_tokens, False))
+            while not reply.endswith(b"\n") and (data := await loop.sock_recv(line, 1 << 16)):
+                reply += data
+        return _text(reply)
+
+    def _encode(
+        self, tickets: list[Ticket], messages: Question, max_tokens: int | None, blocks: bool
+    ) -> bytes:
+        if isinstance(messages, str):
+            messages = [{"role": "user", "content": messages}]
+        question = {**self._settings, "messages": messages, "max_tokens": max_tokens}
+        asked = {"keys": [t.key for t in tickets], "blocks": blocks, "question": question}
+        return json.dumps(asked, ensure_ascii=False).encode(errors="replace") + b"\n"
+
+
+@dataclass(eq=False)
+class Ticket:
+    """Tells one call of a reward where to ask, and tells the rollout process who is asking."""
+
+    address: str
+    pid: int
+    key: str
+    blocked: bool = False
+
+
+_current: ContextVar[Ticket | None] = ContextVar("ticket", default=None)
+_held: dict[Ticket, Callable[[], None]] = {}
+
+
+@contextlib.contextmanager
+def holding(ticket: Ticket | None, on_ask: Callable[[], None] = lambda: None) -> Generator[None]:
+    """Let the user's code in this block ask a judge."""
+    if ticket is None:
+        yield
+        return
+    before, _held[ticket] = _current.get(), on_ask
+    _current.set(ticket)
+    try:
+        yield
+    finally:
+        _current.set(before)
+        del _held[ticket]
+
+
+def _tickets() -> list[Ticket]:
+    """A thread or a lasting task of the user's may work for any call of this process."""
+    held, own = _held.copy(), _current.get()
+    tickets = [own] if own is not None and own in held else list(held)
+    if not tickets:
+        raise JudgeError(
+            "a judge can only be asked while a job calls a function of rl.reward, or get_reward() "
+            "of an environment"
+        )
+    held[tickets[0]]()
+    return tickets
+
+
+def _in_event_loop() -> bool:
+    try:
+        return asyncio.get_running_loop().is_running()
+    except RuntimeError:
+        return False
+
+
+def _text(line: bytes) -> str:
+    reply = json.loads(line) if line else {"error": "the job no longer waits for this call"}
+    if "error" in reply:
+        raise JudgeError(reply["error"])
+    return reply["text"]
