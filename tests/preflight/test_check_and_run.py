@@ -63,17 +63,6 @@ class Scene:
     def other_model(self):
         make_tiny_model("own", seed=9)
 
-    def teacher(self):
-        groups = [{"name": "student"}, {"name": "t", "role": "frozen", "model": "teacher"}]
-        make_tiny_model("teacher", seed=1)
-        Path("job.toml").write_text(re.sub("(?m)^engines =.*", "", Path("job.toml").read_text()))
-        return ["--rl.teacher=t", f"--rollout.groups={json.dumps(groups)}"]
-
-    def foreign_teacher(self):
-        keys, file = self.teacher(), Path("teacher/tokenizer.json")
-        file.write_text(file.read_text().replace('"+"', '"-"'))
-        return keys
-
     def without_model(self):
         shutil.rmtree("run/model")
 
@@ -198,8 +187,6 @@ SORTING = "--rl.data_source=torchtitan_rl_ft.rollout.tasks.sorting:SortDigits"
         ("untouched", [SORTING, "--rl.reward=exact_match"], "the original data", 0),
         ("untouched", ["--lora.rank=2"], "no LoRA adapter", 0),
         ("untouched", ["--model.init_seed=9"], "not the tiny model of this seed", 0),
-        ("teacher", [], "samples that no teacher has scored", 0),
-        ("foreign_teacher", [NEW], "another tokenizer", 2),
         ("other_model", [OWN], "differs in: weights", 0),
         ("recorded_without_model", ["--model.init_seed=9"], "differs in: weights", 0),
         ("untouched", [OWN, "--model.flavor=0.6B"], "directory does not exist", 0),
@@ -310,3 +297,18 @@ def test_rows_depend_only_on_earlier_rows():
     assert len(set(names)) == len(names) and set(INVALID) <= set(names)
     for position, row in enumerate(TABLE):
         assert set(row.after) <= set(names[:position]), row.name
+
+
+def test_both_refuse_a_new_teacher_for_sealed_batches_and_another_tokenizer(check, run):
+    job = re.sub(r"--rollout.engines[ =]1", "", " ".join(FIRST.job[1:])).split()
+    Path("job.toml").write_text(re.sub("(?m)^engines =.*", "", Path("job.toml").read_text()))
+    groups = [{"name": "student"}, {"name": "t", "role": "frozen", "model": "teacher"}]
+    job += ["--rl.teacher=t", f"--rollout.groups={json.dumps(groups)}"]
+    tokenizer = make_tiny_model("teacher", seed=1) / "tokenizer.json"
+    named, _ = check(job=job)
+    assert named == run(job=job) and "samples that no teacher has scored" in named[0]
+    assert run("--recovery.regenerate_batches", job=job, code=0) == []
+
+    tokenizer.write_text(tokenizer.read_text().replace('"+"', '"-"'))
+    named, _ = check(NEW, job=job, code=2)
+    assert named == run(NEW, job=job) and "another tokenizer" in named[0]

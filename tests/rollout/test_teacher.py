@@ -120,6 +120,8 @@ async def test_a_job_without_a_reward_waits_for_its_teacher_and_dumps_the_scores
     for a in (batch.arrays for batch in (*batches, half)):
         assert not a["rewards"].any() and np.array_equal(a["loss_mask"], a["versions"] > 0)
         assert np.array_equal(a[TEACHER_LOGPROBS], -a["tokens"] * a["loss_mask"])
+    for sample in load_dump(source.path(1)).samples():
+        assert sample.teacher_logprobs == [-token for token in sample.output_ids]
     source.check(MODEL)
     with pytest.raises(DumpInvalid, match=r"set rl\.teacher"):
         replace(source, teacher=False).check(MODEL)

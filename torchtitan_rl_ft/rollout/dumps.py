@@ -91,6 +91,7 @@ class DumpedSample:
     response: str
     episode: int = 0  # in its prompt group
     row: int = 0  # in its episode
+    teacher_logprobs: list[float] | None = None
 
 
 @dataclass(frozen=True)
@@ -113,7 +114,7 @@ class RolloutDump:
     def samples(self) -> Iterator[DumpedSample]:
         """The samples in the order of the batch; `index` is the position in it. Each row of an
         episode is a sample."""
-        a = self.batch.arrays
+        a, scores = self.batch.arrays, self.batch.arrays.get(TEACHER_LOGPROBS)
         first_episodes: dict[int, int] = {}
         first_rows: dict[int, int] = {}
         prompts: list[list[int]] = []  # of the episode's rows so far
@@ -141,6 +142,7 @@ class RolloutDump:
                 response=self.responses[i],
                 episode=n,
                 row=row,
+                teacher_logprobs=None if scores is None else scores[answer:end].tolist(),
             )
 
 
