@@ -26,7 +26,8 @@ class Quiz:
         return [{"role": "user", "content": "x" * 999 if self.task == "long" else "Well?"}], []
 
     def step(self, message):
-        assert self.task != "breaks"
+        if self.task == "breaks":
+            raise ConnectionError
         time.sleep(600 * (self.task == "hangs"))
         return [], 1.0, True
 """
@@ -92,14 +93,16 @@ async def test_an_evaluation_counts_failed_episodes_as_wrong(tmp_path, monkeypat
     prompts = [Prompt("q", task, index=i, raw="q") for i, task in enumerate(tasks)]
     monkeypatch.setattr(Questions, "held_out", lambda self, n: prompts, raising=False)
     limits = {"environment__timeout_s": 3, "environment__timeout_reward": 0.5}
-    job = EpisodeJob(tmp_path, "Quiz", rl__eval_prompts=5, **limits)
+    job = EpisodeJob(
+        tmp_path, "Quiz", rl__eval_prompts=5, environment__outage_timeout_s=3, **limits
+    )
     (tmp_path / "game.py").write_text(QUIZ)
     async with job.running(steps=0) as host:
         await host.task
     record = json.loads(host.eval_path.read_text())
     episodes = [answer["episode"] for answer in record["answers"]]
     assert [e["outcome"] for e in episodes] == ["done", "failed", "timeout", "done"]
-    assert "AssertionError" in episodes[1]["error"] and len(episodes[1]["messages"]) == 1
+    assert "ConnectionError" in episodes[1]["error"] and len(episodes[1]["messages"]) == 1
     expected = {"prompts": 4, "failed": 1, "accuracy": 0.5, "reward/mean": 2.5 / 4}
     assert record.items() >= (expected | {"episodes/timeout": 1}).items()
     assert eval_samples(host.eval_path)["answers"][0]["prompt"] == "Well?"

@@ -52,13 +52,13 @@ async def test_an_episode_at_a_limit_is_scored_as_it_stands(tmp_path, key, value
     assert longest <= job.keys["rollout__max_response_tokens"]
 
 
-async def test_a_tool_that_exits_costs_one_episode(tmp_path):
+async def test_a_tool_that_exits_on_a_call_gives_it_the_error_reward(tmp_path):
     job = EpisodeJob(tmp_path, rl__max_prompt_failures=2, rl__advantage_norm="none")
     (tmp_path / "exit-1").touch()
     batch = await job.batch()
-    np.testing.assert_array_equal(batch.arrays["rewards"], [3, np.nan, 9])
-    assert batch.arrays["advantages"].tolist() == [-3, 0, 3]
-    assert not any(rows(batch, "loss_mask")[1])
+    np.testing.assert_array_equal(batch.arrays["rewards"], [3, 0, 9])
+    assert batch.arrays["advantages"].tolist() == [-1, -4, 5]
+    assert any(rows(batch, "loss_mask")[1])
     assert job.runs() == {(1, 2): 1, (1, 1): 2, (2, 1): 2, (3, 1): 2}
     (warning,) = job.warnings
     assert warning.startswith("environment.factory failed on prompt 'q0'")
@@ -68,7 +68,7 @@ async def test_a_tool_that_exits_costs_one_episode(tmp_path):
     ("source", "keys", "rewards"),
     [
         ("add", {}, [7, 1, 7]),
-        ("Game", {}, [3, np.nan, 9]),
+        ("Game", {}, [3, 0, 9]),
         ("Game", {"environment__timeout_reward": -1}, [3, -1, 9]),
     ],
 )
@@ -88,7 +88,7 @@ async def test_a_slow_tool_is_no_silence(tmp_path):
 
 @pytest.mark.parametrize("recovery", ["replay", "abandon"])
 async def test_an_environment_that_always_fails_stops_the_job(tmp_path, recovery):
-    keys = {"rl__max_reward_failures": 2, "rl__max_prompt_failures": 1}
+    keys = {"rl__max_reward_failures": 2, "rl__max_prompt_failures": 1, "rl__groups_per_step": 2}
     job = EpisodeJob(tmp_path, environment__recovery=recovery, **keys)
     for sample in range(3):
         (tmp_path / f"exit-{sample}").touch()

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.environments.asking import Cue
-from torchtitan_rl_ft.environments.pool import EnvironmentPool, InstanceLost
+from torchtitan_rl_ft.environments.pool import EnvironmentPool, Instance, InstanceLost
 from torchtitan_rl_ft.environments.protocol import Message
 from torchtitan_rl_ft.files import read_if_exists, write_atomic
 from torchtitan_rl_ft.storage.pause import clock
@@ -51,13 +51,18 @@ class Control:
     ) -> InstanceLost | None:
         """Play it as a new episode, and return its failure. `calling` encloses the calls."""
         episode, same_task = secrets.token_hex(8), True
+        cues = (Cue(**each) for each in self.cues)
+        expected = next(cues, Cue()).expected
+
+        async def reset(instance: Instance) -> list[Message]:
+            with calling():
+                return (await instance.reset(self.row, self.seed, expected))[0]
+
         try:
             with contextlib.ExitStack() as stack:
-                instance = await pool.acquire(fresh=True)
+                instance, prompt = await pool.start(reset, fresh=True)
                 stack.callback(instance.release)
                 stack.enter_context(calling())
-                cues = (Cue(**each) for each in self.cues)
-                prompt, _ = await instance.reset(self.row, self.seed, next(cues, Cue()).expected)
                 same_task = not pool.mask.difference(self.prompt, prompt)
                 for turn, reply in enumerate(self.replies, 1):
                     step = await instance.step(reply, episode, turn, next(cues, None))

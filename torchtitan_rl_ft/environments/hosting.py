@@ -22,6 +22,7 @@ from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.awaiting import awaited
 from torchtitan_rl_ft.plugins.workers.child import failure
 from torchtitan_rl_ft.rewards.conventions import TRL, detect, uses_environments
+from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rewards.worker import RewardWorker
 
 Answer = dict[str, Any]
@@ -118,7 +119,10 @@ class EnvironmentHost:
         return answer
 
     def get_reward(self) -> Answer:
-        return {"reward": results.number(self._optional("get_reward"))}
+        try:
+            return {"reward": results.number(self._optional("get_reward"))}
+        except ModelError as e:
+            return {"reward": None} | _model_error(e)
 
     def score(self, spec: str, request: dict[str, Any]) -> Answer:
         played = self._environment
@@ -129,7 +133,8 @@ class EnvironmentHost:
             return {"score": self._reward(spec).answer(request)["scores"][0]}
         except (Exception, SystemExit) as e:  # the user's code; the episode must not run again
             failed = failure(e)
-            return {"score": {"error": failed["error"]}, "traceback": failed["traceback"]}
+            score = Score.failed(failed["error"], failed["disconnected"])
+            return {"score": vars(score), "traceback": failed["traceback"]}
 
     def close(self) -> None:
         if self._playing:
@@ -156,7 +161,7 @@ class EnvironmentHost:
         except ModelError as e:
             names.take(names.PLAYING)
             ended = results.of_step(([], None, True))
-            return ended | {"snapshot": None, "calls": [], "error": str(e) or repr(e)}
+            return ended | {"snapshot": None, "calls": []} | _model_error(e)
         ask = None if answer["done"] else self._ask()
         answer |= {"ask": ask, "digest": self._mask.digest(answer["messages"])}
         for each in answer["messages"]:
@@ -184,6 +189,12 @@ class EnvironmentHost:
     def _optional(self, name: str) -> Any:
         method = getattr(self._environment, name, None)
         return awaited(method()) if method else None
+
+
+def _model_error(error: ModelError) -> Answer:
+    """Not under "error", which means that the instance is lost."""
+    text = " ".join((str(error) or repr(error)).split())
+    return {"model_error": text, "traceback": failure(error.__cause__ or error)["traceback"]}
 
 
 def _call_id(*identity: Any) -> str:

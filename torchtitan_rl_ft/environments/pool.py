@@ -7,18 +7,20 @@ import contextlib
 import hashlib
 import logging
 import os
+import re
 import shutil
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from torchtitan_rl_ft.concurrency.tasks import wait_up_to
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments import handover
+from torchtitan_rl_ft.environments.admission import Admission
 from torchtitan_rl_ft.environments.asking import Ask, Cue
 from torchtitan_rl_ft.environments.hosting import Answer, Setup
 from torchtitan_rl_ft.environments.masking import Mask
@@ -38,6 +40,8 @@ if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 START_TIMEOUT_S = 300.0
 """The least time that an import or a constructor gets."""
@@ -63,6 +67,11 @@ class InstanceLost(Exception):
     @property
     def worker_ended(self) -> bool:
         return type(self.__cause__) is WorkerDied
+
+    @property
+    def killed(self) -> bool:
+        """By SIGKILL or in an unknown way, so probably from outside."""
+        return self.worker_ended and str(self).endswith(("SIGKILL)", "ended"))
 
 
 class CallTimeout(InstanceLost):
@@ -96,6 +105,8 @@ class Instance:
         self._file: Path | None = None
         self.first_ask: Ask | None = None
         """An agent's, after `reset`."""
+        self.model_error = ""
+        """The text of a ModelError in `step` or `get_reward`."""
 
     async def reset(
         self, row: dict[str, Any], seed: int, expected: str = ""
@@ -117,6 +128,7 @@ class Instance:
         finally:
             pool._waiting.pop(self, None)
         pool._progress_s = clock()
+        pool.admission.hold(self)
         self.first_ask = Ask(**answer["ask"]) if answer["ask"] else None
         return answer["messages"], answer["tools"]
 
@@ -142,7 +154,7 @@ class Instance:
         for name, failure in answer.pop("calls"):
             pool._count_call(name, failure)
         ask = answer.pop("ask", None)
-        return Step(**answer, ask=Ask(**ask) if ask else None)
+        return Step(**answer, error=self.model_error, ask=Ask(**ask) if ask else None)
 
     async def get_reward(self) -> float | None:
         return (await self._ask("get_reward"))["reward"]
@@ -154,7 +166,7 @@ class Instance:
         pool, limit_s = self._pool, self._pool._reward_timeout_s
         reward = await self.get_reward()
         scores = dict.fromkeys(pool.hosted_rewards, Score())
-        for spec in scores:
+        for spec in () if self.model_error else scores:
             request = {
                 "prompt": prompt.to_json(),
                 "prompt_ids": [],
@@ -194,13 +206,14 @@ class Instance:
             if waiting := [freed for freed in pool._waiting.values() if not freed.is_set()]:
                 waiting[0].set()
             pool._free.release()
+            pool.admission.free(self)
         if self._file:
             with contextlib.suppress(OSError):
                 await asyncio.to_thread(self._file.unlink)
 
     async def _ask(self, method: str, limit_s: float = 0.0, **arguments: Any) -> Answer:
         try:
-            return accepted(
+            answer = accepted(
                 await call(self._worker, method, limit_s or self._timeout_s, **arguments)
             )
         except WorkerTimeout as e:
@@ -208,6 +221,10 @@ class Instance:
         except WorkerDied as e:
             self._failed = True
             raise InstanceLost(f"{method}: {e}") from e
+        if "model_error" in answer:
+            self.model_error = answer.pop("model_error")
+            self._pool._show_first(self.model_error, answer.pop("traceback"))
+        return answer
 
 
 class EnvironmentPool:
@@ -250,7 +267,10 @@ class EnvironmentPool:
         self._progress_s = 0.0
         self._failures: Counter[str] = Counter()
         self._succeeded: set[str] = set()
-        self._warned_of_close = self._closed = False
+        self._warned_of_close = self._warned_of_model = self._closed = False
+        self.admission = Admission(
+            lambda e: isinstance(e, InstanceLost) and not e.worker_ended, warn
+        )
         # Under a supervisor, a step outlives this process and is handed over to the next.
         hands_over = self.recovery == "resume" and is_supervised()
         self._job = ProcessId.of(os.getppid()) if hands_over else None
@@ -292,6 +312,22 @@ class EnvironmentPool:
             if isinstance(e, WorkerDied | WorkerTimeout | OSError):
                 raise InstanceLost(f"cannot start a worker: {e}") from e
             raise
+
+    async def start(
+        self, reset: Callable[[Instance], Awaitable[T]], *, fresh: bool = False
+    ) -> tuple[Instance, T]:
+        """Acquire an instance and `reset` it. A failure is waited out while other episodes hold
+        instances. Raises InstanceLost."""
+
+        async def attempt(fresh: bool) -> tuple[Instance, T]:
+            instance = await self.acquire(fresh=fresh)
+            try:
+                return instance, await reset(instance)
+            except BaseException:
+                instance.release()
+                raise
+
+        return await self.admission.enter(attempt, fresh=fresh)
 
     async def close(self) -> None:
         self._closed = True
@@ -370,6 +406,24 @@ class EnvironmentPool:
             self._warn(f"the tool {tool} {error}. The model gets such errors as the result")
         elif count == NEVER_SUCCEEDS_CALLS and tool not in self._succeeded:
             self._warn(f"the tool {tool} has failed in all of its {count} calls. The last {error}")
+
+    def _show_first(self, error: str, traceback: str) -> None:
+        """It may be a bug in the agent. The console shows only a warning's first line."""
+        if self._warned_of_model:
+            return
+        self._warned_of_model = True
+        found = re.findall(r'File "(.+)", line (\d+), in (.+)', traceback)
+        frames = [
+            f"{Path(file).name}:{line} in {name}"
+            for file, line, name in reversed(found)
+            if not re.search(r"/(torchtitan_rl_ft/environments|asyncio)/", file)
+        ]
+        stack = " <- ".join([*frames[:3], "...", *frames[-3:]] if len(frames) > 7 else frames)
+        self._warn(
+            f"the first error that counts as the model's failure: {error}"
+            f"{stack and ', at '}{stack}. Check that it is no bug in {self._config.key}; "
+            f"rollout's log has every traceback\n{traceback}"
+        )
 
     def _close_failed(self, error: InstanceLost) -> None:
         report = logger.info if self._warned_of_close else self._warn

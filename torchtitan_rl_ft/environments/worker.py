@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import faulthandler
 import os
 import select
@@ -25,6 +24,7 @@ from torchtitan_rl_ft.environments.protocol import Busy, unsent_warnings
 from torchtitan_rl_ft.environments.results import BadResult
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.plugins.awaiting import awaited, event_loop
+from torchtitan_rl_ft.plugins.connections import disconnected
 from torchtitan_rl_ft.plugins.stacks import logging_stack_on_exit
 from torchtitan_rl_ft.plugins.workers.child import ParentChannel, failure
 from torchtitan_rl_ft.run_folder import ProcessId
@@ -34,8 +34,6 @@ DUMP_AT = 0.9
 
 OVERTIME_S = 10.0
 """A worker that nobody has killed ends this long after a call's timeout."""
-
-_NO_ROUTE = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ENETDOWN)
 
 
 def call(host: EnvironmentHost, request: dict[str, Any]) -> dict[str, Any]:
@@ -50,7 +48,7 @@ def _call(host: EnvironmentHost, request: dict[str, Any]) -> dict[str, Any]:
     try:
         return getattr(host, request["method"])(**request["arguments"]) or {}
     except (ConfigError, BadResult) as e:
-        return {"error": str(e), "disconnected": _disconnected(e)}
+        return {"error": str(e), "disconnected": disconnected(e)}
     except BaseException as e:  # the user's code
         if (
             isinstance(e, Busy)
@@ -58,19 +56,7 @@ def _call(host: EnvironmentHost, request: dict[str, Any]) -> dict[str, Any]:
             and request["method"] == "reset"
         ):
             return {"busy": str(e)}
-        return failure(e) | {"disconnected": _disconnected(e)}
-
-
-def _disconnected(error: BaseException | None) -> bool:
-    """Whether a connection has failed. HTTP clients wrap that error in their own."""
-    seen = set()
-    while error is not None and id(error) not in seen:
-        no_route = isinstance(error, OSError) and error.errno in _NO_ROUTE
-        if no_route or isinstance(error, ConnectionError | TimeoutError | socket.gaierror):
-            return True
-        seen.add(id(error))
-        error = error.__cause__ or error.__context__
-    return False
+        return failure(e)
 
 
 def serve(host: EnvironmentHost, channel: socket.socket) -> None:

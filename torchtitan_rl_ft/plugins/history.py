@@ -60,6 +60,8 @@ class PluginHistory:
         """Functions that have succeeded at least once."""
         self.crash_streaks: Counter[str] = Counter()
         """By function: the prompts quarantined since its last success."""
+        self.unjudged_batches = 0
+        """For how long failures have left many samples unjudged."""
         try:
             if (content := read_if_exists(path)) is not None:
                 self._load(content)
@@ -87,6 +89,7 @@ class PluginHistory:
 
     def forget(self) -> None:
         self.suspects, self.proven, self.crash_streaks = {}, set(), Counter()
+        self.unjudged_batches = 0
         self._path.unlink(missing_ok=True)
 
     def save(self) -> None:
@@ -95,6 +98,7 @@ class PluginHistory:
             "fingerprint": self._fingerprint,
             "proven": sorted(self.proven),
             "crash_streaks": self.crash_streaks,
+            "unjudged_batches": self.unjudged_batches,
             "suspects": {key: asdict(suspect) for key, suspect in self.suspects.items()},
         }
         write_atomic(self._path, json.dumps(stored, indent=1).encode())
@@ -105,3 +109,4 @@ class PluginHistory:
             self.suspects = {key: Suspect(**each) for key, each in stored["suspects"].items()}
             self.proven = set(stored["proven"])
             self.crash_streaks = Counter(stored["crash_streaks"])
+            self.unjudged_batches = int(stored.get("unjudged_batches", 0))

@@ -224,7 +224,8 @@ async def _reward(
         rewards = await open_rewards(resolved, inputs.context, failures.append, given=given)
         stack.push_async_callback(rewards.close)
         try:
-            judged = await Scorer(rewards).score(prompt, [episode], [response])
+            scorer = Scorer(rewards, error_reward=resolved.sections.environment.error_reward)
+            judged = await scorer.score(prompt, [episode], [response])
             for prompt in others:  # their columns may differ
                 await rewards.judge(prompt, [response])
         except RewardFailed as e:

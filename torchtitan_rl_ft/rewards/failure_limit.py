@@ -1,11 +1,12 @@
-"""Stops the job when a reward, the filter or the environment fails on every prompt."""
+"""Stops the job when a reward, the filter or the environment fails on every prompt, or keeps
+leaving many samples unjudged."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -19,9 +20,15 @@ T = TypeVar("T")
 
 POLL_S = 0.05
 
+HIGH_SHARE, LOW_SHARE = 0.25, 0.1
+"""Of unjudged samples. A batch with the first counts, and one below the second clears the count."""
+
+MIN_SAMPLES = 16
+"""Smaller batches are counted together."""
+
 
 class RewardBroken(ConfigError):
-    """The user's code fails on every prompt; a restart would not help."""
+    """The user's code fails too often; a restart would not help."""
 
 
 @dataclass(frozen=True)
@@ -38,6 +45,9 @@ class FailureLimits:
     grace_s: float
     """Failures tend to return first, so calls in progress get this long to succeed."""
 
+    batch: int = 1
+    """Prompts in a batch."""
+
 
 @dataclass
 class _Streak:
@@ -50,7 +60,8 @@ class FailureLimit:
     def __init__(self, history: PluginHistory, limits: FailureLimits) -> None:
         self._history, self._limits = history, limits
         self._streaks: defaultdict[str, _Streak] = defaultdict(_Streak)
-        self._verdict = ""
+        self._verdict = self._last_error = ""
+        self._tally: Counter[str] = Counter()  # of the current batch
         for suspect in history.suspects.values():
             count = history.crash_streaks[suspect.function]
             if suspect.error and count >= self._limit(suspect.function):
@@ -85,6 +96,29 @@ class FailureLimit:
         elif error and not held_out:
             await self._failed(function, prompt, error, slow)
         return result
+
+    def count_unjudged(self, errors: Sequence[str], samples: int) -> None:
+        """Count a training group. `errors` has one for each sample that a failure has left
+        unjudged. Raises RewardBroken, OSError."""
+        tally, history, limits = self._tally, self._history, self._limits
+        tally.update(prompts=1, samples=samples, unjudged=len(errors))
+        self._last_error = next(iter(errors), self._last_error)
+        if tally["prompts"] < limits.batch or tally["samples"] < MIN_SAMPLES:
+            return
+        share, self._tally = tally["unjudged"] / tally["samples"], Counter()
+        count = 0 if share < LOW_SHARE else history.unjudged_batches + (share >= HIGH_SHARE)
+        if count != history.unjudged_batches:
+            history.unjudged_batches = count
+            history.save()
+        # An outage that the limit on failed prompts tolerates can touch one batch more.
+        if (count - 1) * limits.batch > limits.later:
+            self._verdict = self._verdict or (
+                f"failures have left at least {HIGH_SHARE:.0%} of the samples unjudged in {count} "
+                f"batches ({share:.0%} in the last), and training on the rest is biased. The last "
+                f"error: {' '.join(self._last_error.split())}. Fix its cause, or raise "
+                "rl.max_dropped_batches if this is expected"
+            )
+            raise RewardBroken(self._verdict)
 
     def is_initial(self, function: str) -> bool:
         """Whether the limit for a function that has never succeeded applies."""

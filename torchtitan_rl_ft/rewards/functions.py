@@ -16,6 +16,7 @@ from typing import Any, Protocol
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.host import open_files
+from torchtitan_rl_ft.plugins.connections import disconnected
 from torchtitan_rl_ft.plugins.guard import Launch
 from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response, Reward
@@ -48,6 +49,9 @@ class RewardFailed(Exception):
 
     partial = False
     """The reward did score another response of the group."""
+
+    score: Score | None = None
+    """The first one that failed, unless the whole call did."""
 
 
 class RewardFunction(Protocol):
@@ -84,9 +88,9 @@ class InProcessReward:
             scores = await with_judges(functools.partial(run, prompt, responses))
         except TimeoutError as e:
             raise RewardFailed(f"no reward within {self._timeout_s:g} s") from e
-        if errors := [score.error for score in scores if score.error]:
-            failure = RewardFailed(errors[0])
-            failure.partial = len(errors) < len(scores)
+        if errors := [score for score in scores if score.error]:
+            failure = RewardFailed(errors[0].error)
+            failure.partial, failure.score = len(errors) < len(scores), errors[0]
             raise failure
         return scores
 
@@ -147,7 +151,7 @@ class InProcessReward:
 
 def _failed(error: BaseException) -> Score:
     logger.info("the reward failed", exc_info=error)
-    return Score(error=describe_error(error))
+    return Score.failed(describe_error(error), disconnected(error))
 
 
 @dataclass(frozen=True)
@@ -255,5 +259,7 @@ class WorkerReward(PluginWorkers):
         request = {**request, "responses": list(map(vars, responses))}
         answer = await with_judges(lambda t: self.ask({**request, "ticket": t and vars(t)}))
         if "error" in answer:
-            return [Score(error=answer["error"])] * len(responses)
+            return [Score.failed(answer["error"], answer.get("disconnected", False))] * len(
+                responses
+            )
         return [Score(**score) for score in answer["scores"]]

@@ -6,7 +6,7 @@ import math
 from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
 RewardLog = dict[str, list[float]]
 """Metric name -> its values for the responses of one prompt group."""
@@ -23,6 +23,12 @@ class Score:
     """Other numbers that the function reported."""
 
     error: str | None = None
+    cause: Literal["", "service", "response"] = ""
+    """Of the error, if it is known: a service was unavailable, or this response provokes it."""
+
+    @classmethod
+    def failed(cls, error: str, disconnected: bool) -> Score:
+        return cls(error=error, cause="service" if disconnected else "")
 
     @classmethod
     def of(cls, result: Any) -> Score:

@@ -25,6 +25,7 @@ from torchtitan_rl_ft.plugins.protocols import (
     describe_prompt,
 )
 from torchtitan_rl_ft.rewards.conventions import NATIVE, detect
+from torchtitan_rl_ft.rewards.culprits import scores_with_culprits
 from torchtitan_rl_ft.rewards.failure_limit import FailureLimit
 from torchtitan_rl_ft.rewards.functions import (
     InProcessReward,
@@ -54,11 +55,10 @@ Given = Sequence[Mapping[str, Score]]
 class GivenReward:
     """A reward that has already run, because it needs the episode's environment."""
 
-    given: Sequence[Score] = ()
     convention: str = ENVIRONMENT
 
     async def scores(self, prompt: Prompt, responses: Sequence[Response]) -> list[Score]:
-        return list(self.given) or [Score()] * len(responses)
+        return [Score()] * len(responses)
 
     async def close(self) -> None:
         pass
@@ -135,20 +135,27 @@ class WeightedRewards:
         given: Given,
         held_out: bool,
     ) -> list[Score]:
-        if isinstance(function := term.function, GivenReward):
-            function = GivenReward([scores.get(term.spec, Score()) for scores in given])
-        call = functools.partial(function.scores, prompt, responses)
+        async def score(positions: Sequence[int]) -> list[Score]:
+            if isinstance(function := term.function, GivenReward) and given:
+                return [given[i].get(term.spec, Score()) for i in positions]
+            return await function.scores(prompt, [responses[i] for i in positions])
+
+        async def call() -> list[Score]:
+            if any(given):  # only episodes with an environment have an error reward
+                return await scores_with_culprits(score, len(responses))
+            return await score(range(len(responses)))
+
         if self._limit is None:
             return await call()
         return await self._limit.watch(
             _label(term.spec), prompt, call, error_of=_group_error, held_out=held_out
         )
 
-    def report(self, what: str, prompt: Prompt, error: str) -> None:
-        """Log a failure of the user's code, and warn at growing intervals."""
-        self._failures[what] += 1
-        count = self._failures[what]
-        message = f"{what} failed on {describe_prompt(prompt)}: {error}"
+    def report(self, what: str, prompt: Prompt, error: str, result: str = "") -> None:
+        """Log a failure of the user's code, and warn at growing intervals for each `result`."""
+        self._failures[what + result] += 1
+        count = self._failures[what + result]
+        message = f"{what} failed on {describe_prompt(prompt)}: {error}{result}"
         logger.info("%s", message)
         if count <= WARN_FIRST_FAILURES or count.bit_count() == 1:
             self._warn(message + (f" ({count} prompts so far)" if count > 1 else ""))

@@ -45,7 +45,7 @@ from torchtitan_rl_ft.rollout.episode_state import (
 from torchtitan_rl_ft.rollout.observations import observe, reset_difference, step_difference
 from torchtitan_rl_ft.rollout.partials import PartialGroup
 from torchtitan_rl_ft.rollout.serving_client import pause, sample_seed
-from torchtitan_rl_ft.rollout.transcript import Outcome
+from torchtitan_rl_ft.rollout.transcript import LIMITS, Outcome
 from torchtitan_rl_ft.samples import Sample, encode
 
 T = TypeVar("T")
@@ -120,6 +120,8 @@ class EnvironmentEpisode(Episode):
         self._furthest_turn = -1
         self._needs_new_worker = self._excused = False
         self._excused_restarts = 0
+        self._suspect: InstanceLost | None = None  # the last loss, if the model may have caused it
+        self._unreported: list[dict[str, Any]] = []  # recoveries that are no faults if it has
         self._act(None)
 
     @property
@@ -154,8 +156,7 @@ class EnvironmentEpisode(Episode):
         assert self._state.start is not None
         self._needs_new_worker = True
         try:
-            instance = await self._acquire()
-            start = await self._reset(instance, self._cue(0).expected)
+            instance, start = await self._start(self._cue(0).expected)
             return await self._catch_up(instance, self._state.start, start)
         except (InstanceLost, ValueError) as e:
             return f"the replay failed: {e}"
@@ -173,6 +174,7 @@ class EnvironmentEpisode(Episode):
         state, losses = self._state, 0
         await (self._load() if reply is None else self._record(Reply(reply)))
         while state.end is None:
+            acts = self._instance is not None
             try:
                 if state.outcome and not self._environment.rewards:
                     await self._end(state.outcome)
@@ -183,23 +185,27 @@ class EnvironmentEpisode(Episode):
                 elif state.turns and state.turns[-1].observation is None:
                     await self._step(self._instance)
                 else:
+                    self._acquit()
                     return self._prepare_reply()
             except InstanceLost as e:
                 self._release()
-                losses = await self._after_loss(e, losses + 1)
+                losses = await self._after_loss(e, losses + 1, acts)
             except ValueError as e:  # the chat template refuses the environment's messages
                 await self._end("failed", str(e))
         self._release()
+        self._acquit()
         if state.observations and not state.end.error:
             await self._succeeded([PLAY])
         if self._outages:
             self._outages.advanced()
         self._conclude(state.end)
 
-    async def _after_loss(self, error: InstanceLost, losses: int) -> int:
+    async def _after_loss(self, error: InstanceLost, losses: int, acted: bool) -> int:
         """Wait for the next try, or end the episode. Returns how many of the turn's losses count.
 
         Controls run before and after the last try, so an outage cannot end unnoticed between them.
+        `acted`: the call was the step of the newest reply, or the reward. If that fails again, and
+        not for a lost connection, the model has caused it.
         """
         self._loss, self._needs_new_worker = str(error), not error.worker_ended
         outages, tries = self._outages, max(2, self._config.rl.max_prompt_failures)
@@ -210,11 +216,46 @@ class EnvironmentEpisode(Episode):
             self._excused = await outages.excuses(error, self._to_control(error))
         if self._excused:
             losses = tries - 2
-        if outages is None or outages.guilty or losses >= tries:
+        gives_up = outages is None or outages.guilty or losses >= tries
+        repeated = self._suspect is not None
+        self._suspect = error if outages and acted and not error.disconnected else None
+        only_try = abandons and not (self._excused or error.killed)
+        if self._suspect and (only_try or (gives_up and repeated)):
+            await self._blame(error)
+        elif gives_up:
             await self._end("failed", str(error))
         elif losses > 1 and not self._excused:
             await pause(losses)
         return losses
+
+    async def _blame(self, error: InstanceLost) -> None:
+        self._unreported.clear()
+        await self._end("error", str(error))
+
+    def _acquit(self) -> None:
+        self._suspect = None
+        while self._unreported:
+            self._on_recovery(**self._unreported.pop(0))
+
+    async def _fails_again(self, suspect: InstanceLost) -> bool:
+        """Whether the same replies lead to the same kind of error, whatever they get as
+        observations, while the controls pass. A restart would replace them with luckier ones."""
+        state, number = self._state, 0
+        assert self._outages is not None
+        instance, _ = await self._start(self._cue(0).expected)
+        last = len(state.observations) + 1
+        try:
+            for number in range(1, last + 1):
+                if number == last and state.outcome:
+                    self._operations = [PLAY]
+                    await self._call(instance.finish(self._prompt, self.response()))
+                else:
+                    await self._send(instance, number)
+        except InstanceLost as e:
+            self._release()
+            if number == last and str(e).split(":")[:2] == str(suspect).split(":")[:2]:
+                return not (e.killed or await self._outages.excuses(e, self._to_control(e)))
+        return False
 
     async def _after_timeout(self, error: CallTimeout, began_s: float) -> None:
         """A step that hangs ends its episode, unless no such step has succeeded meanwhile and
@@ -280,26 +321,32 @@ class EnvironmentEpisode(Episode):
         abandons = state.turns and pool.recovery == "abandon"
         if abandons and not self._excused:
             return await self._end("abandoned", self._loss)
-        instance = await self._acquire()
-        start = await self._reset(instance, self._cue(0).expected)
+        instance, start = await self._start(self._cue(0).expected)
         if state.start is None:
             return await self._begin(start)
         if abandons:
             difference = "the recovery 'abandon' repeats no call"
         else:
             difference = await self._catch_up(instance, state.start, start)
+        suspect = None if self._excused else self._suspect
+        if difference and suspect and not suspect.killed and await self._fails_again(suspect):
+            return await self._blame(suspect)
         took_s, turns = self.times.unsettled_s, len(state.observations)
         await self._record(EpisodeRecovery(took_s))
         cause = f"{self._loss}, and {difference}" if difference else self._loss
         how = "restart" if difference else pool.recovery
-        self._on_recovery(
-            sample=self.index,
-            recovery=how,
-            turns=turns,
-            took_s=round(took_s, 3),
-            cause=cause,
-            lost_worker=self._loss != ROLE_RESTARTED,
-        )
+        recovery = {
+            "sample": self.index,
+            "recovery": how,
+            "turns": turns,
+            "took_s": round(took_s, 3),
+            "cause": cause,
+            "lost_worker": self._loss != ROLE_RESTARTED,
+        }
+        if suspect and not suspect.killed:
+            self._unreported.append(recovery)
+        else:
+            self._on_recovery(**recovery)
         if difference and not abandons and not self._environment.warned_of_restart:
             self._environment.warned_of_restart = True
             self._environment.warn(f"an episode starts over after a fault, because {difference}")
@@ -309,13 +356,16 @@ class EnvironmentEpisode(Episode):
             await self._end("failed", f"{cause}, after {state.restarts} restarts")
         elif difference:
             self.times.restart()
-            self._release()
-            await self._begin(await self._reset(await self._acquire()))
+            await self._begin((await self._start())[1])
 
-    async def _acquire(self) -> Instance:
+    async def _start(self, expected: str = "") -> tuple[Instance, EpisodeStart]:
+        """Replace the instance with one that has just been reset."""
+        self._release()
         self._operations = [RESET]
-        self._instance = await self._environment.pool.acquire(fresh=self._needs_new_worker)
-        return self._instance
+        self._instance, start = await self._environment.pool.start(
+            lambda instance: self._reset(instance, expected), fresh=self._needs_new_worker
+        )
+        return self._instance, start
 
     def _row(self) -> dict[str, Any]:
         prompt = self._prompt
@@ -365,8 +415,8 @@ class EnvironmentEpisode(Episode):
             return await self._end("error", step.error)
         try:
             observation = observe(self._state, len(self._state.turns), step)
-        except ValueError as e:  # an agent builds its requests from what the model wrote
-            return await self._end("error" if step.ask else "failed", str(e))
+        except ValueError as e:  # the chat template refuses what the reply has led to
+            return await self._end("error" if step.ask or self._outages else "failed", str(e))
         observation.took_s = self.times.unsettled_s
         await self._record(observation, step.snapshot)
         failed = any(message.get("error") for message in observation.news)
@@ -409,7 +459,9 @@ class EnvironmentEpisode(Episode):
         await fairness.turn(sum(row.used for row in self._state.rows))
         self._operations = [PLAY]
         reward, scores = await self._call(instance.finish(self._prompt, self.response()))
-        await self._record(End(outcome, "", self.times.unsettled_s, reward, scores))
+        await self._record(
+            End(outcome, instance.model_error, self.times.unsettled_s, reward, scores)
+        )
 
     async def _end(self, outcome: Outcome, error: str = "") -> None:
         await self._record(End(outcome, error, self.times.unsettled_s))
@@ -428,15 +480,18 @@ class EnvironmentEpisode(Episode):
         (self.prompt_ids, self.sample), *self.later_rows = state.trained_rows()
         self.has_tools = bool(state.start and state.start.tools)
         self.transcript = state.transcript()
-        self.scores = end.scores | {ENVIRONMENT: Score.of(state.reward)}
+        self.collected = state.reward
+        own = state.reward if end.outcome == "done" else state.reward or 0.0
+        self.scores = end.scores | {ENVIRONMENT: Score.of(own)}
+        self.cut_short = end.outcome in LIMITS and end.reward is None and (own or 0.0) <= 0
         if end.outcome == "timeout" and (
             timeout_reward is not None or not self._environment.rewards
         ):
             self.fixed_reward = timeout_reward
-        elif end.outcome == "error":
-            self.fixed_reward = 0.0
-        elif end.outcome in ("timeout", "failed", "abandoned"):
+        elif end.outcome in ("failed", "abandoned"):
             self.fixed_reward = math.nan
+        elif end.error or end.outcome == "error":
+            self.fixed_reward, self.blamed = 0.0, True
         self.over = True
 
     async def _call(self, call: Awaitable[T]) -> T:

@@ -56,6 +56,12 @@ class Episode:
         """The rewards that the environment's worker computed, by spec."""
         self.fixed_reward: float | None = None
         """Replaces all rewards. NaN leaves the episode unjudged."""
+        self.blamed = False
+        """It gets the error reward, which also replaces `fixed_reward`."""
+        self.collected: float | None = None
+        """The sum of the environment's rewards, if it gave any."""
+        self.cut_short = False
+        """It reached a limit with neither a final reward nor a gain from its steps."""
         self.reward: float | None = None
         """Once its group is scored, without the overlong penalty."""
 

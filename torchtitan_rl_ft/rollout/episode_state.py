@@ -229,10 +229,10 @@ class EpisodeState:
 
     @property
     def reward(self) -> float | None:
-        """The sum of the environment's rewards. None if it ended the episode and gave none."""
+        """The sum of the environment's rewards. None if it gave none."""
         assert self.end is not None
         given = [r.reward for r in (*self.observations, self.end) if r.reward is not None]
-        return sum(given) if given or self.end.outcome != "done" else None
+        return sum(given) if given else None
 
     def trained_rows(self) -> list[Row]:
         """The rows that have a reply, or else one without tokens after its prompt."""

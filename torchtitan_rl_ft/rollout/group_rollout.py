@@ -30,6 +30,7 @@ from torchtitan_rl_ft.rollout.advantages import has_signal
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.environment_episode import EnvironmentEpisode
 from torchtitan_rl_ft.rollout.episode import Episode, GroupDropped
+from torchtitan_rl_ft.rollout.error_reward import ranked_last
 from torchtitan_rl_ft.rollout.judging import Scorer
 from torchtitan_rl_ft.rollout.partials import PartialGroup
 from torchtitan_rl_ft.rollout.protocols import Prompt
@@ -157,14 +158,14 @@ class GroupRollout:
 
     async def _score(self, prompt: Prompt, episodes: list[Episode], held_out: bool) -> ScoredGroup:
         transcripts = [e.transcript for e in episodes if e.transcript]
-        if all(math.isnan(e.fixed_reward or 0) for e in episodes):
-            raise GroupDropped(f"{ENVIRONMENT} failed: {transcripts[0].error}")
         responses = []
         async with self._decoding:  # or all groups would get their last turn together
             for episode in episodes:
                 await turn(sum(len(row.sample.output_ids) for row in episode.rows))
                 responses.append(episode.response())
         judged = await self._scorer.score(prompt, episodes, responses, held_out=held_out)
+        if all(math.isnan(e.fixed_reward or 0) for e in episodes):
+            raise GroupDropped(f"{ENVIRONMENT} failed: {transcripts[0].error}")
         for episode, reward in zip(episodes, judged.rewards, strict=True):
             episode.reward = reward
         any_prompt = next((e.prompt_ids for e in episodes if e.prompt_ids), [])
@@ -195,6 +196,10 @@ class GroupRollout:
             self._require_signal(group)
         if rl.overlong_buffer_tokens:
             self._penalize_overlong(group, episodes)
+            if self._context.config.environment.error_reward is None:
+                group.rewards = ranked_last(group.rewards, episodes)
+        if self.environment is not None:
+            group.reward_log["error_reward/fraction"] = [float(e.blamed) for e in episodes]
         return group
 
     def _require_signal(self, group: ScoredGroup) -> None:

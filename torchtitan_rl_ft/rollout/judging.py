@@ -6,7 +6,8 @@ import asyncio
 import contextlib
 import functools
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -25,12 +26,15 @@ from torchtitan_rl_ft.plugins.history import PluginHistory
 from torchtitan_rl_ft.plugins.stacks import summarize
 from torchtitan_rl_ft.rewards.failure_limit import FailureLimit, FailureLimits
 from torchtitan_rl_ft.rewards.filters import InProcessFilter, WorkerFilter
+from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rewards.weighted import Judged, WeightedRewards, open_rewards
 from torchtitan_rl_ft.rollout.environment_episode import ROLE_RESTARTED, JobEnvironment
 from torchtitan_rl_ft.rollout.environment_outages import Outages, OutageTimer
 from torchtitan_rl_ft.rollout.episode import Episode
+from torchtitan_rl_ft.rollout.error_reward import blame, with_error_rewards
 from torchtitan_rl_ft.rollout.plugins import load_filter
 from torchtitan_rl_ft.rollout.protocols import PluginContext, Prompt, Response
+from torchtitan_rl_ft.rollout.transcript import LIMITS
 from torchtitan_rl_ft.run_folder import start_count
 
 if TYPE_CHECKING:
@@ -39,6 +43,8 @@ if TYPE_CHECKING:
 AsyncFilter = Callable[[Prompt, Sequence[float]], Awaitable[str | None]]
 
 logger = logging.getLogger(__name__)
+
+BLAMED = ". The episode gets environment.error_reward"
 
 BLOCKED_SHARE = 0.8
 """Share of recovery.rank_silence_timeout_s after which a blocked process writes its stacks and
@@ -59,6 +65,7 @@ class Scorer:
 
     environment: JobEnvironment | None = None
     limit: FailureLimit | None = None
+    error_reward: float | None = None
 
     async def score(
         self,
@@ -76,6 +83,16 @@ class Scorer:
             judged = await self.rewards.judge(prompt, shown, given, held_out=held_out)
         found = iter(judged.rewards)
         rewards = [next(found) if e.fixed_reward is None else e.fixed_reward for e in episodes]
+        own = {
+            i: {name: scores[place] for name, scores in judged.scores.items()}
+            for place, i in enumerate(scored)
+        }
+        blame([episodes[i] for i in scored], list(own.values()))
+        rewards = with_error_rewards(rewards, episodes, self.error_reward)
+        if self.limit is not None and not held_out:
+            unjudged = (i for i, reward in enumerate(rewards) if math.isnan(reward))
+            errors = (_why_unjudged(episodes[i], own.get(i, {})) for i in unjudged)
+            self.limit.count_unjudged(list(filter(None, errors)), len(episodes))
         return Judged(rewards, judged.scores)
 
     async def watch_environment(
@@ -93,6 +110,9 @@ class Scorer:
 
         def error_of(_: None) -> str | None:
             errors, works = [], False
+            ended = any(e.transcript and e.transcript.outcome == "done" for e in episodes)
+            erred = any(e.transcript and e.transcript.outcome == "error" for e in episodes)
+            reports: dict[str, str] = {}
             for episode in episodes:
                 played = episode.transcript
                 assert played is not None
@@ -103,14 +123,29 @@ class Scorer:
                 elif played.outcome == "abandoned" and (observed or played.error == ROLE_RESTARTED):
                     continue
                 elif played.outcome != "timeout" or section.timeout_reward is None:
-                    errors.append(played.error)
-            if errors:
-                self.rewards.report(section.key, prompt, errors[0])
-            return None if works else next(iter(errors), pool.tools_broken)
+                    reports.setdefault(BLAMED if episode.blamed else "", played.error)
+                    if played.outcome == "error" and ended and (observed or not played.calls):
+                        works = True  # another episode has avoided it, and not by avoiding tools
+                    elif played.outcome not in LIMITS:
+                        errors.append(played.error)
+            for result, error in reports.items():
+                self.rewards.report(section.key, prompt, error, result)
+            if works:  # an episode at a limit may not have come as far as the bug
+                return "" if erred and not ended else None
+            return next(iter(errors), pool.tools_broken)
 
         await self.limit.watch(
             section.key, prompt, play, error_of=error_of, held_out=held_out, slow=True
         )
+
+
+def _why_unjudged(episode: Episode, scores: Mapping[str, Score]) -> str:
+    """Empty if a reward declined to judge it, or if a restart abandoned it."""
+    for name, score in scores.items():
+        if score.error:
+            return f"the reward {name}: {score.error}"
+    error = episode.transcript.error if episode.transcript and not scores else ""
+    return "" if error == ROLE_RESTARTED else error
 
 
 @contextlib.asynccontextmanager
@@ -181,6 +216,7 @@ async def open_scorer(
         later=rl.max_dropped_batches * rl.groups_per_step,
         tries=rl.max_prompt_failures,
         grace_s=rl.reward_timeout_s,
+        batch=rl.groups_per_step,
     )
     async with contextlib.AsyncExitStack() as stack:
         log = stack.enter_context(contextlib.closing(CallLog(resolved.run_folder)))
@@ -196,7 +232,7 @@ async def open_scorer(
         stack.push_async_callback(rewards.close)
         opened = stack.pop_all()
     try:
-        yield Scorer(rewards, ask, environment, limit)
+        yield Scorer(rewards, ask, environment, limit, resolved.sections.environment.error_reward)
     finally:
         try:
             async with asyncio.timeout(resolved.sections.rollout.cleanup_timeout):

@@ -14,6 +14,8 @@ Outcome = Literal["done", "max_turns", "length", "error", "timeout", "failed", "
 """An "error" is the model's failure, and is scored. An episode that has failed or was abandoned is
 unjudged."""
 
+LIMITS = ("max_turns", "length")
+
 
 class Transcript(Struct):
     prompt: list[Message]

@@ -61,9 +61,13 @@ class EnvironmentSection:
     """Seconds for which episodes wait while the environment is unavailable. Then the job ends, and
     keeps their prompts."""
 
+    error_reward: Annotated[float | None, SHAPES_SAMPLES, SHAPES_SCORES] = None
+    """The reward of an episode that the model has made fail, or that reached a limit without a
+    reward. Unset: the lowest reward of its group, and at most 0."""
+
     timeout_reward: Annotated[float | None, SHAPES_SAMPLES, SHAPES_SCORES] = None
-    """The reward of an episode in which a step timed out. Unset: it is scored as it stands, or left
-    unjudged if a reward needs the environment."""
+    """The reward of an episode in which a step timed out. Unset: it is scored as it stands, or gets
+    error_reward if a reward needs the environment."""
 
     recovery: Annotated[Literal["auto", "replay", "resume", "abandon"], MUTABLE] = "auto"
     """What happens to an episode that loses its worker. replay: repeat its actions on a new

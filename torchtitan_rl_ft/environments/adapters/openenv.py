@@ -90,7 +90,7 @@ class OpenEnvSession:
         self._arguments = dict(options)
         self._fields = self._arguments.pop("fields", [])
         self._invalid_reward = self._arguments.pop("invalid_reward", 0.0)
-        self._unfinished_reward = self._arguments.pop("unfinished_reward", 0.0)
+        self._unfinished_reward = self._arguments.pop("unfinished_reward", None)
         self._done = False
         self._socket: Any = None
         self._frames: asyncio.Queue[Any] = asyncio.Queue()

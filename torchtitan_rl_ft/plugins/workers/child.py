@@ -12,6 +12,7 @@ import traceback
 from collections.abc import Callable
 from typing import Any
 
+from torchtitan_rl_ft.plugins.connections import disconnected
 from torchtitan_rl_ft.plugins.loading import describe_error
 
 MAX_ANSWER_BYTES = 64 << 20
@@ -78,4 +79,5 @@ def failure(error: BaseException) -> Json:
     return {
         "error": f"raised {describe_error(error)}"[:MAX_ERROR_CHARS],
         "traceback": "".join(traceback.format_exception(error))[-20 * MAX_ERROR_CHARS :],
+        "disconnected": disconnected(error),
     }

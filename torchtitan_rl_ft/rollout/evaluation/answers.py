@@ -36,6 +36,12 @@ class Answer:
     failed: str = ""
     """Why its generation, episode or reward function failed."""
 
+    blamed: bool = False
+    """It has the error reward, and is wrong."""
+
+    at_floor: bool = False
+    """That reward is the default. An answer may have no group, so it gets the series' lowest."""
+
     truncated: bool = False
     transcript: Transcript | None = None
 
@@ -63,6 +69,8 @@ async def sample_answers(
         for group in groups:
             evaluated = Evaluated(version_number, sampling, group[0].eval_set, group[0].sample)
             await _fill(group, rollout, f"eval-{version_number}-{next(numbers)}", evaluated, probes)
+            for answer in group:
+                answer.at_floor = answer.blamed and config.environment.error_reward is None
             answers.extend(group)
 
     # A greedy request changes what SGLang draws for the seeds in its batch.
@@ -89,6 +97,7 @@ async def _fill(
     finally:
         for episode in partial.episodes:
             answers[episode.index].transcript = episode.transcript
+            answers[episode.index].blamed = episode.blamed
             if probes is not None:
                 probes.add(episode, evaluated.sampling)
         partial.close()

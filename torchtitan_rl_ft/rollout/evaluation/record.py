@@ -37,6 +37,9 @@ def record_of(
             floor = min(floor, answer.reward or 0.0)
     for found in by_set.values():
         found.sort(key=lambda a: (a.number, a.sample))
+        for answer in found:
+            if answer.at_floor:
+                answer.reward = floor
     record = {
         **_figures(sets, by_set, floor),
         "reward/floor": floor,
@@ -69,7 +72,9 @@ def _figures(
         "unjudged": len(unjudged),
         "samples": len(answers),
         "failed_samples": sum(bool(a.failed) for a in answers),
-        "failed_share": _mean_of_means([[bool(a.failed) for a in p] for p in counted]),
+        "failed_share": _mean_of_means(
+            [[bool(a.failed or a.at_floor) for a in p] for p in counted]
+        ),
         "truncated": _mean_of_means([[a.truncated for a in p] for p in prompts]),
     }
     if (k := sets[0].samples) > 1 and all(each.samples == k for each in sets):
@@ -89,13 +94,17 @@ def _marks(sets: Sequence[Sequence[Answer]]) -> list[list[float]]:
     """How right each answer is, by prompt. Empty unless the reward tells that in every set."""
     marks = []
     for answers in sets:
-        key = accuracy_key(a.log for a in answers if not a.failed)
-        if not key and any(a.reward is not None for a in answers):
+        key = accuracy_key(a.log for a in answers if not (a.failed or a.blamed))
+        if not key and any(a.reward is not None and not a.blamed for a in answers):
             return []
-        # No function scores an episode with the timeout reward.
-        for prompt in _by_prompt(a for a in answers if a.failed or not a.log or key in a.log):
-            marks.append([0.0 if a.failed or not a.log else a.log[key][0] for a in prompt])
+        for prompt in _by_prompt(a for a in answers if _has_no_score(a) or key in a.log):
+            marks.append([0.0 if _has_no_score(a) else a.log[key][0] for a in prompt])
     return marks
+
+
+def _has_no_score(answer: Answer) -> bool:
+    """It has failed, or has the error reward or the timeout reward."""
+    return bool(answer.failed or answer.blamed or not answer.log)
 
 
 def _by_prompt(answers: Iterable[Answer]) -> list[list[Answer]]:
