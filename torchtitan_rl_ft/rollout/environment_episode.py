@@ -249,8 +249,8 @@ class EnvironmentEpisode(Episode):
                 if number == last and state.outcome:
                     self._operations = [PLAY]
                     await self._call(instance.finish(self._prompt, self.response()))
-                else:
-                    await self._send(instance, number)
+                elif (await self._send(instance, number)).done and number < len(state.turns):
+                    break
         except InstanceLost as e:
             self._release()
             if number == last and str(e).split(":")[:2] == str(suspect).split(":")[:2]:

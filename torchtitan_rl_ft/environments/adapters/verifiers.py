@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import os
 import random
+import re
 import shutil
 import sys
 from collections.abc import Callable, Iterator
@@ -17,11 +18,13 @@ from torchtitan_rl_ft.environments.adapters.libraries import require
 from torchtitan_rl_ft.environments.endpoint import Endpoint
 from torchtitan_rl_ft.environments.openai_format import MODEL
 from torchtitan_rl_ft.environments.protocol import Environment, warn
+from torchtitan_rl_ft.environments.results import BadResult
 from torchtitan_rl_ft.plugins.loading import describe_error
 
 OPTIONS = "environment.options"
 ENDLESS_TASKS = 10_000
 KEY_VARIABLE = "TORCHTITAN_EPISODE_API_KEY"
+UNAVAILABLE = re.compile(r"^[ |]*[\w.]*(Connect|Timeout|RateLimit)\w*Error\b", re.MULTILINE)
 NO_URL = "unset:"
 """Replaces the hosted default of judges, including those that a task builds as it runs."""
 
@@ -156,12 +159,29 @@ def _task(tasks: dict[str, list[Any]], row: dict[str, Any]) -> Any:
     return split[row["index"] % len(split)]
 
 
+class _Recorded(BadResult):
+    """A killed harness or a slow engine can cause it too. So it loses the instance, and is the
+    model's failure only if it repeats."""
+
+    def __init__(self, text: str) -> None:
+        Exception.__init__(self, text)
+
+
+def _is_outage(error: Any) -> bool:
+    """Of an exception's causes, verifiers keeps only the traceback."""
+    if error.type in ("SandboxError", "InterceptionError", "TunnelError"):
+        return True
+    status = error.status_code or 0
+    return status == 429 or status >= 500 or bool(UNAVAILABLE.search(error.traceback or ""))
+
+
 def _reward(episode: Any, policy: str) -> float | None:
     """verifiers reports a failure as data, with a reward of 0."""
     if not episode.ok:
         errors = [error for part in (*episode.traces, episode) for error in part.errors]
-        raise RuntimeError("; ".join(f"{error.type}: {error.message}" for error in errors))
+        text = "; ".join(f"{error.type}: {error.message}" for error in errors)
+        raise ConnectionError(text) if any(map(_is_outage, errors)) else _Recorded(text)
     trace = next(trace for trace in episode.traces if trace.agent.name == policy)
     if trace.is_timeout:
-        raise RuntimeError(f"verifiers stopped the episode: {trace.stop_condition}")
+        raise _Recorded(f"verifiers stopped the episode: {trace.stop_condition}")
     return trace.reward if any(each is not None for each in trace.rewards.values()) else None
