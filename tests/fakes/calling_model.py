@@ -19,7 +19,7 @@ TEMPLATE = (
 )
 
 
-def make_calling_model(folder):
+def make_calling_model(folder, call_logit=4.5, end_logit=-1.0):
     make_tiny_model(folder, 0)
     save_tokenizer(folder)
     weights = load_file(folder / "model.safetensors")
@@ -31,8 +31,8 @@ def make_calling_model(folder):
     embedding[:, :2] = 0, size
     embedding[ASSISTANT, :2] = size, 0
     first, later = logits = np.full((2, len(embedding)), -24.0)
-    first[list(AMOUNTS)], first[DIGITS] = 4.5, 0
-    later[END], later[DIGITS] = -1.0, 0
+    first[list(AMOUNTS)], first[DIGITS] = call_logit, 0
+    later[END], later[DIGITS] = end_logit, 0
     weights["lm_head.weight"][:, :2] = logits.T / size
     save_file(weights, folder / "model.safetensors", {"format": "pt"})
     return folder
