@@ -38,10 +38,11 @@ def make_calling_model(folder, call_logit=4.5, end_logit=-1.0):
     return folder
 
 
-def save_tokenizer(folder):
+def save_tokenizer(folder, calls=()):
     special = ["<unk>", "<assistant>", "<eos>", "<user>"]
-    calls = (json.dumps({"name": "add", "arguments": {"amount": n}}) for n in AMOUNTS.values())
-    tokens = [*special, *(f"<tool_call>{call}</tool_call>" for call in calls), *"0123456789"]
+    adds = (json.dumps({"name": "add", "arguments": {"amount": n}}) for n in AMOUNTS.values())
+    calls = calls or [f"<tool_call>{call}</tool_call>" for call in adds]
+    tokens = [*special, *calls, *"0123456789"]
     tokenizer = Tokenizer(models.WordLevel({t: i for i, t in enumerate(tokens)}, tokens[UNKNOWN]))
     tokenizer.pre_tokenizer = pre_tokenizers.Split(Regex(r"\d"), behavior="isolated")
     tokenizer.decoder = decoders.Fuse()
