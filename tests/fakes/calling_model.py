@@ -19,9 +19,10 @@ TEMPLATE = (
 )
 
 
-def make_calling_model(folder, call_logit=4.5, end_logit=-1.0):
-    make_tiny_model(folder, 0)
-    save_tokenizer(folder)
+def make_calling_model(folder, call_logit=4.5, end_logit=-1.0, calls=(), spec=None):
+    """`calls` replaces the texts of its two calls."""
+    make_tiny_model(folder, 0, spec)
+    save_tokenizer(folder, calls)
     weights = load_file(folder / "model.safetensors")
     # Two dimensions of the residual stream tell the head whether a reply starts or goes on.
     for name in weights:

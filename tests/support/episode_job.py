@@ -52,7 +52,7 @@ class Episode:
 
 
 class Episodes:
-    def __init__(self, job, keys, **logits):
+    def __init__(self, job, keys, **model):
         """The keys of [environment] go on the command line, and the others into job.toml."""
         folder = job.folder.path.parent
         self.job, self._calls = job, folder / "calls"
@@ -61,7 +61,7 @@ class Episodes:
         job.env["CALLS"] = str(self._calls)
         shutil.copy(FAKES / "logged_tools.py", folder)
         (folder / "rows.jsonl").write_text("".join(f'{{"prompt": "{n}"}}\n' for n in range(100)))
-        self.model = make_calling_model(folder / "model", **logits)
+        self.model = make_calling_model(folder / "model", **model)
         paths = {"job.dump_folder": str(job.folder.path), "model.hf_assets_path": str(self.model)}
         self.keys = _debug_keys() | KEYS | paths | keys
         self._flags = {k: v for k, v in keys.items() if k.startswith("environment.")}
