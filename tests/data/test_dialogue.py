@@ -6,7 +6,7 @@ from dataclasses import replace
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from support.chat_models import CHATML, byte_tokenizer
+from support.chat_models import CHATML, byte_tokenizer, save_tokenizer
 from support.tool_models import TAGS, TOOL_CHATML, call_text, reply_ids, save_tool_model
 from tokenizers import AddedToken, Tokenizer, models, normalizers, pre_tokenizers
 
@@ -51,11 +51,11 @@ def say(role, content, **fields):
 
 
 class Model:
-    def __init__(self, folder, stop_ids=(), data=(), **limits):
+    def __init__(self, folder, stop_ids=(), data=(), stop=(), **limits):
         self.config, self.warnings = Sections(), []
         self.config.data = replace(self.config.data, **dict(data))
         self.config.environment = replace(self.config.environment, **limits)
-        self.codec = Codec.of(folder, stop_ids)
+        self.codec = Codec.of(folder, stop_ids, stop)
         self.chat = ChatFormat(self.config, self.codec, folder, self.warnings.append)
 
     def open(self, messages=None, tools=TOOLS, prompt=PROMPT):
@@ -246,3 +246,112 @@ def test_the_toy_model_plays_without_data(tmp_path):
     assert dialogue.parse(reply) == say("assistant", "12")
     assert dialogue.observe(reply, [say("user", "3>")])[1] == model.codec.encode("\n\n3>")
     assert reply[-1] not in dialogue.observe(reply, [say("user", "<eos>")])[1]
+
+
+def test_an_agents_reply_follows_an_assistant_message(tmp_path):
+    model = Model(save_tool_model(tmp_path), agent="agent.py:play")
+    chat = [say("user", "Hi"), say("assistant", "So")]
+    assert model.text(model.open(chat).prompt_ids).endswith("So<|close|>\n<|open|>assistant\n")
+    assert model.text(model.open(prompt=Prompt("", raw=chat)).prompt_ids).endswith("So")
+
+
+def test_the_jobs_stop_string_stays_and_a_requests_does_not(tmp_path):
+    model = Model(save_tool_model(tmp_path, THINKING), stop=["</sql>"])
+    dialogue, reply = model.open(), model.codec.encode("</sql>;</think>a;</sql>\n")
+    assert dialogue.text(reply) == "<think></sql>;</think>a;</sql>"
+    assert dialogue.parse(reply, stop=[";"]) == say("assistant", "a", reasoning_content="</sql>;")
+    assert dialogue.parse(reply, stop=["</sql>"])["content"] == "a;"
+    assert model.text(dialogue.observe(reply, [say("user", "y")])[1]).startswith("<|close|>\n")
+
+
+def test_tool_choice(tmp_path):
+    model = Model(save_tool_model(tmp_path))
+    dialogue, both = model.open(tools=[*TOOLS, {"name": "g"}]), call_text("f") + call_text("g")
+
+    def errors(text, choice):
+        message = dialogue.parse(reply_ids(model.codec, text), tool_choice=choice)
+        return [call.get("error") for call in message.get("tool_calls", ())]
+
+    assert errors(both, "none") == errors("No.", "auto") == []
+    assert errors(both, "required") == [None, None]
+    assert errors("No.", "required") == ["This reply must call one of the tools f, g."]
+    assert errors(both, {"function": {"name": "g"}}) == ["This reply must call the tool g.", None]
+
+
+def test_xml_calls(tmp_path):
+    template = "{{ '<name>' if tools }}" + TOOL_CHATML.replace(
+        "{{ c.function | tojson }}",
+        "<function={{ c.function.name }}>{% for k, v in c.function.arguments | items %}"
+        "<parameter={{ k }}>{{ v }}</parameter>{% endfor %}</function>",
+    )
+    model = Model(save_tool_model(tmp_path, template))
+    tools = [{"name": "f", "parameters": {"properties": {"a": {"type": "integer"}}}}]
+    dialogue, result = model.open(tools=tools), say("tool", "<name></parameter>")
+    text = "<tool_call>\n<function=f><parameter=a>1</parameter></function>\n</tool_call>"
+    reply = reply_ids(model.codec, text)
+    assert dialogue.parse(reply)["tool_calls"] == [new_call("f", {"a": 1})]
+    chat = [say("user", "Hi"), dialogue.parse(reply), result]
+    row = dialogue.prompt_ids + reply + dialogue.observe(reply, [result])[1]
+    assert model.text(row) == ChatTemplate.of(tmp_path).render(chat, {"tools": tools})
+    assert not model.warnings
+
+
+MISTRAL = (
+    "{% macro id(x) %}{{ x if x | length == 9 else raise_exception('id') }}{% endmacro %}"
+    "{% for m in messages if m.role != 'system' %}{% if m.role == 'user' %}"
+    "{{ raise_exception('order') if not loop.first and loop.previtem.role != 'assistant' }}"
+    "{{ tools | tojson if tools and m == "
+    "messages | selectattr('role', 'eq', 'user') | list | last }}"
+    "[INST]{{ messages[0].content if loop.last and messages[0].role == 'system' }}"
+    "{{ m.content }}[/INST]"
+    "{% elif m.role == 'tool' %}[TOOL_RESULTS]{{ id(m.tool_call_id) }}:{{ m.content }}"
+    "{% elif m.tool_calls %}{% set c = m.tool_calls[0] %}[TOOL_CALLS]WRITTEN<|close|>"
+    "{% else %}{{ m.content or raise_exception('empty') }}<|close|>{% endif %}{% endfor %}"
+)
+LISTED = "[{{ dict(c.function, id=id(c.id)) | tojson }}]"
+NAMED = "{{ c.function.name }}[ARGS]{{ c.function.arguments | tojson }}"
+LIST = '[{"name": "f", "arguments": {}, "id": "abcDEF123"}]'
+
+
+def mistral(folder, written, **limits):
+    tokenizer, template = byte_tokenizer(), MISTRAL.replace("WRITTEN", written)
+    tokenizer.add_special_tokens(
+        ["[TOOL_CALLS]", "[ARGS]", "[CALL_ID]", "[TOOL_RESULTS]", "[INST]"]
+    )
+    save_tokenizer(folder, tokenizer, chat_template=template, eos_token="<|close|>")
+    return Model(folder, **limits)
+
+
+@pytest.mark.parametrize(
+    ("written", "text", "deployable"),
+    [
+        (f" {LISTED}", f" {LIST}", True),
+        (LISTED, LIST, False),
+        (NAMED, "f[ARGS]{}", True),
+        (NAMED.replace("[", "[CALL_ID]{{ id(c.id) }}["), "f[CALL_ID]abcDEF123[ARGS]{}", False),
+    ],
+)
+def test_mistral_calls(tmp_path, written, text, deployable):
+    model = mistral(tmp_path, written)
+    dialogue, reply = model.open(), reply_ids(model.codec, f"[TOOL_CALLS]{text}")
+    own = {"id": "abcDEF123"} if "abcDEF123" in text else {}
+    assert dialogue.parse(reply)["tool_calls"] == [new_call("f", {}) | own]
+    _, ids = dialogue.observe(reply, [say("tool", "R", tool_call_id="any"), say("user", "[INST]")])
+    assert model.text(ids) == f"[TOOL_RESULTS]{own.get('id', 'call00001')}:R[INST][INST][/INST]"
+    assert len(model.controls(ids)) == 2
+    assert ["SGLang" in warning for warning in model.warnings] == [True] * (not deployable)
+
+
+@pytest.mark.parametrize(
+    ("more", "text"),
+    [([], ""), ([say("user", "U")], "[INST]U[/INST]"), ([say("assistant", "")], "<|close|>")],
+)
+def test_mistral_takes_any_history_of_an_agent(tmp_path, more, text):
+    model = mistral(tmp_path, f" {LISTED}", agent="agent.py:play")
+    called = say("assistant", "So.", tool_calls=[new_call("f", "{}") | {"id": "call_1"}])
+    chat = [say("system", "S"), say("user", "Q"), called, say("tool", "R"), *more]
+    assert model.text(model.open(chat).prompt_ids) == (
+        f"{json.dumps(TOOLS)}[INST]SQ[/INST]So.[TOOL_CALLS] "
+        f"{LIST.replace('abcDEF123', 'call00001')}"
+        f"<|close|>[TOOL_RESULTS]call00001:R{text}"
+    )

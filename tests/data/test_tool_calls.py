@@ -15,7 +15,10 @@ CALL = new_call("f", {"a": 1})
         ("tagged", " plain\n", " plain\n", None, 0),
         ("tagged", f"Well.\n{TAGGED}\n{TAGGED}", "Well.", None, 2),
         ("tagged", TAGGED.removesuffix("</tool_call>"), "", None, 1),
-        ("tagged", r'<tool_call>{"name": "f", "arguments": "{\"a\": 1}"}</tool_call>', "", None, 1),
+        ("tagged", TAGGED.replace("\n", ""), "", None, 1),
+        ("mistral", f"Well.[TOOL_CALLS] [{BARE}, {BARE}]", "Well.", None, 2),
+        ("mistral", '[TOOL_CALLS]f[ARGS]{"a": 1}' * 2, "", None, 2),
+        ("loose mistral", f"[TOOL_CALLS][{BARE}]", "", None, 1),
         ("tagged", f"<think>\n{TAGGED}\n</think>\n\n{TAGGED}", "", TAGGED, 1),
         ("tagged", f"<think>{TAGGED}", "", TAGGED, 0),
         ("tagged", f"{TAGGED}</think>No.", "No.", TAGGED, 0),
@@ -40,7 +43,7 @@ def test_a_repeated_tag_gives_a_bounded_number_of_calls():
 
 
 def test_tags_inside_an_argument_are_text():
-    value = f"</think></tool_call>{TAGGED}<think>"
+    value = f"</think><tool_call>{BARE}<think>"
     message = parse_reply(call_text("f", a=value), "tagged", ["f"], 2)
     assert message["tool_calls"] == [new_call("f", {"a": value})]
 
@@ -57,6 +60,9 @@ def test_tags_inside_an_argument_are_text():
         ("[1]", "needs a name"),
         ('{"name": "f", "args": {"a": 1}}', "object of arguments"),
         ('{"name": "g"}', "no tool 'g'. The tools are: f."),
+        (r'{"name": "f", "arguments": "{\"a\": 1}"}', "object of arguments"),
+        ('{"name": "f", "arguments": {"a": "\n"}}', "a line break as \\n"),
+        ('{"name": "f", "arguments": {"a": "</tool_call>"}}', "cannot contain"),
         (BARE + BARE, "Expected </tool_call>"),
     ],
 )
@@ -70,4 +76,53 @@ def test_a_bad_call_gets_an_error_and_spares_the_next(body, error):
 @pytest.mark.parametrize("text", [BARE[:-1], BARE.replace('"f"', '"g"'), "<|python_tag|>print(1)"])
 def test_a_bad_bare_call_gets_an_error(text):
     (call,) = parse_reply(text, "bare", ["f"], 2)["tool_calls"]
+    assert call["error"]
+
+
+def xml_call(value, schema):
+    text = f"<tool_call>\n<function=f>\n<parameter=a>\n{value}\n</parameter></function></tool_call>"
+    definitions = {"Point": {"type": "object"}, "Loop": {"$ref": "#/$defs/Loop"}}
+    schemas = {"f": {"properties": {"a": schema}, "$defs": definitions}}
+    (call,) = parse_reply(text, "xml", ["f"], 2, schemas)["tool_calls"]
+    return call
+
+
+@pytest.mark.parametrize(
+    ("schema", "text", "value"),
+    [
+        ({"type": "string"}, "    if a < b:\n\tpass\n", "    if a < b:\n\tpass\n"),
+        ({"type": "string"}, "12", "12"),
+        ({"type": "string"}, "</think>", "</think>"),
+        (None, "[1]", "[1]"),
+        ({"type": ["null", "integer"]}, "12", 12),
+        ({"anyOf": [{"type": "number"}, {"type": "null"}]}, "1.0", 1.0),
+        ({"type": "integer"}, "null", None),
+        ({"type": "boolean"}, "False", False),
+        ({"$ref": "#/$defs/Point"}, '{"x": [1]}', {"x": [1]}),
+        ({"$ref": "#/$defs/Loop"}, "1", "1"),
+    ],
+)
+def test_an_xml_value_gets_the_type_of_its_schema(schema, text, value):
+    assert repr(xml_call(text, schema)) == repr(new_call("f", {"a": value}))
+
+
+@pytest.mark.parametrize(
+    ("kind", "text", "error"),
+    [
+        ("integer", "1.5", "'a' is not a JSON integer"),
+        ("boolean", "yes", "not a JSON boolean"),
+        ("number", "nan", "not finite"),
+        pytest.param("array", "[" * 9999, "not a JSON array", id="endless"),
+        ("string", "</function>", "<function=NAME>"),
+    ],
+)
+def test_a_bad_xml_value_gets_an_error(kind, text, error):
+    assert error in xml_call(text, {"type": kind})["error"]
+
+
+@pytest.mark.parametrize(
+    "body", ["", " []", " [1]", f"[{BARE}]", "f[ARGS]{", "f[ARGS]1", "f[CALL_ID]a[ARGS]{}"]
+)
+def test_a_bad_mistral_call_is_no_answer(body):
+    (call,) = parse_reply(f"[TOOL_CALLS]{body}", "mistral", ["f"], 2)["tool_calls"]
     assert call["error"]

@@ -17,6 +17,7 @@ from typing import Any
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
+from torchtitan_rl_ft.data.chat_template import ChatTemplate
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.data.messages import Messages, structure
 from torchtitan_rl_ft.data.quoting import Quoter, clip
@@ -61,6 +62,11 @@ class ChatFormat:
             self._recent.appendleft((key, dialogue))
         return dialogue
 
+    def shorten(self, text: str) -> str:
+        """`text` within environment.max_observation_tokens."""
+        limit = self._limits.max_observation_tokens
+        return self._quoter.shorten(clip(text, limit).encode(errors="replace").decode(), limit)
+
     def _open(self, prompt: Prompt, messages: Messages, tools: list[dict[str, Any]]) -> Dialogue:
         own, arguments = self._renderer.inputs(prompt)
         style = self._style(json.dumps([arguments, tools], default=str))
@@ -70,8 +76,18 @@ class ChatFormat:
                 "in <tool_call> tags; a model that was not trained on this needs worked examples "
                 "(docs/environments.md)"
             )
+        if tools and style.template.form == "loose mistral":
+            self._warn_once(
+                "the model's chat template writes [CALL_ID], or no space between [TOOL_CALLS] and "
+                "its list. Such calls run here, but SGLang's mistral parser does not read them; "
+                "see docs/environments.md before you deploy this model with SGLang"
+            )
+        # In OpenAI's API, a reply follows an assistant's message. Only the data can start one.
+        new_turn = self._limits.adapter in ("agent", "verifiers") and any(
+            m["role"] == "assistant" and m not in own[-1:] for m in messages[-1:]
+        )
         if not self._renderer.is_opaque(prompt, own):
-            text = style.prompt(messages, [_normalized(m) for m in own]) if messages else ""
+            text = style.prompt(messages, list(map(_normalized, own)), new_turn) if messages else ""
         elif messages == own and not tools:
             text = prompt.text
         else:
@@ -84,22 +100,22 @@ class ChatFormat:
                 "the prompt is empty; set data.path, or let the environment's reset return one"
             )
         last = messages[-1]
-        start = last["content"] if last["role"] == "assistant" else style.opening
+        start = last["content"] if last["role"] == "assistant" and not new_turn else style.opening
         return Dialogue(ids, start, style, self._codec, self._limits)
 
-    def _new_style(self, key: str) -> _Style:
-        return _Style(self._renderer, self._quoter, *json.loads(key))
+    def _new_style(self, key: str) -> Style:
+        return Style(self._renderer.chat, self._quoter, *json.loads(key))
 
 
-class _Style:
+class Style:
     """What all dialogues with the same template arguments and tools share."""
 
     def __init__(
-        self, renderer: Renderer, quoter: Quoter, arguments: dict[str, Any], tools: list[Any]
+        self, chat: ChatTemplate, quoter: Quoter, arguments: dict[str, Any], tools: list[Any]
     ) -> None:
         self.quoter = quoter
-        self.tools = [_function(tool)["name"] for tool in tools]
-        self.template = ToolTemplate(renderer.chat, arguments, tools)
+        self.tools = {f["name"]: f.get("parameters") for f in map(_function, tools)}
+        self.template = ToolTemplate(chat, arguments, tools)
         self._plain_tags = {
             used: sorted(tag for tag in self.template.tags(used) if not quoter.has_control(tag))
             for used in (False, True)
@@ -107,7 +123,7 @@ class _Style:
         if tools:
             listed = arguments.get("tools") or []
             others = [t for t in listed if t.get("function", t).get("name") not in self.tools]
-            self.template = ToolTemplate(renderer.chat, arguments, [*self.protect(tools), *others])
+            self.template = ToolTemplate(chat, arguments, [*self.protect(tools), *others])
         self.opening = self.template.opening()
         self.closing_ids = quoter.encode(self.template.closing())
 
@@ -125,9 +141,10 @@ class _Style:
             return [self.protect(item, role) for item in value]
         return self.quoter.quote(self.escape(value, role)) if isinstance(value, str) else value
 
-    def prompt(self, messages: Messages, own: Messages) -> str:
+    def prompt(self, messages: Messages, own: Messages, new_turn: bool = False) -> str:
         """The data's `own` text keeps its markup, as in a single turn."""
-        return self.template.prompt([m if m in own else self._added(m, own) for m in messages])
+        messages = [m if m in own else self._added(m, own) for m in messages]
+        return self.template.prompt(messages, new_turn=new_turn)
 
     def _added(self, message: dict[str, Any], own: Messages) -> dict[str, Any]:
         role, protected = message["role"], self.protect(message, message["role"])
@@ -144,7 +161,7 @@ class Dialogue:
     prompt share it."""
 
     def __init__(
-        self, ids: list[int], start: str, style: _Style, codec: Codec, limits: EnvironmentSection
+        self, ids: list[int], start: str, style: Style, codec: Codec, limits: EnvironmentSection
     ) -> None:
         """`start` is the part of the first reply's turn that the prompt holds."""
         self._ids, self._start, self._style = ids, start, style
@@ -178,7 +195,8 @@ class Dialogue:
         style, text = self._style, self.text(reply_ids, first=first, stop=stop)
         if truncated or not style.tools or tool_choice == "none":
             return parse_reply(text, None, style.tools, self._limits.max_calls)
-        message = parse_reply(text, style.template.form, style.tools, self._limits.max_calls)
+        form, tools = style.template.form, style.tools
+        message = parse_reply(text, form, tools, self._limits.max_calls, schemas=tools)
         return require_call(message, tool_choice, style.tools)
 
     def observe(
@@ -191,7 +209,9 @@ class Dialogue:
         for m in seen:
             text = style.escape(clip(m["content"], limit), m["role"])
             m["content"] = style.quoter.shorten(text, limit)
-        text = style.template.after_reply([style.protect(m, m["role"]) for m in seen])
+        reply = self.parse(reply_ids, first=False) if style.template.is_mistral else {}
+        protected = [style.protect(m, m["role"]) for m in seen]
+        text = style.template.after_reply(protected, reply.get("tool_calls", ()))
         ids = style.quoter.encode(text)
         return seen, ids[self._already_sampled(reply_ids, ids) :]
 

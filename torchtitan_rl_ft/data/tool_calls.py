@@ -1,17 +1,23 @@
-"""Finds the thinking and the tool calls in the text of a reply."""
+"""Finds the thinking and the tool calls in the text of a reply.
+
+A call that SGLang's parser would not read gets an error, so that training does not reward it.
+docs/environments.md lists the exceptions.
+"""
 
 from __future__ import annotations
 
 import json
 import math
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any, Literal
 
 from torchtitan_rl_ft.data.records import excerpt
+from torchtitan_rl_ft.data.xml_calls import FUNCTION, read_function
 
-CallForm = Literal["tagged", "bare"]
-"""Qwen writes a call as JSON between tags, Llama as a reply that starts with JSON."""
+CallForm = Literal["tagged", "xml", "bare", "mistral", "loose mistral"]
+"""Qwen writes a call as JSON or XML between tags, Llama as a reply that starts with JSON, and
+Mistral after [TOOL_CALLS]. "loose mistral" adds two spellings that SGLang does not read."""
 
 Call = dict[str, Any]
 
@@ -21,31 +27,42 @@ ToolChoice = str | dict[str, Any]
 CALL, END_CALL, THINK, END_THINK = "<tool_call>", "</tool_call>", "<think>", "</think>"
 
 _THINKING = f"{THINK}|{END_THINK}"
-_NEXT_TAG = {None: re.compile(_THINKING), "tagged": re.compile(f"{_THINKING}|{CALL}")}
-_NEXT_TAG["bare"] = re.compile(rf"{_THINKING}|<\|python_tag\|>")
+_PYTHON_TAG, _CALLS = "<|python_tag|>", "[TOOL_CALLS]"
+_OPENING = {None: THINK, "tagged": CALL, "xml": CALL, "bare": _PYTHON_TAG}
+_NAMED = re.compile(r"([^\[]*)(?:\[CALL_ID\](\w*))?\[ARGS\]")
+_BARE_VALUE = re.compile(r'["\[\d-]|true|false|null|NaN|Infinity')
 _BARE_START = re.compile(r"""[\s;,]*(?=\{\s*["'](name|parameters|type": ?"function)["'])""")
 _CALL_END = re.compile(rf"{END_CALL}|(?={CALL}|{_THINKING})|\Z")
 _SPACE = re.compile(r"\s*")
-_JSON = json.JSONDecoder(strict=False)  # models write code with real line breaks
+_JSON = json.JSONDecoder()
 _MAX_DEPTH = 64
 _SPARE_TAGS = 128  # bounds the work for a reply that repeats a tag until its token limit
 
 
 def parse_reply(
-    text: str, form: CallForm | None, tools: Collection[str], max_calls: int
+    text: str,
+    form: CallForm | None,
+    tools: Collection[str],
+    max_calls: int,
+    schemas: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
     """The assistant's message. Without `form`, calls stay in its content. Reads from left to right,
-    so a call inside thinking and a tag inside an argument are both just text."""
+    so a call inside thinking and a thinking tag inside an argument are both just text. `schemas`
+    has each tool's parameters."""
     content, thoughts, calls, at = "", [], [], 0
+    next_tag = re.compile(f"{_THINKING}|{re.escape(_OPENING.get(form, _CALLS))}")
     for _ in range(max_calls + _SPARE_TAGS):
         if form == "bare" and not content.strip() and (start := _BARE_START.match(text, at)):
-            call, end = _read_call(text, start.end(), tools)
+            expected = at + 1 if calls else start.end() if thoughts else 0
+            call, end = _read_bare(text, start.end(), expected)
             # Other JSON with a name is an answer.
-            if "error" not in call or re.search("parameters|arguments", text[at:end]):
+            if ("error" not in call and call["function"]["name"] in tools) or re.search(
+                "parameters|arguments", text[at:end]
+            ):
                 calls.append(call)
                 at = end
                 continue
-        if not (tag := _NEXT_TAG[form].search(text, at)):
+        if not (tag := next_tag.search(text, at)):
             break
         content += text[at : tag.start()]
         if tag[0] == THINK:
@@ -55,15 +72,22 @@ def parse_reply(
         elif tag[0] == END_THINK:
             content, calls, at = "", [], tag.end()
             thoughts = [text[: tag.start()].removeprefix(THINK)]
-        else:
-            call, at = _read_call(text, tag.end(), tools)
-            if form == "tagged":
-                end, after = _span(_CALL_END, text, at)
-                if text[at:end].strip():
-                    call.setdefault("error", f"Expected {END_CALL} after the JSON object.")
-                at = after
+        elif form == "bare":
+            call, at = _read_bare(text, tag.end(), at + 1 if calls else tag.end())
             calls.append(call)
+        elif form == "tagged":
+            call, at = _read_tagged(text, tag.end())
+            calls.append(call)
+        elif form == "xml":
+            call, at = _read_xml(text, tag.end(), schemas or {})
+            calls.append(call)
+        else:
+            found, at = _read_mistral(text, tag.end(), loose=form != "mistral")
+            calls += found[: max_calls + _SPARE_TAGS]
     content += text[at:]
+    for call in calls:
+        if (name := call["function"]["name"]) not in tools and "error" not in call:
+            call["error"] = f"There is no tool {excerpt(name)}. The tools are: {', '.join(tools)}."
     for call in calls[max_calls:]:
         call["error"] = f"Too many tool calls in one reply: the limit is {max_calls}."
     message: dict[str, Any] = {"role": "assistant", "content": content.strip() if at else content}
@@ -95,27 +119,104 @@ def tagged(call: Call) -> str:
     return f"{CALL}\n{json.dumps(call['function'], ensure_ascii=False)}\n{END_CALL}"
 
 
-def _read_call(text: str, start: int, tools: Collection[str]) -> tuple[Call, int]:
-    """The call whose JSON begins at `start`, and where that JSON ends."""
+def _read_tagged(text: str, start: int) -> tuple[Call, int]:
+    """Like the other readers: the call that begins at `start`, and where it ends."""
+    call, at = _read_json(text, start)
+    end, after = _span(_CALL_END, text, at)
+    if text[at:end].strip() or end == after < len(text):
+        call.setdefault("error", f"Expected {END_CALL} after the JSON object.")
+    if END_CALL in text[start:at]:
+        call.setdefault("error", f"An argument cannot contain {END_CALL}.")
+    return call, after
+
+
+def _read_xml(text: str, start: int, schemas: Mapping[str, Any]) -> tuple[Call, int]:
+    body, closing, _ = text[start:].partition(END_CALL)
     try:
-        value, end = _JSON.raw_decode(text, _span(_SPACE, text, start)[1])
-        fields = value if isinstance(value, dict) else {}
-        name = fields.get("name")
-        others = fields.keys() - {"name", "type", "id"}
-        arguments = fields.get("arguments", fields.get("parameters", None if others else {}))
-        if isinstance(arguments, str):
-            arguments = _JSON.decode(arguments)
-        _check_storable([name, arguments], _MAX_DEPTH)
-    except (ValueError, RecursionError) as e:
-        error = f"The tool call is not valid JSON: {getattr(e, 'msg', e)}."
-        return new_call("", {}) | {"error": error}, _span(_CALL_END, text, start)[0]
-    if not isinstance(name, str) or not isinstance(arguments, dict):
-        error = "A tool call needs a name and an object of arguments."
-        return new_call(name if isinstance(name, str) else "", {}) | {"error": error}, end
-    call = new_call(name, arguments)
-    if name not in tools:
-        call["error"] = f"There is no tool {excerpt(name)}. The tools are: {', '.join(tools)}."
+        call = _checked(*read_function(body, schemas))
+    except ValueError as e:
+        call = _malformed(str(e))
+    if not closing and (END_CALL in text or FUNCTION in text[:start]):
+        call.setdefault("error", f"Expected {END_CALL} after </function>.")
+    return call, start + len(body) + len(closing)
+
+
+def _read_bare(text: str, start: int, expected: int) -> tuple[Call, int]:
+    """SGLang looks at `expected`: the start of the reply, the end of the first tag, or one
+    character after a call. Except at the start, it then searches for the usual spelling."""
+    start = _span(_SPACE, text, start)[1]
+    call, end = _read_json(text, start)
+    # While it searches, it prefers Python's syntax, in which these escapes mean something else.
+    usual = text.startswith('{"name":', start) and not re.search(r"\\(/|u[dD])", text[start:end])
+    found = start == expected or (0 < expected < start and usual)
+    if not found or text.find(_PYTHON_TAG) > start or _BARE_VALUE.match(text, end + 1):
+        call.setdefault("error", 'Reply with only the JSON of the calls, separated by ";".')
     return call, end
+
+
+def _read_mistral(text: str, start: int, *, loose: bool) -> tuple[list[Call], int]:
+    """A list of calls, or one name with its arguments. SGLang reads only the first list, no name
+    beside a list, and nothing after a malformed call."""
+    named, first_list = _NAMED.match(text, start), text.find(f"{_CALLS} [")
+    try:
+        if named and named[1].strip() and first_list < 0 and (loose or named[2] is None):
+            arguments, end = _decode(text, named.end())
+            values = [{"name": named[1].strip(), "arguments": arguments, "id": named[2]}]
+            end = end if isinstance(arguments, dict) else len(text)
+        elif first_list == start - len(_CALLS) or (loose and text.startswith("[", start)):
+            values, end = _decode(text, start)
+        else:
+            values, end = [], start
+    except ValueError as e:
+        return [_malformed(str(e))], len(text)
+    if not values or not all(isinstance(value, dict) for value in values):
+        forms = '[{"name": ..., "arguments": {...}}] after a space, or NAME[ARGS]{...}'
+        return [_malformed(f"After {_CALLS}, write either one list {forms}.")], len(text)
+    ids = ({"id": value["id"]} if is_mistral_id(value.get("id")) else {} for value in values)
+    return [_call_of(value) | own for value, own in zip(values, ids, strict=True)], end
+
+
+def is_mistral_id(value: object) -> bool:
+    return isinstance(value, str) and bool(re.fullmatch("[a-zA-Z0-9]{9}", value))
+
+
+def _read_json(text: str, start: int) -> tuple[Call, int]:
+    try:
+        value, end = _decode(text, start)
+    except ValueError as e:
+        return _malformed(str(e)), _span(_CALL_END, text, start)[0]
+    return _call_of(value if isinstance(value, dict) else {}), end
+
+
+def _decode(text: str, start: int) -> tuple[Any, int]:
+    """Raises ValueError."""
+    try:
+        return _JSON.raw_decode(text, _span(_SPACE, text, start)[1])
+    except (ValueError, RecursionError) as e:
+        cause = str(getattr(e, "msg", e))
+        cause = "write a line break as \\n, and a tab as \\t" if "control char" in cause else cause
+        raise ValueError(f"The tool call is not valid JSON: {cause}.") from None
+
+
+def _call_of(fields: dict[str, Any]) -> Call:
+    others = fields.keys() - {"name", "type", "id"}
+    parameters = fields.get("parameters", None if others else {})
+    return _checked(fields.get("name"), parameters or fields.get("arguments", parameters))
+
+
+def _checked(name: Any, arguments: Any) -> Call:
+    try:
+        _check_storable([name, arguments], _MAX_DEPTH)
+    except ValueError as e:
+        return _malformed(f"The tool call is not valid JSON: {e}.")
+    if isinstance(name, str) and isinstance(arguments, dict):
+        return new_call(name, arguments)
+    error = "A tool call needs a name and an object of arguments."
+    return _malformed(error, name if isinstance(name, str) else "")
+
+
+def _malformed(error: str, name: str = "") -> Call:
+    return new_call(name, {}) | {"error": error}
 
 
 def _span(pattern: re.Pattern[str], text: str, start: int) -> tuple[int, int]:

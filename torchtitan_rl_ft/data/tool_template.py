@@ -2,15 +2,27 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import re
 import secrets
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 from torchtitan_rl_ft.data.chat_template import ChatTemplate
 from torchtitan_rl_ft.data.messages import Messages
 from torchtitan_rl_ft.data.rendering import SYSTEM_ROLES
-from torchtitan_rl_ft.data.tool_calls import CALL, END_CALL, CallForm, new_call, parse_reply, tagged
+from torchtitan_rl_ft.data.tool_calls import (
+    CALL,
+    END_CALL,
+    Call,
+    CallForm,
+    is_mistral_id,
+    new_call,
+    parse_reply,
+    tagged,
+)
 
 TOOL_ROLES = ("tool", "ipython")
 ROLES = (*SYSTEM_ROLES, "user", "assistant", *TOOL_ROLES)
@@ -37,20 +49,36 @@ class ToolTemplate:
     Attributes:
         form: How the model writes a call.
         defect: Why tools and calls are written as text. Empty if the template writes them.
+        is_mistral: The template needs call ids, and refuses many orders of messages.
     """
 
     def __init__(
         self, chat: ChatTemplate, arguments: dict[str, Any], tools: list[dict[str, Any]]
     ) -> None:
         self._chat, self._arguments, self._tools = chat, arguments, tools
+        self.is_mistral = False
         self.form, self.defect = self._probe()
+        self.is_mistral = self.form.endswith("mistral")
         if tools:
             self._arguments = arguments | {"tools": None if self.defect else tools}
         self._has_system = _SYSTEM in self._try([{"role": "system", "content": _SYSTEM}, _ASKED])
         self._later_roles = {role for role in ROLES if self._shows(role)}
 
-    def prompt(self, messages: Messages) -> str:
-        """Raises ValueError."""
+    def prompt(self, messages: Messages, *, new_turn: bool = False) -> str:
+        """The reply continues a last assistant's message unless `new_turn`. Raises ValueError."""
+        arguments = self._arguments | (_NEW_TURN if new_turn else {})
+        if not self.is_mistral:
+            return self._prompt(messages, arguments)
+        messages = _with_ids(messages)
+        roles = [m["role"] for m in messages]
+        if roles[-1] == "user" or (roles[-1] == "assistant" and not new_turn):
+            with suppress(ValueError):
+                return self._prompt(messages, arguments)
+        # Some of these templates would also drop the system message.
+        asked = max(1, roles.index("assistant")) if "assistant" in roles else len(roles)
+        return self._prompt(messages[:asked], arguments) + self._one_by_one(messages[asked:])
+
+    def _prompt(self, messages: Messages, arguments: dict[str, Any]) -> str:
         first, *rest = messages
         if self.defect and self._tools:
             schemas = "\n".join(json.dumps(tool, ensure_ascii=False) for tool in self._tools)
@@ -60,11 +88,14 @@ class ToolTemplate:
             first = first | {"content": _join("\n\n", first["content"], text)}
         if first["role"] in SYSTEM_ROLES and self._has_system:
             role = first["role"] if first["role"] in self._later_roles else "system"
-            return self._render([first | {"role": role}], rest, self._arguments)
-        return self._render([], [first, *rest], self._arguments)
+            return self._render([first | {"role": role}], rest, arguments)
+        return self._render([], [first, *rest], arguments)
 
-    def after_reply(self, observations: Messages) -> str:
-        """The text between a reply and the next one. Raises ValueError."""
+    def after_reply(self, observations: Messages, calls: Sequence[Call] = ()) -> str:
+        """The text between a reply with these calls and the next one. Raises ValueError."""
+        if self.is_mistral:
+            _, *observations = _with_ids([_CALLED | {"tool_calls": calls}, *observations])
+            return self.closing() + self._one_by_one(observations)
         text = self._render([_ASKED, _REPLIED], observations, self._arguments | _NEW_TURN)
         if _REPLY not in text:
             raise ValueError("the model's chat template drops assistant messages")
@@ -82,7 +113,9 @@ class ToolTemplate:
         """The markup around messages, and optionally around calls and their results."""
         system = [{"role": "system", "content": _SYSTEM}] * self._has_system
         text = self._try([*system, _ASKED, _REPLIED, _ASKED], tools=None)
-        if with_tools:
+        if with_tools and self.form == "xml":  # its inner tags, such as <name>, are common in files
+            text += CALL + END_CALL + self._try([_ASKED, _REPLIED, _ANSWERED], tools=None)
+        elif with_tools:
             chat = self._adapt([_ASKED, _CALLED, _ANSWERED])
             text += self._try([*system, *chat], tools=None if self.defect else [_PROBE_TOOL])
         return set(_TAG.findall(text))
@@ -93,17 +126,34 @@ class ToolTemplate:
         asked = self._try([_ASKED], tools=[_PROBE_TOOL])
         if _NAME not in asked:
             return "tagged", "the model's chat template drops tools"
+        called = self._try(_with_ids([_ASKED, _CALLED, _ANSWERED]), tools=[_PROBE_TOOL])
+        if _RESULT in called and (form := _form_of(called, asked, "mistral", "loose mistral")):
+            return form, ""
         if not self._shows("tool", tools=[_PROBE_TOOL]):
             return "tagged", "the model's chat template drops tool results"
         called = self._try([_ASKED, _CALLED, _ANSWERED], tools=[_PROBE_TOOL])
-        replies: dict[CallForm, str] = {
-            "tagged": called.rpartition(_QUESTION)[2].partition(_RESULT)[0],
-            "bare": called.removeprefix(asked).partition(_RESULT)[0],
-        }
-        for form, reply in replies.items():
-            if _PROBE_CALL in parse_reply(reply, form, [_NAME], 2).get("tool_calls", ()):
-                return form, ""
-        return "tagged", "the model's chat template writes no tool calls in Qwen's or Llama's JSON"
+        if form := _form_of(called, asked, "tagged", "xml", "bare"):
+            return form, ""
+        return (
+            "tagged",
+            "the model's chat template writes no tool calls as Qwen, Llama or Mistral do",
+        )
+
+    def _one_by_one(self, messages: Messages) -> str:
+        """Mistral's turns in any order, without listing the tools again. Raises ValueError."""
+        arguments, text = self._arguments | _NEW_TURN | {"tools": None}, ""
+        opening, closing = self.opening(), self.closing()
+        for message in _merge_user_turns(self._adapt(messages)):
+            if message["role"] != "assistant":
+                turns = self._chat.render([_ASKED, _REPLIED, message], arguments)
+                text += turns.rpartition(_REPLY)[2].removeprefix(closing)
+            elif "tool_calls" in message:
+                turns = self._chat.render([_ASKED, message | {"content": ""}], arguments)
+                text += message["content"] + turns.rpartition(_QUESTION)[2].removeprefix(opening)
+            else:
+                turn = self._try([_ASKED, _REPLIED]).rpartition(_QUESTION)[2]
+                text += turn.removeprefix(opening).replace(_REPLY, message["content"])
+        return text
 
     def _shows(self, role: str, **arguments: Any) -> bool:
         text = self._try([_ASKED, _REPLIED, _ANSWERED | {"role": role}], **arguments)
@@ -129,7 +179,39 @@ class ToolTemplate:
             return self._chat.render([*start, *_merge_user_turns(messages)], arguments)
 
     def _try(self, messages: Messages, **arguments: Any) -> str:
+        messages = _with_ids(messages) if self.is_mistral else messages
         return self._chat.try_render(messages, self._arguments | _NEW_TURN | arguments) or ""
+
+
+def _form_of(called: str, asked: str, *forms: CallForm) -> CallForm | None:
+    """The first form that reads the probe's call in the dialogue `called`."""
+    for form in forms:
+        reply = called.removeprefix(asked) if form == "bare" else called.rpartition(_QUESTION)[2]
+        for call in parse_reply(reply.partition(_RESULT)[0], form, [_NAME], 2).get(
+            "tool_calls", ()
+        ):
+            # The template's own text around a bare call is no mistake.
+            if call["function"] == _PROBE_CALL["function"]:
+                return form
+    return None
+
+
+def _with_ids(messages: Messages) -> Messages:
+    """Gives calls and their results Mistral's ids. A call keeps one that has that form. A result
+    belongs to the call that it names, or else to the first one without a result."""
+    fresh = (f"call{n:05}" for n in itertools.count(1))
+    unanswered: list[tuple[Any, str]] = []  # the given id and the shown one
+    messages = list(map(dict, messages))
+    for message in messages:
+        if calls := message.get("tool_calls"):
+            ids = [c["id"] if is_mistral_id(c.get("id")) else next(fresh) for c in calls]
+            unanswered = [(c.get("id"), shown) for c, shown in zip(calls, ids, strict=True)]
+            message["tool_calls"] = [c | {"id": i} for c, i in zip(calls, ids, strict=True)]
+        elif message["role"] in TOOL_ROLES:
+            named = message.get("tool_call_id", "")
+            place = next((n for n, (given, _) in enumerate(unanswered) if given == named), 0)
+            message["tool_call_id"] = unanswered.pop(place)[1] if unanswered else next(fresh)
+    return messages
 
 
 def _merge_user_turns(messages: Messages) -> Messages:
