@@ -254,7 +254,8 @@ def test_a_draft_that_is_whole_is_not_extended(
         ({"repetition_penalty": 1.0, "frequency_penalty": 0, "stop": None}, True),
         ({"repetition_penalty": 1.1}, False),
         ({"regex": "a+"}, False),
-        ({"stop": ["END"]}, False),
+        ({"stop": ["END"]}, True),
+        ({"stop_regex": ["END"]}, False),
     ],
 )
 def test_what_depends_on_the_whole_output_starts_anew(sampling: dict, can: bool) -> None:

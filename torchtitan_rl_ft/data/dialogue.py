@@ -172,14 +172,20 @@ class Dialogue:
         return list(self._ids)
 
     def text(
-        self, reply_ids: Sequence[int], *, first: bool = True, stop: Sequence[str] = ()
+        self,
+        reply_ids: Sequence[int],
+        *,
+        first: bool = True,
+        stop: Sequence[str] = (),
+        opening_tag: bool = True,
     ) -> str:
-        """A reply with its thinking, also the tag that the template opened. It ends after a string
-        of rollout.stop, but before one of a request's `stop`, as in OpenAI's API.
+        """A reply with its thinking. It ends after a string of rollout.stop, but before one of a
+        request's `stop`, as in OpenAI's API. `opening_tag` adds a `<think>` that the prompt holds.
         The `first` reply continues the prompt, which may end inside an assistant's message."""
         thinks = ends_in_thinking(self._start if first else self._style.opening)
         text = StopStrings(stop, thinks).cut(self._codec.response_text(reply_ids), keep=False)
-        return THINK * thinks + StopStrings(self._codec.stop, thinks).cut(text, keep=True)
+        text = StopStrings(self._codec.stop, thinks).cut(text, keep=True)
+        return THINK + text if thinks and opening_tag else text
 
     def parse(
         self,

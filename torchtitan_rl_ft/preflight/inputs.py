@@ -52,7 +52,8 @@ def preview(resolved: Resolved, replies: Sequence[str], warn: Warn) -> dict[str,
         if replies[1:]:
             warn("the job has no environment, so only the last --response is scored")
         if replies:
-            return found | asyncio.run(_reward(inputs, inputs.codec.as_sampled(replies[-1]), warn))
+            response = inputs.codec.as_sampled(replies[-1], found["prompt_ids"])
+            return found | asyncio.run(_reward(inputs, response, warn))
         try:
             asyncio.run(inputs.check_reward_in_worker(warn))
         except ConfigError as e:  # the data can be previewed before the reward works

@@ -48,7 +48,8 @@ async def play(
     state.max_row_tokens = resolved.sections.rollout.max_prompt_tokens + state.max_tokens
     try:
         while await episode.wants_reply() and replies:
-            written = inputs.codec.as_sampled(replies[episode.replies]).token_ids
+            text = replies[episode.replies]
+            written = inputs.codec.as_sampled(text, episode.input_ids(), episode.stop).token_ids
             ids = list(written[: episode.max_reply_tokens])
             reason = "stop" if len(ids) == len(written) else "length"
             episode.add_reply(Sample(ids, [0.0] * len(ids), [0] * len(ids), reason))

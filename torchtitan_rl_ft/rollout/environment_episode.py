@@ -141,7 +141,7 @@ class EnvironmentEpisode(Episode):
         transcript = "\n".join(text(each.output_ids) for each in (row, *later))
         for each in later:
             row.output_ids += each.output_ids
-        last = text(state.turns[-1].reply.output_ids) if state.turns else ""
+        last = state.text(state.turns[-1], opening_tag=False) if state.turns else ""
         messages = state.messages(trailing=False)
         return Response(last, row.output_ids, str(row.finish_reason), messages, transcript)
 
@@ -427,9 +427,7 @@ class EnvironmentEpisode(Episode):
         if turn.sent is None:
             turn.sent = turn.message
             if "reasoning_content" in turn.message:
-                turn.sent = turn.message | {
-                    "text": self._codec.response_text(turn.reply.output_ids)
-                }
+                turn.sent = turn.message | {"text": self._state.text(turn, opening_tag=True)}
         return turn.sent
 
     def _cue(self, number: int) -> Cue:

@@ -39,7 +39,7 @@ class Episode:
         self.row_label = 0
         """Tells the row of the next reply from the episode's others. 0 for the first row."""
         self.stop: list[str] = []
-        """The stop strings of the next reply."""
+        """The stop strings of the next reply, besides rollout.stop."""
         self.request_suffix = ""
         """Tells the next request from the group's others."""
         self.acting: asyncio.Task[None] | None = None
@@ -84,7 +84,8 @@ class Episode:
 
     def response(self) -> Response:
         ids = self.sample.output_ids
-        return Response(self._codec.response_text(ids), ids, str(self.sample.finish_reason))
+        text = self._codec.reply_text(ids, self.prompt_ids)
+        return Response(text, ids, str(self.sample.finish_reason))
 
     def close(self) -> None:
         """Free what an unfinished episode holds."""

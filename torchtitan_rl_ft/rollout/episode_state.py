@@ -169,7 +169,13 @@ class EpisodeState:
                 self._tool_s = record.took_s
             case Reply(sample):
                 row, cut = self.row, sample.finish_reason == "length"
-                message = row.dialogue.parse(sample.output_ids, truncated=cut, first=not row.parts)
+                message = row.dialogue.parse(
+                    sample.output_ids,
+                    truncated=cut,
+                    first=not row.parts,
+                    stop=self.ask.stop,
+                    tool_choice=self.ask.tool_choice,
+                )
                 self.turns.append(Turn(sample, message, self.ask, len(row.prompt_ids) + row.used))
                 row.parts.append(self.turns[-1])
                 row.used += len(sample.output_ids)
@@ -245,6 +251,12 @@ class EpisodeState:
         for row in rows:
             row.sample.finish_reason = "length" if self.outcome == "length" else "stop"
         return rows
+
+    def text(self, turn: Turn, *, opening_tag: bool) -> str:
+        """See `Dialogue.text`."""
+        row = self.rows[turn.ask.row]
+        ids, first = turn.reply.output_ids, row.parts[0] is turn
+        return row.dialogue.text(ids, first=first, stop=turn.ask.stop, opening_tag=opening_tag)
 
     def messages(self, *, trailing: bool) -> list[Message]:
         """What followed the first prompt, in all rows, in the order of time. `trailing`: also an

@@ -257,5 +257,5 @@ async def _sharing_requests(episodes: Sequence[Episode]) -> list[list[Episode]]:
         await asyncio.wait(acting, timeout=RESET_WAIT_S)
     ready = [e for e in episodes if e.acting is None or e.acting.done()]
     ready = [e for e in ready if await e.wants_reply() and not e.replies]
-    shared = [e for e in ready if e.prompt_ids == ready[0].prompt_ids]
+    shared = [e for e in ready if (e.prompt_ids, e.stop) == (ready[0].prompt_ids, ready[0].stop)]
     return [part for part in (shared, *([e] for e in episodes if e not in shared)) if part]

@@ -133,6 +133,8 @@ class Replies:
             "max_new_tokens": first.max_reply_tokens,
             "stop_token_ids": list(self._context.codec.end_ids),
         }
+        if stop := [*config.rollout.stop_strings, *first.stop]:
+            sampling["stop"] = stop
         epoch, offset = prompt.epoch, 0
         if evaluated := self._evaluated:
             sampling |= evaluated.sampling._asdict()
@@ -151,6 +153,7 @@ class Replies:
             partial_interval_tokens=0 if evaluated else config.recovery.partial_interval_tokens,
             trace=config.observability.trace_samples and not evaluated,
             packed=True,
+            stop_in_thinking=False,
             affinity=self._name if config.environment.key else "",
         )
 

@@ -27,6 +27,8 @@ def data_section(job: CheckedJob) -> Iterator[str]:
         yield job.broken(
             "the prompt and the answer need different columns", "data.prompt_key", "data.answer_key"
         )
+    if "" in job.resolved.sections.rollout.stop_strings:
+        yield job.broken("an empty stop string would end every reply; remove it", "rollout.stop")
     if data.prompt_key and data.prompt_template:
         yield job.broken(
             "the template names the prompt's columns; unset data.prompt_key",

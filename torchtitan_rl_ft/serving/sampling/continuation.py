@@ -7,7 +7,7 @@ the same seed, therefore yields the same continuation as long as the logits are 
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +23,6 @@ STATEFUL_PARAMETERS: Mapping[str, object] = {
     "regex": None,
     "ebnf": None,
     "structural_tag": None,
-    "stop": None,
     "stop_regex": None,
     "custom_params": None,
     "watermark": None,
@@ -72,13 +71,18 @@ class _Input:
 
 
 def request_body(
-    request: GenerateRequest, samples: Sequence[Sample], missing: Sequence[int], interval: int
+    request: GenerateRequest,
+    samples: Sequence[Sample],
+    missing: Sequence[int],
+    interval: int,
+    stop_of: Callable[[int], Sequence[str]] | None = None,
 ) -> dict[str, Any]:
     """SGLang's /generate body that completes the samples with the indices `missing`, in that order.
 
     Samples with seeds or earlier tokens go as a batch of single requests, because SGLang gives all
     samples of a request one seed. Otherwise the prompt is sent once. The response is streamed only
-    if it can be longer than `interval`, the engine's number of tokens per message.
+    if it can be longer than `interval`, the engine's number of tokens per message. `stop_of` gives
+    the stop strings of a sample, in place of the request's.
     """
     sampling, rules = request.sampling, request.stop_rules()
     if request.partial_interval_tokens:
@@ -92,6 +96,8 @@ def request_body(
             own["max_new_tokens"] = rules.max_new_tokens - done
             if rules.min_new_tokens:
                 own["min_new_tokens"] = max(0, rules.min_new_tokens - done)
+        if stop_of:
+            own["stop"] = stop_of(index)
         if request.seeds is not None:
             own["sampling_seed"] = request.seeds[index]
         return own
@@ -99,7 +105,7 @@ def request_body(
     lengths = [len(samples[i].output_ids) for i in missing]
     if request.seeds is None and not any(lengths):
         ids: Any = request.input_ids
-        parameters: Any = {**sampling, "n": len(missing)}
+        parameters: Any = {**parameters_of(missing[0]), "n": len(missing)}
     else:
         ids = [_Input(request.input_ids, samples[i].output_ids) for i in missing]
         parameters = [parameters_of(i) for i in missing]

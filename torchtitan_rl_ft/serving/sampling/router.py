@@ -41,6 +41,7 @@ from torchtitan_rl_ft.serving.sampling.dispatch import Dispatcher
 from torchtitan_rl_ft.serving.sampling.engine_pace import EnginePace
 from torchtitan_rl_ft.serving.sampling.lanes import LaneRequest
 from torchtitan_rl_ft.serving.sampling.progress import Progress
+from torchtitan_rl_ft.serving.sampling.stopping import Stopper
 from torchtitan_rl_ft.serving.sampling.suspects import Isolation, SuspectPrompt, Suspects
 
 MAX_FAILURES = 4
@@ -71,6 +72,7 @@ class RoutedWork:
     prompt: Hashable
     prefixes: Sequence[int]
     arrived_s: float
+    stopper: Stopper | None = None
     failures: int = 0
     aborts: int = 0
     fault: str = "no engine serves, or none has room"
@@ -145,12 +147,15 @@ class Router:
         request: GenerateRequest,
         progress: Progress | None = None,
         prefixes: Sequence[int] = (),
+        stopper: Stopper | None = None,
     ) -> list[Sample]:
         """Return all samples in the order of the seeds. If an engine does not finish a sample,
         another one resumes it. For `prefixes`, see affinity.py. Raises RequestRejected,
         RequestFailed."""
         prompt = request.group, hash(tuple(request.input_ids))
-        work = RoutedWork(request, progress or Progress(request), prompt, prefixes, self._clock())
+        work = RoutedWork(
+            request, progress or Progress(request), prompt, prefixes, self._clock(), stopper
+        )
         try:
             await self._complete(work)
         except BaseException as e:
@@ -162,7 +167,7 @@ class Router:
 
     async def _complete(self, work: RoutedWork) -> None:
         request, dispatcher = work.request, self._dispatcher
-        while missing := len(work.missing):
+        while missing := await self._count_missing(work):
             suspect = self._suspect(work)
             if work.aborts >= MAX_ABORTS:
                 raise work.error(tried=True)
@@ -181,6 +186,12 @@ class Router:
                 dispatcher.release(attempt)
                 self._pace.request_ended(dispatcher.idle)
         self._suspects.finished(work.prompt)
+
+    async def _count_missing(self, work: RoutedWork) -> int:
+        if work.stopper:
+            removed = await work.stopper.settle(work.drafts)
+            self.wasted_tokens += removed
+        return len(work.missing)
 
     def _suspect(self, work: RoutedWork) -> SuspectPrompt | None:
         """The record of the request's prompt. Raises RequestFailed if the prompt is deadly."""
@@ -213,7 +224,8 @@ class Router:
         if request.trace:
             for leg in legs:
                 leg.times = LegTimes(self._clock())
-        body = request_body(request, work.drafts, indices, self._interval_tokens)
+        stop_of = work.stopper.for_engine if work.stopper else None
+        body = request_body(request, work.drafts, indices, self._interval_tokens, stop_of)
         if attempt.suspect or attempt.lane.window(self._clock()):
             body["stream"] = True  # others wait for its first token
         earlier, error = attempt.suspect.failures if attempt.suspect else 0, None

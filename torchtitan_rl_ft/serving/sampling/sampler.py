@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import functools
 import random
 from collections.abc import Sequence
 
@@ -11,13 +13,16 @@ from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.engines.groups import GroupUnknown, chosen
 from torchtitan_rl_ft.engines.pool import EnginePool
 from torchtitan_rl_ft.engines.shared import Shared
+from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.served_model import vocabulary_size
-from torchtitan_rl_ft.samples import GenerateRequest, RequestRejected, Sample
+from torchtitan_rl_ft.models.tokenizer import load_tokenizer
+from torchtitan_rl_ft.samples import GenerateRequest, RequestFailed, RequestRejected, Sample
 from torchtitan_rl_ft.serving.gateway.gateway import Gateway
 from torchtitan_rl_ft.serving.sampling.affinity import prefixes_of
 from torchtitan_rl_ft.serving.sampling.continuation import can_continue, stop_tokens
 from torchtitan_rl_ft.serving.sampling.progress import Progress
 from torchtitan_rl_ft.serving.sampling.router import Router
+from torchtitan_rl_ft.serving.sampling.stopping import Stopper
 
 MAX_SEED = 2**31 - 1
 
@@ -36,13 +41,16 @@ class Sampler:
         self._groups = engine_groups(rollout)
         self._random = randomness or random.SystemRandom()
         self._vocabularies = {g.name: vocabulary_size(launcher.model_path(g)) for g in self._groups}
+        self._models = {g.name: launcher.model_path(g) for g in self._groups}
+        self._end_ids = {name: stop_tokens(folder) for name, folder in self._models.items()}
+        self._tokenizer, self._loading = functools.cache(load_tokenizer), asyncio.Lock()
         self._router = Router(
             pool,
             shared.changes,
             shared.events,
             rollout.request_timeout_s,
             rollout.stream_interval_tokens,
-            {g.name: stop_tokens(launcher.model_path(g)) for g in self._groups},
+            self._end_ids,
             gateway,
             installing=pool.installing,
         )
@@ -74,7 +82,25 @@ class Sampler:
             # A deterministic engine, as external ones may be, uses one seed for unseeded requests.
             seeds = [self._random.randint(0, MAX_SEED) for _ in range(request.n)]
             request = replace(request, seeds=seeds)
-        return await self._router.generate(request, progress, prefixes)
+        stopper = await self._stopper(request, groups[0].name)
+        return await self._router.generate(request, progress, prefixes, stopper)
+
+    async def _stopper(self, request: GenerateRequest, group: str) -> Stopper | None:
+        """None if the engine's own matching is enough. Raises RequestRejected, RequestFailed."""
+        if not request.stop_rules().stop:
+            return None
+        if not can_continue(request.sampling):
+            if request.stop_in_thinking:
+                return None
+            raise RequestRejected("these sampling options need stop_in_thinking = true")
+        try:
+            async with self._loading:
+                tokenizer = await asyncio.to_thread(self._tokenizer, self._models[group])
+        except ModelConfigError as e:
+            if request.stop_in_thinking:  # SGLang also reads other kinds of tokenizer files
+                return None
+            raise RequestFailed(f"stop strings need the model's tokenizer: {e}", tried=True) from e
+        return Stopper(request, tokenizer, self._end_ids[group])
 
     def status(self) -> dict[str, int]:
         return {

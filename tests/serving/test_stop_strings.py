@@ -1,0 +1,109 @@
+"""Where a stop string ends a sample, on engines that match as SGLang does."""
+
+import pytest
+from router_bench import EOS, Bench, say, whole
+from support.chat_models import save_tokenizer
+from tokenizers import Tokenizer, decoders, models
+
+from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.data.stop_strings import StopStrings
+from torchtitan_rl_ft.engines.client import EngineUnreachable
+from torchtitan_rl_ft.rollout.episode import Episode
+from torchtitan_rl_ft.samples import GenerateRequest, Sample
+from torchtitan_rl_ft.serving.sampling.stopping import Stopper
+
+PIECES = ["<think>", "ab", "ab.", "ab,", "</", "think>", "a", "b!", "c", "ab?", "d"]
+IDS = whole(1, len(PIECES))
+TOKENIZER = Tokenizer(models.WordLevel(dict(zip(PIECES, IDS, strict=True))))
+TOKENIZER.decoder = decoders.Fuse()
+
+
+@pytest.mark.parametrize(
+    ("strings", "text", "kept"),
+    [
+        (["c", "b"], "abc", "ab"),
+        (["x", ""], "abc", "abc"),
+        (["b"], "<think>b</think>abc", "<think>b</think>ab"),
+        (["b"], "<think>bc", "<think>bc"),
+        (["\n"], "<think>\n</think>\n\na\nb", "<think>\n</think>\n\na\n"),
+        (["\na"], "<think></think>\nab", "<think></think>\na"),
+        (["</think>"], "<think>a</think>b", "<think>a</think>"),
+    ],
+)
+def test_the_first_string_outside_thinking_ends_a_text(strings, text, kept):
+    assert StopStrings(strings).cut(text, keep=True) == kept
+
+
+@pytest.mark.parametrize(
+    ("prompt", "kept"), [("Use <think> tags.", "a;"), ("<think>\n", "a;</think>b;")]
+)
+def test_a_single_turn_and_its_preview_keep_the_string(tmp_path, prompt, kept):
+    codec, text = Codec.of(save_tokenizer(tmp_path), stop=[";"]), "a;</think>b;c"
+    episode, ids = Episode(0, codec.encode(prompt), 99, codec), codec.encode(text)
+    episode.add_reply(Sample(ids, [0.0] * len(ids), [1] * len(ids), "stop"))
+    previewed = codec.as_sampled(text, episode.prompt_ids)
+    assert episode.response().text == previewed.text == kept
+    assert previewed.token_ids == codec.encode(kept)
+
+
+def engine_that_dies_after(tokens):
+    async def script(engine, body, take):
+        held, (asked,) = len(body["input_ids"][0]) - 2, body["sampling_params"]
+        assert len(asked["stop"]) <= 32
+        for n in range(1, asked["max_new_tokens"] + 1):
+            if held + n == tokens:
+                say(engine, body, take, 0, 0, n)
+                engine.gone.set()
+                raise EngineUnreachable("killed")
+            if any(stop in "".join(PIECES[held : held + n]) for stop in asked["stop"]):
+                return say(engine, body, take, 0, 0, n, {"type": "stop"})
+        return say(engine, body, take, 0, 0)
+
+    return script
+
+
+async def generate(dies=None, held=None, in_thinking=False, **sampling):
+    bench = Bench(engine_that_dies_after(dies), engine_that_dies_after(None))
+    sampling = {"max_new_tokens": len(IDS), "stop": "ab"} | sampling
+    request = GenerateRequest(
+        "r", [1, 1], 1, sampling, [1], 60.0, held=held, stop_in_thinking=in_thinking
+    )
+    (sample,) = await bench.router.generate(request, stopper=Stopper(request, TOKENIZER, {EOS}))
+    assert sample.output_ids == IDS[: len(sample.logprobs)]
+    return (len(sample.output_ids), sample.finish_reason), bench
+
+
+async def test_a_thought_is_interrupted_only_once():
+    end, bench = await generate()
+    assert end == (8, "stop")
+    assert sum(len(engine.asked) for engine in bench.engines) == 3
+    assert bench.counts == (0, 0) and not bench.moves
+
+
+@pytest.mark.parametrize("cut", range(1, 9))
+async def test_a_lost_engine_changes_no_token(cut):
+    end, bench = await generate(dies=cut)
+    assert end == (8, "stop") and bench.engines[0].gone.is_set()
+    assert bench.router.wasted_tokens == {5: 3, 7: 2}.get(cut, 0)  # a string straddles these cuts
+
+
+@pytest.mark.parametrize(
+    ("cut", "reason"), [(2, "stop"), (7, None), (8, None), (8, "stop"), (9, None), (11, "length")]
+)
+async def test_journaled_tokens_may_end_too_early_or_too_late(cut, reason):
+    end, _ = await generate(held=[Sample(IDS[:cut], [-0.5] * cut, [7] * cut, reason)])
+    assert end == (8, "stop")
+
+
+@pytest.mark.parametrize(
+    ("options", "end"),
+    [
+        ({"in_thinking": True}, (2, "stop")),
+        ({"max_new_tokens": 2}, (2, "length")),
+        ({"max_new_tokens": 8}, (8, "stop")),
+        ({"stop_token_ids": [IDS[1]]}, (2, "stop")),
+        ({"stop": [*map(str, range(40)), "c"]}, (9, "stop")),
+    ],
+)
+async def test_other_ends(options, end):
+    assert (await generate(**options))[0] == end

@@ -1,0 +1,72 @@
+"""Ends a sample at its first stop string, whichever engines have written it.
+
+An engine looks only at the last few tokens that it has sampled itself. It misses a string that
+another engine began, or that has unusually many tokens, and it also stops inside thinking. So the
+whole text decides after each attempt: the sample is cut, or goes on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Sequence
+
+from tokenizers import Tokenizer
+
+from torchtitan_rl_ft.data.stop_strings import StopStrings, decode, ends_in_thinking, opens_thinking
+from torchtitan_rl_ft.data.tool_calls import END_THINK, THINK
+from torchtitan_rl_ft.engines.samples import Draft
+from torchtitan_rl_ft.samples import GenerateRequest
+from torchtitan_rl_ft.serving.sampling.continuation import finish_if_complete
+
+MAX_ENGINE_STRINGS = 32
+"""SGLang refuses more."""
+
+
+class Stopper:
+    """For one request. `end_ids` are the model's stop tokens."""
+
+    def __init__(
+        self, request: GenerateRequest, tokenizer: Tokenizer, end_ids: Collection[int]
+    ) -> None:
+        self._request, self._tokenizer, self._end_ids = request, tokenizer, end_ids
+        stop = request.stop_rules().stop or []
+        self._stops = StopStrings(
+            [stop] if isinstance(stop, str) else stop,
+            opens_thinking(tokenizer, request.input_ids),
+            request.stop_in_thinking,
+        )
+        self._settled: dict[int, int] = {}  # the hash of each sample's tokens
+        self._thinking: dict[int, bool] = {}
+
+    def for_engine(self, index: int) -> Sequence[str]:
+        """A sample that was interrupted in a thought finishes that thought in one attempt."""
+        return (
+            [END_THINK] if self._thinking.get(index) else self._stops.strings[:MAX_ENGINE_STRINGS]
+        )
+
+    async def settle(self, drafts: Sequence[Draft]) -> int:
+        """Correct where the drafts end, while no engine writes them. Returns the tokens removed."""
+        removed = 0
+        for index, draft in enumerate(drafts):
+            if not draft.output_ids:
+                self._thinking.pop(index, None)
+                self._settled.pop(index, None)
+            elif self._settled.get(index) != hash(draft.output_ids.tobytes()):
+                length, self._thinking[index] = await asyncio.to_thread(self._read, draft)
+                if length is not None:
+                    removed += draft.cut(length)
+                    draft.finish_reason = "stop"
+                elif draft.finish_reason == "stop" and not self._stops.count_in_thinking:
+                    draft.finish_reason = None
+                    finish_if_complete(draft, self._request, self._end_ids)
+                self._settled[index] = hash(draft.output_ids.tobytes())
+        return removed
+
+    def _read(self, draft: Draft) -> tuple[int | None, bool]:
+        """The length at the first stop string, or else whether a thought is open."""
+        stops, ids = self._stops, draft.output_ids.tolist()
+        if (length := stops.length(self._tokenizer, ids)) or stops.count_in_thinking:
+            return length, False
+        return None, ends_in_thinking(
+            THINK * stops.starts_in_thinking + decode(self._tokenizer, ids)
+        )
