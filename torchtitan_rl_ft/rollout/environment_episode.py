@@ -107,11 +107,7 @@ class EnvironmentEpisode(Episode):
         # A group faces one task. Evaluation has its own, whatever rl.seed is.
         visit = (0, -1) if held_out else (self._config.rl.seed, prompt.epoch)
         self._seed = sample_seed(*visit, prompt.index, -1)
-        self._state = EpisodeState(
-            self._config,
-            lambda messages, tools: environment.chat.open(prompt, messages, tools),
-            held_out,
-        )
+        self._state = EpisodeState(self._config, environment.chat, prompt, held_out)
         self._instance: Instance | None = None
         self._loss = ROLE_RESTARTED
         outages = environment.outages

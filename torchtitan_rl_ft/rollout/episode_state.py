@@ -9,15 +9,16 @@ An agent's observation names the row that it and the next reply belong to, and c
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import functools
 from dataclasses import dataclass, field
 
 from msgspec import Struct
 
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.data.dialogue import Dialogue
+from torchtitan_rl_ft.data.dialogue import ChatFormat, Dialogue
 from torchtitan_rl_ft.environments.asking import Ask
 from torchtitan_rl_ft.environments.protocol import Message, Tool
+from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rollout.episode import Row
 from torchtitan_rl_ft.rollout.serving_client import row_label
@@ -139,13 +140,9 @@ class RowState:
 
 
 class EpisodeState:
-    def __init__(
-        self,
-        config: Sections,
-        open_dialogue: Callable[[list[Message], list[Tool]], Dialogue],
-        held_out: bool,
-    ) -> None:
-        self._config, self.open_dialogue = config, open_dialogue
+    def __init__(self, config: Sections, chat: ChatFormat, prompt: Prompt, held_out: bool) -> None:
+        self._config, self.chat = config, chat
+        self.open_dialogue = functools.partial(chat.open, prompt)
         self.max_tokens = config.rollout.response_limit(held_out)
         self.max_row_tokens = config.rollout.max_prompt_tokens + self.max_tokens
         self.start: EpisodeStart | None = None

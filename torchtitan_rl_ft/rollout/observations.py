@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from torchtitan_rl_ft.data.quoting import clip
 from torchtitan_rl_ft.environments.asking import Ask
 from torchtitan_rl_ft.environments.masking import Mask
 from torchtitan_rl_ft.environments.pool import Step
+from torchtitan_rl_ft.environments.protocol import Message
 from torchtitan_rl_ft.rollout.episode_state import EpisodeStart, EpisodeState, Observation
 
 _REMEDY = ". If that text does not affect the task, match it in environment.replay_ignore"
@@ -16,12 +18,20 @@ def observe(state: EpisodeState, number: int, step: Step) -> Observation:
     ask = step.ask or Ask(turns[-1].ask.row)
     messages, ids = [], []
     if ask.opens:
-        messages = step.messages
+        messages = [_shortened(message, state) for message in step.messages]
         ids = state.open_dialogue(messages, ask.tools).prompt_ids
     elif step.messages or not step.done:
         reply = [turn.reply for turn in turns if turn.ask.row == ask.row][-1]
         messages, ids = state.rows[ask.row].dialogue.observe(reply.output_ids, step.messages)
     return Observation(messages, ids, step.reward, step.done, 0.0, step.ask, step.digest)
+
+
+def _shortened(message: Message, state: EpisodeState) -> Message:
+    """In a new row's prompt, only a tool's result is known to be an observation. Another message
+    may hold the whole history, so it is cut only far beyond the length of a row."""
+    text, is_result = message["content"], message["role"] == "tool"
+    text = state.chat.shorten(text) if is_result else clip(text, state.max_row_tokens)
+    return message | {"content": text}
 
 
 def reset_difference(old: EpisodeStart, new: EpisodeStart, mask: Mask) -> str:
