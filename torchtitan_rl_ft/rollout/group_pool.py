@@ -12,6 +12,7 @@ from itertools import accumulate
 from typing import Any
 
 import msgspec
+import numpy as np
 
 from torchtitan_rl_ft.config.derived.groups import teacher_group
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -27,7 +28,7 @@ from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.episode import GroupDropped
-from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
+from torchtitan_rl_ft.rollout.group_rollout import GroupRollout, ScoredGroup
 from torchtitan_rl_ft.rollout.partials import PartialGroup, PartialWriter
 from torchtitan_rl_ft.rollout.protocols import DataSource, Prompt
 from torchtitan_rl_ft.rollout.schedule import Groups, Plan
@@ -50,6 +51,9 @@ not wait if it completes a batch, or if no other group is running."""
 COMMIT_TOKENS = 1 << 19
 """The most tokens that several groups may have in one transaction, for which the ledger waits."""
 
+MAX_GROUP_BYTES = 990_000_000
+"""SQLite stores at most 1e9 bytes in a row, which also holds the group's prompt and origins."""
+
 TRIM_TOKENS = 1 << 15
 """Long samples leave holes in the heap, into which the arrays of their group do not fit."""
 
@@ -70,6 +74,7 @@ class GroupPool:
         self._context, self._journal, self._config = context, context.journal, context.config
         self._source, self._rollout, self._batches = source, rollout, batches
         self._transcripts = transcripts
+        self._joining = asyncio.Lock()  # or many groups would take all threads
         teacher = teacher_group(context.config)
         self._teacher = Teacher(context, teacher) if teacher else None
         interval = context.config.recovery.partial_interval_tokens
@@ -313,9 +318,7 @@ class GroupPool:
             scored = await self._rollout.run(
                 f"group-{group_id}", prompt, partial, self._batches.why_too_old
             )
-            arrays = group_arrays(scored.prompts, scored.samples, scored.rewards, scored.episode_of)
-            if self._teacher is not None:
-                arrays[TEACHER_LOGPROBS] = await self._teacher.logprobs(f"group-{group_id}", arrays)
+            arrays = await self._arrays(group_id, scored)
         except GroupDropped as e:
             sums = sums_of(x.transcript for x in partial.episodes if x.transcript)
             await self._transcripts.add(group_id, prompt, partial.episodes, str(e))
@@ -339,6 +342,24 @@ class GroupPool:
             asyncio.get_running_loop().call_later(COMMIT_DELAY_S, self._context.background.wake)
         data = {"trace": scored.trace, "episodes": group.episodes}
         self._finished.append((group, {key: value for key, value in data.items() if value}))
+
+    async def _arrays(self, group_id: int, scored: ScoredGroup) -> dict[str, np.ndarray]:
+        """Raises GroupDropped, RolloutStalled."""
+        parts = scored.prompts, scored.samples, scored.rewards, scored.episode_of
+        if len(scored.samples) == len(scored.rewards):
+            arrays = group_arrays(*parts)
+        else:  # each row can repeat a long history
+            async with self._joining:
+                arrays = await asyncio.to_thread(group_arrays, *parts)
+        if self._teacher is not None:
+            arrays[TEACHER_LOGPROBS] = await self._teacher.logprobs(f"group-{group_id}", arrays)
+        if sum(array.nbytes for array in arrays.values()) > MAX_GROUP_BYTES:
+            raise RolloutStalled(
+                f"prompt group {group_id} has {len(arrays['tokens'])} tokens in "
+                f"{len(scored.samples)} rows, and the journal holds at most 1 GB for a group: "
+                "lower rl.samples_per_prompt or environment.max_turns"
+            )
+        return arrays
 
     def _origin(self, group_id: int, partial: PartialGroup, *, trained: bool) -> dict[str, Any]:
         origin = origin_of(group_id, partial.episodes, self._config, trained=trained)
