@@ -247,6 +247,7 @@ SLOW = {
     "test_wrong_shares.py",
     "test_lookup_example.py",
     "test_agent.py",
+    "test_agent_formats.py",
     "test_episode_views.py",
     "test_episodes.py",
     "test_episode_recovery.py",

@@ -454,6 +454,20 @@ def test_each_episode_has_its_own_secret(load):
     assert not {new["api_key"], new["base_url"]} & set(os.environ.values())
 
 
+def test_the_episodes_of_a_worker_share_a_thread(chatting):
+    threads = set()
+
+    def play(create):
+        threads.add(threading.current_thread())
+        return bool(create(messages=[ASK]))
+
+    env = chatting(play)
+    for _ in range(2):
+        echo(env)
+        env.close()
+    assert len(threads) == 1
+
+
 def test_requests_bypass_a_proxy(load):
     with socket.socket() as proxy:  # refuses connections
         proxy.bind(("127.0.0.1", 0))

@@ -10,11 +10,14 @@ A request that continues the last exchange of a row extends that row. Any other 
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import copy
 import functools
 import hashlib
 import inspect
+import queue
 import threading
+import weakref
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -94,20 +97,24 @@ class _Row:
 
 class AgentEnvironment(Asking):
     def __init__(self, play: Play) -> None:
-        self._play = play
+        self._play, self._thread = play, _Thread()
         self._run: _Run | None = None
         self._rows: list[_Row] = []
         self._follows_journal = True
 
     def reset(self, row: dict[str, Any], seed: int) -> tuple[list[Message], list[Tool]]:
-        run = self._run = _Run(self._play, row, seed)
+        run = self._run = _Run(seed)
+        self._thread.submit(functools.partial(run.main, self._play, row))
         self._rows, self._follows_journal = [], True
         # An episode needs a reply, even if the agent has returned without waiting for it.
         first = self._next(run) or min(
             run.exchanges.unanswered(), key=lambda each: each.rank(self.mask), default=None
         )
         if first is None:
-            raise RuntimeError("the agent returned without a request with its base_url and api_key")
+            raise RuntimeError(
+                "the agent returned without a request: pass base_url and api_key to its client, "
+                "and turn off any cache of replies"
+            )
         prompt = self._place(first)
         self.ask = replace(self.ask, opens=False, tools=[])  # the result has the tools
         return prompt, first.request.tools
@@ -138,7 +145,7 @@ class AgentEnvironment(Asking):
         assert run is not None
         run.exchanges.end(at_limit=True)
         run.exchanges.wait_for_client(SCORING_SHARE * self.timeout_s)
-        if not run.ended:
+        if not run.ended.is_set():
             raise ModelError("the agent did not stop when its episode reached a limit")
         run.check()
         return run.reward
@@ -199,20 +206,32 @@ def _split_calls(reply: Message, parallel: bool) -> tuple[list[Any], dict[int, M
     return valid, errors
 
 
+class _Thread:
+    """One for all episodes of a worker, because SQLite connections and DSPy's settings belong to
+    the thread that made them. An executor would wait at exit for an agent that does not stop."""
+
+    def __init__(self) -> None:
+        calls: queue.SimpleQueue[Any] = queue.SimpleQueue()
+
+        def serve() -> None:
+            while call := calls.get():
+                contextvars.Context().run(call)
+
+        self.submit = calls.put
+        weakref.finalize(self, calls.put, None)
+        threading.Thread(target=serve, name="agent", daemon=True).start()
+
+
 class _Run:
     """One call of the agent."""
 
-    def __init__(self, play: Play, row: dict[str, Any], seed: int) -> None:
+    def __init__(self, seed: int) -> None:
         self.endpoint, self.seed = Endpoint(), seed
         self.exchanges = self.endpoint.exchanges
         self.reward: float | None = None
         self.error: BaseException | None = None
-        self.ended = False
+        self.ended = threading.Event()
         self._task: asyncio.Future[Any] | None = None
-        self._thread = threading.Thread(
-            target=self._main, args=(play, row, seed), name="agent", daemon=True
-        )
-        self._thread.start()
 
     def check(self) -> None:
         """Once the agent has ended: raises ModelError if the model made it fail, and any other
@@ -232,18 +251,18 @@ class _Run:
         raise RuntimeError(f"the agent ended with {describe_error(error)}") from error
 
     def stop(self) -> None:
-        """Raises if the thread lives on, so that the worker gets no other episode."""
+        """Raises if the agent goes on, so that the worker gets no other episode."""
         if self._task:
             self._task.get_loop().call_soon_threadsafe(self._task.cancel)
         self.exchanges.end()
-        self._thread.join(STOP_S)
+        stopped = self.ended.wait(STOP_S)
         self.endpoint.close()
-        if self._thread.is_alive():
+        if not stopped:
             raise RuntimeError(f"the agent still runs {STOP_S:g} s after the end of its episode")
 
-    def _main(self, play: Play, row: dict[str, Any], seed: int) -> None:
+    def main(self, play: Play, row: dict[str, Any]) -> None:
         try:
-            result = play(self.endpoint, row, seed)
+            result = play(self.endpoint, row, self.seed)
             if inspect.isawaitable(result):
                 result = self._await(result)
             if result is not None and not hasattr(result, "__float__"):
@@ -251,7 +270,7 @@ class _Run:
             self.reward = None if result is None else float(result)
         except BaseException as e:  # the user's code, which may also exit or be cancelled
             self.error = e
-        self.ended = True
+        self.ended.set()
         self.exchanges.client_ended()
 
     def _await(self, result: Awaitable[Any]) -> Any:
