@@ -9,9 +9,11 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from huggingface_hub import constants
 
+from torchtitan_rl_ft.config.derived.frozen_models import frozen_preview
 from torchtitan_rl_ft.config.derived.model_folder import model_folder, preview_folder, provide_model
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.job.setup import prepare_model
 from torchtitan_rl_ft.models.hub import HubModel, is_hub_name
 from torchtitan_rl_ft.models.tiny import TinySpec, tiny_model_files
 from torchtitan_rl_ft.weights.manifest import checkpoint_manifest
@@ -179,3 +181,21 @@ def test_paths_are_not_hub_names(tmp_path, monkeypatch):
     (tmp_path / "acme/local").mkdir(parents=True)
     assert is_hub_name("acme/Tiny-0.5B")
     assert not any(map(is_hub_name, ["acme/local", "./a", "../a", "/a/b", "a/b/c", "~/a", "a", ""]))
+
+
+def test_a_frozen_group_takes_a_hub_name_and_keeps_its_commit(hub, tmp_path):
+    def judged(name):
+        groups = [{"name": "policy"}, {"name": "judge", "role": "frozen", "model": name}]
+        return job(f"--rollout.groups={json.dumps(groups)}", name="")
+
+    run, group = (resolved := judged("acme/tiny")).run_folder, resolved.sections.rollout.groups[1]
+    assert (frozen_preview(run, group) / "tokenizer.json").is_file()
+    assert WEIGHTS not in hub.downloads and not run.path.exists()
+    prepare_model(resolved)
+    hub.refs["main"], hub.requests = NEW, []
+    shutil.rmtree(tmp_path / "cache")
+    prepare_model(resolved)
+    assert (frozen_preview(run, group) / WEIGHTS).read_bytes() == hub.commits[OLD][WEIGHTS]
+    assert hub.requests == []
+    with pytest.raises(ConfigError, match="'acme/other' of judge: .* check the spelling"):
+        prepare_model(judged("acme/other"))

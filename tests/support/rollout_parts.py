@@ -184,7 +184,9 @@ class Host:
             ),
             observability=ObservabilitySection(trace_samples=trace),
         )
-        self.context = shared = RolloutContext(config, self.ledger, serving, codec, self.events)
+        self.context = shared = RolloutContext(
+            config, self.ledger, serving, codec, self.events, RunFolder(folder)
+        )
         source = source or SortDigits(context())
         rollout = GroupRollout(shared, judge or judge_of(reward, group_filter, timeout_s=10.0))
         batches = BatchBuilder(shared, steps, evaluations, dumps and DumpWriter(shared, dumps))

@@ -6,7 +6,12 @@ import json
 from typing import Any
 
 from torchtitan_rl_ft.preflight import preview_episode
-from torchtitan_rl_ft.preflight.inputs import describe_reward, describe_rows, describe_tools
+from torchtitan_rl_ft.preflight.inputs import (
+    describe_reward,
+    describe_rows,
+    describe_tools,
+    describe_total,
+)
 
 
 def render(found: dict[str, Any]) -> str:
@@ -39,7 +44,9 @@ def render(found: dict[str, Any]) -> str:
         ]
         rows["scored text"] = found["response"]
         rows["response tokens"] = str(found["response_tokens"])
-        rows["reward"] = "\n".join([describe_reward(found["reward"]), *terms])
+        if asked := found.get("judge_prompts"):
+            rows["judge's prompt"] = "\n".join(f"{name}:\n{text}" for name, text in asked.items())
+        rows["reward"] = "\n".join([describe_total(found), *terms])
     return "\n".join(
         f"{label if i == 0 else '':<17}{preview_episode.printable(line)}"
         for label, text in rows.items()

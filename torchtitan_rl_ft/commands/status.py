@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import sys
 import time
@@ -24,7 +25,7 @@ from torchtitan_rl_ft.reports.following import follower_of
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR, host_on_cluster, is_running, other_head
 from torchtitan_rl_ft.reports.status_json import status_json
 from torchtitan_rl_ft.reports.status_text import process_text, run_rows
-from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RoleAddress, RunFolder
 from torchtitan_rl_ft.session_folder import (
     HostProcess,
@@ -36,6 +37,7 @@ from torchtitan_rl_ft.session_folder import (
 from torchtitan_rl_ft.storage.board import Board
 
 ANSWER_TIMEOUT_S = 5.0
+TROUBLE_TIMEOUT_S = 1.0
 
 INSPECTOR = "inspector"
 
@@ -51,6 +53,7 @@ def status(target: CommandTarget, run: Run | None = None) -> dict[str, Any]:
         "roles": _roles(folder) if folder is not None else [],
         "last_step": _last_step(folder) if folder is not None else None,
         "paused": paused(folder),
+        **({"trouble": trouble} if folder and (trouble := _trouble(folder)) else {}),
         "note": target.note or _elsewhere(folder),
         "run": None
         if run is None
@@ -63,6 +66,17 @@ def paused(folder: RunFolder | None) -> str | None:
     """Why the job on this host waits for its storage, if it does."""
     state = None if folder is None else Board.of(folder.path).state()
     return state.cause or None if state else None
+
+
+def _trouble(folder: RunFolder) -> str | None:
+    """Why a rollout role on this host gets no samples, such as a judge that is away."""
+    with contextlib.suppress(RoleUnreachable, RoleRefused, OSError):
+        for role in _roles(folder):
+            if role["name"] == "rollout" and role["alive"] and role["url"] and "host" not in role:
+                client = RoleClient("rollout", lambda url=role["url"]: url, folder.secret())
+                with contextlib.closing(client):
+                    return client.get("/v1/status", deadline_s=TROUBLE_TIMEOUT_S).get("trouble")
+    return None
 
 
 def _elsewhere(folder: RunFolder | None) -> str | None:
@@ -221,6 +235,8 @@ def show(found: dict[str, Any], run: Run | None = None) -> list[str]:
     ]
     if found.get("paused"):
         lines.append(_line("paused", found["paused"]))
+    if found.get("trouble"):
+        lines.append(_line("trouble", first_line(found["trouble"])))
     if run is not None:
         rows = run_rows(run.model, run.measured, run.now_mono_s, run.running)
         lines += [_line(label, text) for label, text in rows]

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from torchtitan_rl_ft.config.derived.frozen_models import frozen_context
 from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
-from torchtitan_rl_ft.config.sections import RolloutSection
+from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.models.hf_config import read_hf_config
 from torchtitan_rl_ft.models.served_model import text_config
 
@@ -18,14 +19,16 @@ UNUSED_BY_INPUT = 7
 
 
 def widened_context(
-    rollout: RolloutSection, arguments: Sequence[str], model: Path, *, frozen: bool
+    rollout: RolloutSection, arguments: Sequence[str], model: Path, *, frozen: EngineGroup | None
 ) -> tuple[list[str], dict[str, str]]:
     """The arguments and variables to add if the longest sample fits the context, but SGLang would
     cut it short. The added positions are never computed, so they may exceed the model's. A
-    `frozen` engine may be a teacher, whose input is a whole training sample."""
+    `frozen` engine may be a teacher, whose input is a whole training sample. It does not inherit
+    the policy's context length."""
     try:
         positions = text_config(read_hf_config(model)).get("max_position_embeddings")
-        context = SGLangArguments(arguments).context_length() or positions
+        given = SGLangArguments(arguments).context_length()
+        context = frozen_context(rollout, frozen, model) if frozen and given else given or positions
     except ValueError:  # SGLang reports an unreadable file
         return [], {}
     longest = rollout.longest_sample
@@ -33,7 +36,7 @@ def widened_context(
         longest = rollout.max_prompt_tokens + rollout.max_response_tokens
     needed = longest + (UNUSED_BY_INPUT if frozen else UNUSED_TOKENS)
     if context is None or not longest <= context < needed:
-        return [], {}
+        return [f"--context-length={context}"] if given and given != context else [], {}
     beyond_model = positions is not None and longest <= positions < needed
     variables = {"SGLANG_ALLOW_OVERWRITE_LONGER_CONTEXT_LEN": "1"} if beyond_model else {}
     return [f"--context-length={needed}"], variables

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
+from torchtitan_rl_ft.config.derived.frozen_models import frozen_folder
 from torchtitan_rl_ft.config.derived.groups import takes_versions, transfer_backend_of
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
@@ -106,6 +107,8 @@ class SGLangCommands:
         return "--enable-deterministic-inference" in self._fixed(group)
 
     def model_path(self, group: EngineGroup) -> Path:
+        if not takes_versions(group):
+            return frozen_folder(self._folder, group)
         return Path(group.model) if group.model else self._model_path
 
     def devices(self, slot: int) -> list[int]:
@@ -124,8 +127,9 @@ class SGLangCommands:
         if bootstrap_port is not None:
             shared.append(f"--disaggregation-bootstrap-port={bootstrap_port}")
         model = self.model_path(plan.group)
+        frozen = None if plan.takes_versions else plan.group
         wider, variables = widened_context(
-            self._rollout, self._fixed(plan.group), model, frozen=not plan.takes_versions
+            self._rollout, self._fixed(plan.group), model, frozen=frozen
         )
         shared += wider
         colocated = self._rollout.placement == "colocated"

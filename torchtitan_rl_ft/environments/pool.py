@@ -32,6 +32,7 @@ from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.plugins.workers.channel import WorkerTimeout
 from torchtitan_rl_ft.plugins.workers.process import Worker, WorkerDied, WorkerRefused, kill
+from torchtitan_rl_ft.rewards.questions import NoJudge, with_judges
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.run_folder import ProcessId, is_supervised, start_count
 from torchtitan_rl_ft.storage.pause import clock
@@ -157,7 +158,7 @@ class Instance:
         return Step(**answer, error=self.model_error, ask=Ask(**ask) if ask else None)
 
     async def get_reward(self) -> float | None:
-        return (await self._ask("get_reward"))["reward"]
+        return (await self._ask_reward("get_reward"))["reward"]
 
     async def finish(
         self, prompt: Prompt, response: Response
@@ -175,7 +176,7 @@ class Instance:
                 "step": pool._step(),
             }
             try:
-                answer = await self._ask("score", limit_s, spec=spec, request=request)
+                answer = await self._ask_reward("score", limit_s, spec=spec, request=request)
             except CallTimeout:
                 scores[spec] = Score(error=f"timed out after {limit_s:g} s (rl.reward_timeout_s)")
                 break
@@ -210,6 +211,15 @@ class Instance:
         if self._file:
             with contextlib.suppress(OSError):
                 await asyncio.to_thread(self._file.unlink)
+
+    async def _ask_reward(self, method: str, limit_s: float = 0.0, **arguments: Any) -> Answer:
+        """`_ask` for code that may ask a judge. Also raises ConfigError."""
+        try:
+            return await with_judges(
+                lambda t: self._ask(method, limit_s, ticket=t and vars(t), **arguments)
+            )
+        except NoJudge:
+            return {"reward": None, "score": {}}
 
     async def _ask(self, method: str, limit_s: float = 0.0, **arguments: Any) -> Answer:
         try:

@@ -10,10 +10,8 @@ import os
 import select
 import signal
 import socket
-import sys
 import threading
 import time
-import traceback
 from collections.abc import Generator
 from typing import Any
 
@@ -23,10 +21,11 @@ from torchtitan_rl_ft.environments.hosting import EnvironmentHost
 from torchtitan_rl_ft.environments.protocol import Busy, unsent_warnings
 from torchtitan_rl_ft.environments.results import BadResult
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.plugins.awaiting import awaited, event_loop
+from torchtitan_rl_ft.plugins.awaiting import event_loop, log_waiting, wait_readable
 from torchtitan_rl_ft.plugins.connections import disconnected
 from torchtitan_rl_ft.plugins.stacks import logging_stack_on_exit
 from torchtitan_rl_ft.plugins.workers.child import ParentChannel, failure
+from torchtitan_rl_ft.rewards.judge import Ticket, holding
 from torchtitan_rl_ft.run_folder import ProcessId
 
 DUMP_AT = 0.9
@@ -38,7 +37,10 @@ OVERTIME_S = 10.0
 
 def call(host: EnvironmentHost, request: dict[str, Any]) -> dict[str, Any]:
     """Answer a request, and add the warnings that the pool has not seen."""
-    answer = _call(host, request)
+    ticket = request["arguments"].pop("ticket", None)
+    # Only the pool knows how long a judge makes the call wait, so it alone limits such a call.
+    with holding(ticket and Ticket(**ticket), faulthandler.cancel_dump_traceback_later):
+        answer = _call(host, request)
     if warnings := [unsent_warnings.popleft() for _ in range(len(unsent_warnings))]:
         return {**answer, "warnings": warnings}
     return answer
@@ -65,7 +67,7 @@ def serve(host: EnvironmentHost, channel: socket.socket) -> None:
     running: dict[str, Any] = {}
     threading.Thread(target=_watch, args=(channel, running), daemon=True).start()
     with logging_stack_on_exit():
-        ParentChannel(fd, fd, idle=lambda: _wait_readable(fd)).serve(
+        ParentChannel(fd, fd, idle=lambda: wait_readable(fd)).serve(
             {"pid": os.getpid()},
             lambda request: call(host, request),
             during=lambda request: _limited(request, running),
@@ -84,14 +86,6 @@ def _limited(request: dict[str, Any], running: dict[str, Any]) -> Generator[None
     dump.cancel()
     faulthandler.cancel_dump_traceback_later()
     running["job"] = None
-
-
-def _wait_readable(fd: int) -> None:
-    """Waits on the event loop, so that the environment's tasks go on between calls."""
-    ready = asyncio.Event()
-    event_loop().add_reader(fd, ready.set)
-    awaited(ready.wait())
-    event_loop().remove_reader(fd)
 
 
 def _watch(channel: socket.socket, running: dict[str, Any]) -> None:
@@ -115,11 +109,5 @@ def _end() -> None:
 
 
 def _dump_tasks() -> None:
-    """A thread's stack does not show where its coroutines wait."""
     for task in asyncio.all_tasks():
-        lines = [f"{task.get_name()} is waiting at:\n"]
-        waiting: Any = task.get_coro()
-        while frame := getattr(waiting, "cr_frame", None):
-            lines += traceback.format_stack(frame, limit=1)
-            waiting = waiting.cr_await
-        sys.stderr.write("".join(lines))  # at once: all workers share the log
+        log_waiting(task)

@@ -15,6 +15,7 @@ from pathlib import Path
 from torchtitan_rl_ft import files
 from torchtitan_rl_ft.config.derived import homes, start_state
 from torchtitan_rl_ft.config.derived.converted_model import job_conversion
+from torchtitan_rl_ft.config.derived.frozen_models import provide_frozen_models
 from torchtitan_rl_ft.config.derived.model_folder import (
     converted_folder,
     has_trainers,
@@ -279,6 +280,8 @@ def require_dumps(resolved: Resolved, model: Path) -> None:
 def prepare_model(resolved: Resolved) -> None:
     """Put the job's model where its roles read it. Raises ConfigError, OSError."""
     provide_model(resolved)
+    if JobPlan.of(resolved.sections).generates:
+        provide_frozen_models(resolved)
     require_tied_head(resolved)
     converted = converted_folder(resolved)
     with model_errors(resolved):

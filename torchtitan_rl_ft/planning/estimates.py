@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from pathlib import Path
 
+from torchtitan_rl_ft.config.derived.frozen_models import frozen_preview
 from torchtitan_rl_ft.config.derived.groups import takes_versions
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.gpus import Gpu
@@ -47,7 +47,7 @@ def role_memory(job: Resolved, roles: RoleSet, policy: ModelSize, *, on_gpu: boo
     if (group := roles.group) is None:
         rank = memory.trainer_rank(job, policy, on_gpu=on_gpu)
         return Memory(rank.device, {name: roles.ranks * size for name, size in rank.host.items()})
-    model = policy if takes_versions(group) else size_of(Path(group.model))
+    model = policy if takes_versions(group) else size_of(frozen_preview(job.run_folder, group))
     return memory.engine(job, group, model, on_gpu=on_gpu) if model else None
 
 

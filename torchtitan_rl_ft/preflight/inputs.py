@@ -8,7 +8,7 @@ import math
 import statistics
 import sys
 import tempfile
-from collections.abc import Generator, Sequence
+from collections.abc import Awaitable, Generator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -29,10 +29,12 @@ from torchtitan_rl_ft.plugins.protocols import (
 from torchtitan_rl_ft.preflight import preview_episode
 from torchtitan_rl_ft.preflight.rules.evaluation import require_context
 from torchtitan_rl_ft.rewards.functions import RewardFailed
+from torchtitan_rl_ft.rewards.questions import answering
 from torchtitan_rl_ft.rewards.weighted import describe_prompt, open_rewards
 from torchtitan_rl_ft.rollout import plugins
 from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.rollout.input_checks import Inputs, Warn
+from torchtitan_rl_ft.rollout.judges import Judges
 from torchtitan_rl_ft.rollout.judging import Scorer, open_environment
 from torchtitan_rl_ft.rollout.reward_probe import open_tag
 from torchtitan_rl_ft.rollout.settings import load_codec
@@ -42,7 +44,7 @@ def preview(resolved: Resolved, replies: Sequence[str], warn: Warn) -> dict[str,
     """The object that `--json` prints. Raises ConfigError."""
     with opened(resolved) as inputs:
         if resolved.sections.environment.key:
-            found = asyncio.run(_episode(inputs, replies, warn, replays=True))
+            found = _run(inputs, warn, _episode(inputs, replies, warn, replays=True))
             turns = len(found.get("turns", ()))
             preview_episode.warn_of_lost_replies(inputs.codec, replies, turns, warn)
             _warn_of_repeated_tag(found["prompt"], replies, warn)
@@ -53,12 +55,26 @@ def preview(resolved: Resolved, replies: Sequence[str], warn: Warn) -> dict[str,
             warn("the job has no environment, so only the last --response is scored")
         if replies:
             response = inputs.codec.as_sampled(replies[-1], found["prompt_ids"])
-            return found | asyncio.run(_reward(inputs, response, warn))
+            return found | _run(inputs, warn, _reward(inputs, response, warn))
         try:
             asyncio.run(inputs.check_reward_in_worker(warn))
         except ConfigError as e:  # the data can be previewed before the reward works
             warn(f"the reward was not checked: {e}")
         return found
+
+
+def _run(inputs: Inputs, warn: Warn, scoring: Awaitable[dict[str, Any]]) -> dict[str, Any]:
+    """Add what the rewards have asked each judge to the result of `scoring`."""
+    judges = Judges(inputs.resolved, warn)
+
+    async def score() -> dict[str, Any]:
+        async with answering(judges.answer):
+            return await scoring
+
+    found = asyncio.run(score())
+    if judges.unanswered:
+        found |= {"judge_prompts": judges.unanswered, "reward": None}
+    return found
 
 
 def _warn_of_repeated_tag(prompt: str, replies: Sequence[str], warn: Warn) -> None:
@@ -77,18 +93,22 @@ def check_inputs(resolved: Resolved, warn: Warn) -> str:
         answer = answer[0] if answer and isinstance(answer, list) else answer
         response = "I do not know." if answer is None else str(answer)
         plays = resolved.sections.environment.key
-        found = asyncio.run(_episode(inputs, [response], warn)) if plays else _facts(inputs, warn)
+        found = (
+            _run(inputs, warn, _episode(inputs, [response], warn))
+            if plays
+            else _facts(inputs, warn)
+        )
         _require_usable_prompts(resolved, found)
         plugins.load_filter(resolved.sections.rl.filter, inputs.context)
         inputs.check_advantages(warn)
         if not plays:
-            found |= asyncio.run(_reward(inputs, inputs.codec.as_sampled(response), warn))
+            found |= _run(inputs, warn, _reward(inputs, inputs.codec.as_sampled(response), warn))
     reset = f" ({len(found['prompt_ids'])} tokens; tools: {describe_tools(found)})" if plays else ""
     if found.get("error"):
         warn(preview_episode.printable(found["error"]))
     return (
         f"data: {describe_rows(found)}; the response {response[:60]!r} to the first prompt{reset} "
-        f"gets reward {describe_reward(found['reward'])}"
+        f"gets reward {describe_total(found)}"
     )
 
 
@@ -261,6 +281,12 @@ def describe_rows(found: dict[str, Any]) -> str:
 
 def describe_reward(reward: float | None) -> str:
     return "none (unjudged)" if reward is None else f"{reward:g}"
+
+
+def describe_total(found: dict[str, Any]) -> str:
+    if "judge_prompts" in found:
+        return "unknown (a judge answers only in a running job)"
+    return describe_reward(found["reward"])
 
 
 def describe_tools(found: dict[str, Any]) -> str:

@@ -11,10 +11,12 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.liveness.stall_limit import stall_limit
 from torchtitan_rl_ft.plugins.guard import Quarantined
 from torchtitan_rl_ft.plugins.history import PluginHistory
 from torchtitan_rl_ft.plugins.protocols import Prompt, describe_prompt
 from torchtitan_rl_ft.rewards.functions import RewardFailed
+from torchtitan_rl_ft.rewards.questions import judge_is_awaited
 
 T = TypeVar("T")
 
@@ -155,7 +157,9 @@ class FailureLimit:
         streak = self._streaks[function]
         streak.prompts += 1
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(None if slow else self._limits.grace_s):
+            async with stall_limit(
+                self._limits.grace_s, lambda: None, paused=lambda: slow or judge_is_awaited()
+            ):
                 while streak.running and streak.prompts >= self._limit(function):
                     await asyncio.sleep(POLL_S)
         if streak.prompts >= self._limit(function):

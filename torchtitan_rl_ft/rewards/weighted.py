@@ -34,6 +34,7 @@ from torchtitan_rl_ft.rewards.functions import (
     WorkerSettings,
     unguarded,
 )
+from torchtitan_rl_ft.rewards.questions import NoJudge
 from torchtitan_rl_ft.rewards.scores import Score, weighted_sum
 
 if TYPE_CHECKING:
@@ -145,8 +146,11 @@ class WeightedRewards:
                 return await scores_with_culprits(score, len(responses))
             return await score(range(len(responses)))
 
-        if self._limit is None:
-            return await call()
+        if self._limit is None:  # as in `preview` and `check`
+            try:
+                return await call()
+            except NoJudge:
+                return [Score()] * len(responses)
         return await self._limit.watch(
             _label(term.spec), prompt, call, error_of=_group_error, held_out=held_out
         )
@@ -207,7 +211,9 @@ async def open_rewards(
     if ENVIRONMENT in given:
         specs, weights = [*specs, ENVIRONMENT], [*weights, 1.0]
     args = _slime_args(resolved, context)
-    settings = WorkerSettings(rl.reward_timeout_s, rl.reward_workers, args, step)
+    settings = WorkerSettings(
+        rl.reward_timeout_s, rl.reward_workers, args, step, rl.reward_concurrency, warn
+    )
     rewards = WeightedRewards([], warn, limit, optional=bool(rl.teacher) and not rl.reward)
     try:
         for name, spec, weight in zip(_names(specs), specs, weights, strict=True):
@@ -216,7 +222,10 @@ async def open_rewards(
             elif not rl.isolate_rewards and runs_in_process(spec):
                 start = functools.partial(guard.start, _label(spec)) if guard else unguarded
                 function = InProcessReward(
-                    load_reward(spec, context), rollout.request_timeout_s, start
+                    load_reward(spec, context),
+                    rollout.request_timeout_s,
+                    start,
+                    rl.reward_concurrency,
                 )
             else:
                 function = WorkerReward(spec, context, settings)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 import signal
 from collections.abc import Callable
@@ -18,6 +19,7 @@ from torchtitan_rl_ft.config.derived.profile_steps import parse_steps
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.data import run_date
 from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.events import log
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.exit_codes import ExitCode
@@ -40,6 +42,7 @@ from torchtitan_rl_ft.preflight.rules.evaluation import require_context
 from torchtitan_rl_ft.reports.ettr_metrics import EttrMetrics
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.reports.sinks import sinks_of
+from torchtitan_rl_ft.rewards.questions import answering
 from torchtitan_rl_ft.rollout import plugins, service
 from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
 from torchtitan_rl_ft.rollout.context import RolloutContext
@@ -54,6 +57,7 @@ from torchtitan_rl_ft.rollout.group_pool import GroupPool
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.initial_policy import announce_initial_policy
 from torchtitan_rl_ft.rollout.input_checks import Inputs, checking
+from torchtitan_rl_ft.rollout.judges import Judges
 from torchtitan_rl_ft.rollout.judging import Scorer, open_environment, open_scorer
 from torchtitan_rl_ft.rollout.loop import RolloutLoop
 from torchtitan_rl_ft.rollout.outdated_samples import reissue_outdated
@@ -161,7 +165,9 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
             source.check(model_identity(resolved))
             driver = DumpReplay(ledger, source, events)
         else:
-            context = RolloutContext(sections, ledger, client, codec, events)
+            context = RolloutContext(sections, ledger, client, codec, events, folder)
+            judges = Judges(resolved, functools.partial(log.warn, events), context.frozen)
+            await stack.enter_async_context(answering(judges.answer))
             driver = _loop(resolved, context, plugged, evaluations)
         app = make_app(secret, [*ledger_service.routes(ledger), *service.routes(driver)])
         url, runner = await start(app, own_address())

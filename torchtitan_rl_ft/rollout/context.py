@@ -16,6 +16,7 @@ from torchtitan_rl_ft.rollout.pipeline_metrics import PipelineMetrics
 from torchtitan_rl_ft.rollout.policy_watch import PolicyWatch
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy, ServingClient
 from torchtitan_rl_ft.rollout.starvation import Starvation
+from torchtitan_rl_ft.run_folder import RunFolder
 
 
 class RolloutContext:
@@ -26,9 +27,10 @@ class RolloutContext:
         serving: ServingClient,
         codec: Codec,
         events: EventSink,
+        run: RunFolder,
     ) -> None:
         self.config, self.ledger, self.journal = config, ledger, ledger.journal
-        self.serving, self.codec, self.events = serving, codec, events
+        self.serving, self.codec, self.events, self.run = serving, codec, events, run
         self.trains = JobPlan.of(config).trains
         """If False, the policy never changes, and the run ends once every batch is dumped."""
         self.background = Background()

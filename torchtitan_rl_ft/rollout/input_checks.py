@@ -21,6 +21,8 @@ from torchtitan_rl_ft.journal.exits import ExitNote
 from torchtitan_rl_ft.models.served_model import vocabulary_size
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.protocols import DataSource, PluginContext, Prompt
+from torchtitan_rl_ft.rewards.functions import RewardFailed
+from torchtitan_rl_ft.rewards.questions import answering
 from torchtitan_rl_ft.rewards.weighted import WeightedRewards, open_rewards, runs_in_process
 from torchtitan_rl_ft.rollout.advantages import own_advantages
 from torchtitan_rl_ft.rollout.evaluation.sets import EvaluationSet, held_out_sets
@@ -116,6 +118,14 @@ class Inputs:
     async def check_reward(self, rewards: WeightedRewards, warn: Warn) -> None:
         if not rewards.terms:  # a job with a teacher needs none
             return
+
+        async def refuse(question: bytes) -> str:
+            raise RewardFailed("a reward that asks a judge is not probed")
+
+        async with answering(refuse):
+            await self._probe_reward(rewards, warn)
+
+    async def _probe_reward(self, rewards: WeightedRewards, warn: Warn) -> None:
         timeout_s = self.resolved.sections.rl.reward_timeout_s
         for name, prompts in self._probed.items():
             if warning := await reference_warning(rewards, self.codec, prompts, timeout_s):

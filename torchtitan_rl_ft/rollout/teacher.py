@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Mapping
-from pathlib import Path
 
 import numpy as np
 import xxhash
 
 from torchtitan_rl_ft.concurrency.fairness import turn
+from torchtitan_rl_ft.config.derived.frozen_models import frozen_folder
 from torchtitan_rl_ft.config.sections import EngineGroup
 from torchtitan_rl_ft.journal.drop_kinds import GENERATION
 from torchtitan_rl_ft.journal.records import episode_of
@@ -33,7 +33,7 @@ class Teacher:
     def __init__(self, context: RolloutContext, group: EngineGroup) -> None:
         """Raises ModelConfigError."""
         self._context, self._group = context, group.name
-        self._vocabulary = vocabulary_size(Path(group.model))
+        self._vocabulary = vocabulary_size(frozen_folder(context.run, group))
         self._room = asyncio.Semaphore(ROWS_PER_ENGINE * group.engines)
 
     async def logprobs(self, name: str, arrays: Mapping[str, np.ndarray]) -> np.ndarray:

@@ -177,10 +177,14 @@ class RLSection:
 
     reward_timeout_s: Annotated[PositiveFloat, MUTABLE] = 30.0
     """Seconds after which a reward call in a worker process is killed. The response then has no
-    reward and is not trained on."""
+    reward and is not trained on. The wait for a judge does not count."""
 
     reward_workers: Annotated[NonNegativeInt, MUTABLE] = 0
     """Worker processes for each reward. 0: one per core, from 2 to 8."""
+
+    reward_concurrency: Annotated[NonNegativeInt, MUTABLE] = 0
+    """Most calls of each reward that run at once. Only calls of an async function can share a
+    worker. 0: 256, or reward_workers if that is more."""
 
     isolate_rewards: Annotated[bool, MUTABLE] = False
     """Run every reward and the filter in worker processes, so that a crash does not restart the

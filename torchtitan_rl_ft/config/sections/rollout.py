@@ -89,7 +89,8 @@ class EngineGroup:
     model."""
 
     model: Annotated[str, NODE_FOLDER] = ""
-    """Hugging Face folder of a frozen group's model. Other groups serve the job's model."""
+    """Hugging Face folder or hub name of a frozen group's model. Other groups serve the job's
+    model."""
 
     engines: int = 1
     """Number of engines in the group."""
@@ -99,7 +100,8 @@ class EngineGroup:
     together."""
 
     engine_args: list[str] = field(default_factory=list)
-    """SGLang arguments for this group, appended to rollout.engine_args."""
+    """SGLang arguments for this group, appended to rollout.engine_args. A frozen group does not
+    inherit --context-length from there."""
 
 
 @dataclass(kw_only=True, slots=True)

@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from torchtitan_rl_ft.config.derived.frozen_models import frozen_preview
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.loading.automatic import on_gpus
@@ -13,6 +14,7 @@ from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.job import transport as job_transport
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.journal.checkpoints import NOT_PINNABLE
+from torchtitan_rl_ft.models.hub import is_hub_name
 from torchtitan_rl_ft.planning.fit import shortfalls
 from torchtitan_rl_ft.preflight import checks, host_check
 from torchtitan_rl_ft.preflight.devices import require_gpus
@@ -70,7 +72,9 @@ def serving(start: Start) -> Iterator[Finding]:
     if not start.plan.generates:
         return
     for group in engine_groups(sections.rollout):
-        if group.model and (problem := check_model_folder(Path(group.model))):
+        if is_hub_name(group.model):
+            frozen_preview(start.job.run_folder, group)
+        elif group.model and (problem := check_model_folder(Path(group.model))):
             yield refusal(f"group {group.name}: {problem}")
     if not start.plan.on_cluster and (problem := interpreter_problem(sections.rollout, os.environ)):
         yield refusal(problem)

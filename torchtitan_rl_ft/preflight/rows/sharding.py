@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 
+from torchtitan_rl_ft.config.derived.frozen_models import frozen_preview
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.derived.model_folder import source_folder
 from torchtitan_rl_ft.host.gpus import visible_gpus
@@ -22,7 +22,7 @@ def engines(start: Start) -> Iterator[Finding]:
     policy = start.size or read_dimensions(source_folder(job))
     for i, group in enumerate(engine_groups(rollout)):
         sharding = Sharding.of([*rollout.engine_args, *group.engine_args])
-        model = read_dimensions(Path(group.model)) if group.model else policy
+        model = read_dimensions(frozen_preview(job.run_folder, group)) if group.model else policy
         if group.engines and model and (problem := sharding.problem(model)):
             shared = sharding == Sharding.of(rollout.engine_args)
             path = SHARED if shared else f"rollout.groups[{i}].engine_args"

@@ -7,14 +7,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from torchtitan_rl_ft.config.derived.converted_model import converted_preview
+from torchtitan_rl_ft.config.derived.frozen_models import frozen_context, frozen_preview
 from torchtitan_rl_ft.config.derived.groups import teacher_group
 from torchtitan_rl_ft.config.derived.model_folder import model_errors, model_folder
 from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import EngineGroup
 from torchtitan_rl_ft.engines.context_length import UNUSED_BY_INPUT
-from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
-from torchtitan_rl_ft.models.served_model import context_length, text_config
+from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.planning.placement import engine_arguments
 from torchtitan_rl_ft.platform import sglang_cpu
 from torchtitan_rl_ft.preflight.findings import Finding, refusal
@@ -28,7 +28,7 @@ def fits_policy(start: Start) -> Iterator[Finding]:
     job, group = start.job, teacher_group(start.job.sections)
     if group is None or not start.plan.generates:
         return
-    folder = Path(group.model)
+    folder = frozen_preview(job.run_folder, group)
     try:
         problems = list(_too_short(job, group, folder))
         if start.has_model and (difference := _tokenizer_difference(start, folder)):
@@ -43,14 +43,15 @@ def fits_policy(start: Start) -> Iterator[Finding]:
 
 
 def _too_short(job: Resolved, group: EngineGroup, folder: Path) -> Iterator[str]:
-    rollout, config = job.sections.rollout, read_hf_config(folder)
+    rollout = job.sections.rollout
     longest = rollout.max_prompt_tokens + rollout.max_response_tokens
     base = () if job.on_gpus else sglang_cpu.ARGUMENTS
     arguments = SGLangArguments([*base, *engine_arguments(rollout, group)])
-    context, cache = arguments.context_length(), arguments.value("--max-total-tokens") or ""
+    context = frozen_context(rollout, group, folder)
+    cache = arguments.value("--max-total-tokens") or ""
     remedy = f"add --context-length={longest} to its engine_args"
-    if context is None and "max_position_embeddings" in text_config(config):
-        context, remedy = context_length(text_config(config)), "choose another teacher"
+    if context != arguments.context_length():
+        remedy = "choose another teacher"
     too_long = (
         f"which is too short to score a sample of {longest}: lower rollout.max_prompt_tokens or "
         "rollout.max_response_tokens"

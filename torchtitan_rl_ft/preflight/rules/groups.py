@@ -14,6 +14,7 @@ from torchtitan_rl_ft.config.derived.groups import (
 )
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.sections import EngineGroup
+from torchtitan_rl_ft.models.hub import is_hub_name
 from torchtitan_rl_ft.planning.placement import (
     BASE_GPU,
     GPU_STEP,
@@ -48,7 +49,9 @@ def _one(job: CheckedJob, i: int, group: EngineGroup) -> Iterator[str]:
     if group.role == "frozen":
         if not group.model:
             yield _wrong(job, i, "model", "a frozen group needs its own model")
-        elif not job.machine.exists(os.path.join(group.model, "config.json")):
+        elif not (
+            is_hub_name(group.model) or job.machine.exists(os.path.join(group.model, "config.json"))
+        ):
             yield _wrong(job, i, "model", "there is no model directory with a config.json")
     elif group.model and not _same_path(group.model, job.resolved.get("model.hf_assets_path")):
         rule = f"a {group.role} group serves the job's model; remove model or make the group frozen"

@@ -1,0 +1,188 @@
+"""Answers the questions of rewards with the job's frozen engine groups."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import json
+import secrets
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+import msgspec
+
+from torchtitan_rl_ft.config.derived.frozen_models import (
+    frozen_context,
+    frozen_errors,
+    frozen_preview,
+)
+from torchtitan_rl_ft.config.derived.groups import takes_versions
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.sections import EngineGroup
+from torchtitan_rl_ft.data.chat_template import ChatTemplate
+from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.data.dialogue import Style
+from torchtitan_rl_ft.data.quoting import Quoter
+from torchtitan_rl_ft.engines.context_length import UNUSED_BY_INPUT
+from torchtitan_rl_ft.rewards.judge import JudgeError
+from torchtitan_rl_ft.rewards.questions import NoJudge
+from torchtitan_rl_ft.rollout.frozen_groups import FrozenGroups
+from torchtitan_rl_ft.rollout.serving_client import GenerationFailed
+from torchtitan_rl_ft.samples import GenerateRequest
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.config.resolve import Resolved
+
+DEFAULT_MAX_TOKENS = 1024
+
+
+class _Message(msgspec.Struct):
+    role: Literal["system", "developer", "user", "assistant", "tool"]
+    content: str
+
+
+class _Question(msgspec.Struct):
+    group: str
+    messages: Annotated[list[dict[str, Any]], msgspec.Meta(min_length=1)]
+    max_tokens: Annotated[int, msgspec.Meta(ge=1)] | None
+    chat_template_kwargs: dict[str, Any]
+
+
+class _Model:
+    """The tokenizer, chat template and context of one judge."""
+
+    def __init__(self, resolved: Resolved, group: EngineGroup) -> None:
+        """Raises ConfigError."""
+        self.name, folder = group.name, frozen_preview(resolved.run_folder, group)
+        with frozen_errors(group):
+            self.codec = Codec.of(folder)
+            context = frozen_context(resolved.sections.rollout, group, folder)
+            self.context = context - UNUSED_BY_INPUT if context else sys.maxsize
+            self._chat = ChatTemplate.of(folder, self.codec.tokenizer)
+        self._quoter, self._style = Quoter(self.codec), functools.lru_cache(self._new_style)
+
+    def encode(self, question: _Question) -> list[int]:
+        """No text of a message becomes a control token. Raises ValueError, ConfigError."""
+        style = self._style(json.dumps(question.chat_template_kwargs))
+        if not (ids := self._quoter.encode(style.prompt(question.messages, []))):
+            raise ValueError("it is empty")
+        return ids
+
+    def _new_style(self, key: str) -> Style:
+        arguments = json.loads(key)
+        if unused := sorted(arguments.keys() - self._chat.variables(arguments)):
+            raise ConfigError(
+                f"rl.reward: the chat template of Judge({self.name!r}) does not use {unused[0]!r}: "
+                "remove it from chat_template_kwargs"
+            )
+        return Style(self._chat, self._quoter, arguments, [])
+
+
+@dataclass(frozen=True)
+class _Prompt:
+    model: _Model
+    ids: list[int]
+    max_tokens: int | None
+
+    @property
+    def spare_tokens(self) -> int:
+        return self.model.context - len(self.ids) - (self.max_tokens or 1)
+
+
+class Judges:
+    """Without `frozen`, as in `preview` and `check`, a question is checked but gets no reply."""
+
+    def __init__(
+        self, resolved: Resolved, warn: Callable[[str], None], frozen: FrozenGroups | None = None
+    ) -> None:
+        self._resolved, self._rollout = resolved, resolved.sections.rollout
+        self._warn, self._frozen = warn, frozen
+        self._model = functools.cache(self._load)
+        self._encoding = asyncio.Lock()  # one thread, so that others stay free for the journal
+        self._warned: set[tuple[str, str]] = set()
+        self.unanswered: dict[str, str] = {}
+        """Without `frozen`, the first prompt for each judge."""
+
+    async def answer(self, question: bytes) -> str:
+        """Raises JudgeError, ConfigError, NoJudge."""
+        try:
+            async with self._encoding:
+                prompt = await asyncio.to_thread(self._prompt, question)
+            if self._frozen is None:
+                self._note(prompt)
+                raise NoJudge("a judge answers only in a running job")
+            return await self._generate(self._frozen, prompt)
+        except JudgeError as e:  # the reward may catch it
+            self._warn_once("", str(e).partition(":")[0], str(e))
+            raise
+
+    def _prompt(self, text: bytes) -> _Prompt:
+        try:
+            question = msgspec.json.decode(text, type=_Question)
+            msgspec.convert(question.messages, list[_Message])
+            model = self._model(question.group)
+            prompt = _Prompt(model, model.encode(question), question.max_tokens)
+        except (msgspec.ValidationError, ValueError, KeyError, TypeError) as e:
+            raise JudgeError(f"a question for a judge is invalid: {e}") from e
+        if prompt.spare_tokens < 0:
+            raise JudgeError(
+                f"a question is too long for Judge({model.name!r}): it has {len(prompt.ids)} "
+                f"tokens and its reply needs {prompt.max_tokens or 1}, but only {model.context} "
+                "fit. Shorten the text, lower max_tokens, or use a judge with a longer context"
+            )
+        return prompt
+
+    def _load(self, name: str) -> _Model:
+        groups = {g.name: g for g in self._rollout.groups if not takes_versions(g)}
+        if name not in groups:
+            raise ConfigError(
+                f"a reward asks Judge({name!r}), but no frozen engine group has that name (the "
+                f"job has: {', '.join(groups) or 'none'}). Add a [[rollout.groups]] table with "
+                f'name = "{name}", role = "frozen" and a model'
+            )
+        return _Model(self._resolved, groups[name])
+
+    async def _generate(self, frozen: FrozenGroups, prompt: _Prompt) -> str:
+        model = prompt.model
+        limit = prompt.max_tokens or min(DEFAULT_MAX_TOKENS, 1 + prompt.spare_tokens)
+        request = GenerateRequest(
+            f"{model.name}-{secrets.token_hex(8)}",
+            prompt.ids,
+            n=1,
+            # Seeds would not do: a greedy request changes what SGLang draws for its whole batch.
+            sampling={
+                "temperature": 0.0,
+                "max_new_tokens": limit,
+                "stop_token_ids": list(model.codec.end_ids),
+            },
+            timeout_s=self._rollout.request_timeout_s,
+            group=model.name,
+        )
+        try:
+            (reply,) = await frozen.generate(request)
+        except GenerationFailed as e:
+            raise JudgeError(f"Judge({model.name!r}) cannot answer a question: {e}") from e
+        if reply.finish_reason == "length" and prompt.max_tokens is None:
+            cause = f"a reply of Judge({model.name!r}) was cut at {limit} tokens: pass max_tokens"
+            self._warn_once(model.name, "cut", cause)
+        return model.codec.response_text(reply.output_ids)
+
+    def _note(self, prompt: _Prompt) -> None:
+        model, key = prompt.model, "rollout.max_response_tokens"
+        text = model.codec.tokenizer.decode(prompt.ids, skip_special_tokens=False)
+        self.unanswered.setdefault(model.name, text)
+        if prompt.spare_tokens < self._rollout.max_response_tokens:
+            self._warn_once(
+                model.name,
+                "room",
+                f"Judge({model.name!r}) has room for only {prompt.spare_tokens} more tokens, so a "
+                f"long response may not fit ({self._resolved.where(key)}): shorten its text in the "
+                "reward, or catch JudgeError",
+            )
+
+    def _warn_once(self, group: str, kind: str, cause: str) -> None:
+        if (group, kind) not in self._warned:
+            self._warned.add((group, kind))
+            self._warn(cause)
