@@ -8,6 +8,7 @@ import json
 import secrets
 import sys
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -100,7 +101,8 @@ class Judges:
         self._resolved, self._rollout = resolved, resolved.sections.rollout
         self._warn, self._frozen = warn, frozen
         self._model = functools.cache(self._load)
-        self._encoding = asyncio.Lock()  # one thread, so that others stay free for the journal
+        # Rewards that wait for a reply may occupy all of asyncio's own threads.
+        self._encoder = ThreadPoolExecutor(1, "judge")
         self._warned: set[tuple[str, str]] = set()
         self.unanswered: dict[str, str] = {}
         """Without `frozen`, the first prompt for each judge."""
@@ -108,8 +110,7 @@ class Judges:
     async def answer(self, question: bytes) -> str:
         """Raises JudgeError, ConfigError, NoJudge."""
         try:
-            async with self._encoding:
-                prompt = await asyncio.to_thread(self._prompt, question)
+            prompt = await asyncio.wrap_future(self._encoder.submit(self._prompt, question))
             if self._frozen is None:
                 self._note(prompt)
                 raise NoJudge("a judge answers only in a running job")
