@@ -34,6 +34,7 @@ EXTENDED = {
     "test_moe_job.py": 60,
     "test_wrapped_jobs.py": 680,
     "test_agent_jobs.py": 200,
+    "test_agent_requests.py": 20,
     "test_auto_layout_job.py": 180,
     "test_smoke.py::test_every_check_passes_and_leaves_no_files": 130,
     "test_example_jobs.py": 400,

@@ -21,7 +21,7 @@ from support.scripted_agents import ASK, MORE, ROW, TOOLS, call, client, result,
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments import exchanges
 from torchtitan_rl_ft.environments.adapters import agent
-from torchtitan_rl_ft.environments.asking import END, Cue, ModelError
+from torchtitan_rl_ft.environments.asking import END, Cue, ModelError, Unsupported
 from torchtitan_rl_ft.environments.endpoint import Endpoint
 from torchtitan_rl_ft.environments.masking import Mask
 from torchtitan_rl_ft.environments.openai_format import Refusal
@@ -282,7 +282,7 @@ def test_a_caught_timeout_is_not_scored(chatting):
         return 0
 
     env = chatting(play)
-    with pytest.raises(RuntimeError, match="timeout=None"):
+    with pytest.raises(Unsupported, match="timeout=None"):
         env.reset(ROW, 0)
         gave_up.wait()
         env.step(say())
@@ -331,7 +331,7 @@ def test_an_agent_that_cancels_scores_unless_the_job_was_slow(load, monkeypatch,
     asked.set()
     gave_up.wait()
     if waited_long:
-        with pytest.raises(RuntimeError, match="before its request was answered"):
+        with pytest.raises(Unsupported, match="before its request was answered"):
             env.step(say())
     else:
         assert (env.step(say()), env.get_reward()) == (([], None, True), 0)

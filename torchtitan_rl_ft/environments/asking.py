@@ -21,6 +21,10 @@ class ModelError(Exception):
     """`step` raises this to end the episode with the outcome "error". Nothing is replayed."""
 
 
+class Unsupported(Exception):
+    """The job cannot serve the user's code. However often that repeats, the model is not blamed."""
+
+
 @dataclass(frozen=True)
 class Ask:
     """What the next reply is for. The journal stores it."""

@@ -41,6 +41,7 @@ class Setup:
     """The other arguments of `RewardWorker`."""
 
     replay_ignore: list[str] = field(default_factory=list)
+    timeout_s: float = Asking.timeout_s
 
 
 class EnvironmentHost:
@@ -93,6 +94,7 @@ class EnvironmentHost:
         environment = self._environment
         if isinstance(environment, Asking):
             environment.cue, environment.mask = Cue(expected=expected), self._mask
+            environment.timeout_s = self._setup.timeout_s
         return results.of_reset(awaited(self._environment.reset(row, seed))) | {"ask": self._ask()}
 
     def restore(self, snapshot: str) -> None:

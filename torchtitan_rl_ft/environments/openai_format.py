@@ -8,6 +8,7 @@ import json
 from dataclasses import dataclass, field
 from typing import Any
 
+from torchtitan_rl_ft.environments.asking import Unsupported
 from torchtitan_rl_ft.environments.masking import Mask
 from torchtitan_rl_ft.environments.protocol import Message, Tool, warn
 
@@ -48,7 +49,7 @@ _MEDIA_PARTS = ("image", "image_url", "input_image", "audio", "input_audio", "fi
 _MEDIA_PARTS += ("audio_url", "video", "video_url")
 
 
-class Refusal(Exception):
+class Refusal(Unsupported):
     """A request that cannot be part of the episode."""
 
     def __init__(self, code: str, reason: str, status: int = 400) -> None:

@@ -24,7 +24,7 @@ from torchtitan_rl_ft.environments.admission import Admission
 from torchtitan_rl_ft.environments.asking import Ask, Cue
 from torchtitan_rl_ft.environments.hosting import Answer, Setup
 from torchtitan_rl_ft.environments.masking import Mask
-from torchtitan_rl_ft.environments.processes import Disconnected, Template, accepted, call
+from torchtitan_rl_ft.environments.processes import Disconnected, Template, Unserved, accepted, call
 from torchtitan_rl_ft.environments.protocol import Message, Tool
 from torchtitan_rl_ft.environments.worker import OVERTIME_S
 from torchtitan_rl_ft.host import open_files
@@ -64,6 +64,11 @@ class InstanceLost(Exception):
     @property
     def disconnected(self) -> bool:
         return isinstance(self.__cause__, Disconnected)
+
+    @property
+    def blameless(self) -> bool:
+        """Whether the model cannot be at fault."""
+        return isinstance(self.__cause__, Disconnected | Unserved)
 
     @property
     def worker_ended(self) -> bool:
@@ -457,6 +462,7 @@ def _setup(resolved: Resolved) -> Setup:
         snapshots=stateful and config.recovery == "resume",
         max_chars=MAX_TOKEN_CHARS * config.max_observation_tokens,
         replay_ignore=config.ignored_patterns,
+        timeout_s=config.timeout_s,
         rewards=[],
         reward_context={
             "seed": resolved.sections.rl.seed,

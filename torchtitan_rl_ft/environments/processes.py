@@ -44,6 +44,10 @@ class Disconnected(WorkerRefused):
     """The environment raised because a connection failed."""
 
 
+class Unserved(WorkerRefused):
+    """The environment raised `Unsupported`."""
+
+
 async def call(
     worker: Worker, method: str, timeout_s: float, job: ProcessId | None = None, **arguments: Any
 ) -> Answer:
@@ -166,6 +170,8 @@ class Template:
 
 
 def accepted(answer: Answer) -> Answer:
+    if answer.get("unsupported"):
+        raise Unserved(answer["error"])
     if "error" in answer:
         raise (Disconnected if answer.get("disconnected") else WorkerRefused)(answer["error"])
     return answer

@@ -17,6 +17,7 @@ from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments import names
+from torchtitan_rl_ft.environments.asking import Unsupported
 from torchtitan_rl_ft.environments.hosting import EnvironmentHost
 from torchtitan_rl_ft.environments.protocol import Busy, unsent_warnings
 from torchtitan_rl_ft.environments.results import BadResult
@@ -58,7 +59,7 @@ def _call(host: EnvironmentHost, request: dict[str, Any]) -> dict[str, Any]:
             and request["method"] == "reset"
         ):
             return {"busy": str(e)}
-        return failure(e)
+        return failure(e) | {"unsupported": isinstance(e, Unsupported)}
 
 
 def serve(host: EnvironmentHost, channel: socket.socket) -> None:

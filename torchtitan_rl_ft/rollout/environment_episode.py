@@ -214,7 +214,7 @@ class EnvironmentEpisode(Episode):
             losses = tries - 2
         gives_up = outages is None or outages.guilty or losses >= tries
         repeated = self._suspect is not None
-        self._suspect = error if outages and acted and not error.disconnected else None
+        self._suspect = error if outages and acted and not error.blameless else None
         only_try = abandons and not (self._excused or error.killed)
         if self._suspect and (only_try or (gives_up and repeated)):
             await self._blame(error)

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError, listed, near_miss
-from torchtitan_rl_ft.environments.asking import Ask, Asking, ModelError
+from torchtitan_rl_ft.environments.asking import Ask, Asking, ModelError, Unsupported
 from torchtitan_rl_ft.environments.endpoint import Endpoint
 from torchtitan_rl_ft.environments.exchanges import Exchange
 from torchtitan_rl_ft.environments.masking import Mask
@@ -238,7 +238,7 @@ class _Run:
         error if the episode must be played again."""
         error = self.error
         if self.exchanges.timed_out:
-            raise RuntimeError(
+            raise Unsupported(
                 "the agent gave up before its request was answered: give its client timeout=None"
             ) from error
         if error is None:

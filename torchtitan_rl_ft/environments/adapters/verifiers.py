@@ -89,9 +89,6 @@ def _configure(vf: Any, name: str, options: dict[str, Any]) -> tuple[Any, str]:
     config = vf.resolve_env_config(copy.deepcopy(block))
     if problems := list(_hosted(vf, config, options, OPTIONS)):
         raise ConfigError(problems)
-    for key in ("max_input_tokens", "max_output_tokens", "max_total_tokens"):
-        if getattr(getattr(config, players[0]), key) is not None:
-            warn(f"verifiers' {key} has no effect: set rollout.max_response_tokens instead")
     if "retries" in options:
         warn(f"{OPTIONS}.retries has no effect: set environment.recovery instead")
     return config, players[0]
