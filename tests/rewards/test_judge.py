@@ -20,6 +20,7 @@ from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.preflight import inputs
 from torchtitan_rl_ft.rewards import questions
 from torchtitan_rl_ft.rewards.judge import Judge, JudgeError
+from torchtitan_rl_ft.rollout.evaluation.series import series_of
 from torchtitan_rl_ft.rollout.frozen_groups import FrozenGroupDown, FrozenGroups
 from torchtitan_rl_ft.rollout.judges import Judges
 from torchtitan_rl_ft.rollout.judging import open_scorer
@@ -199,6 +200,16 @@ async def test_a_question_that_keeps_crashing_engines_is_given_up(job):
     job.serving.error = GenerationFailed("the prompt crashes its engine")
     judged = await job.score(job.resolved("def f(p, r): return int(judge.ask(r))"), "a")
     assert "cannot answer a question: the prompt crashes" in judged.scores["f"][0].error
+
+
+def test_another_judge_starts_a_new_series_of_evaluations(job):
+    def series(spec, model):
+        groups = [{"name": "policy"}, {"name": "judge", "role": "frozen", "model": model}]
+        return series_of(job.resolved(FORMS, spec, f"--rollout.groups={json.dumps(groups)}"), [])
+
+    (job.folder / "run").mkdir()
+    assert [series("graded.py:plain", model) for model in "aba"] == [0, 1, 0]
+    assert series("math", "a") == series("math", "b")
 
 
 def test_asking_outside_a_job():

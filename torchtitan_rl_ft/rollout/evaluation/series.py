@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived.evaluation import GREEDY, samples_of, sampling_of
+from torchtitan_rl_ft.config.derived.groups import takes_versions
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
 from torchtitan_rl_ft.config.markers import SHAPES_SCORES
 from torchtitan_rl_ft.config.schema.keys import load_schema
@@ -23,6 +24,7 @@ from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.plugins.protocols import Prompt
+from torchtitan_rl_ft.rewards import judge
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.storage.pause import patiently
 
@@ -121,7 +123,11 @@ def _scoring(resolved: Resolved) -> list[Any]:
         if resolved.get(path) != load_schema().find(path).default:
             values.append((path, resolved.get(path)))
     specs = map(PluginSpec.parse, [*reward_specs(resolved.sections.rl.reward), *plugins])
-    return [*values, *((s.name, s.options, _code(s)) for s in specs)]
+    functions = [(s.name, s.options, _code(s)) for s in specs]
+    if any(judge.__name__ in _imports(source) for *_, code in functions for source in code):
+        frozen = (g for g in config.rollout.groups if not takes_versions(g))
+        values.append(sorted((g.name, Path(g.model).name) for g in frozen))  # folders may move
+    return [*values, *functions]
 
 
 def _is_built_in(spec: PluginSpec) -> bool:
