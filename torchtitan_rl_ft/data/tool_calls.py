@@ -32,6 +32,7 @@ _OPENING = {None: THINK, "tagged": CALL, "xml": CALL, "bare": _PYTHON_TAG}
 _NAMED = re.compile(r"([^\[]*)(?:\[CALL_ID\](\w*))?\[ARGS\]")
 _BARE_VALUE = re.compile(r'["\[\d-]|true|false|null|NaN|Infinity')
 _BARE_START = re.compile(r"""[\s;,]*(?=\{\s*["'](name|parameters|type": ?"function)["'])""")
+_BARE_NEXT = re.compile(r"[\s;,]*(?:<\|python_tag\|>)?(?=\{)")
 _CALL_END = re.compile(rf"{END_CALL}|(?={CALL}|{_THINKING})|\Z")
 _SPACE = re.compile(r"\s*")
 _JSON = json.JSONDecoder()
@@ -52,9 +53,12 @@ def parse_reply(
     content, thoughts, calls, at = "", [], [], 0
     next_tag = re.compile(f"{_THINKING}|{re.escape(_OPENING.get(form, _CALLS))}")
     for _ in range(max_calls + _SPARE_TAGS):
+        if form == "bare" and calls and (start := _BARE_NEXT.match(text, at)):
+            call, at = _read_bare(text, start.end(), at + 1)
+            calls.append(call)
+            continue
         if form == "bare" and not content.strip() and (start := _BARE_START.match(text, at)):
-            expected = at + 1 if calls else start.end() if thoughts else 0
-            call, end = _read_bare(text, start.end(), expected)
+            call, end = _read_bare(text, start.end(), start.end() if thoughts else 0)
             # Other JSON with a name is an answer.
             if ("error" not in call and call["function"]["name"] in tools) or re.search(
                 "parameters|arguments", text[at:end]
@@ -149,7 +153,11 @@ def _read_bare(text: str, start: int, expected: int) -> tuple[Call, int]:
     # While it searches, it prefers Python's syntax, in which these escapes mean something else.
     usual = text.startswith('{"name":', start) and not re.search(r"\\(/|u[dD])", text[start:end])
     found = start == expected or (0 < expected < start and usual)
-    if not found or text.find(_PYTHON_TAG) > start or _BARE_VALUE.match(text, end + 1):
+    # It also takes any later JSON for a call, and fails if that is no object.
+    stray = _BARE_VALUE.match(text, end + 1) or (
+        "{" in text[end:] and not _BARE_NEXT.match(text, end)
+    )
+    if not found or stray or text.find(_PYTHON_TAG) > start:
         call.setdefault("error", 'Reply with only the JSON of the calls, separated by ";".')
     return call, end
 
@@ -158,8 +166,9 @@ def _read_mistral(text: str, start: int, *, loose: bool) -> tuple[list[Call], in
     """A list of calls, or one name with its arguments. SGLang reads only the first list, no name
     beside a list, and nothing after a malformed call."""
     named, first_list = _NAMED.match(text, start), text.find(f"{_CALLS} [")
+    hidden = first_list >= 0 or text.count(_CALLS[:-1], 0, start) > text.count(_CALLS, 0, start)
     try:
-        if named and named[1].strip() and first_list < 0 and (loose or named[2] is None):
+        if named and named[1].strip() and not hidden and (loose or named[2] is None):
             arguments, end = _decode(text, named.end())
             values = [{"name": named[1].strip(), "arguments": arguments, "id": named[2]}]
             end = end if isinstance(arguments, dict) else len(text)
