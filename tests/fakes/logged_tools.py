@@ -117,7 +117,7 @@ class ThreeSeats(Game):
             with contextlib.suppress(FileExistsError):
                 Path(os.environ["CALLS"], f"seat-{index}-{seat}").touch(exist_ok=index != 1)
                 return super().reset()
-        raise RuntimeError("no seat is free")
+        os._exit(7)  # an exception would wait for the episodes that the test holds
 
 
 class BrokenReset(Game):

@@ -269,7 +269,7 @@ def test_async_episodes_go_on_without_trainers_and_a_failed_reset_is_no_zero(tmp
     samples = trained_samples(job).values()
     (failed,) = (sample for sample in samples if math.isnan(sample.reward))
     assert failed.output_ids == [] and failed.prompt["index"] == 1
-    assert "no seat is free" in job.out() + job.err()
+    assert "reset: its process ended (exit code 7)" in job.out() + job.err()
 
     def zero_if_failed(replies):
         return total(replies) or 0

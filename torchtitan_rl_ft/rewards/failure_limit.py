@@ -50,6 +50,9 @@ class FailureLimits:
     batch: int = 1
     """Prompts in a batch."""
 
+    caps: dict[str, int] = field(default_factory=dict)
+    """Lowers `initial` for these functions."""
+
 
 @dataclass
 class _Streak:
@@ -168,7 +171,10 @@ class FailureLimit:
             raise RewardBroken(self._verdict)
 
     def _limit(self, function: str) -> int:
-        return self._limits.initial if self.is_initial(function) else self._limits.later
+        limits = self._limits
+        if self.is_initial(function):
+            return min(limits.initial, limits.caps.get(function) or limits.initial)
+        return limits.later
 
     def _message(self, function: str, count: int, prompt: str, error: str) -> str:
         key = "rl.max_reward_failures" if self.is_initial(function) else "rl.max_dropped_batches"

@@ -211,12 +211,15 @@ async def open_scorer(
     ConfigError, OSError."""
     rl, timeout_s = resolved.sections.rl, resolved.sections.rollout.request_timeout_s
     silence_s = BLOCKED_SHARE * resolved.sections.recovery.rank_silence_timeout_s
+    # Failed episodes fill batches, so a short job could complete before it reaches the limit.
+    caps = {resolved.sections.environment.key: resolved.get("training.steps") * rl.groups_per_step}
     limits = FailureLimits(
         initial=rl.max_reward_failures,
         later=rl.max_dropped_batches * rl.groups_per_step,
         tries=rl.max_prompt_failures,
         grace_s=rl.reward_timeout_s,
         batch=rl.groups_per_step,
+        caps={} if resolved.is_set("rl.max_reward_failures") else caps,
     )
     async with contextlib.AsyncExitStack() as stack:
         log = stack.enter_context(contextlib.closing(CallLog(resolved.run_folder)))
