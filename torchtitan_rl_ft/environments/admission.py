@@ -22,6 +22,9 @@ LINGER_S = 1.0
 RETRY_S, MAX_RETRY_S = 0.25, 5.0
 """The first episode in the queue also tries when none has ended, since other clients may leave."""
 
+WARN_AFTER_S = 30.0
+"""A shorter wait is reported only if it has helped."""
+
 
 class Admission:
     def __init__(
@@ -45,7 +48,7 @@ class Admission:
     async def enter(self, start: Callable[[bool], Awaitable[T]], *, fresh: bool) -> T:
         """Call `start(fresh)`, which acquires and resets an instance, and releases it if that
         fails. Later tries accept an idle worker, because its instance may have kept its place."""
-        waited, pause_s, refusal = False, RETRY_S, ""
+        waited, pause_s, refusal, first_s = False, RETRY_S, "", time.monotonic()
         try:
             while True:
                 began_s = time.monotonic()
@@ -56,22 +59,27 @@ class Admission:
                     if not self._may_be_full(e):
                         raise
                     if held := len(self._holders):
-                        refusal = f"a reset failed while {held} episodes were running ({e})"
+                        refusal = f"an episode could not start beside {held} others: {e}"
                     if not await self._contended(began_s):
                         raise
+                if began_s - first_s > WARN_AFTER_S:
+                    self._warn_once(refusal)
                 waited = True
                 await self._wait(pause_s)
                 pause_s = min(2 * pause_s, MAX_RETRY_S)
         finally:
             if waited:  # there may be more room, or nobody left to wait for
                 self._wake_next()
+        self._warn_once(refusal)
+        return result
+
+    def _warn_once(self, refusal: str) -> None:
         if refusal and not self._warned:
             self._warned = True
             self._warn(
-                f"{refusal}, and worked after a wait. If the environment's server is full, set "
-                "environment.workers to its capacity to avoid such tries"
+                f"{refusal}. Such episodes wait for others to end. If the environment's server is "
+                "full, set environment.workers to its capacity"
             )
-        return result
 
     async def _try(self, start: Awaitable[T]) -> T:
         self._tries.add(over := asyncio.get_running_loop().create_future())
