@@ -129,7 +129,7 @@ async def test_episodes_share_their_task_and_have_their_own_length_limit(tmp_pat
         await host.task
     record = json.loads(host.eval_path.read_text())
     episodes = [answer["episode"] for answer in record["answers"]]
-    assert sorted(e["outcome"] for e in episodes) == ["done", "done", "done", "failed"]
+    assert sorted(e["outcome"] for e in episodes) == ["done", "done", "done", "error"]
     assert all(e["prompt"] == episodes[0]["prompt"] for e in episodes)
     assert (record["failed"], record["failed_samples"]) == (0, 1)
     assert (record["reward/mean"], record["reward/best@4"]) == ((3 + 9 + 12) / 4, 12)

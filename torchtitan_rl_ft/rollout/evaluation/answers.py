@@ -71,6 +71,8 @@ async def sample_answers(
             await _fill(group, rollout, f"eval-{version_number}-{next(numbers)}", evaluated, probes)
             for answer in group:
                 answer.at_floor = answer.blamed and config.environment.error_reward is None
+                if answer.at_floor and answer.transcript:
+                    answer.failed = answer.failed or answer.transcript.error
             answers.extend(group)
 
     # A greedy request changes what SGLang draws for the seeds in its batch.
