@@ -15,6 +15,7 @@ from torchtitan_rl_ft.commands.preview import render
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.environments import worker
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.preflight import inputs
@@ -212,9 +213,32 @@ def test_another_judge_starts_a_new_series_of_evaluations(job):
     assert series("math", "a") == series("math", "b")
 
 
-def test_asking_outside_a_job():
-    with pytest.raises(JudgeError, match="only be asked while a job calls"):
-        Judge("judge").ask("a")
+async def test_a_reward_that_never_waits_for_its_reply_stops_the_job(job):
+    generate = job.serving.generate
+
+    async def slow(request, on_chunks):
+        sys.modules["graded"].asking.cancel()
+        await asyncio.sleep(0.1)
+        return await generate(request, on_chunks)
+
+    job.serving.generate = slow
+    source = """
+numbers = iter(range(99))
+async def f(p, r):
+    global asking
+    return await (asking := asyncio.create_task(grade_async(str(next(numbers)))))"""
+    with pytest.raises(ConfigError, match="remove its timeout"):
+        await job.score(job.resolved(source, "graded:f"), "a")
+
+
+def test_a_question_from_a_step_is_not_blamed_on_the_model():
+    class Catching:
+        def step(self):
+            with pytest.raises(JudgeError, match="only be asked while a job calls"):
+                Judge("judge").ask("a")
+
+    answer = worker.call(Catching(), {"method": "step", "arguments": {}})
+    assert answer["unsupported"] and "move the question" in answer["error"]
 
 
 async def test_the_loop_shows_the_wait_and_ends_it_at_its_limit(job):

@@ -26,7 +26,7 @@ from torchtitan_rl_ft.plugins.awaiting import event_loop, log_waiting, wait_read
 from torchtitan_rl_ft.plugins.connections import disconnected
 from torchtitan_rl_ft.plugins.stacks import logging_stack_on_exit
 from torchtitan_rl_ft.plugins.workers.child import ParentChannel, failure
-from torchtitan_rl_ft.rewards.judge import Ticket, holding
+from torchtitan_rl_ft.rewards.judge import MISPLACED, Ticket, holding, misplaced
 from torchtitan_rl_ft.run_folder import ProcessId
 
 DUMP_AT = 0.9
@@ -42,6 +42,9 @@ def call(host: EnvironmentHost, request: dict[str, Any]) -> dict[str, Any]:
     # Only the pool knows how long a judge makes the call wait, so it alone limits such a call.
     with holding(ticket and Ticket(**ticket), faulthandler.cancel_dump_traceback_later):
         answer = _call(host, request)
+    if misplaced.is_set():
+        misplaced.clear()
+        answer = {"error": MISPLACED, "unsupported": True}
     if warnings := [unsent_warnings.popleft() for _ in range(len(unsent_warnings))]:
         return {**answer, "warnings": warnings}
     return answer

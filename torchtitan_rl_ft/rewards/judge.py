@@ -12,6 +12,7 @@ import contextlib
 import json
 import os
 import socket
+import threading
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -20,7 +21,14 @@ from typing import Any
 Question = str | Sequence[Mapping[str, str]]
 
 BLOCKS_LOOP = "Judge.ask() would block the event loop: in async code, use `await judge.ask_async()`"
+MISPLACED = (
+    "a judge can only be asked while a job calls a function of rl.reward, or get_reward() of an "
+    "environment: move the question there"
+)
 _FULL_BACKLOG_S = 0.01
+
+misplaced = threading.Event()
+"""Set when other code has asked. That code may catch the error, or blame the model for it."""
 
 
 class JudgeError(Exception):
@@ -123,10 +131,8 @@ def _tickets() -> list[Ticket]:
     held, own = _held.copy(), _current.get()
     tickets = [own] if own is not None and own in held else list(held)
     if not tickets:
-        raise JudgeError(
-            "a judge can only be asked while a job calls a function of rl.reward, or get_reward() "
-            "of an environment"
-        )
+        misplaced.set()
+        raise JudgeError(MISPLACED)
     held[tickets[0]]()
     return tickets
 

@@ -153,8 +153,13 @@ async def with_judges(attempt: Callable[[Ticket | None], Awaitable[T]]) -> T:
             if call.error:
                 raise call.error
             unanswered = [reply for reply in call.replies.values() if not reply.done()]
-            if not (unanswered or call.gave_up) or repeats == MAX_REPEATS:
+            if not (unanswered or call.gave_up):
                 return result
+            if repeats == MAX_REPEATS:
+                raise ConfigError(
+                    f"a reward returned without its judge's reply in {repeats + 1} tries for one "
+                    "response: remove its timeout around the question"
+                )
             await asyncio.gather(*unanswered)
             call.gave_up, repeats = False, repeats + 1
     except Exception:
