@@ -242,7 +242,8 @@ def checked_samples(answer: object, n: int) -> list[Sample]:
 
 def _frozen_sample(fields: dict[str, Any]) -> Sample:
     """Serving sends null for its versions. They become FROZEN_VERSION."""
-    tokens = len(Column("i", msgspec.convert(fields["output_ids"], Ids)))
+    ids: list[int] | bytes = msgspec.convert(fields["output_ids"], Ids)
+    tokens = len(ids) // Column("i").itemsize if isinstance(ids, bytes) else len(ids)
     given = {key: value for key, value in fields.items() if value is not None}
     versions = Column("i", [FROZEN_VERSION] * tokens).tobytes()
     return msgspec.convert(given | {"versions": versions}, Sample)
