@@ -40,6 +40,7 @@ async def _run(name, prompt, partial, evaluated):
     return SimpleNamespace(
         texts=[""] * len(results),
         samples=[Sample()] * len(results),
+        episode_of=list(range(len(results))),
         rewards=[weighted_sum(list(s.values()), [1] * len(s)) for s in scores],
         sample_logs=[reward_log({f: [score] for f, score in s.items()}) for s in scores],
     )
