@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 import functools
 import json
+from array import array
 from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -164,7 +165,7 @@ class Dialogue:
         self, ids: list[int], start: str, style: Style, codec: Codec, limits: EnvironmentSection
     ) -> None:
         """`start` is the part of the first reply's turn that the prompt holds."""
-        self._ids, self._start, self._style = ids, start, style
+        self._ids, self._start, self._style = array("i", ids), start, style
         self._codec, self._limits = codec, limits
 
     @property

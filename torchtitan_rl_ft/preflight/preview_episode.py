@@ -14,10 +14,11 @@ from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.data.records import excerpt
 from torchtitan_rl_ft.plugins.protocols import describe_prompt
-from torchtitan_rl_ft.rollout.environment_episode import EnvironmentEpisode, JobEnvironment
+from torchtitan_rl_ft.rollout.environment_episode import EnvironmentEpisode
 from torchtitan_rl_ft.rollout.episode import Row
 from torchtitan_rl_ft.rollout.episode_state import Turn
 from torchtitan_rl_ft.rollout.input_checks import Inputs, Warn
+from torchtitan_rl_ft.rollout.job_environment import JobEnvironment
 from torchtitan_rl_ft.rollout.partials import PartialGroup
 from torchtitan_rl_ft.samples import NOT_SAMPLED, Sample
 

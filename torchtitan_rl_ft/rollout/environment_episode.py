@@ -7,20 +7,15 @@ import math
 import secrets
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 import msgspec
 
 from torchtitan_rl_ft.concurrency import fairness
-from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.data.codec import Codec
-from torchtitan_rl_ft.data.dialogue import ChatFormat
-from torchtitan_rl_ft.environments.asking import END, Cue
+from torchtitan_rl_ft.environments.asking import Cue
 from torchtitan_rl_ft.environments.controls import Control
 from torchtitan_rl_ft.environments.pool import (
     CallTimeout,
-    EnvironmentPool,
     Instance,
     InstanceLost,
     Step,
@@ -31,7 +26,7 @@ from torchtitan_rl_ft.journal.episode_turns import TurnRow
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rewards.weighted import ENVIRONMENT
-from torchtitan_rl_ft.rollout.environment_outages import Outages, TurnOutages
+from torchtitan_rl_ft.rollout.environment_outages import TurnOutages
 from torchtitan_rl_ft.rollout.episode import Episode, GroupDropped
 from torchtitan_rl_ft.rollout.episode_state import (
     End,
@@ -40,8 +35,8 @@ from torchtitan_rl_ft.rollout.episode_state import (
     EpisodeState,
     Record,
     Reply,
-    Turn,
 )
+from torchtitan_rl_ft.rollout.job_environment import JobEnvironment
 from torchtitan_rl_ft.rollout.observations import observe, reset_difference, step_difference
 from torchtitan_rl_ft.rollout.partials import PartialGroup
 from torchtitan_rl_ft.rollout.serving_client import pause, sample_seed
@@ -54,39 +49,6 @@ ROLE_RESTARTED = "the rollout role was restarted"
 
 RESET, PLAY = "reset", "play"
 """The operations that have control episodes, beside each tool. PLAY is a whole episode."""
-
-
-@dataclass
-class JobEnvironment:
-    """What the episodes of a job share."""
-
-    config: Sections
-    codec: Codec
-    chat: ChatFormat
-    pool: EnvironmentPool
-    outages: Outages | None
-    """None: the first lost instance fails its episode, so no call is repeated."""
-
-    warn: Callable[[str], None]
-    warned_of_restart: bool = False
-    episode_calls: int = 0
-    tasks: set[asyncio.Task[None]] = field(default_factory=set)
-
-    @property
-    def calls(self) -> int:
-        """The number of running calls and of waits for an outage. Each has its own time limit."""
-        return self.episode_calls + (self.outages.waits if self.outages else 0)
-
-    @property
-    def rewards(self) -> list[str]:
-        """The specs of the rewards that need an episode's instance."""
-        return [*self.pool.hosted_rewards, *[ENVIRONMENT] * self.pool.has_reward]
-
-    async def aclose(self) -> None:
-        for task in self.tasks:
-            task.cancel()
-        await asyncio.gather(*self.tasks, return_exceptions=True)
-        await self.pool.close()
 
 
 class EnvironmentEpisode(Episode):
@@ -293,7 +255,7 @@ class EnvironmentEpisode(Episode):
         ends = bool(state.end and self._environment.rewards)
         cues = [vars(self._cue(n)) for n in range(turns + 1)] if state.start.ask else []
         for operation in self._qualified(operations):
-            replies = [self._message(turn) for turn in state.turns[:turns]]
+            replies = [state.sent(turn) for turn in state.turns[:turns]]
             control = Control(self._row(), self._seed, state.start.messages, replies, ends, cues)
             await outages.controls.add(operation, control)
 
@@ -418,32 +380,14 @@ class EnvironmentEpisode(Episode):
         failed = any(message.get("error") for message in observation.news)
         await self._succeeded([] if failed else _tools(self._state.turns[-1].message))
 
-    def _message(self, turn: Turn) -> Message:
-        """A reply as the environment gets it."""
-        if turn.sent is None:
-            turn.sent = turn.message
-            if "reasoning_content" in turn.message:
-                turn.sent = turn.message | {"text": self._state.text(turn, opening_tag=True)}
-        return turn.sent
-
     def _cue(self, number: int) -> Cue:
-        """For the step after reply `number`, or for `reset` if that is 0."""
-        turn = self._state.turns[number - 1] if number else None
-        journaled = turn.observation if turn else self._state.start
-        expected = journaled.ask.key if journaled and journaled.ask else ""
-        if turn is None:
-            return Cue(expected=expected)
-        if turn.observation and turn.observation.done:
-            expected = END
-        place = f"{self.index}.{self._state.rows[turn.ask.row].label}.{turn.prompt_tokens}"
-        tokens, reason = len(turn.reply.output_ids), str(turn.reply.finish_reason)
-        return Cue(turn.prompt_tokens, tokens, reason, expected, place)
+        return self._state.cue(number, self.index)
 
     async def _send(self, instance: Instance, number: int) -> Step:
         state, turn = self._state, self._state.turns[number - 1]
         assert state.start is not None
         self._operations = _tools(turn.message) or [PLAY]
-        message, cue = self._message(turn), self._cue(number)
+        message, cue = state.sent(turn), self._cue(number)
         step = await self._call(instance.step(message, state.start.id, number, cue))
         if step.ask and step.ask.opens:  # the caller tokenizes a whole prompt
             await fairness.turn(sum(len(each["content"]) for each in step.messages))

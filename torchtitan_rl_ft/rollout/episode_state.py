@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.data.dialogue import ChatFormat, Dialogue
-from torchtitan_rl_ft.environments.asking import Ask
+from torchtitan_rl_ft.environments.asking import END, Ask, Cue
 from torchtitan_rl_ft.environments.protocol import Message, Tool
 from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.rewards.scores import Score
@@ -107,7 +107,7 @@ class Turn:
 @dataclass
 class RowState:
     prompt: list[Message]
-    prompt_ids: Column
+    prompt_ids: Ids
     dialogue: Dialogue
     label: int
     """See `row_label`."""
@@ -195,7 +195,7 @@ class EpisodeState:
                 self.end = record
                 self._tool_s += record.took_s
 
-    def _open(self, prompt: list[Message], tools: list[Tool], ids: Column) -> None:
+    def _open(self, prompt: list[Message], tools: list[Tool], ids: Ids) -> None:
         label = row_label([*(row.prompt_ids for row in self.rows), ids])
         self.rows.append(RowState(prompt, ids, self.open_dialogue(prompt, tools), label))
 
@@ -248,6 +248,28 @@ class EpisodeState:
         for row in rows:
             row.sample.finish_reason = "length" if self.outcome == "length" else "stop"
         return rows
+
+    def sent(self, turn: Turn) -> Message:
+        """A reply as the environment gets it."""
+        if turn.sent is None:
+            turn.sent = turn.message
+            if "reasoning_content" in turn.message:
+                turn.sent = turn.message | {"text": self.text(turn, opening_tag=True)}
+        return turn.sent
+
+    def cue(self, number: int, sample: int) -> Cue:
+        """For the step after reply `number`, or for `reset` if that is 0. `sample` is the
+        episode's number in its group."""
+        turn = self.turns[number - 1] if number else None
+        journaled = turn.observation if turn else self.start
+        expected = journaled.ask.key if journaled and journaled.ask else ""
+        if turn is None:
+            return Cue(expected=expected)
+        if turn.observation and turn.observation.done:
+            expected = END
+        place = f"{sample}.{self.rows[turn.ask.row].label}.{turn.prompt_tokens}"
+        tokens, reason = len(turn.reply.output_ids), str(turn.reply.finish_reason)
+        return Cue(turn.prompt_tokens, tokens, reason, expected, place)
 
     def text(self, turn: Turn, *, opening_tag: bool) -> str:
         """See `Dialogue.text`."""

@@ -28,10 +28,11 @@ from torchtitan_rl_ft.rewards.failure_limit import FailureLimit, FailureLimits
 from torchtitan_rl_ft.rewards.filters import InProcessFilter, WorkerFilter
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rewards.weighted import Judged, WeightedRewards, open_rewards
-from torchtitan_rl_ft.rollout.environment_episode import ROLE_RESTARTED, JobEnvironment
+from torchtitan_rl_ft.rollout.environment_episode import ROLE_RESTARTED
 from torchtitan_rl_ft.rollout.environment_outages import Outages, OutageTimer
 from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.rollout.error_reward import blame, with_error_rewards
+from torchtitan_rl_ft.rollout.job_environment import JobEnvironment
 from torchtitan_rl_ft.rollout.plugins import load_filter
 from torchtitan_rl_ft.rollout.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.rollout.transcript import LIMITS

@@ -1,0 +1,47 @@
+"""What the episodes of a job share."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from torchtitan_rl_ft.config.sections import Sections
+from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.data.dialogue import ChatFormat
+from torchtitan_rl_ft.environments.pool import (
+    EnvironmentPool,
+)
+from torchtitan_rl_ft.rewards.weighted import ENVIRONMENT
+from torchtitan_rl_ft.rollout.environment_outages import Outages
+
+
+@dataclass
+class JobEnvironment:
+    config: Sections
+    codec: Codec
+    chat: ChatFormat
+    pool: EnvironmentPool
+    outages: Outages | None
+    """None: the first lost instance fails its episode, so no call is repeated."""
+
+    warn: Callable[[str], None]
+    warned_of_restart: bool = False
+    episode_calls: int = 0
+    tasks: set[asyncio.Task[None]] = field(default_factory=set)
+
+    @property
+    def calls(self) -> int:
+        """The number of running calls and of waits for an outage. Each has its own time limit."""
+        return self.episode_calls + (self.outages.waits if self.outages else 0)
+
+    @property
+    def rewards(self) -> list[str]:
+        """The specs of the rewards that need an episode's instance."""
+        return [*self.pool.hosted_rewards, *[ENVIRONMENT] * self.pool.has_reward]
+
+    async def aclose(self) -> None:
+        for task in self.tasks:
+            task.cancel()
+        await asyncio.gather(*self.tasks, return_exceptions=True)
+        await self.pool.close()
