@@ -43,6 +43,15 @@ def save_on_and_on(folder: Path, life: int) -> None:
                 told.write(f"{path}\n")
 
 
+def wait_for_next_save(folder: Path, child: int) -> float:
+    """Returns the time at which it began."""
+    before = set(folder.glob("checkpoint/step-*"))
+    while set(folder.glob("checkpoint/step-*")) <= before:
+        assert os.waitpid(child, os.WNOHANG) == (0, 0), "a child died by itself"
+        time.sleep(0.001)
+    return time.monotonic()
+
+
 def main() -> None:
     folder, kills, rng = Path(sys.argv[1]), int(sys.argv[2]), random.Random(int(sys.argv[3]))
     for life in range(1, kills + 1):
@@ -50,11 +59,9 @@ def main() -> None:
         if child == 0:
             save_on_and_on(folder, life)
             os._exit(1)
-        before = set(folder.glob("checkpoint/step-*"))
-        while set(folder.glob("checkpoint/step-*")) == before:  # it has come to its first save
-            assert os.waitpid(child, os.WNOHANG) == (0, 0), "a child died by itself"
-            time.sleep(0.001)
-        time.sleep(rng.random() * 0.15)
+        # The first save warms up, and the second shows how long one takes on this machine.
+        _, second_s, third_s = (wait_for_next_save(folder, child) for _ in range(3))
+        time.sleep(rng.random() * (third_s - second_s))
         os.kill(child, signal.SIGKILL)
         os.waitpid(child, 0)
 
