@@ -24,6 +24,7 @@ EXTENDED = {
     "test_text_adapters.py": 60,
     "test_openenv_adapter.py": 60,
     "test_verifiers.py": 120,
+    "test_agent_frameworks.py": 150,
     # Whole jobs.
     "test_lost_save_job.py": 45,
     "test_released_job.py::TestEpisodeJob": 85,
