@@ -44,6 +44,8 @@ EXTENDED = {
     "test_changed_resume.py": 180,
     "test_combined_faults.py": 160,
     "test_episode_faults.py": 420,
+    "test_agent_rows_job.py": 200,
+    "test_group_rows.py": 15,
     "test_full_sandbox.py": 20,
     "test_model_failures.py::test_the_error_reward": 8,
     "test_model_failures.py::test_a_reward_that_fails_on_one_response": 10,
