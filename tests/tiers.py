@@ -184,6 +184,9 @@ EXTENDED = {
     "test_nixl_crash.py": 30,
     "test_nixl_frozen.py": 30,
     "test_status_page_real.py": 65,
+    "test_episode_rows.py::test_a_loss_at_every_turn_leaves_no_trace": 13,
+    "test_episode_rows.py::test_controls_with_rows_carry_episodes_through_an_outage": 8,
+    "test_episode_rows.py::test_ignored_clocks_recover_without_a_restart": 4,
     "test_episode_views.py::test_an_evaluation_counts_failed_episodes_as_wrong": 4,
     # The slowest unit tests.
     "test_epochs_and_sets.py": 10,
@@ -260,6 +263,7 @@ SLOW = {
     "test_episode_views.py",
     "test_episodes.py",
     "test_episode_recovery.py",
+    "test_episode_rows.py",
     "test_episode_waits.py",
     "test_model_failures.py",
     "test_familiar_inputs.py",
