@@ -11,6 +11,9 @@ from pathlib import Path
 
 # Left out of `make test`. The values are estimated seconds on two cores, which balance the shards.
 EXTENDED = {
+    "test_agent_stops.py": 10,
+    "test_deployed_calls.py": 30,
+    "test_stop_string_jobs.py": 125,
     "test_storage_outages.py": 360,
     "test_paused_job.py": 40,
     "test_logprob_warning_job.py": 70,

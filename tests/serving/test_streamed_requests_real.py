@@ -16,6 +16,7 @@ from serving_role import ServingRole
 
 from torchtitan_rl_ft.engines.client import EngineClient
 from torchtitan_rl_ft.engines.samples import Draft, Leg
+from torchtitan_rl_ft.models.tiny import ALPHABET
 from torchtitan_rl_ft.samples import GenerateRequest
 from torchtitan_rl_ft.serving.sampling.continuation import request_body
 
@@ -64,6 +65,19 @@ def test_a_continued_sample_has_the_tokens_of_an_undisturbed_one(
         for draft, sample in zip(drafts, whole, strict=True):
             assert draft.finish_reason == sample["finish_reason"] == "length"
             assert draft.logprobs == pytest.approx(sample["logprobs"], abs=LAST_BIT)
+
+
+def test_a_stop_string_ends_a_sample_wherever_it_was_interrupted(real_serving: ServingRole) -> None:
+    (whole,) = real_serving.generate("unstopped", n=1, sampling=SAMPLING, seeds=[7])
+    ids, end = whole["output_ids"], 50
+    sampling = SAMPLING | {"stop": "".join(ALPHABET[i] for i in ids[end - 6 : end])}
+    drawn = real_serving.status()["drawn_tokens"]
+    samples = real_serving.generate("stopped", n=1, sampling=sampling, seeds=[7])
+    assert real_serving.status()["drawn_tokens"] - drawn == end  # the engine itself has stopped
+    columns = "output_ids", "logprobs", "versions"
+    held = [{key: whole[key][:cut] for key in columns} for cut in range(end - 7, end + 2)]
+    samples += real_serving.generate("resumed", n=9, sampling=sampling, seeds=[7] * 9, held=held)
+    assert [(s["output_ids"], s["finish_reason"]) for s in samples] == [(ids[:end], "stop")] * 10
 
 
 def test_an_engine_killed_half_way_costs_no_token_that_it_told(real_serving: ServingRole) -> None:

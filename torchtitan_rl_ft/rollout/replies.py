@@ -126,7 +126,7 @@ class Replies:
 
     def _request(self, episodes: Sequence[Episode]) -> GenerateRequest:
         config, prompt, first = self._context.config, self._prompt, episodes[0]
-        sampling = {
+        sampling: dict[str, object] = {
             "temperature": config.rollout.temperature,
             "top_p": config.rollout.top_p,
             "top_k": config.rollout.top_k,
