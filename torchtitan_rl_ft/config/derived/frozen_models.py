@@ -1,9 +1,12 @@
 """Where the model of a frozen engine group is read: its own folder, or the run's copy of a hub
-model. That copy keeps the commit with which the run began."""
+model. That copy keeps the commit with which the run began. A model whose layout SGLang cannot load
+is converted, as the policy's is."""
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
+import os
 import sys
 from collections.abc import Generator
 from pathlib import Path
@@ -13,6 +16,7 @@ from torchtitan_rl_ft.config.derived.groups import takes_versions
 from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
+from torchtitan_rl_ft.models.conversion import Conversion
 from torchtitan_rl_ft.models.files import has_weights
 from torchtitan_rl_ft.models.hf_config import read_hf_config
 from torchtitan_rl_ft.models.hub import HubModel, is_hub_name
@@ -25,6 +29,16 @@ if TYPE_CHECKING:
 
 def frozen_folder(run: RunFolder, group: EngineGroup) -> Path:
     """Where roles read the group's model, once `provide_frozen_models` has run."""
+    converted = _converted_folder(run, group)
+    return converted if converted.exists() else _source_folder(run, group)
+
+
+def _converted_folder(run: RunFolder, group: EngineGroup) -> Path:
+    name = hashlib.sha256(os.fsencode(group.model)).hexdigest()[:16]
+    return run.path / "frozen_models" / f"converted-{name}"
+
+
+def _source_folder(run: RunFolder, group: EngineGroup) -> Path:
     if is_hub_name(group.model):
         return run.path / "frozen_models" / group.model.replace("/", "--")
     return Path(group.model)
@@ -41,19 +55,28 @@ def frozen_preview(run: RunFolder, group: EngineGroup) -> Path:
 
 
 def provide_frozen_models(resolved: Resolved) -> None:
-    """Download the hub models that the run folder lacks. Raises ConfigError, OSError."""
+    """Download and convert what the run folder lacks. Raises ConfigError, OSError."""
     for group in resolved.sections.rollout.groups:
-        if takes_versions(group) or not is_hub_name(group.model):
+        if takes_versions(group):
             continue
-        target = frozen_folder(resolved.run_folder, group)
+        target = _source_folder(resolved.run_folder, group)
         with frozen_errors(group):
-            installed = HubModel.installed_in(target)
-            if installed is None or not has_weights(target):
-                model = installed or HubModel(group.model, "main")
-                snapshot = model.fetch_metadata()
-                print(f"fetching {model.name} at commit {snapshot.name}", file=sys.stderr)
-                target.parent.mkdir(parents=True, exist_ok=True)
-                model.install(snapshot, target)
+            if is_hub_name(group.model):
+                _download(group.model, target)
+            converted = _converted_folder(resolved.run_folder, group)
+            if not (conversion := Conversion.of(target)).is_in(converted):
+                converted.parent.mkdir(parents=True, exist_ok=True)
+                conversion.write(converted)
+
+
+def _download(name: str, target: Path) -> None:
+    installed = HubModel.installed_in(target)
+    if installed is None or not has_weights(target):
+        model = installed or HubModel(name, "main")
+        snapshot = model.fetch_metadata()
+        print(f"fetching {model.name} at commit {snapshot.name}", file=sys.stderr)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        model.install(snapshot, target)
 
 
 def frozen_context(rollout: RolloutSection, group: EngineGroup, folder: Path) -> int | None:
