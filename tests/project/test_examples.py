@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.preflight.checks import check
 
 ROOT = Path(__file__).parents[2]
@@ -15,7 +16,12 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.parametrize(
     "file", sorted(ROOT.glob("examples/*/job.toml")), ids=lambda p: p.parent.name
 )
-def test_the_job_is_valid_and_described(file):
+def test_the_job_is_valid_and_described(file, tmp_path, monkeypatch):
+    if file.parent.name == "distillation":  # its README makes these first
+        monkeypatch.chdir(tmp_path)
+        (models := Path("outputs/distillation_models")).mkdir(parents=True)
+        for name in ("teacher", "judge"):
+            make_tiny_model(models / name, 0)
     report = check(resolve(["--job.config_file", str(file)]))
     assert report.problems + report.warnings == []
     readme = file.with_name("README.md").read_text()

@@ -94,4 +94,5 @@ def _batch_bytes(job: Resolved, saves: bool) -> int:
     batches = min(steps, (kept or steps) + 2 + rl.max_policy_age)
     groups = groups_per_batch(rl, job.sections.fault_tolerance)
     tokens = rollout.max_prompt_tokens + rollout.max_response_tokens
-    return batches * groups * rl.samples_per_prompt * tokens * BATCH_BYTES_PER_TOKEN
+    token_bytes = BATCH_BYTES_PER_TOKEN + 4 * bool(rl.teacher)
+    return batches * groups * rl.samples_per_prompt * tokens * token_bytes

@@ -44,6 +44,7 @@ class Teacher:
         equal_rows: dict[tuple[int, int, bytes], list[int]] = defaultdict(list)
         for row in np.flatnonzero(np.isfinite(arrays["rewards"])[episode_of(arrays)]):
             start = offsets[row]
+            await turn(int(offsets[row + 1] - start))
             if len(own := np.flatnonzero(sampled[start : offsets[row + 1]])):
                 first, end = int(own[0]), int(own[-1]) + 1
                 digest = xxhash.xxh3_128_digest(tokens[start : start + end].tobytes())

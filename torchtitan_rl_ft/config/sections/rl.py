@@ -57,6 +57,7 @@ _CISPO_AGAINST_ENGINE = Condition(
     lambda job: job.get("rl.loss") == "cispo" and job.get("rl.clip_against") == "engine",
 )
 _TEACHER = unless("rl.teacher", "")
+_NO_ADVANTAGES = Unused(when("rl.teacher_only", True))
 
 NUMBERED_ROWS = "torchtitan_rl_ft.rollout.tasks.numbered:NumberedRows"
 
@@ -134,13 +135,16 @@ class RLSection:
     """Weight of the entropy bonus, which is subtracted from the loss of each trained token."""
 
     advantage_norm: Annotated[
-        Literal["std", "none", "rloo"], SHAPES_SAMPLES, Unused(unless("rl.advantage_function", ""))
+        Literal["std", "none", "rloo"],
+        SHAPES_SAMPLES,
+        Unused(unless("rl.advantage_function", "")),
+        _NO_ADVANTAGES,
     ] = "std"
     """An advantage is a reward minus its prompt group's mean. std: divide it by the group's
     standard deviation (GRPO). none: leave it unscaled (Dr. GRPO). rloo: unscaled, and the mean
     leaves out the sample itself (RLOO)."""
 
-    advantage_function: Annotated[str, PLUGIN, SHAPES_SAMPLES] = ""
+    advantage_function: Annotated[str, PLUGIN, SHAPES_SAMPLES, _NO_ADVANTAGES] = ""
     """Your own function from the rewards of a prompt group to its advantages, as file.py:name or
     module:name (docs/algorithms.md). Empty: use advantage_norm."""
 
