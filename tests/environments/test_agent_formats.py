@@ -71,6 +71,15 @@ def test_answers_are_valid_count_tokens_once_and_repeat(posting, route, body, ki
     assert ("max_output_tokens" in texts[0] or '"length"' in texts[0]) == (reply is None)
 
 
+def test_a_chunk_holds_one_part_of_a_reply(chatting):
+    chunks = []
+    env = chatting(lambda create: chunks.extend(create(messages=[ASK], stream=True)))
+    env.reset(ROW, 0)
+    env.step(RICH)
+    fields = [" ".join(chunk.choices[0].delta.to_dict()) for chunk in chunks[1:]]
+    assert fields == ["reasoning_content", "content", "tool_calls", "tool_calls", ""]
+
+
 @pytest.mark.parametrize("history", ["items", "references", "previous"])
 @pytest.mark.parametrize("stream", [False, True])
 def test_a_responses_loop_is_one_row(load, history, stream):

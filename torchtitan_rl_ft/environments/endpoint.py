@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import math
 import os
@@ -35,22 +36,24 @@ class Endpoint:
 
     def _accept(self) -> None:
         with self._listener:
-            while True:
+            for number in itertools.count():
                 try:
-                    client = self._listener.accept()
+                    connection, _ = self._listener.accept()
                 except OSError as e:  # the agent must not score this as a wrong answer
                     reason = f"cannot accept a connection: {e}"
                     return self.exchanges.refuse(Refusal("server_error", reason))
-                threading.Thread(target=self._serve, args=client, daemon=True).start()
+                threading.Thread(target=self._serve, args=(connection, number), daemon=True).start()
 
-    def _serve(self: Any, connection: socket.socket, address: tuple[str, int]) -> None:
+    def _serve(self: Any, connection: socket.socket, number: int) -> None:
         with connection, contextlib.suppress(OSError):
             connection.settimeout(None)
-            _Handler(connection, address, self)
+            _Handler(connection, (HOST, number), self)
             connection.shutdown(socket.SHUT_RDWR)  # ends the thread that waits for a hang-up
 
 
 class _Handler(BaseHTTPRequestHandler):
+    """`client_address` has the number of the connection in place of its port."""
+
     server: Any
 
     def do_GET(self) -> None:
@@ -83,7 +86,7 @@ class _Handler(BaseHTTPRequestHandler):
             reason = f"send JSON with messages and function tools ({type(e).__name__}: {e})"
             raise Refusal("invalid_request", reason) from e
         retries, timeout_s = self._stated("Retry-Count", 0), self._stated("Read-Timeout", math.inf)
-        attempt = Attempt(self.connection, retries, timeout_s)
+        attempt = Attempt(self.connection, self.client_address[1], retries, timeout_s)
         answer = self.server.exchanges.complete(request, attempt)
         text = completion(body, answer) if route == CHAT else responses.write(body, answer)
         self._send(200, text, "text/event-stream" if body.get("stream") else "application/json")

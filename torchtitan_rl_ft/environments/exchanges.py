@@ -32,6 +32,9 @@ class Attempt:
     """One HTTP request."""
 
     connection: socket.socket
+    number: int
+    """In the order in which clients connected."""
+
     retries: float
     timeout_s: float
     sent_s: float = field(default_factory=time.monotonic)
@@ -59,9 +62,10 @@ class Exchange:
     def cancelled(self) -> bool:
         return self.attempt.hung_up and not self.attempt.timed_out
 
-    def rank(self, mask: Mask) -> tuple[bool, int, str, list[list[str]]]:
+    def rank(self, mask: Mask) -> tuple[bool, int, str, list[list[str]], int]:
         """Requests that follow the same answer go by content, because they arrive in a race."""
-        return self.cancelled, self.round, self.request.digest(mask), self.request.meaning
+        digest = self.request.digest(mask)
+        return self.cancelled, self.round, digest, self.request.meaning, self.attempt.number
 
 
 class Exchanges:

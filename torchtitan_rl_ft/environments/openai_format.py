@@ -284,7 +284,8 @@ def _meaning(message: Message) -> list[str]:
 
 
 def completion(body: Json, answer: Answer) -> str:
-    """The answer to `body`. A stream has the whole reply in its first chunk."""
+    """The answer to `body`. A stream has one chunk for the reasoning, the text and each call,
+    because some clients read only one of these from a chunk."""
     reply, stream, reason = answer.message, body.get("stream"), answer.finish_reason
     message: Message = {"role": "assistant", "content": reply["content"] or ""}
     if reply.get("reasoning_content"):
@@ -303,7 +304,11 @@ def completion(body: Json, answer: Answer) -> str:
         return head | {"choices": [{"index": 0, **choice}] if choice else []}
 
     if stream:
-        parts = [part(delta=message, finish_reason=None), part(delta={}, finish_reason=reason)]
+        deltas: list[Json] = [{"role": "assistant", "content": ""}]
+        deltas += [{k: message[k]} for k in ("reasoning_content", "content") if message.get(k)]
+        deltas += [{"tool_calls": [call]} for call in message.get("tool_calls", ())]
+        parts = [part(delta=delta, finish_reason=None) for delta in deltas]
+        parts.append(part(delta={}, finish_reason=reason))
         options = body.get("stream_options")
         if isinstance(options, dict) and options.get("include_usage"):
             parts.append(part())
