@@ -58,6 +58,7 @@ EXTENDED = {
     "test_environment_outages.py::test_a_prompt_that_takes_the_sandbox_down_is_dropped_alone": 5,
     "test_no_trace.py::test_other_seeds_and_layouts": 540,
     "test_poisoned_job.py": 90,
+    "test_judged_job.py": 150,
     "test_judge.py": 30,
     "test_overlapping_calls.py": 30,
     "test_refused_model_job.py": 40,
