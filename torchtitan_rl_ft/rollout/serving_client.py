@@ -35,7 +35,6 @@ from torchtitan_rl_ft.samples import (
     NDJSON,
     Column,
     GenerateRequest,
-    Ids,
     Sample,
     SampleChunk,
     count_tokens,
@@ -242,7 +241,7 @@ def checked_samples(answer: object, n: int) -> list[Sample]:
 
 def _frozen_sample(fields: dict[str, Any]) -> Sample:
     """Serving sends null for its versions. They become FROZEN_VERSION."""
-    ids: list[int] | bytes = msgspec.convert(fields["output_ids"], Ids)
+    ids = msgspec.convert(fields["output_ids"], list[int] | bytes)
     tokens = len(ids) // Column("i").itemsize if isinstance(ids, bytes) else len(ids)
     given = {key: value for key, value in fields.items() if value is not None}
     versions = Column("i", [FROZEN_VERSION] * tokens).tobytes()
