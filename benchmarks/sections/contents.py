@@ -73,6 +73,7 @@ SECTIONS: dict[str, Callable[[Result], list[str]]] = {
         weights.heal_speed,
         scale.real_size,
         scale.data_loading,
+        scale.waiting_rewards,
         scale.simulator,
         install.install,
     )

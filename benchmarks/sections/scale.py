@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from benchmarks.sections.result import Result
-from benchmarks.sections.text import markdown_table, span
+from benchmarks.sections.text import markdown_table, mean_of, span
 
 
 def real_size(r: Result) -> list[str]:
@@ -61,4 +61,12 @@ def simulator(r: Result) -> list[str]:
         {ettr["role_isolated"]} with role restarts and {ettr["role_isolated, groups"]} with replica
         groups too. The simulator matches {met} of {len(f["targets"])} published figures, partly by
         fitting, and predicts the ETTR of `ettr_live` within {r.value("live runs"):.1f} points."""
+    ]
+
+
+def waiting_rewards(r: Result) -> list[str]:
+    return [
+        f"""With the default settings, 256 calls of an `async` reward that waits 3 s take
+        {mean_of(r.figures["many_s"], ".2f")} s, including the start of further workers. That is
+        {r.value("many_over_one"):.2f} times as long as one call ({r.verdict("many_over_one")})."""
     ]
