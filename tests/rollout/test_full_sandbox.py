@@ -94,3 +94,15 @@ async def test_a_server_without_any_place_stops_the_job(tmp_path):
     async with served(tmp_path, "PerEpisode", 0, **keys) as job, job.running() as host:
         with pytest.raises(ConfigError, match="no free sandbox"):
             await host.task
+
+
+async def test_newer_groups_do_not_keep_a_bad_row_waiting_in_async_mode(tmp_path):
+    keys = {"rl__mode": "async", "rl__max_policy_age": 1, "rl__max_prompt_failures": 1}
+    sandbox = served(tmp_path, "PerEpisode", 99, bad_rows=["q0"], **keys)
+    async with sandbox as job, job.running(steps=50) as host:
+        job.refused = 8
+        await host.batch(90)
+        await host.train()
+        await host.batch(90)  # the last one that the row could join
+        (drop,) = host.kinds("drop")
+    assert "a bad row" in drop["cause"]
