@@ -15,6 +15,7 @@ REQUEST = GenerateRequest("r", [1, 5, 6, 7], 1, {"max_new_tokens": 1}, [1], 5.0,
 def scoring(*logprobs):
     async def script(engine, body, take):
         assert body["logprob_start_len"] == 1
+        assert not body["stream"], "the decoder of streams skips the input's log-probs"
         triples = [[value, 0, None] for value in (None, *logprobs)]
         say(engine, body, take, 0, 0, input_token_logprobs=triples)
 

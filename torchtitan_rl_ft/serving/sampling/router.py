@@ -226,7 +226,8 @@ class Router:
                 leg.times = LegTimes(self._clock())
         stop_of = work.stopper.for_engine if work.stopper else None
         body = request_body(request, work.drafts, indices, self._interval_tokens, stop_of)
-        if attempt.suspect or attempt.lane.window(self._clock()):
+        # A scoring request has one token, and `decode_event` would skip its input's log-probs.
+        if not scored and (attempt.suspect or attempt.lane.window(self._clock())):
             body["stream"] = True  # others wait for its first token
         earlier, error = attempt.suspect.failures if attempt.suspect else 0, None
         try:
