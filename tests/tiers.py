@@ -27,6 +27,7 @@ EXTENDED = {
     "test_text_adapters.py": 60,
     "test_openenv_adapter.py": 60,
     "test_verifiers.py": 120,
+    "test_agent_example.py": 15,
     "test_agent_frameworks.py": 150,
     # Whole jobs.
     "test_lost_save_job.py": 45,
@@ -37,6 +38,7 @@ EXTENDED = {
     "test_fine_tune_job.py": 90,
     "test_moe_job.py": 60,
     "test_wrapped_jobs.py": 680,
+    "test_framework_jobs.py": 300,
     "test_agent_jobs.py": 200,
     "test_agent_requests.py": 20,
     "test_auto_layout_job.py": 180,
