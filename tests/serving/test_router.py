@@ -229,7 +229,7 @@ async def test_aborts_that_leave_tokens_are_not_counted() -> None:
     assert sample.output_ids == whole(1, 2 * MAX_ABORTS)
     assert bench.counts == (0, 2 * MAX_ABORTS - 1)
     with pytest.raises(RequestFailed, match=f"0 failures and {MAX_ABORTS} aborts"):
-        await bench.generate(n=1, stop=["END"], max_new_tokens=2 * MAX_ABORTS)
+        await bench.generate(n=1, stop_regex=["END"], max_new_tokens=2 * MAX_ABORTS)
 
 
 async def test_aborts_are_bounded() -> None:
