@@ -49,7 +49,7 @@ class Unserved(WorkerRefused):
 
 
 async def call(
-    worker: Worker, method: str, timeout_s: float, job: ProcessId | None = None, **arguments: Any
+    worker: Worker, method: str, timeout_s: float, /, job: ProcessId | None = None, **arguments: Any
 ) -> Answer:
     """Call a method of the worker's `EnvironmentHost`. With `job`, the call goes on if this process
     dies, as long as that one lives. Raises WorkerTimeout, WorkerDied."""
