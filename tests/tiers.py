@@ -43,6 +43,7 @@ EXTENDED = {
     "test_agent_requests.py": 20,
     "test_auto_layout_job.py": 180,
     "test_smoke.py::test_every_check_passes_and_leaves_no_files": 130,
+    "test_distillation_jobs.py": 600,
     "test_example_jobs.py": 400,
     "test_tutorial.py": 330,
     "test_against_reference.py": 470,

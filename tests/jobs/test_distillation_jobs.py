@@ -1,0 +1,192 @@
+"""Real jobs with a teacher: what they learn, their weights, and the loss of frozen engines."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import httpx
+import pytest
+import token_rewards
+import torch
+from fine_tunes import save_again
+from gated_job import STEPS, GatedJob, scheduler_of
+from job_run import COMMAND, FAKES, SUPERVISOR, Job
+from reference_jobs import JOB, LIMIT
+from reference_trainer import UpdatesReference
+from safetensors.torch import load_file
+from sample_digests import DUMPS
+from transformers import AutoModelForCausalLM
+from weight_distance import load_weights, share_of_update
+from wrapped_models import CONFIGS, make_wrapped
+
+from torchtitan_rl_ft.chaos import faults
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
+from torchtitan_rl_ft.rollout.dumps import load_dump
+
+ROOT = Path(__file__).parents[2]
+EXAMPLE = ROOT / "examples/distillation"
+ASKS_JUDGE = """
+import zlib
+from torchtitan_rl_ft.rewards.judge import Judge
+
+async def verdict(prompt, response):
+    reply = await Judge("judge").ask_async(prompt.text + response.text, max_tokens=4)
+    return zlib.crc32(reply.encode()) % 5
+"""
+
+pytestmark = pytest.mark.timeout(900)
+
+
+def run(folder, *words):
+    with Job(folder) as job:
+        job.import_from(FAKES)
+        job.spawn(SUPERVISOR, *COMMAND, "run", *words, f"--job.dump_folder={folder}")
+        assert job.end(timeout_s=600) == 0, job.story()
+    return job
+
+
+def with_teacher(*arguments, **models):
+    frozen = {"role": "frozen", "engine_args": arguments}
+    groups = [frozen | {"name": name, "model": str(model)} for name, model in models.items()]
+    return ["--rl.teacher=teacher", f"--rollout.groups={json.dumps([{'name': 's'}, *groups])}"]
+
+
+@pytest.fixture(scope="module")
+def example(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("example")
+    subprocess.run([sys.executable, EXAMPLE / "make_models.py"], cwd=folder, check=True)
+    return folder
+
+
+@pytest.mark.parametrize("keys", [[], ["--rl.reward=[]"]], ids=["with_judge", "no_reward"])
+def test_the_student_of_the_example_learns(example, keys):
+    job = run(example / f"run-{len(keys)}", str(EXAMPLE / "job.toml"), *keys)
+    assert job.audit().ok and not job.audit().dropped
+    first, *_, last = job.metrics()
+    answers = json.loads((job.folder.path / "eval.json").read_text())["answers"]
+    accuracy = sum(each["response"] == each["answer"] for each in answers) / len(answers)
+    print(f"KL {first['kl/mean']:.2f} to {last['kl/mean']:.2f}, held-out accuracy {accuracy}")
+    assert last["kl/mean"] < first["kl/mean"] / 4 and accuracy >= 0.6
+    assert last["reward/mean"] == 0 if keys else last["reward/mean"] > first["reward/mean"] + 0.4
+    assert last["skipped_samples"] == 0 and "signal" not in job.err()
+
+
+class TaughtReference(UpdatesReference):
+    """It runs the teacher itself, and does not read the scores in the dumps."""
+
+    def __init__(self, run, keys, teacher):
+        super().__init__(run, keys, token_rewards.graded)
+        self.teacher = AutoModelForCausalLM.from_pretrained(teacher, dtype=torch.float32)
+
+    def token_losses(self, logprobs, batch):
+        with torch.no_grad():
+            student, teacher = (
+                torch.distributions.Categorical(
+                    logits=model(batch.tokens[:, :-1], use_cache=False).logits
+                ).log_prob(batch.tokens[:, 1:])
+                for model in (self.model, self.teacher)
+            )
+        scale = self.keys["rl.teacher_coef"] / self.keys["rollout.temperature"]
+        advantage = batch.advantages[:, None] + scale * (teacher - student)
+        ratio = self.ratio(logprobs, batch)
+        return -torch.minimum(ratio.clamp(max=2) * advantage, ratio.clamp(0.8, 1.2) * advantage)
+
+
+def test_a_job_and_the_replay_of_its_dumps_equal_the_reference(tmp_path, monkeypatch):
+    """The teacher is of another family, has more embeddings, and needs a conversion."""
+    monkeypatch.setenv("SGLANG_LOGPROB_CHUNK_SIZE", "3")
+    text = CONFIGS["qwen3_5"]["text_config"] | {"vocab_size": 24}
+    released = make_wrapped(tmp_path / "released", "qwen3_5", text_config=text)
+    teacher = save_again(released, tmp_path / "teacher")
+    keys = JOB | {
+        "training.steps": 4,
+        "fault_tolerance.replica_groups": 1,
+        "rl.reward": "token_rewards:graded_reward",
+        "rl.teacher_coef": 0.5,
+        "rl.updates_per_batch": 2,
+        "rollout.temperature": 0.7,
+    }
+    lines = (f"{k} = {json.dumps(v)}\n" for k, v in keys.items() if k != "rollout.engines")
+    (tmp_path / "job.toml").write_text("".join(lines))
+    words = "job.toml", *with_teacher(teacher=teacher)
+    live = run(tmp_path / "run", *words).folder.path
+    assert list(live.glob("frozen_models/converted-*"))
+    initial, expected = load_weights(live / "model"), TaughtReference(live, keys, teacher).train()
+    untaught = TaughtReference(live, keys | {"rl.teacher_coef": 0.4}, teacher).train()
+    assert share_of_update(initial, expected, untaught) > 10 * LIMIT
+    print(share := share_of_update(initial, expected, load_weights(live / "export")))
+    assert share < 5 * LIMIT  # an engine's rounding enters this gradient
+
+    replay = run(
+        tmp_path / "replay",
+        *words,
+        f"--rollout.load_debug_rollout_data={live / keys['rollout.save_debug_rollout_data']}",
+        "--rollout.save_debug_rollout_data=",
+        "--fault_tolerance.ranks_per_group=2",
+        "--parallelism.tensor_parallel_degree=2",
+    )
+    for ours, theirs in zip(replay.metrics(), Job(live).metrics(), strict=True):
+        for name in ("loss", "kl/mean", "grad_norm"):
+            assert ours[name] == pytest.approx(theirs[name], rel=1e-3)
+
+
+def kill_at_work(job, slot, step):
+    """Freeze a frozen group's engine, and kill it once it holds requests for `step`."""
+    name = f"engine-{slot}"
+
+    def holds_requests():
+        url, secret = job.session_record().serving.url, job.session.secret()
+        headers = {"Authorization": f"Bearer {secret}"}
+        status = httpx.get(f"{url}/v1/status", headers=headers, timeout=60, trust_env=False)
+        return status.json()["engines"][slot]["in_flight"]
+
+    job.run_to_half_of(step - 1)
+    faults.stop(scheduler_of(job, name), whole_tree=False)
+    job.allow_half_of(step)
+    job.wait_for(holds_requests, f"requests to {name}")
+    job.strike(name)
+    job.wait_event(Kind.MOVE, subject=name)
+
+
+def test_killing_the_teacher_and_the_judge_changes_no_bit(tmp_path):
+    """The longest samples fill the teacher's context, and it reads them in several chunks."""
+    teacher = make_tiny_model(tmp_path / "teacher", 1, TinySpec(hidden_size=128, max_positions=19))
+    judge = make_tiny_model(tmp_path / "judge", 2)
+    (judge / "chat_template.jinja").write_text("{{ messages[-1].content }}")
+    (tmp_path / "asks.py").write_text(ASKS_JUDGE)
+    debug_job = (ROOT / "torchtitan_rl_ft/configs" / Job.config).read_text()
+    (tmp_path / "job.toml").write_text(debug_job.replace("engines = 2", ""))
+    keys = f"""
+        --rl.reward gated_task:reward,{tmp_path}/asks.py:verdict --rl.eval_prompts 0
+        --rollout.max_prompt_tokens 7 --rollout.max_response_tokens 12 --rollout.temperature 0.8
+        --lora.rank 4 --rl.updates_per_batch 2
+        --rollout.health_check_timeout 120 --rollout.request_timeout_s 120
+    """
+    groups = with_teacher("--chunked-prefill-size=8", teacher=teacher, judge=judge)
+    for name in ("calm", "killed"):
+        with GatedJob(tmp_path / name, keys) as job:
+            job.config = str(tmp_path / "job.toml")
+            job.allow_half_of(2)
+            job.start(*job.keys, *groups)
+            if name == "killed":
+                kill_at_work(job, slot=1, step=3)
+                kill_at_work(job, slot=2, step=6)
+            job.finish()
+    runs = tmp_path / "calm/run", tmp_path / "killed/run"
+    for step in range(1, STEPS + 1):
+        calm, killed = (load_file(run / DUMPS[1].format(rollout_id=step)) for run in runs)
+        assert calm["sample_offsets"].diff().max() == 19 and calm["rewards"].isfinite().all()
+        for array in ("tokens", "rewards", "teacher_logprobs"):
+            assert torch.equal(calm[array], killed[array]), f"{array} of step {step}"
+    assert len({row["rewards/verdict/mean"] for row in job.metrics()}) > 1
+    weights = map(load_weights, (runs[0] / "model", runs[0] / "export", runs[1] / "export"))
+    assert share_of_update(*weights) == 0
+
+    model = AutoModelForCausalLM.from_pretrained(teacher)
+    for sample in load_dump(runs[1] / DUMPS[1].format(rollout_id=3)).samples():
+        ids = torch.tensor([sample.prompt_ids + sample.output_ids])
+        scores = model(ids[:, :-1]).logits.log_softmax(-1).gather(-1, ids[:, 1:, None]).flatten()
+        expected = scores[-len(sample.output_ids) :].tolist()
+        assert sample.teacher_logprobs == pytest.approx(expected, abs=1e-4)
