@@ -40,5 +40,6 @@ def test_ten_random_kills_of_groups_touch_nobody_else_and_the_last_step_is_reach
         assert job.step() == STEPS and job.audit().problems == []
         for group in GROUPS:
             pauses_s = [e.data["delay_s"] for e in job.events(Kind.RESTART, subject=group)]
-            assert pauses_s == sorted(pauses_s) and (len(pauses_s) < 3 or pauses_s[-1] > 1.0)
+            for before_s, pause_s in zip(pauses_s, pauses_s[1:], strict=False):
+                assert pause_s in (0, min(30, 2 * before_s or 1))  # 0 after it has trained a step
         print(f"{KILLS} kills in {job.events()[-1].mono_s - job.events()[0].mono_s:.0f} s")

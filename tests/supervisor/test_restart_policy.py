@@ -17,6 +17,14 @@ def test_pauses_grow_to_a_ceiling_and_stay_there_until_recovery():
     assert [r.parked for r in retries] == [False] * 3 + [True] * 9
 
 
+def test_a_completed_step_resets_the_pause_but_not_the_budget():
+    policy = failed_at([0])
+    policy.worked()
+    assert [policy.failed(now_s).delay_s for now_s in (1, 2)] == [0, 1]
+    policy.worked()
+    assert policy.failed(3).parked
+
+
 def test_a_short_recovery_keeps_the_pause_and_a_quiet_window_resets_it():
     policy = failed_at([0, 1, 2, 3])
     assert policy.recovered() and not policy.parked

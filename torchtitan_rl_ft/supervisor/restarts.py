@@ -30,8 +30,8 @@ PROBATION_S = 24 * 3600.0
 @dataclass(frozen=True)
 class RestartLimits:
     """At most `max_restarts` within `window_s`: the first at once, the others after pauses that
-    double from `backoff_s` to `backoff_max_s`. The pauses of a parked process double from
-    `parked_retry_s`. With `max_restarts = 0` a process is retried only on request."""
+    double from `backoff_s` to `backoff_max_s` until the process has worked. The pauses of a parked
+    process double from `parked_retry_s`. With `max_restarts = 0` it is retried only on request."""
 
     max_restarts: int
     window_s: float
@@ -114,6 +114,7 @@ class RestartPolicy:
         """While parked: only `retry_now` starts it again."""
 
         self._restarts_s: list[float] = []
+        self._failures_in_a_row = 0
         self._times_parked = 0
         self._wrong_s = -math.inf
         self._wake: asyncio.Event | None = None
@@ -125,10 +126,11 @@ class RestartPolicy:
             return Retry(limits.backoff_s)
         recent = limits.recent(now_s, self._restarts_s)
         self._restarts_s = [*self._restarts_s, now_s][-recent - 1 :]
+        in_a_row, self._failures_in_a_row = self._failures_in_a_row, self._failures_in_a_row + 1
         if not self.parked and not recent:
             self._times_parked = 0
         if not self.parked and recent < limits.max_restarts:
-            return Retry(limits.delay_s(recent))
+            return Retry(limits.delay_s(min(recent, in_a_row)))
         reason = limits.exhausted()
         if limits.max_restarts == 0:
             return self.give_up(reason)
@@ -158,6 +160,11 @@ class RestartPolicy:
         """Park the process after a failure that every restart would repeat."""
         self.parked = self.on_request = True
         return Retry(None, parked=True, reason=reason)
+
+    def worked(self) -> None:
+        """The process has completed a step, so it is in no crash loop and its next restart needs no
+        pause. Its earlier restarts still count against the budget."""
+        self._failures_in_a_row = 0
 
     def recovered(self) -> bool:
         """The process does useful work again. Returns whether it was parked."""

@@ -246,17 +246,18 @@ class Role(SupervisedProcess):
         return await self._handle_exit(process, await self._wait_for_exit(process))
 
     async def _wait_for_exit(self, process: Process) -> int | None:
-        if self.policy.parked:
-            await race(process.wait(), self._unpark_when_recovered())
+        if self.policy.parked or self.failure is not None:
+            await race(process.wait(), self._note_recovery())
         return await process.wait()
 
-    async def _unpark_when_recovered(self) -> None:
+    async def _note_recovery(self) -> None:
         """A required role has recovered when a step completes with it, and an optional role when
         it stays up."""
         if self.kind.optional:
             await asyncio.sleep(self._job.limits.parked_retry_s)
         else:
             await self._job.next_step(self.name if self.kind is RoleKind.WORKER else "").wait()
+        self.policy.worked()
         self.unpark()
 
     async def _handle_exit(self, process: Process, returncode: int | None) -> str:
