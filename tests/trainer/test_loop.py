@@ -22,7 +22,7 @@ from torchtitan_rl_ft.trainer.loop import Loop
 from torchtitan_rl_ft.trainer.replica.group import Heal, Quorum, ReplicaGroup
 from torchtitan_rl_ft.trainer.step import ledger as ledger_module
 from torchtitan_rl_ft.trainer.step import recovery as recovery_module
-from torchtitan_rl_ft.trainer.step.attempt import Result, Work
+from torchtitan_rl_ft.trainer.step.attempt import RECALLED, Result, Work
 from torchtitan_rl_ft.trainer.step.coverage import StepClaim, StepTotals
 from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
 from torchtitan_rl_ft.trainer.step.phases import PhaseClock
@@ -84,7 +84,7 @@ def build(monkeypatch, participants=2, max_refusals=3, **answers):
     attempt = script.fake(
         "attempt", "abstain", "forward_backward", "all_reduce", "check", "keep", vote=COMMITTED
     )
-    attempt.plan = plan
+    attempt.plan, attempt.can_keep = plan, True
     guards = script.fake("guards", on_commit={}, on_refusal=False)
     trainer = script.fake(
         "model",
@@ -318,6 +318,29 @@ def test_the_end_of_the_run_and_a_failed_heal_are_told_apart(monkeypatch):
     with pytest.raises(HealFailed, match="refused"):
         loop.step()
     assert script.count("ledger.begin") == 0
+
+
+@pytest.mark.parametrize("then", ["heal", "replay", "publish"])
+def test_a_joiner_loads_the_initial_weights_only_if_no_heal_comes(monkeypatch, then):
+    loop, state, script, _ = build(
+        monkeypatch,
+        ledger__attach=[(AttachAnswer("fresh", heals=True), Version(5, "t5"))],
+        ledger__next_batch=[Offer((PUBLISH,))] * (then == "publish"),
+    )
+    loop.recovery.attach(may_skip=True)
+    assert not script.count("model.restore")
+    if then == "heal":
+        state.version = Version(5, "t5")
+    loop.step()
+    uses = ["model.restore", "publisher.publish", "attempt.forward_backward"]
+    expected = {"heal": uses[2:], "replay": uses[::2], "publish": uses}
+    assert [call for call in script.calls if call in uses] == expected[then]
+
+
+def test_a_recall_spends_no_retry(monkeypatch):
+    loop, state, *_ = build(monkeypatch, max_refusals=0, attempt__vote=[Result(cause=RECALLED)])
+    loop.step()
+    assert state.step == 1
 
 
 def test_a_damaged_checkpoint_is_reported_and_the_previous_one_is_loaded(monkeypatch):

@@ -30,6 +30,7 @@ KEPT_QUORUMS = 1024
 class _Attempt:
     began_s: float
     until_s: float = math.inf  # when the wait for its members ends
+    grace_s: float = 0.0
 
 
 class Attendance:
@@ -51,7 +52,13 @@ class Attendance:
         """
         self._waiting.add(uuid)
         if (attempt := self._attempts.pop(uuid, None)) is not None:
-            attempt.until_s = min(attempt.until_s, 2 * self._clock() - attempt.began_s)
+            until_s = 2 * self._clock() - attempt.began_s + attempt.grace_s
+            attempt.until_s = min(attempt.until_s, until_s)
+
+    def allow(self, grace_s: float) -> None:
+        """The members that are in an attempt may return this much further apart."""
+        for attempt in self._attempts.values():
+            attempt.grace_s = grace_s
 
     def leaves(self, uuid: str) -> None:
         self._waiting.discard(uuid)

@@ -63,7 +63,8 @@ class LedgerClient:
     def attach(self) -> tuple[AttachAnswer, Version]:
         """Register a new trainer. Returns what it should load, and the tip."""
         answer = self._post("attach", m.MemberRequest(self.member), m.AttachResponse)
-        return AttachAnswer(answer.start, answer.checkpoint, answer.skipped), answer.tip
+        start = AttachAnswer(answer.start, answer.checkpoint, answer.skipped, answer.heals)
+        return start, answer.tip
 
     def next_batch(self, step: int, deadline_s: float, token: str = "") -> Ready | Offer | Stop:
         """Wait for work after `step`. `Ready.heal` can be set only if `token`, the caller's history
@@ -98,11 +99,23 @@ class LedgerClient:
         return self._post("quorum", request, m.QuorumResponse, deadline_s).complete
 
     def begin(
-        self, state: Version, tail: CommitRecord | None, *, participants: int, quorum_id: int
+        self,
+        state: Version,
+        tail: CommitRecord | None,
+        *,
+        participants: int,
+        quorum_id: int,
+        keeps_gradients: bool = False,
     ) -> BeginAnswer:
         """Ask whether to train. Call this in each attempt, between quorum and forward pass."""
         request = m.BeginRequest(
-            self.member, state.step, state.history_id, participants, quorum_id, tail
+            self.member,
+            state.step,
+            state.history_id,
+            participants,
+            quorum_id,
+            tail,
+            keeps_gradients,
         )
         answer = self._post("begin", request, m.BeginResponse)
         batch = None
@@ -156,12 +169,12 @@ class LedgerClient:
         """Report a damaged checkpoint. `attach` and `begin` then name an earlier one."""
         self._post("unusable", m.UnusableRequest(self.member, path, reason), dict)
 
-    def live(self, state: Version, phase: str, deadline_s: float) -> None:
-        """Send a heartbeat."""
+    def live(self, state: Version, phase: str, deadline_s: float) -> bool:
+        """Send a heartbeat. Returns whether this group should give up its current attempt."""
         request = m.HeartbeatRequest(
             self.member, state.step, state.history_id, phase, self.state_addresses
         )
-        self._post("live", request, dict, deadline_s)
+        return self._post("live", request, m.HeartbeatResponse, deadline_s).recalled
 
     def ask_exit(self, reason: str, deadline_s: float) -> Literal["exit", "leave"]:
         """Report that this group was told to end. At the next step boundary the whole job stops
@@ -196,9 +209,12 @@ def _encode(request: msgspec.Struct) -> dict[str, Any]:
 class LiveBeats:
     """Sends the ledger a heartbeat every `interval_s` from a background thread."""
 
-    def __init__(self, client: LedgerClient, interval_s: float = 2.0) -> None:
+    def __init__(self, client: LedgerClient, interval_s: float = m.HEARTBEAT_S) -> None:
         self._client, self._interval_s = client, interval_s
         self._current: tuple[Version, str] | None = None
+        self.recalled = threading.Event()
+        """Each attempt has its own, so that a late answer cannot end the next one."""
+
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="ledger-live", daemon=True)
 
@@ -209,6 +225,8 @@ class LiveBeats:
     def update(self, state: Version, phase: str) -> None:
         """Set what the next heartbeats report."""
         self._current = (state, phase)
+        if phase == "quorum":
+            self.recalled = threading.Event()
 
     def stop(self) -> None:
         self._stop.set()
@@ -219,8 +237,10 @@ class LiveBeats:
         # The first one goes out at once: loading a large model has kept this group silent.
         while not self._stop.is_set():
             assert self._current is not None
+            recalled = self.recalled
             try:
-                self._client.live(*self._current, deadline_s=self._interval_s)
+                if self._client.live(*self._current, deadline_s=self._interval_s):
+                    recalled.set()
             except (RoleUnreachable, RoleRefused) as e:
                 # The ledger may be restarting. If it stays down, the training loop's calls fail.
                 logger.debug("heartbeat to the ledger failed: %s", e)

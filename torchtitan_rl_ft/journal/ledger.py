@@ -19,6 +19,7 @@ from torchtitan_rl_ft.concurrency.tasks import wait_up_to
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.journal import protocol
+from torchtitan_rl_ft.journal.admission import Admission
 from torchtitan_rl_ft.journal.attendance import JOIN_TIMEOUT_S, Attendance
 from torchtitan_rl_ft.journal.checkpoint_register import CheckpointRegister
 from torchtitan_rl_ft.journal.checkpoints import CheckpointFolder
@@ -130,6 +131,10 @@ class Ledger:
         self.scoring = Scoring(self._members, self._any_at_work, self._notify)
         self._outcome: Outcome | None = None
         self._exits = exits or Exits()
+        min_groups = self._exits.rules.min_replica_size
+        self._admission = Admission(
+            self._members, min_groups, join_timeout_s, self._attendance.allow
+        )
         self._committed: tuple[Version, float] | None = None  # the newest commit and its time
         self._on_published: Callable[[int, float], None] = lambda version, push_s: None
         self._awaited: tuple[str, Version] | None = None
@@ -297,13 +302,15 @@ class Ledger:
                 by_uuid.pop(uuid, None)
         self.journal.add_member(member)
         self._members.holds(member, INITIAL, "starting")
-        self._joiners.attach(member.uuid)
         answer = protocol.decide_attach(self.view(), member.uuid)
         self.replicas.attaches(member.uuid)
         awaited = answer.checkpoint is not None or self.replicas.is_reloading(member.uuid)
         self._members.set_busy(member.uuid, awaited)
-        if protocol.members_ahead(self.view(), member.uuid, 0):
-            return answer  # it heals from a peer
+        has_donor = bool(protocol.members_ahead(self.view(), member.uuid, 0))
+        heals = has_donor and not self.journal.tip.fresh
+        self._joiners.attach(member.uuid, heals=heals)
+        if has_donor:
+            return dataclasses.replace(answer, heals=heals)
         unlisted = self._checkpoints.skipped_after(
             answer.checkpoint.step if answer.checkpoint else 0
         )
@@ -335,7 +342,10 @@ class Ledger:
         view = self.view(lazy=True)
         batch = protocol.decide_next(view, step)
         if batch is not None and not self.scoring.reviewer.holds(batch.batch_id):
-            if self._any_at_work() or self._joiners.hold(batch.batch_id):
+            if not self._admission.admits(uuid, batch.batch_id):
+                self._attendance.leaves(uuid)
+                return None
+            if self._any_at_work():
                 return None  # a quorum now would leave that group behind
             if self._attendance.release():
                 self._notify()
@@ -421,6 +431,7 @@ class Ledger:
         *,
         participants: int,
         quorum_id: int,
+        keeps_gradients: bool = False,
     ) -> BeginAnswer:
         """Decide whether the member may train the next batch."""
         self._joiners.begins(member.uuid)
@@ -439,6 +450,9 @@ class Ledger:
         if answer.decision is Decision.GO and self._outcome is not None:
             # The adopted commit has ended the job.
             answer = protocol.decide_begin(self.view(), member.uuid, state, tail)
+        if answer.batch is not None:
+            batch_id = answer.batch.batch_id
+            self._admission.begins(member.uuid, batch_id, quorum_id, participants, keeps_gradients)
         self._emit_begin(member, state, answer, participants, quorum_id)
         return answer
 
@@ -493,11 +507,13 @@ class Ledger:
             self.journal.commit(record, reporter=member.uuid, metrics=metrics)
             self._committed = state, self._mono_s()
             self._exits.step_committed()
-            self._joiners.committed(record.participants, metrics)
+            self._admission.committed(record.participants, metrics)
         elif status == "confirmed":
             self.journal.confirm(record, reporter=member.uuid, metrics=metrics)
         else:
             return CommitAnswer(status, reason, ())
+        if self._joiners.commits(member.uuid):
+            self._admission.healed(metrics)
         self._pace.committed(member, record, metrics)
         self._metrics.flush()
         if status == "committed":
@@ -545,8 +561,9 @@ class Ledger:
 
     def live(
         self, member: Member, version: Version, phase: str, addresses: Sequence[str] = ()
-    ) -> None:
-        """Take a heartbeat, which keeps the member alive and renews its leases."""
+    ) -> bool:
+        """Take a heartbeat, which keeps the member alive and renews its leases. Returns whether the
+        member is recalled from its attempt."""
         if member.uuid not in self._members:
             self.journal.add_member(member)
         if self.replicas.is_reloading(member.uuid):
@@ -554,6 +571,7 @@ class Ledger:
         self._members.heartbeat(member, version, phase)
         self._joiners.serves_state(member.uuid, addresses)
         self._duties.renew(member.uuid)
+        return self._admission.is_recalled(member.uuid)
 
     def refused(
         self, member: Member, batch_id: int, cause: str, *, numeric: bool, attempt: str

@@ -38,13 +38,14 @@ class VersionRequest(MemberRequest):
         return Version(self.step, self.history_id)
 
 
-class AttachResponse(Struct):
+class AttachResponse(Struct, omit_defaults=True):
     """`protocol.AttachAnswer`, and the tip."""
 
     start: Literal["fresh", "restore"]
     checkpoint: CheckpointRef | None
     skipped: tuple[str, ...]
     tip: Version
+    heals: bool = False
 
 
 class NextQuery(Struct):
@@ -106,6 +107,7 @@ class BeginRequest(VersionRequest):
     participants: int
     quorum_id: int
     tail: CommitRecord | None = None
+    keeps_gradients: bool = False  # for the retry, if this attempt loses a member
 
 
 class BeginResponse(Struct):
@@ -195,9 +197,16 @@ class UnusableRequest(MemberRequest):
     reason: str
 
 
+HEARTBEAT_S = 2.0
+
+
 class HeartbeatRequest(VersionRequest):
     phase: str
     addresses: tuple[str, ...] = ()  # at which its ranks serve their state while it is idle
+
+
+class HeartbeatResponse(Struct, omit_defaults=True):
+    recalled: bool = False  # from its current attempt (admission.py)
 
 
 class RefusedRequest(MemberRequest):

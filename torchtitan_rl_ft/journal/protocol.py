@@ -283,12 +283,14 @@ def _restore(view: LedgerView, why: str) -> BeginAnswer:
 class AttachAnswer:
     """What a new trainer loads. With "fresh" it loads the initial weights and heals in a quorum.
 
-    `skipped` says why newer checkpoints were not chosen.
+    `skipped` says why newer checkpoints were not chosen. With `heals`, a live member holds trained
+    weights, so the initial ones are needed only if that member is lost.
     """
 
     start: Literal["fresh", "restore"]
     checkpoint: CheckpointRef | None = None
     skipped: tuple[str, ...] = ()
+    heals: bool = False
 
 
 def decide_attach(view: LedgerView, uuid: str) -> AttachAnswer:

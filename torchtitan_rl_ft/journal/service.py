@@ -39,14 +39,21 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
 
     def attach(r: m.MemberRequest) -> m.AttachResponse:
         answer = ledger.attach(r.member)
-        return m.AttachResponse(answer.start, answer.checkpoint, answer.skipped, ledger.journal.tip)
+        return m.AttachResponse(
+            answer.start, answer.checkpoint, answer.skipped, ledger.journal.tip, heals=answer.heals
+        )
 
     def quorum(r: m.QuorumRequest) -> m.QuorumResponse:
         return m.QuorumResponse(ledger.quorum_formed(r.member, r.key, r.replica_ids))
 
     def begin(r: m.BeginRequest) -> m.BeginResponse:
         answer = ledger.begin(
-            r.member, r.version, r.tail, participants=r.participants, quorum_id=r.quorum_id
+            r.member,
+            r.version,
+            r.tail,
+            participants=r.participants,
+            quorum_id=r.quorum_id,
+            keeps_gradients=r.keeps_gradients,
         )
         batch = (answer.batch.batch_id, answer.batch.digest) if answer.batch else (None, None)
         return m.BeginResponse(
@@ -118,7 +125,7 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
         post(
             "live",
             m.HeartbeatRequest,
-            lambda r: ledger.live(r.member, r.version, r.phase, r.addresses),
+            lambda r: m.HeartbeatResponse(ledger.live(r.member, r.version, r.phase, r.addresses)),
         ),
         post(
             "exit", m.ExitRequest, lambda r: m.ExitResponse(ledger.ask_exit(r.reason, r.replica_id))

@@ -5,6 +5,7 @@
     quorum; heal from a peer if still behind                |
     begin: the ledger names the batch --- may not train ----+
     forward, backward on this rank's samples                |
+      (cut short if a new group should take its share)      |
     all-reduce gradients and coverage                       |
     coverage proof: every sample exactly once?              |
     vote --------------------------------- refused ---------+
@@ -129,14 +130,15 @@ class Loop:
                 continue
             if isinstance(ready, Question):
                 assert self.witness is not None
-                self.turns.take()
+                self._take_state()
                 self.state_check.verify()
                 self.witness.answer(ready)
                 continue
             self.state_check.compare()  # if the ledger was down after the last update
             quorum = self.recovery.form_quorum(force_heal=ready.heal)
             self.turns.take()  # in a real quorum this has happened already, before healing
-            answer, nonce = self.ledger.begin(quorum)
+            keeps_gradients = self.attempt.can_keep and not (self.window or self.updates)
+            answer, nonce = self.ledger.begin(quorum, keeps_gradients)
             if answer.decision is not Decision.GO:
                 # This group is behind, or on another history. Its peers must not wait for it.
                 if quorum.participants > 1:
@@ -146,6 +148,7 @@ class Loop:
                 continue
 
             assert answer.batch is not None
+            self.recovery.load_if_skipped()
             batch = download(answer.batch)
             work = self.attempt.plan(self.state.version, batch, answer.batch.digest, quorum, nonce)
             try:
@@ -164,14 +167,19 @@ class Loop:
             else:  # a suspected engine is no fault of the trainers
                 self.recovery.handle_refusal(work, result)
 
-    def _publish_while_waiting(self) -> None:
+    def _take_state(self) -> None:
+        """Prepare for work between two steps."""
         self.turns.take()
+        self.recovery.load_if_skipped()
+
+    def _publish_while_waiting(self) -> None:
+        self._take_state()
         self.state_check.verify()
         self.publisher.publish()
         self.turns.release()
 
     def _save_while_waiting(self) -> None:
-        self.turns.take()
+        self._take_state()
         self.trainer.save_now()
         self.state_check.raise_if_found()
         self.turns.release()

@@ -383,6 +383,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             phases=phases,
             skip_zero_gradient=config.rl.skip_zero_gradient,
             keeps_gradients=not self._colocated,
+            is_recalled=lambda: self.link.ask(self._heartbeat.recalled.is_set),
             # A GPU may lack room for the copy.
             one_of_two=config.loss.on_policy
             and config.fault_tolerance.replica_groups == 2
@@ -449,7 +450,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
     @override
     def train(self) -> None:
         """Train until the ledger ends the run. Raises SystemExit if it failed or is requeued."""
-        self.loop.recovery.attach()
+        # A heal does not carry frozen parameters.
+        all_trained = all(p.requires_grad for part in self.model_parts for p in part.parameters())
+        self.loop.recovery.attach(may_skip=all_trained)
         if self.device.type != "cpu":
             trim_heap()  # initialization and loading have freed large buffers
         state = self.train_state

@@ -133,6 +133,7 @@ class ChecksumCheck(StateCheck):
         return {"checksums": self._committed, "careful_until": self._ruling.careful_until}
 
     def healed(self, donor: dict[str, Any]) -> None:
+        self._frozen = self._frozen or _checksums(self._state.frozen())  # if nothing was loaded
         self._ruling = Ruling(careful_until=donor["careful_until"])
         self._start_over()
         self._with_optimizer = donor["checksums"].keys() == self._committed.keys()

@@ -29,6 +29,7 @@ from torchtitan_rl_ft.trainer.step.shares import Computed, Views, even_shares, s
 from torchtitan_rl_ft.version import Version
 
 NO_SAMPLES = np.empty(0, np.int64)
+RECALLED = "another group is ready to take its share, so the step starts over"
 
 
 class Model(Protocol):
@@ -129,6 +130,10 @@ class Attempt:
     """Sees the guards' columns once the whole batch has passed all other checks."""
 
     before_sum: Callable[[], None] = lambda: None
+    is_recalled: Callable[[], bool] = lambda: False
+    """Whether to give up the pass (journal/admission.py). Collective over the group."""
+
+    _gave_up: bool = False
     _unsummed: Computed | None = None  # of this attempt, if its sum failed before any result
     _refused: tuple[Work, Computed | None] | None = None  # the previous attempt (shares.py)
 
@@ -144,14 +149,16 @@ class Attempt:
         skipped = without_gradient(batch) if skips else NO_SAMPLES
         if self._refused is not None:
             before = self._refused[0].claim
-            if (before.version, before.digest) != (version, digest) or quorum.must_heal:
+            # Beside a newcomer, kept gradients save no time, and the sum could time out on it.
+            grown = not set(quorum.members) <= set(self._refused[0].quorum.members)
+            if (before.version, before.digest) != (version, digest) or quorum.must_heal or grown:
                 self._refused = None
         return Work(claim, batch, quorum, nonce, skipped)
 
     def forward_backward(self, work: Work) -> Local:
         """Compute the gradients of this rank's samples."""
         self.phases.enter("forward_backward")
-        reruns = {}
+        reruns, self._gave_up = {}, False
         for rank in self.guards.shares_to_rerun(work.step, work.quorum, work.update.index):
             shares = self._shares(work, rank)
             _, loss, _ = self._compute(work, shares)
@@ -160,7 +167,9 @@ class Attempt:
             self.model.discard()
             self.model.seed_step(work.update.index)
         shares = self._shares(work, work.rank)
-        samples, loss, logprobs = self._compute(work, shares)
+        samples, loss, logprobs = self._compute(work, shares, self._gives_up)
+        if self._gave_up:
+            samples = NO_SAMPLES  # so the coverage proof fails in every group
         # The coverage proof needs an owner for the skipped samples too.
         shard = work.rank * self.dp.degree + self.dp.rank
         skipped = work.skipped[shard :: work.quorum.participants * self.dp.degree]
@@ -184,7 +193,7 @@ class Attempt:
             with self.group.around_sum(work.quorum, work.update.last):
                 summed = sum_gradients(gradients, self.group.all_reduce, self.group.errored)
         self._unsummed = None
-        if not summed and own.finite and len(local.shares) == 1:
+        if not summed and own.finite and len(local.shares) == 1 and not self._gave_up:
             self._unsummed = Computed(local.shares[0], local.loss, local.logprobs, stats, [])
         vector = coverage.fill(
             work.claim,
@@ -219,6 +228,8 @@ class Attempt:
         # A collective inside the group: a rank whose all-reduce has failed must join it too.
         failed = self.group.errored() is not None
         norm = float(self.model.clip_grad_norm(None if clip and not failed else math.inf))
+        if self._gave_up:
+            return Result(cause=RECALLED)
         if not self.guards.rerun.link.all_agree(not failed):  # all ranks judge, or none
             return Result()
         if non_finite:
@@ -247,12 +258,14 @@ class Attempt:
         cause = result.cause or self.failure() or "another rank or the quorum refused the step"
         return replace(result, cause=cause)
 
-    def keep(self, work: Work, link: GroupLink) -> None:
-        """Remember a refused attempt, before its gradients are dropped. Collective over the group.
+    @property
+    def can_keep(self) -> bool:
+        """Nothing is kept with `recovery.rerun_mode`, which compares the groups' even shares."""
+        return self.keeps_gradients and self.guards.rerun.mode == "disabled"
 
-        Nothing is kept with `recovery.rerun_mode`, which compares the groups' even shares.
-        """
-        if not self.keeps_gradients or self.guards.rerun.mode != "disabled":
+    def keep(self, work: Work, link: GroupLink) -> None:
+        """Remember a refused attempt before its gradients are dropped. Collective in the group."""
+        if not self.can_keep:
             return
         kept = self._unsummed if link.all_agree(self._unsummed is not None) else None
         if kept is not None:
@@ -272,13 +285,20 @@ class Attempt:
         self.group.should_commit(False)
 
     def accumulate(
-        self, batch: SealedBatch, views: list[np.ndarray], update: Update = WHOLE_BATCH
+        self,
+        batch: SealedBatch,
+        views: list[np.ndarray],
+        update: Update = WHOLE_BATCH,
+        stop: Callable[[], bool] = lambda: False,
     ) -> tuple[float, np.ndarray | None]:
         """Accumulate gradients over this rank's view; `views` has one for each data-parallel rank
-        of the group. Returns the loss and, if they are recorded, the policy's log-probs [T]."""
+        of the group. Returns the loss and, if they are recorded, the policy's log-probs [T].
+        `stop` is asked between micro-batches."""
         total = 0.0
         logprobs = np.zeros(batch.n_tokens) if self.loss.config.record else None
-        for rows in self.batcher.split(batch, views, self.dp.rank):
+        for done, rows in enumerate(self.batcher.split(batch, views, self.dp.rank)):
+            if (done or update.index) and stop():
+                break
             update.relabel(rows)
             total += float(self.model.forward_backward(rows).detach())
             self.phases.enter("forward_backward")  # reports progress
@@ -301,20 +321,26 @@ class Attempt:
         error = self.group.errored()
         return "" if error is None else f"{type(error).__name__}: {error}"
 
+    def _gives_up(self) -> bool:
+        self._gave_up = self._gave_up or self.is_recalled()
+        return self._gave_up
+
     def _compute(
-        self, work: Work, shares: list[Views]
+        self, work: Work, shares: list[Views], stop: Callable[[], bool] = lambda: False
     ) -> tuple[np.ndarray, float, np.ndarray | None]:
         """Compute the gradients of `shares`. Returns this data-parallel rank's samples, and the
         result of `accumulate` for them."""
         first, *others = shares
-        loss, logprobs = self._reuse(first) or self.accumulate(work.batch, first, work.update)
+        loss, logprobs = self._reuse(first) or self.accumulate(work.batch, first, work.update, stop)
         for share in others:
+            if stop():
+                break
             aside = []
             if self.one_of_two:
                 aside = local_gradients(self.parameters)
                 self.model.discard()
             self.model.seed_step(work.update.index)
-            more_loss, more_logprobs = self.accumulate(work.batch, share, work.update)
+            more_loss, more_logprobs = self.accumulate(work.batch, share, work.update, stop)
             for gradient, earlier in zip(local_gradients(self.parameters), aside, strict=False):
                 gradient.add_(earlier)
             loss += more_loss

@@ -151,7 +151,7 @@ class GroupLedger:
 
         return self.link.ask(request)
 
-    def begin(self, quorum: Quorum) -> tuple[BeginAnswer, int]:
+    def begin(self, quorum: Quorum, keeps_gradients: bool) -> tuple[BeginAnswer, int]:
         """Ask whether this group may train, and on which batch. Raises RunStopped.
 
         Also returns the group's nonce, which makes the history id of the commit unique.
@@ -163,6 +163,7 @@ class GroupLedger:
                 self.state.tail,
                 participants=quorum.participants,
                 quorum_id=quorum.quorum_id,
+                keeps_gradients=keeps_gradients,
             )
             return answer, secrets.randbits(NONCE_BITS)
 

@@ -23,7 +23,7 @@ from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
 from torchtitan_rl_ft.trainer.replica.group import Heal, Quorum, ReplicaGroup, trainer_name
 from torchtitan_rl_ft.trainer.replica.lost_members import LostMembers
-from torchtitan_rl_ft.trainer.step.attempt import Result, Work
+from torchtitan_rl_ft.trainer.step.attempt import RECALLED, Result, Work
 from torchtitan_rl_ft.trainer.step.ledger import DEAD_GROUPS_DEADLINE_S, RETRY_DELAY_S, GroupLedger
 from torchtitan_rl_ft.trainer.step.phases import PhaseClock
 from torchtitan_rl_ft.trainer.train_state import TrainState
@@ -52,9 +52,11 @@ class Recovery:
     _free_refusals: int = 0  # likewise
     _refused_members: list[str] = field(default_factory=list)  # until the next quorum
     _joined: bool = False  # this process has been in a quorum
+    _loaded: bool = True  # False if `attach` has left that to a heal
 
-    def attach(self) -> None:
-        """Load the state that the ledger names for a new process, skipping damaged checkpoints."""
+    def attach(self, *, may_skip: bool = False) -> None:
+        """Load the state that the ledger names for a new process, skipping damaged checkpoints.
+        With `may_skip`, load nothing that a heal is expected to overwrite."""
         self.phases.enter("attach")
         warned: set[str] = set()
         while True:
@@ -64,8 +66,16 @@ class Recovery:
                     logger.warning("checkpoint skipped: %s", reason)
                     ev.emit(self.events, ev.Warn, cause=f"checkpoint skipped: {reason}")
             warned.update(answer.skipped)
+            if may_skip and answer.heals:
+                self._loaded = False
+                return
             if self._try_restore(answer.checkpoint):
                 return
+
+    def load_if_skipped(self) -> None:
+        """Call it before the state is used. If no heal came, the run has gone back to step 0."""
+        if not self._loaded and self.state.step == 0:
+            self._try_restore(None)
 
     def heal_while_idle(self, donor: Donor) -> None:
         """Fetch the state of a group that waits for its batch. After a failure, this group starts
@@ -136,6 +146,8 @@ class Recovery:
         if self.flight is not None and self.group.collective_failed:
             self.flight.write_in_background()
         self.guards.on_refusal(work.step, work.quorum, result.comparison)
+        if result.cause.endswith(RECALLED):  # at most once for each batch
+            return
         if pause_s := result.comparison.ruling.pause_s:
             time.sleep(pause_s)
             return
@@ -177,6 +189,7 @@ class Recovery:
             assert checkpoint is not None
             self.ledger.report_damaged(checkpoint.path, str(e))
             return False
+        self._loaded = True
         return True
 
     def _report_refusal(self, work: Work, result: Result) -> None:
