@@ -33,6 +33,14 @@ def test_a_silent_group_is_kept_for_the_rest_of_the_heartbeat_timeout(leases, fi
     assert watch.poll(9.0) == ["a:1"]
 
 
+def test_the_only_group_gets_heartbeats_once_another_could_wait_for_it(leases):
+    watch = LeaseWatch(leases, FaultToleranceSection(replica_groups=1))
+    assert watch.poll(0.0) == []
+    leases.acquire("b:1")
+    assert watch.poll(4.6) == ["a:1", "b:1"]
+    assert "a:1" not in watch.poll(4.8)  # its silence counted while it was alone
+
+
 def test_a_released_lease_ends_at_once_and_is_removed_later(leases):
     watch = LeaseWatch(leases, FaultToleranceSection())
     leases.release("a:1")

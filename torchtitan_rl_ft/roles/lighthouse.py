@@ -6,6 +6,7 @@ import contextlib
 import functools
 import importlib.machinery
 import importlib.util
+import itertools
 import sys
 import threading
 import time
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
 
 _REBIND_TIMEOUT_S = 10.0
+_POLLS_PER_MARK = 4  # more often than the hang detector looks
 _CONNECT_TIMEOUT = timedelta(seconds=10)
 
 
@@ -102,16 +104,18 @@ def _send_heartbeats(url: str, watch: LeaseWatch, phase: PhaseFile, stop: thread
     """Run until `stop`. The hang detector kills a lighthouse whose `phase` stands still."""
     client = load_extension().LighthouseClient(url, _CONNECT_TIMEOUT)
     clock = AwakeClock(pause.clock)  # no lease is renewed while this process is stalled
-    while not stop.is_set():
+    for polls in itertools.count():
         clock.tick()
-        phase.enter("running")
+        if polls % _POLLS_PER_MARK == 0:
+            phase.enter("running")
         try:
             for member in watch.poll(clock()):
                 client.heartbeat(member)
         except (OSError, RuntimeError) as e:
             if not pause.cause():
                 print(f"torchtitan: warning: lighthouse: heartbeat not sent: {e}", file=sys.stderr)
-        stop.wait(INTERVAL_S)
+        if stop.wait(INTERVAL_S):
+            return
 
 
 def main(resolved: Resolved) -> int:

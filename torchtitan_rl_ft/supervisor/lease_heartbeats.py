@@ -13,9 +13,11 @@ import contextlib
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
 from torchtitan_rl_ft.liveness.leases import Leases
 
-INTERVAL_S = 0.05
 MIN_SERVER_TIMEOUT_MS = 300
 MISSED_HEARTBEATS = 3
+INTERVAL_S = MIN_SERVER_TIMEOUT_MS / MISSED_HEARTBEATS / 1000
+"""A silent group gets heartbeats as often as a running one must send them."""
+
 KEEP_EXPIRED_S = 60.0
 """Other groups read an ended lease to stop waiting for its owner."""
 
@@ -30,12 +32,15 @@ class LeaseWatch:
     """Decides on whose behalf heartbeats are sent."""
 
     def __init__(self, leases: Leases, section: FaultToleranceSection) -> None:
-        self._leases = leases
+        self._leases, self._one_group = leases, section.replica_groups == 1
         self._valid_s = (section.heartbeat_timeout_ms - server_timeout_ms(section)) / 1000
         self._first_seen_s: dict[tuple[str, int], float] = {}  # by member and renewal
 
     def poll(self, now_s: float) -> list[str]:
-        """The members whose leases hold. Removes the files of long expired ones."""
+        """The members whose leases hold. Removes the files of long expired ones.
+
+        A heartbeat only makes other groups wait, so a job's only group needs none.
+        """
         before, self._first_seen_s = self._first_seen_s, {}
         holding = []
         for member in self._leases.members():
@@ -49,4 +54,4 @@ class LeaseWatch:
             elif silent_s > self._valid_s + KEEP_EXPIRED_S:
                 with contextlib.suppress(OSError):
                     self._leases.remove(member)
-        return holding
+        return [] if self._one_group and len(holding) == 1 else holding
