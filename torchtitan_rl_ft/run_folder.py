@@ -40,6 +40,7 @@ from pathlib import Path
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.storage.errors import unless_storage_fails
 from torchtitan_rl_ft.storage.pause import patiently
+from torchtitan_rl_ft.storage.polling import read_small
 
 SECRET_ENV = "TORCHTITAN_RL_FT_TOKEN"
 RUN_ENV = "TORCHTITAN_RL_FT_RUN"
@@ -61,7 +62,7 @@ def start_count(env: Mapping[str, str] = os.environ) -> int:
     return int(env.get(START_NUMBER_ENV, "1"))
 
 
-_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
+TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 @dataclass(frozen=True)
@@ -86,17 +87,17 @@ class ProcessId:
             state, start_time = _process_stat(self.pid)
         except ProcessLookupError:
             return False
-        return abs(start_time - self.start_time) < 0.5 / _TICKS_PER_S and state not in "ZX"
+        return abs(start_time - self.start_time) < 0.5 / TICKS_PER_S and state not in "ZX"
 
 
 def _process_stat(pid: int) -> tuple[str, float]:
     """State letter and start (seconds since boot) of a process. Raises ProcessLookupError."""
     try:
-        stat = Path(f"/proc/{pid}/stat").read_text()
+        stat = read_small(f"/proc/{pid}/stat")
     except (FileNotFoundError, ProcessLookupError):
         raise ProcessLookupError(f"no process {pid}") from None
-    fields = stat[stat.rindex(")") + 2 :].split()  # proc(5); the name may hold blanks
-    return fields[0], int(fields[19]) / _TICKS_PER_S
+    fields = stat[stat.rindex(b")") + 2 :].split()  # proc(5); the name may hold blanks
+    return fields[0].decode(), int(fields[19]) / TICKS_PER_S
 
 
 @dataclass(frozen=True)
@@ -128,7 +129,7 @@ class RunFolder:
         """Holds the files that change during a step: events, phases, leases and addresses. It is
         the run folder, except on another node than the supervisor's: there it is a private folder
         (see supervisor/launchers/mirror.py)."""
-        return Path(os.environ.get(LIVE_ENV) or self.path)
+        return Path(private) if (private := os.environ.get(LIVE_ENV)) else self.path
 
     @property
     def resolved_config(self) -> Path:

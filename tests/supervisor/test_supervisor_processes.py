@@ -192,3 +192,17 @@ def test_last_lines_of_a_log(tmp_path):
     assert last_lines(log) == ["step: 142  loss: 0.1"]  # colours are for terminals
     log.write_bytes(b"\xff\xfe broken \n")
     assert len(last_lines(log)) == 1
+
+
+async def test_a_shared_process_table_ends_with_its_block():
+    async def look() -> list[ProcessId]:
+        return await asyncio.to_thread(process.descendants)
+
+    with process.one_process_table():
+        child = subprocess.Popen(["cat"], stdin=subprocess.PIPE)
+        inside, outliving = await look(), asyncio.create_task(look())
+    with child:
+        started = ProcessId.of(child.pid)
+        assert started not in inside
+        assert started in await outliving
+        assert started in await look()

@@ -73,6 +73,8 @@ class RunFollower:
         """Apply what the files hold now. Yields after each line, so that a caller can give up."""
         # In this order, so that no row is read before its commit.
         metrics_size, events_size = self._metrics.size(), self._events.size()
+        if (metrics_size, events_size) == (self._metrics.offset, self._events.offset):
+            return
         if self._events.offset == 0:  # ETTR is the expensive part, and only the last one is shown
             measures_ettr, self.model.measures_ettr = self.model.measures_ettr, False
             try:

@@ -10,6 +10,7 @@ from pathlib import Path
 import psutil
 
 from torchtitan_rl_ft.run_folder import ProcessId
+from torchtitan_rl_ft.storage.polling import names_in
 
 SHM = Path("/dev/shm")
 
@@ -64,7 +65,7 @@ class Footprint:
 def mapped_shared_memory(pid: int, ignored: frozenset[Path] = frozenset()) -> set[Path]:
     """The named IPC segments that process `pid` maps, except the `ignored` ones."""
     with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
-        segments = {path for path in SHM.iterdir() if path.name.startswith(IPC_PREFIXES)} - ignored
+        segments = {SHM / name for name in names_in(SHM) if name.startswith(IPC_PREFIXES)} - ignored
         if segments:  # the maps of a process that has imported torch take milliseconds to read
             maps = Path(f"/proc/{pid}/maps").read_text(errors="replace")
             return {path for path in segments if f" {path}\n" in maps}

@@ -47,4 +47,5 @@ def local_mirror(run: Path) -> Generator[None]:
 def mirror_folder(live: Path) -> Path:
     """Holds the leases, and the copies of other nodes' phases. It is `RunFolder.live`, except on
     the head of a cluster."""
-    return Path(json.loads(os.environ.get(MIRROR_ENV, "{}")).get(str(live), live))
+    mirrors = os.environ.get(MIRROR_ENV)
+    return Path(json.loads(mirrors).get(str(live), live)) if mirrors else live

@@ -15,13 +15,15 @@ import subprocess
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
+from contextvars import ContextVar
 from pathlib import Path
 from typing import IO, NamedTuple, Protocol
 
 from torchtitan_rl_ft.concurrency.tasks import wait_up_to
 from torchtitan_rl_ft.host import held_start, open_files, parent_bound
-from torchtitan_rl_ft.run_folder import ProcessId
+from torchtitan_rl_ft.run_folder import TICKS_PER_S, ProcessId
+from torchtitan_rl_ft.storage.polling import read_small
 
 _PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 36, 37
 _POLL_S = 0.05
@@ -217,13 +219,14 @@ def descendants(root: ProcessId | None = None) -> list[ProcessId]:
 
 def descendants_of(roots: Iterable[ProcessId]) -> list[ProcessId]:
     """The same for several roots, with one pass over the process table."""
-    children: dict[int, list[int]] = defaultdict(list)
+    children: dict[int, list[_Entry]] = defaultdict(list)
     for entry in _process_table():
-        children[entry.parent].append(entry.pid)
-    found: list[int] = []
-    generation = [root.pid for root in roots if root.alive()]
-    while generation := [child for pid in generation for child in children.pop(pid, ())]:
+        children[entry.parent].append(entry)
+    found: list[_Entry] = []
+    parents = [root.pid for root in roots if root.alive()]
+    while generation := [child for pid in parents for child in children.pop(pid, ())]:
         found += generation
+        parents = [entry.pid for entry in generation]
     return _living(found)
 
 
@@ -231,7 +234,7 @@ def _session_members(leaders: Iterable[ProcessId]) -> list[ProcessId]:
     """The living members of the Unix sessions of `leaders`, which may have exited."""
     # The kernel reuses a pid only after the session with that id has become empty.
     sessions = {p.pid for p in leaders if _identify(p.pid) in (None, p)}
-    return _living(entry.pid for entry in _process_table() if entry.session in sessions)
+    return _living(entry for entry in _process_table() if entry.session in sessions)
 
 
 class _Entry(NamedTuple):
@@ -239,12 +242,30 @@ class _Entry(NamedTuple):
     parent: int
     session: int
     zombie: bool
+    start_ticks: int
 
 
-def _process_table() -> Iterator[_Entry]:
-    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
-        if fields := _stat(pid):
-            yield _Entry(pid, int(fields[1]), int(fields[3]), fields[0] == b"Z")
+_shared_table = ContextVar[list[_Entry]]("process table")
+
+
+@contextlib.contextmanager
+def one_process_table() -> Generator[None]:
+    """Read /proc once for the whole block, including the tasks and threads that it awaits. The
+    block misses processes that start later, so it may observe, but must not kill a tree."""
+    token = _shared_table.set(table := _process_table())
+    try:
+        yield
+    finally:
+        table.clear()  # for tasks that outlive the block
+        _shared_table.reset(token)
+
+
+def _process_table() -> list[_Entry]:
+    return [*_shared_table.get([])] or [
+        _Entry(pid, int(fields[1]), int(fields[3]), fields[0] in b"ZX", int(fields[19]))
+        for pid in map(int, filter(str.isdigit, os.listdir("/proc")))
+        if (fields := _stat(pid))
+    ]
 
 
 def _stat(pid: int) -> list[bytes]:
@@ -255,8 +276,7 @@ def _stat(pid: int) -> list[bytes]:
 def proc_file(pid: int, name: str) -> bytes:
     """The content of /proc/<pid>/<name>. Empty if the process is gone or hides it."""
     try:
-        with open(f"/proc/{pid}/{name}", "rb", buffering=0) as file:
-            return file.read()
+        return read_small(f"/proc/{pid}/{name}")
     except OSError:
         return b""
 
@@ -280,8 +300,8 @@ def _identify(pid: int) -> ProcessId | None:
         return None
 
 
-def _living(pids: Iterable[int]) -> list[ProcessId]:
-    return [p for p in map(_identify, pids) if p is not None and p.alive()]
+def _living(entries: Iterable[_Entry]) -> list[ProcessId]:
+    return [ProcessId(e.pid, e.start_ticks / TICKS_PER_S) for e in entries if not e.zombie]
 
 
 # Killing ------------------------------------------------------------------------------------

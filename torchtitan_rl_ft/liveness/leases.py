@@ -16,6 +16,7 @@ from pathlib import Path
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.host.local_folder import mirror_folder
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
+from torchtitan_rl_ft.storage.polling import names_in, read_small
 
 
 @dataclass(frozen=True)
@@ -60,12 +61,12 @@ class Leases:
         self._path(member).unlink(missing_ok=True)
 
     def members(self) -> list[str]:
-        return [path.stem for path in self._folder.glob("*.lease")]
+        return [n.removesuffix(".lease") for n in names_in(self._folder) if n.endswith(".lease")]
 
     def read(self, member: str) -> Lease | None:
         path = self._path(member)
         try:
-            owner = path.read_bytes()
+            owner = read_small(path)
             return Lease(not owner or _is_gone(**json.loads(owner)), path.stat().st_mtime_ns)
         except (OSError, ValueError, TypeError):
             return None

@@ -27,6 +27,7 @@ from torchtitan_rl_ft.host.local_folder import mirror_folder
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.storage.errors import unless_storage_fails
+from torchtitan_rl_ft.storage.polling import names_in, read_small
 
 RECORD_BYTES = 2048
 """Less than one page, so that a single write replaces the record."""
@@ -240,17 +241,17 @@ def path_of(folder: Path, pid: int) -> Path:
     return folder / f"{socket.gethostname()}.{pid}"
 
 
-def read(path: Path) -> PhaseRecord | None:
+def read(path: str | Path) -> PhaseRecord | None:
     """Returns None if the file is missing or torn."""
     try:
-        return PhaseRecord.decode(path.read_bytes())
+        return PhaseRecord.decode(read_small(path))
     except OSError:
         return None
 
 
 def records(folder: Path) -> Iterator[PhaseRecord]:
     """The records of all living processes on this host. Removes the files of dead ones."""
-    for path in _files(folder, f"{socket.gethostname()}.*"):
+    for path in _files(folder, f"{socket.gethostname()}."):
         record = read(path)
         if record is None:
             continue
@@ -258,18 +259,18 @@ def records(folder: Path) -> Iterator[PhaseRecord]:
             yield record
         else:
             with unless_storage_fails():
-                path.unlink(missing_ok=True)
+                Path(path).unlink(missing_ok=True)
 
 
-def _files(folder: Path, pattern: str) -> list[Path]:
+def _files(folder: Path, prefix: str = "") -> list[str]:
     with pause.skippable():
-        return pause.patiently(folder, lambda: sorted(folder.glob(pattern)))
+        return pause.patiently(folder, lambda: [f"{folder}/{n}" for n in names_in(folder, prefix)])
     return []
 
 
 def mirrored_records(folder: Path) -> Iterator[PhaseRecord]:
     """The latest records of the living processes on other nodes."""
-    return filter(None, map(read, _files(_copies(folder), "*")))
+    return filter(None, map(read, _files(_copies(folder))))
 
 
 def anyone_saves(folder: Path) -> bool:

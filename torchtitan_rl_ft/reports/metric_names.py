@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 import zlib
 from collections.abc import Iterable
@@ -9,6 +10,7 @@ from collections.abc import Iterable
 PREFIX = "rl_ft_"
 
 
+@functools.lru_cache(maxsize=1024)
 def exported_name(key: str) -> str:
     """For example, `time/step_s` becomes `rl_ft_time_step_seconds`."""
     name = re.sub(r"[^a-zA-Z0-9_]", "_", key)

@@ -6,6 +6,7 @@ except those of outages, which cover the current one.
 
 from __future__ import annotations
 
+import functools
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -33,6 +34,8 @@ ENGINE_STATES = (
 
 Value = float | Mapping[Any, float] | None
 """A number, numbers by label value or by a tuple of label values, or None if unknown."""
+
+Family = type[GaugeMetricFamily | CounterMetricFamily]
 
 Spec = tuple[str, str, Value]
 """The name, followed by the label names; the help text; the value."""
@@ -116,22 +119,33 @@ def _ettr_gauges(measured: Measured) -> Iterator[Spec]:
     yield "lost_slot_seconds role cause", "Slot-seconds that strict ETTR does not count", lost_s
 
 
-class _Scrape(Collector):
-    """The metrics of one scrape. Of two with the same name, the first is kept."""
-
-    def __init__(self) -> None:
-        self._metrics: dict[str, Metric] = {}
-
-    def add(self, family: type[GaugeMetricFamily | CounterMetricFamily], spec: Spec) -> None:
-        (name, *labels), text, value = spec[0].split(), spec[1], spec[2]
-        if value is not None and name not in self._metrics:
-            metric = self._metrics[name] = family(PREFIX + name, text, labels=labels)
-            for key, number in value.items() if isinstance(value, Mapping) else [((), value)]:
-                metric.add_metric([key] if isinstance(key, str) else key, number)
+class _One(Collector):
+    def __init__(self, metric: Metric) -> None:
+        self._metric = metric
 
     @override
     def collect(self) -> list[Metric]:
-        return list(self._metrics.values())
+        return [self._metric]
+
+
+@functools.lru_cache(maxsize=2 * MAX_ROW_KEYS)
+def _rendered(family: Family, names: str, text: str, *values: tuple[Any, float]) -> bytes:
+    """Most metrics change at most once per step, and rendering is most of a scrape's cost."""
+    name, *labels = names.split()
+    metric = family(PREFIX + name, text, labels=labels)
+    for key, number in values:
+        metric.add_metric([key] if isinstance(key, str) else key, number)
+    return generate_latest(_One(metric))
+
+
+class _Scrape(dict[str, bytes]):
+    """The text of each metric of one scrape. Of two with the same name, the first is kept."""
+
+    def add(self, family: Family, spec: Spec) -> None:
+        names, text, value = spec
+        if value is not None and (name := names.partition(" ")[0]) not in self:
+            values = value.items() if isinstance(value, Mapping) else [((), value)]
+            self[name] = _rendered(family, names, text, *values)
 
 
 def exposition(
@@ -150,4 +164,4 @@ def exposition(
     for key, value in row[:MAX_ROW_KEYS]:
         name = names.of(key).removeprefix(PREFIX)
         scrape.add(GaugeMetricFamily, (name, f"{key} of the last committed step", value))
-    return generate_latest(scrape)
+    return b"".join(scrape.values())

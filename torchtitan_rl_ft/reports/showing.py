@@ -19,7 +19,7 @@ from torchtitan_rl_ft.reports.upkeep import keep_up
 
 logger = logging.getLogger(__name__)
 
-REFRESH_S = 0.25
+STARTING_REFRESH_S, REFRESH_S = 0.25, 1.0
 CLOSE_TIMEOUT_S = 10.0
 
 
@@ -54,7 +54,8 @@ async def _show(resolved: Resolved, events: EventSink, stop: Future[None]) -> No
                         console.say(f"status page: {url}/")
                     while not stopped.done():
                         console.poll()
-                        await asyncio.wait([stopped], timeout=REFRESH_S)
+                        rest_s = REFRESH_S if follower.model.under_way else STARTING_REFRESH_S
+                        await asyncio.wait([stopped], timeout=rest_s)
             except Exception as e:  # a closed pipe, for example; the page stays up
                 logger.exception("the console failed")
                 warn(events, f"cannot print progress: {type(e).__name__}: {e}")

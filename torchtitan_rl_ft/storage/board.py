@@ -20,6 +20,8 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import NamedTuple
 
+from torchtitan_rl_ft.storage.polling import names_in, read_small
+
 BOARD_ENV = "TORCHTITAN_RL_FT_STORAGE_BOARD"
 
 KEEP_EVENTS_S = 24 * 3600.0
@@ -72,7 +74,7 @@ class Board(NamedTuple):
     def state(self) -> State | None:
         """None if no supervisor watches the storage."""
         try:
-            state = State(*json.loads((self.path / "state").read_bytes()))
+            state = State(*json.loads(read_small(f"{self.path}/state")))
         except (OSError, ValueError, TypeError):
             return None
         return state if _exists(state.pid) else None
@@ -109,9 +111,10 @@ class Board(NamedTuple):
 
     def _files(self, kind: str) -> list[Path]:
         try:
-            if self.path.parent.lstat().st_uid != os.getuid():
+            names = names_in(self.path, f"{kind}.")
+            if not names or self.path.parent.lstat().st_uid != os.getuid():
                 return []
-            return sorted(self.path.glob(f"{kind}.*"))
+            return [self.path / name for name in names]
         except FileNotFoundError:  # no job runs
             return []
 
@@ -135,7 +138,9 @@ def _boards() -> Path:
 
 
 def _exists(pid: int) -> bool:
+    if pid == os.getpid():
+        return True
     try:
-        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2][:1] not in b"ZX"
+        return read_small(f"/proc/{pid}/stat").rpartition(b") ")[2][:1] not in b"ZX"
     except (FileNotFoundError, ProcessLookupError):
         return False

@@ -117,9 +117,11 @@ class JobSupervisor:
         """Record what the roles have started and what it holds, so that all of it is cleaned up."""
         roles = self.job.roles
         while True:
-            await asyncio.gather(*(r.process.inspect() for r in roles.values() if r.process))
-            self._shutdown.observe()
-            process.reap_adopted([r.process.id.pid for r in roles.values() if r.process])
+            started = [r.process for r in roles.values() if r.process]
+            with process.one_process_table():
+                self._shutdown.observe()
+                process.reap_adopted([p.id.pid for p in started])
+                await asyncio.gather(*(p.inspect() for p in started))
             await asyncio.sleep(self._inspect_interval_s)
 
     async def _end_when_stuck(self) -> None:

@@ -6,6 +6,8 @@ normalized over the whole batch when it was sealed, so leaving such samples out 
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import numpy as np
 
 from torchtitan_rl_ft.journal.records import SealedBatch
@@ -27,5 +29,5 @@ def without_gradient(batch: SealedBatch) -> np.ndarray:
 
 def trained_tokens(batch: SealedBatch) -> np.ndarray:
     """The number of tokens with a loss weight in each sample, [N]."""
-    samples = np.split(batch.arrays["weights"], batch.arrays["sample_offsets"][1:])[:-1]
-    return np.array([np.count_nonzero(weights > 0) for weights in samples], np.int64)
+    trained, offsets = batch.arrays["weights"] > 0, batch.arrays["sample_offsets"].tolist()
+    return np.array([np.count_nonzero(trained[a:b]) for a, b in pairwise(offsets)], np.int64)
