@@ -76,7 +76,6 @@ def test_check_refuses_a_cluster_that_will_not_do(capsys, arguments, expected):
         ('--rollout.engine_args=["--base-gpu-id=1"]', "on Ray the job chooses --base-gpu-id"),
         ('--rollout.engine_args=["--grpc-mode"]', "which --grpc-mode would bypass"),
         ('--rollout.engine_args=["--tokenizer-worker-num=2"]', "--tokenizer-worker-num would"),
-        ("--rollout.placement=colocated", "colocation is not supported on Ray"),
     ],
 )
 def test_what_ray_does_not_support_is_refused_by_name(capsys, tmp_path, argument, expected):
@@ -107,3 +106,11 @@ def test_doctor_reports_the_missing_cluster(capsys):
 def test_an_address_without_the_launcher_is_a_warning(capsys):
     text = said(capsys, "check", "rl_ft.toml", "--quick", "--cluster.address=auto")
     assert "warning: the job runs on this host alone" in text
+
+
+def test_check_counts_colocated_gpus_once(capsys):
+    job = ["qwen3_8b_math.toml", "--rollout.placement=colocated"]
+    job += ["--rl.mode=sync", "--rl.max_policy_age=0"]
+    text = said(capsys, "check", *job, "--nodes=2", "--gpus=2", "--gpu-memory-gb=80")
+    assert "the job uses 4 of 4 GPUs on 2 nodes" in text
+    assert re.findall(r"(\w+) +trainer-0 +2 \(colocated\)", text) == ["head", "node1"]

@@ -21,9 +21,9 @@ from policies import tiny_model, token_of, write_policy  # noqa: E402
 from serving_pool import Pool, open_pool  # noqa: E402
 
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection  # noqa: E402
-from torchtitan_rl_ft.engines.device_claims import DeviceClaim  # noqa: E402
 from torchtitan_rl_ft.engines.launch import SGLangCommands  # noqa: E402
 from torchtitan_rl_ft.engines.memory import ReleaseFailed  # noqa: E402
+from torchtitan_rl_ft.liveness.device_claims import DeviceClaim  # noqa: E402
 from torchtitan_rl_ft.models.tiny import make_tiny_model  # noqa: E402
 from torchtitan_rl_ft.run_folder import RunFolder  # noqa: E402
 from torchtitan_rl_ft.serving.service import NotColocated  # noqa: E402
@@ -284,7 +284,7 @@ async def test_engines_wait_for_the_last_rank_even_if_it_is_killed(
     tmp_path: Path, model: Path
 ) -> None:
     hold = (
-        "import sys; from torchtitan_rl_ft.engines.device_claims import *;"
+        "import sys; from torchtitan_rl_ft.liveness.device_claims import *;"
         "DeviceClaim(RunFolder(sys.argv[1]), 'trainer-1.0').acquire(); print(flush=True); input()"
     )
     async with open_pool(tmp_path, model, engines=1, request_timeout_s=0.3, **CALM) as pool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from colocated_turns import assert_turns
 from job_run import Job
 
 from torchtitan_rl_ft.events.log import Kind
@@ -33,34 +34,10 @@ def test_trainers_and_engines_take_turns_through_faults(tmp_path: Path) -> None:
         assert [m["step"] for m in job.metrics()] == list(range(1, STEPS + 1))
         # A released engine has lost its weights, so this shows that it got the right ones back.
         assert max(m["logprob_diff/mean"] for m in job.metrics()) < 1e-4
-        assert_turns(job)
+        assert assert_turns(job) > 2 * STEPS
         assert job.left(10) == []
 
 
 def engines_have_memory(job: Job) -> bool:
     last = job.events(Kind.MEMORY)[-1]
     return (last.name, last.phase) == ("serving", "take")
-
-
-def assert_turns(job: Job) -> None:
-    """No engine starts or installs while a group has its state on the device, and no group takes
-    its device from engines that have not released theirs since."""
-    groups: set[str] = set()
-    engines, turns = False, 0
-    for event in sorted(job.events(), key=lambda e: e.mono_s):
-        subject = event.data.get("subject", "")
-        if event.kind is Kind.MEMORY and event.role == "trainer":
-            if event.phase == "take":
-                assert not engines, event
-                groups.add(event.name)
-                turns += 1
-            else:
-                groups.discard(event.name)
-        elif event.kind is Kind.EXIT:
-            groups.discard(subject)
-        elif event.kind is Kind.MEMORY and event.phase == "release":
-            engines = False
-        elif event.kind in (Kind.SPAWN, Kind.INSTALL) and subject.startswith("engine-"):
-            assert not groups, event
-            engines = True
-    assert turns > 2 * STEPS

@@ -195,3 +195,23 @@ def test_a_shortage_names_the_needs_and_each_node():
         "the job needs 8 GPUs (2 x 3, 2 x 1), and the cluster has 4 free (0 on head, 2 on n1 and "
         "2 on n2)"
     )
+
+
+def test_colocated_groups_are_placed_on_their_engines_and_counted_once():
+    sections = job(ranks=2, engines=4, placement="colocated")
+    found = spread(sections, hosts(0, 2, 1, 1, 2), {})
+    assert sorted(found.nodes.values()) == [["n1"]] * 3 + [["n4"]] * 3
+    wide = spread(sections, hosts(0, 1, 1, 1, 1), {})
+    assert sorted(wide.nodes["trainer-0"] + wide.nodes["trainer-1"]) == ["n1", "n2", "n3", "n4"]
+    assert spread(sections, hosts(0, 3), {}).left_out == ["trainer-1", "engine-3"]
+    assert shortage(JobPlan.of(sections), hosts(0, 3), {}, "GPU").startswith(
+        "the job needs 4 GPUs (4 x 1), shared with 2 x 2 trainer ranks"
+    )
+
+
+def test_a_colocated_group_takes_further_devices_only_beside_scattered_kept_engines():
+    sections = job(trainers=1, ranks=2, engines=2, span=1, placement="colocated")
+    together, apart = ({"engine-0": ["n1"], "engine-1": [node]} for node in ("n1", "n2"))
+    assert spread(sections, hosts(0, 0, 2), together).nodes["trainer-0"] == ["n1"]
+    assert spread(sections, hosts(0, 0, 1, 2), apart).nodes["trainer-0"] == ["n2"]
+    assert spread(sections, hosts(0, 0, 0), apart) is None

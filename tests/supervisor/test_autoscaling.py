@@ -114,3 +114,11 @@ def test_the_request_is_withdrawn_after_sigterm_or_the_user_is_told(capsys):
 def test_a_key_without_effect_gets_a_warning(tmp_path, flags, warning):
     resolved = resolve([f"--job.dump_folder={tmp_path}", *flags])
     assert warning in "".join(check(resolved, Machine(has_module=lambda _: True)).warnings)
+
+
+def test_a_colocated_job_asks_once_for_its_devices_in_bundles_that_hold_a_group():
+    sections = job(groups=2, ranks=4, engines=5, spare_nodes=1)
+    sections.rollout.placement = "colocated"
+    plan = JobPlan.of(sections)
+    assert bundles(plan, 8, {}) == bundles(plan, 8, {"replica_groups": 1}) == [8, 4, 4, 2]
+    assert bundles(plan.spanning(2), 2, {}) == [2] * 6

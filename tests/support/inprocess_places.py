@@ -27,6 +27,10 @@ class PretendActor:
         self.id, self.amount, self.node = id, amount, setup.identity.node
         self.reachable = ray.reachable[self.node]
         self.dead = asyncio.Event()
+        taken = {gpu for actor in ray.living(self.node) for gpu in actor.gpus}
+        self.gpus = sorted(set(range(len(taken) + amount)) - taken)[:amount]
+        if self.gpus or setup.identity.shared:
+            setup = setup.with_gpus(self.gpus)
         self.inner = PlaceActor(setup, self.kill)
         self.closing = None
 
@@ -67,12 +71,13 @@ class PretendRay:
             actor.kill()
         await asyncio.gather(*(actor.closing for actor in self.created))
 
-    def launcher(self, owner="job", *, timeout_s=5.0, nodes=None, rules=None, **options):
+    def launcher(
+        self, owner="job", *, timeout_s=5.0, nodes=None, rules=None, kind=RayLauncher, **options
+    ):
         """`nodes` and `rules` are fields of the plan. `options` go to the launcher."""
-        plan = ClusterPlan(
-            head_address="127.0.0.1", resource="GPU", nodes=nodes or {}, **rules or {}
-        )
-        return RayLauncher(self, plan, owner, timeout_s, **options)
+        rules = {"resource": "GPU"} | (rules or {})
+        plan = ClusterPlan(head_address="127.0.0.1", nodes=nodes or {}, **rules)
+        return kind(self, plan, owner, timeout_s, **options)
 
     # Faults
 

@@ -60,6 +60,7 @@ async def groups_on(
     plan=None,
     rules=None,
     engine_devices=None,
+    **options,
 ):
     folder = RunFolder(path)
     events = EventLog(folder.events, run="r", role="supervisor", name="supervisor")
@@ -69,6 +70,7 @@ async def groups_on(
         rules=rules,
         health=NodeHealth(folder, events),
         mirror=RunMirror(folder, events),
+        **options,
     )
     job = Job(
         folder=folder,

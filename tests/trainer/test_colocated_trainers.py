@@ -11,7 +11,7 @@ from colocated_runs import assert_nothing_held, assert_same_training, train
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from trainer_run import TrainerRun
 
-from torchtitan_rl_ft.engines.device_claims import claimants
+from torchtitan_rl_ft.liveness.device_claims import claimants
 
 pytestmark = pytest.mark.timeout(200)
 

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from torchtitan_rl_ft.config.sections import RolloutSection
-from torchtitan_rl_ft.engines.device_claims import DeviceClaim, claimants
 from torchtitan_rl_ft.events.log import EventList
+from torchtitan_rl_ft.liveness.device_claims import DeviceClaim, claimants
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.colocation import device_turns as turns_module

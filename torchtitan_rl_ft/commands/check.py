@@ -110,7 +110,8 @@ def _plan_text(start: Start) -> str:
     job, plan, model, layout = start.job, start.placed(), start.size, start.cluster
     gpus, needed = visible_gpus(), plan.devices_needed
     if layout is not None:
-        used = sum(roles.ranks for roles in plan.sets for name in roles.names if name in plan.nodes)
+        holders = plan.engines if plan.colocated else plan.sets
+        used = sum(roles.ranks for roles in holders for name in roles.names if name in plan.nodes)
         total = sum(int(member.node.total.get(layout.resource, 0)) for member in layout.members)
         nodes = f"{len(layout.members)} node{'s' * (len(layout.members) > 1)}"
         title = f"the job uses {used} of {total} {layout.resource}s on {nodes}"

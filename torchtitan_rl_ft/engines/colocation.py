@@ -1,9 +1,9 @@
 """Hands device memory back and forth between colocated engines and trainers.
 
-A trainer rank takes a claim (engines/device_claims.py), asks for `release`, and allocates once no
+A trainer rank takes a claim (liveness/device_claims.py), asks for `release`, and allocates once no
 engine holds memory. Engines start or restore their memory only while no rank has a claim. Both
 decisions are made in serving's event loop, so a rank that claims just too late to be seen finds the
-engines holding memory and waits for them.
+engines holding memory and waits for them. All devices change sides together, on every node.
 """
 
 from __future__ import annotations
@@ -12,13 +12,15 @@ import asyncio
 import math
 import time
 
-from torchtitan_rl_ft.engines.device_claims import claimants
+from torchtitan_rl_ft.concurrency.tasks import wait_up_to
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.memory import ReleaseFailed, release
 from torchtitan_rl_ft.engines.records import MemoryState
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.liveness.device_claims import Claim, held_claims
+from torchtitan_rl_ft.supervisor.launchers.colocated import ColocatedEngines
 
 POLL_S = 0.02
 
@@ -30,18 +32,26 @@ class Colocation:
 
     def open(self, memory_lent: bool) -> None:
         """Call it before any engine starts. `memory_lent`: an earlier serving role had lent it."""
-        if memory_lent or claimants(self._shared.folder):
+        if memory_lent or self._claims():
             self._shared.lend_memory(claimed=not memory_lent)
 
-    async def release(self, limit_s: float, wait_s: float | None = None) -> list[int] | None:
+    async def release(
+        self, limit_s: float, wait_s: float | None = None, claim: str = ""
+    ) -> list[int] | None:
         """Have all engines release their memory, and return their slots. Returns None if that takes
         longer than `wait_s`; the work continues, and the next call waits for it.
 
         An engine that needs more than `limit_s` is retired, and replaced when the memory comes
         back. In that case this raises ReleaseFailed, once the engine has exited.
+
+        A rank on another node passes the id of its `claim`, which reaches this host a little later.
         """
+        if claim:
+            await wait_up_to(self._until_seen(claim), wait_s)
+            if not self._sees(claim):
+                return None
         if not self._shared.memory_lent:
-            self._shared.lend_memory(claimed=bool(claimants(self._shared.folder)))
+            self._shared.lend_memory(claimed=bool(self._claims()))
         if self._releasing is None or self._releasing.done():
             self._releasing = asyncio.create_task(self._release_all(limit_s))
         done, _ = await asyncio.wait({self._releasing}, timeout=wait_s)
@@ -64,11 +74,23 @@ class Colocation:
             if self._releasing is not None:
                 self._releasing.cancel()
 
+    def _claims(self) -> list[Claim]:
+        if isinstance(launcher := self._shared.process_launcher, ColocatedEngines):
+            return launcher.claims()
+        return held_claims(self._shared.folder)
+
+    def _sees(self, claim: str) -> bool:
+        return any(seen.id == claim for seen in self._claims())
+
+    async def _until_seen(self, claim: str) -> None:
+        while not self._sees(claim):
+            await asyncio.sleep(POLL_S)
+
     async def _wait_for_trainers(self) -> None:
         """The hang detector bounds this wait: it kills a rank that makes no progress."""
         shared, limit_s = self._shared, self._shared.rollout.request_timeout_s
         warn_s = time.monotonic() + limit_s
-        while (ranks := claimants(shared.folder)) or (
+        while (ranks := [claim.rank for claim in self._claims()]) or (
             self._releasing and not self._releasing.done()
         ):
             if ranks and time.monotonic() > warn_s:

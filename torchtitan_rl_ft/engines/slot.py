@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import time
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +24,8 @@ from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.storage import pause
-from torchtitan_rl_ft.supervisor.launchers.base import Needs, Process
+from torchtitan_rl_ft.supervisor.launchers.base import Needs, NoRoom, PlaceLost, Process
+from torchtitan_rl_ft.supervisor.launchers.colocated import ColocatedEngines
 from torchtitan_rl_ft.supervisor.process import ROOM_RETRY_S, SupervisedProcess
 from torchtitan_rl_ft.supervisor.restarts import RestartPolicy, Retry
 
@@ -208,6 +211,28 @@ class Slot(SupervisedProcess):
         await self.run()
 
     async def wait_for_start(self) -> bool:
+        return await self._holding_devices(self._until_due)
+
+    async def _holding_devices(self, wait: Callable[[], Coroutine[Any, Any, bool]]) -> bool:
+        """Replace lost places during `wait`. Colocated trainers need this slot's devices, and the
+        wait may last until they have trained."""
+        if not isinstance(self.launcher, ColocatedEngines):
+            return await wait()
+        waiting = asyncio.create_task(wait())
+        try:
+            while not (await asyncio.wait([waiting], timeout=ROOM_RETRY_S))[0]:
+                if any(place.lost or place.draining.is_set() for place in self.places):
+                    await self.release_places()
+                with contextlib.suppress(NoRoom):
+                    self.places = self.places or await self.launcher.reserve(self.needs)
+            return waiting.result()
+        finally:
+            waiting.cancel()
+
+    async def _until_memory_is_back(self) -> bool:
+        return await self._shared.changes.wait_until(lambda: not self._shared.memory_lent, math.inf)
+
+    async def _until_due(self) -> bool:
         """Besides the restart policy, a start waits for lent devices or memory to be returned, and
         for `rollout.refill_start`."""
         shared = self._shared
@@ -223,8 +248,8 @@ class Slot(SupervisedProcess):
         elif self.lent is None:
             why = "refused its command line (rollout.engine_args)"
             await self.back_off(self.policy.give_up(why) if refused else self.next_retry())
-        await shared.changes.wait_until(lambda: not shared.memory_lent, math.inf)
-        return not self.leaving and (self.lent is None or await self.wait_for_start())
+        await self._until_memory_is_back()
+        return not self.leaving and (self.lent is None or await self._until_due())
 
     @property
     def wanted(self) -> bool:
@@ -235,6 +260,10 @@ class Slot(SupervisedProcess):
         self._park(f"{self.name} {cause}", cause, ROOM_RETRY_S)
 
     async def launch(self, log: Path) -> Process:
+        while self._shared.memory_lent:
+            await self._holding_devices(self._until_memory_is_back)
+        if not self.places:
+            raise PlaceLost("its node was lost before the start")
         async with self._shared.launch(self.index):
             return await self._launch(log)
 

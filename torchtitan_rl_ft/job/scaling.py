@@ -138,7 +138,7 @@ class Scaler:
         if engines is None:
             self._supervisor.start_task(self._try("serving", ScaleRequest()))
         answer: dict[str, Any] = {"changes": changes, "retried": retried}
-        if nodes is not None:
+        if nodes is not None and not self._plan.colocated:  # or the engines hold the room
             added = {what: new - old for what, (old, new) in changes.items()}
             answer["without_room"] = without_room(self._job, nodes, added)
         return web.json_response(answer)

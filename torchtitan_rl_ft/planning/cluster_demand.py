@@ -37,8 +37,25 @@ def bundles(
         for _ in range(configured[what] - count):
             shapes.remove(shape)
     found = [*(devices for nodes, devices in shapes for _ in range(nodes)), *gaps]
+    if plan.colocated:
+        found = _shared_bundles(plan, node_size)
     if node_size:
         widest = max((nodes for nodes, _ in shapes), default=0)
         found += [1] * ((widest - 1) * node_size + 1 - sum(found))  # too much for fewer nodes
         found += [node_size] * plan.sections.cluster.spare_nodes
     return sorted(found, reverse=True)
+
+
+def _shared_bundles(plan: JobPlan, node_size: int) -> list[int]:
+    """The places of colocated engines. Those that one place of a replica group uses form one
+    bundle, because they must be on one node."""
+    size, waiting = plan.trainers.ranks_per_node, plan.trainers.count * plan.trainers.nodes
+    places = sorted(e.ranks_per_node for e in plan.engines for _ in range(e.count * e.nodes))
+    found = []
+    while places:
+        bundle = places.pop()
+        while waiting > 0 and bundle < size and places and not 0 < node_size < bundle + places[0]:
+            bundle += places.pop(0)
+        waiting -= bundle // size
+        found.append(bundle)
+    return found

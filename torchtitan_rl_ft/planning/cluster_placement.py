@@ -10,6 +10,9 @@ The goals, in order of priority:
 6. Use as little of the head as possible.
 7. Put as few roles of one kind on a node as possible, and then as few roles of any kind.
 
+Colocated replica groups run on the devices of the engines on their nodes. They take others only if
+kept engines are too scattered for them.
+
 This is bin packing, in which a greedy choice can leave gaps that no role fits. So it is solved as
 an integer program, whose variables count the roles of each set on each node.
 """
@@ -61,7 +64,8 @@ def shortage(plan: JobPlan, hosts: Sequence[Host], kept: Nodes, resource: str) -
     """What the job needs and what the cluster has, for a job that does not fit."""
     wanted: Counter[tuple[int, int]] = Counter()
     for roles in plan.spanning(plan.group_spans[0]).with_devices:
-        wanted[roles.shape] += sum(not kept.get(name) for name in roles.names)
+        if roles.group or not plan.colocated:
+            wanted[roles.shape] += sum(not kept.get(name) for name in roles.names)
     total = sum(nodes * devices * count for (nodes, devices), count in wanted.items())
     shapes = [
         f"{count} x {nodes * devices}" + (f" over {nodes} nodes" if nodes > 1 else "")
@@ -69,10 +73,15 @@ def shortage(plan: JobPlan, hosts: Sequence[Host], kept: Nodes, resource: str) -
     ]
     beside = " beside those of its kept engines" if kept else ""
     free = listed([f"{host.free} on {host.name}" for host in hosts])
-    return (
-        f"the job needs {total} {resource}s{beside} ({', '.join(shapes)}), and the cluster has "
-        f"{sum(host.free for host in hosts)} free ({free})"
-    )
+    needs = f"{total} {resource}s{beside} ({', '.join(shapes)})"
+    if plan.colocated and plan.trains:
+        needs = f"{needs if total else f'the {resource}s of its kept engines'}, shared with "
+        needs += f"{plan.trainers.count} x {plan.trainers.ranks} trainer ranks"
+        if plan.trainers.ranks > 1:
+            needs += (
+                f" that divide evenly over {listed(list(map(str, plan.group_spans)), 'or')} node(s)"
+            )
+    return f"the job needs {needs}, and the cluster has {sum(h.free for h in hosts)} free ({free})"
 
 
 @dataclass(frozen=True)
@@ -108,8 +117,12 @@ class _Problem:
         for roles in sets:
             self._add_kept(roles, [name for name in roles.names if name in self._kept])
             self._add(roles, [name for name in roles.names if name not in self._kept], free)
+        self._unshared: dict[int, int] = {}
         for n, room in enumerate(free):
-            self._program.require({c.on[n]: c.devices for c in self._counts}, upper=room)
+            held = {c.on[n]: c.devices for c in self._counts if not self._shares(c.roles)}
+            if plan.colocated:
+                held[self._share(n, room if self._kept else 0)] = 1
+            self._program.require(held, upper=room)
         for minimum in minimums:
             self._program.require(self._placed(minimum.roles), lower=minimum.count)
 
@@ -119,6 +132,7 @@ class _Problem:
         program, heads = self._program, [n for n, host in enumerate(self._hosts) if host.head]
         avoided = {n: host.avoided for n, host in enumerate(self._hosts) if host.avoided}
         goals: list[Terms] = [
+            self._unshared,
             {c.on[n]: c.devices * weight for c in self._counts for n, weight in avoided.items()},
             {self._broken(minimum): 1 for minimum in self._minimums},
             {shared: 1 for counts in self._counts for shared in self._shared_hosts(counts)},
@@ -139,6 +153,8 @@ class _Problem:
         if not names:
             return
         program = self._program
+        if self._shares(roles):  # kept engines have devices too
+            free = [roles.total_ranks] * len(free)
         placed = program.variable(len(names))
         on = [program.variable(min(len(names), room // roles.ranks_per_node)) for room in free]
         program.require(dict.fromkeys(on, 1) | {placed: -roles.nodes}, 0, 0)
@@ -146,6 +162,20 @@ class _Problem:
             for here in on:
                 program.require({here: 1, placed: -1}, upper=0)
         self._counts.append(_Counts(roles, names, roles.ranks_per_node, placed, on))
+
+    def _shares(self, roles: RoleSet) -> bool:
+        return self._plan.colocated and roles.group is None
+
+    def _share(self, host: int, most: int) -> int:
+        """A variable for the devices that a host's replica groups need beyond its engines'."""
+        own = self._program.variable(most)
+        balance = {
+            c.on[host]: c.roles.ranks_per_node * (-1 if self._shares(c.roles) else 1)
+            for c in self._counts
+        }
+        self._program.require(balance | {own: 1}, lower=0)
+        self._unshared[own] = 1
+        return own
 
     def _add_kept(self, roles: RoleSet, names: Sequence[str]) -> None:
         if not names:

@@ -17,6 +17,12 @@ class ClusterPlan(msgspec.Struct, frozen=True, kw_only=True):
     resource: str
     """The Ray resource of which each rank takes one unit: "GPU" or "CPU"."""
 
+    head_folder: str = ""
+    """Where the supervisor keeps what the nodes report, on the head's own disk."""
+
+    group_devices: int = 1
+    """The devices of a replica group on each of its nodes."""
+
     nodes_per_group: int = 1
     nodes: dict[str, list[str]] = {}
     """The nodes of each replica group, standby and engine. A role starts elsewhere if they are

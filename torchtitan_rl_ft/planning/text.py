@@ -23,6 +23,8 @@ def render(
             own = [Load("-")]
         for load in own:
             devices = load.devices if plan.on_cluster else ",".join(g.id[:12] for g in load.gpus)
+            if plan.on_cluster and plan.colocated and load.name in plan.trainers.names:
+                devices = f"{devices} (colocated)"
             rows.append((host.name, load.name, str(devices or "-"), *_sizes(load)))
         if model and not plan.on_cluster:
             totals = sum(load.host_bytes for load in own), sum(load.shared_bytes for load in own)

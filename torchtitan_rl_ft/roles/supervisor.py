@@ -171,7 +171,7 @@ async def _supervise(
         folder, {**os.environ, **launchers.head_env(resolved), **storage.env}, session
     )
     job_id, lender = session.owner.attempt, _lender(resolved)
-    nodes = launchers.trainer_cluster(resolved, job_id, events, lender)
+    nodes = launchers.trainer_cluster(resolved, job_id, session.folder.places_owner, events, lender)
     slots = BorrowedSlots(lender, job_id, plan.trainers.ranks, events) if lender else None
     state = Job(
         folder=folder,

@@ -99,6 +99,9 @@ class ReleaseRequest(msgspec.Struct):
     wait_s: Seconds | None = None
     """Answer after this at the latest. The answer has `pending` if an engine still has memory."""
 
+    claim: str = ""
+    """The id of a claim on another node. The answer has `pending` until serving has seen it."""
+
 
 class ScaleRequest(msgspec.Struct):
     route = "/v1/scale"

@@ -174,7 +174,7 @@ class Routes:
     async def release(self, request: web.Request) -> web.Response:
         """Have colocated engines free their device memory for the trainer."""
         body = await read_body(request, ReleaseRequest)
-        released = await self._service.release(body.timeout_s, body.wait_s)
+        released = await self._service.release(body.timeout_s, body.wait_s, body.claim)
         if released is None:
             return web.json_response({"released": [], "pending": True})
         return web.json_response({"released": released})

@@ -176,13 +176,15 @@ class ServingService:
         await asyncio.to_thread(self._records.keep, found.adopted.values())
         return found
 
-    async def release(self, timeout_s: float, wait_s: float | None = None) -> list[int] | None:
+    async def release(
+        self, timeout_s: float, wait_s: float | None = None, claim: str = ""
+    ) -> list[int] | None:
         """See `Colocation.release`. Raises NotColocated, ReleaseFailed."""
         if self._colocation is None:
             raise NotColocated(
                 'engines share no devices with the trainer: rollout.placement is "separate"'
             )
-        return await self._colocation.release(timeout_s, wait_s)
+        return await self._colocation.release(timeout_s, wait_s, claim)
 
     async def scale(self, engines: int | None, gpus: list[int] | None = None) -> dict[str, int]:
         """Set the number of policy engines (None keeps it) and retry everything that is parked.

@@ -149,7 +149,8 @@ class SupervisedProcess(ABC):
             try:
                 self.places = await self.launcher.reserve(self.needs)
             except NoRoom as e:
-                if not self.waits_for_node and time.monotonic() - began_s >= ROOM_GRACE_S:
+                grace_s = max(ROOM_GRACE_S, e.expected_s)
+                if not self.waits_for_node and time.monotonic() - began_s >= grace_s:
                     self.waits_for_node = True
                     self.no_room(f"waits for a node: {e}")
                 await self.wait_for_room()

@@ -3,7 +3,8 @@
     base.py           the interface
     local.py          children of this process
     ray_launcher.py   chooses nodes, and creates one Ray actor for each place
-    place_actor.py    that actor: a local launcher on its node
+    colocated.py      its variants for trainers and engines that share devices
+    place_actor.py    the actor: a local launcher on its node
     remote.py         its counterpart on the head, which detects the loss of a place
     ray_cluster.py    the calls into Ray
     node_calls.py     calls on nodes, for tools that have no place there

@@ -18,7 +18,11 @@ from torchtitan_rl_ft.run_folder import ProcessId
 
 
 class NoRoom(Exception):
-    """No node can take the role at the moment."""
+    """No node can take the role at the moment. `expected_s` is how long to count on room coming."""
+
+    def __init__(self, cause: str, expected_s: float = 0.0) -> None:
+        super().__init__(cause)
+        self.expected_s = expected_s
 
 
 class PlaceLost(OSError):

@@ -5,10 +5,10 @@ node keeps these files in a private folder (`RunFolder.live`), and each poll of 
 them:
 
     notice, to the node     addresses of the head's roles, ended leases, the fatal error, a pause
-    report, to the head     events, phases, leases, the address of a standby, a storage error
+    report, to the head     events, phases, leases, device claims, a standby's URL, a storage error
 
-Both carry the whole state, so a lost message needs no repair. The head keeps its copies of phases
-and leases on its own disk (host/local_folder.py).
+Both carry the whole state, so a lost message needs no repair. The head keeps its copies of phases,
+leases and claims on its own disk (host/local_folder.py).
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ from dataclasses import dataclass, replace
 
 from torchtitan_rl_ft.events.jsonl import whole_lines
 from torchtitan_rl_ft.events.log import EventLog, parse_event
+from torchtitan_rl_ft.host.local_folder import mirror_folder
 from torchtitan_rl_ft.liveness import phase_file
+from torchtitan_rl_ft.liveness.device_claims import Claim, copy_claims, held_claims
 from torchtitan_rl_ft.liveness.leases import Lease, Leases
 from torchtitan_rl_ft.liveness.phase_file import PhaseRecord
 from torchtitan_rl_ft.run_folder import RoleAddress, RunFolder
@@ -58,6 +60,7 @@ class Report:
     phases: list[PhaseRecord]
     leases: dict[str, Lease]
     complaint: str = ""  # about the storage
+    claims: Collection[Claim] = ()
 
 
 # On the node --------------------------------------------------------------------------------
@@ -82,13 +85,14 @@ def receive_notice(live: RunFolder, notice: Notice) -> None:
 
 
 def report(live: RunFolder, events_offset: int) -> Report:
-    leases = Leases(live)
+    leases, claims = Leases(live), held_claims(live)  # first, so the event of a release comes along
     return Report(
         b"".join(whole_lines(live.events, events_offset)),
         [r for r in live.roles() if r.name not in HEAD_ROLES and r.alive()],
         list(phase_file.records(live.phases)),
         {m: lease for m in leases.members() if (lease := leases.read(m)) and not lease.ended},
         min(Board.of(live.path).complaints(), default=""),
+        claims,
     )
 
 
@@ -102,7 +106,15 @@ class RunMirror:
         self.folder, self.events, self.leases = folder, events, Leases(folder)
         self._notice, self._read_s = Notice({}, [], None), float("-inf")
         self._folder_read_s = float("-inf")
+        self.claims: set[Claim] = set()
+        self._copied_claims: set[Claim] = set()
         phase_file.clear_mirrored(folder.phases)
+
+    def copy_claims(self) -> None:
+        """Show the claims to serving. Raises OSError, and the next report then tries again."""
+        if self.claims != self._copied_claims:
+            copy_claims(mirror_folder(self.folder.path), sorted(self.claims))
+            self._copied_claims = set(self.claims)
 
     def notice(self) -> Notice:
         if time.monotonic() - self._read_s >= NOTICE_AGE_S:
@@ -136,6 +148,7 @@ class PlaceMirror:
         """`clock_offset_s` is the node's monotonic clock minus this host's."""
         run, last, self._last = self._run, self._last, report
         self._events_offset += len(report.events)
+        run.claims = run.claims.difference(last.claims).union(report.claims)
         if report.complaint != last.complaint:
             self._complaint.close()
             if report.complaint and (board := pause.board_for(run.folder.path)):
@@ -157,6 +170,7 @@ class PlaceMirror:
             if record not in last.phases:
                 since_s = record.since_mono_s - clock_offset_s
                 phase_file.mirror(run.folder.phases, replace(record, since_mono_s=since_s))
+        run.copy_claims()
 
     def close(self) -> None:
         """The place is gone, and so are its processes."""

@@ -11,7 +11,7 @@ import os
 import shutil
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from signal import Signals
 from typing import Any
@@ -71,6 +71,14 @@ class Identity:
     node: str
     node_id: str
     address: str
+    devices: int = 0
+    """How many devices the place holds in Ray."""
+
+    gpus: tuple[str, ...] = ()
+    """Their ids, if they are GPUs and the actor has started."""
+
+    shared: tuple[str, ...] = ()
+    """The devices of colocated engines that it uses besides."""
 
 
 @dataclass(frozen=True)
@@ -81,6 +89,12 @@ class PlaceSetup:
 
     env: Mapping[str, str]
     """Applies to all of its processes."""
+
+    def with_gpus(self, ids: Iterable[object]) -> PlaceSetup:
+        """The setup of an actor to which Ray has given these GPUs."""
+        identity = replace(self.identity, gpus=tuple(map(str, ids)))
+        visible = ",".join(identity.shared + identity.gpus)
+        return replace(self, identity=identity, env={"CUDA_VISIBLE_DEVICES": visible, **self.env})
 
 
 @dataclass(frozen=True)

@@ -103,9 +103,10 @@ class _PlaceActor(PlaceActor):
         # Ray's subreaper mode ignores SIGCHLD, which turns every exit code into 0. This may not be
         # the main thread, so Python's signal module cannot undo that.
         ctypes.CDLL(None).signal(signal.SIGCHLD, ctypes.c_void_p(signal.SIG_DFL))
-        # Ray leaves this to us on a node with RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES.
-        if gpus := ray.get_gpu_ids():
-            os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, gpus))
+        # Ray does not show shared GPUs, nor any with RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES.
+        if (gpus := ray.get_gpu_ids()) or setup.identity.shared:
+            setup = setup.with_gpus(gpus)
+            os.environ.update(setup.env)
         super().__init__(setup, lambda: os._exit(0))
 
 

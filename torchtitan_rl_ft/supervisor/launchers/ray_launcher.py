@@ -11,7 +11,7 @@ import contextlib
 import secrets
 import time
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Protocol
@@ -77,7 +77,7 @@ class RayLauncher:
         self._running: dict[str, tuple[Sequence[Place], Needs]] = {}
         self._places: dict[str, RemotePlace] = {}
         self._met: set[str] = set()  # also the actors that were released or lost
-        self._holding: dict[str, str] = {}  # the node id of each actor that holds devices
+        self._holding: dict[str, Identity] = {}  # the actors that have devices
         self._ceded_until_s: dict[str, float] = {}
         self._left_s = float("-inf")  # when a role last left an avoided node
         self._see(ray.nodes())
@@ -96,8 +96,7 @@ class RayLauncher:
         planned = self._planned.get(needs.role, [])
         try:
             while len(places) < needs.nodes:
-                load = Counter(self._holding.values())
-                ranked = self._health.ranked(nodes, planned, load, self._plan.avoided)
+                ranked = self._health.ranked(nodes, planned, self._costs(needs), self._plan.avoided)
                 if len(places) + len(ranked) < needs.nodes:
                     raise NoRoom(self._no_room(needs, problems))
                 if self._health.standing(ranked[0].name).severity and self._lags(needs):
@@ -139,7 +138,7 @@ class RayLauncher:
         """By name, for each node on which `role` may start, best first. Lags by about a second."""
         nodes = [n for n in self._nodes if self._plan.allows(role, n.id)]
         nodes = [n for n in nodes if not self._health.failed_check(n.name)]
-        ranked = self._health.ranked(nodes, (), Counter(self._holding.values()))
+        ranked = self._health.ranked(nodes, (), self._load())
         return {n.name: int(n.free.get(self._plan.resource, 0)) for n in ranked}
 
     def cede(self, nodes: Iterable[str], duration_s: float) -> None:
@@ -151,7 +150,7 @@ class RayLauncher:
 
         async def adopt(actor: Actor) -> None:
             with contextlib.suppress(PlaceLost):
-                self._holding[actor.id] = (await self._open(actor, "", self._timeout_s)).node_id
+                self._holding[actor.id] = (await self._open(actor, "", self._timeout_s)).identity
 
         await asyncio.gather(*(adopt(a) for a in actors if a.id not in self._met))
         return list(self._places.values())
@@ -181,11 +180,26 @@ class RayLauncher:
     def _with_room(self, needs: Needs) -> list[Node]:
         nodes = [n for n in self._nodes if needs.on in (None, n.name)]
         nodes = [n for n in nodes if self._plan.allows(needs.role, n.id)]
-        nodes = [n for n in nodes if n.free.get(self._plan.resource, 0) >= needs.devices]
+        nodes = [n for n in nodes if self._room(n) >= needs.devices]
         if needs.devices:
             nodes = [n for n in nodes if self._ceded_until_s.get(n.name, 0) <= time.monotonic()]
             nodes = [n for n in nodes if not self._health.failed_check(n.name)]
         return nodes
+
+    def _room(self, node: Node) -> int:
+        """The devices that a role can get on the node."""
+        return int(node.free.get(self._plan.resource, 0))
+
+    def _load(self) -> Counter[str]:
+        return Counter(identity.node_id for identity in self._holding.values())
+
+    def _costs(self, needs: Needs) -> Mapping[str, int]:
+        """By node id. Among equally healthy nodes, a role without a plan takes the cheapest."""
+        return self._load()
+
+    def _shared_devices(self, node: Node, needs: Needs) -> tuple[str, ...]:
+        """The devices that a new place uses without holding them. Raises PlaceLost."""
+        return ()
 
     def _lags(self, needs: Needs) -> bool:
         """A role that spans nodes gives up its good ones too, which take a moment to look free."""
@@ -230,11 +244,13 @@ class RayLauncher:
     async def _create(self, node: Node, needs: Needs) -> RemotePlace:
         id, resource = f"{self._prefix}{needs.role}/{secrets.token_hex(4)}", self._plan.resource
         env = {} if resource == "GPU" and needs.devices else {"CUDA_VISIBLE_DEVICES": ""}
-        identity = Identity(needs.role, node.name, node.id, node.address)
+        shared = self._shared_devices(node, needs)
+        own = needs.devices - len(shared)
+        identity = Identity(needs.role, node.name, node.id, node.address, own, shared=shared)
         setup = PlaceSetup(identity, self._keep_s, env)
-        actor = self._ray.create_actor(id, resource, needs.devices, setup)
+        actor = self._ray.create_actor(id, resource, own, setup)
         if needs.devices:
-            self._holding[id] = node.id
+            self._holding[id] = identity
         try:
             return await self._open(actor, node.id, ACTOR_START_S + self._timeout_s)
         except BaseException:

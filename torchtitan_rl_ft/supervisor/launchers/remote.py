@@ -74,7 +74,7 @@ class RemotePlace:
         mirror: PlaceMirror | None = None,
     ) -> None:
         """With a `mirror`, the place runs trainers: its processes get epochs."""
-        self.id, self.role = actor.id, identity.role
+        self.id, self.identity, self.role = actor.id, identity, identity.role
         self.node, self.node_id, self.address = identity.node, identity.node_id, identity.address
         self.draining = asyncio.Event()
         self.lost: str | None = None

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
+from functools import partial
 
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events import types as ev
@@ -14,6 +16,7 @@ from torchtitan_rl_ft.rpc.client import RoleClient
 from torchtitan_rl_ft.supervisor import library_env
 from torchtitan_rl_ft.supervisor.borrowing import EngineDevices
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, Preload, ProcessLauncher
+from torchtitan_rl_ft.supervisor.launchers.colocated import ColocatedEngines, ColocatedTrainers
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 from torchtitan_rl_ft.supervisor.launchers.mirror import RunMirror
 from torchtitan_rl_ft.supervisor.launchers.node_health import NodeHealth
@@ -35,14 +38,17 @@ def head_env(resolved: Resolved) -> dict[str, str]:
 
 
 def trainer_cluster(
-    resolved: Resolved, job_id: str, events: EventLog, lender: RoleClient | None
+    resolved: Resolved, job_id: str, session_id: str, events: EventLog, lender: RoleClient | None
 ) -> Cluster | None:
     """None if the trainers run on this host. `lender` is serving, if it gives up devices."""
     sections, folder = resolved.sections, resolved.run_folder
     if not (plan := JobPlan.of(sections)).on_cluster:
         return None
     nodes, devices = plan.spanning(ClusterPlan.read(folder).nodes_per_group).trainers.shape
-    launcher = _ray_launcher(resolved, job_id, events, mirror=RunMirror(folder, events))
+    places = {name: roles.nodes for roles in plan.engines for name in roles.names}
+    colocated = partial(ColocatedTrainers, session=session_id, engines=places)
+    kind = colocated if plan.colocated else RayLauncher
+    launcher = _ray_launcher(kind, resolved, job_id, events, mirror=RunMirror(folder, events))
     engines = EngineDevices(lender, job_id, launcher.free_devices, events) if lender else None
     preload = (
         Preload(FORK_SERVER, library_env.of_fork_server) if sections.recovery.fork_server else None
@@ -53,17 +59,19 @@ def trainer_cluster(
 def serving_launcher(resolved: Resolved, session_id: str, events: EventLog) -> ProcessLauncher:
     """For engines and weight servers. Their places outlive the serving role."""
     sections = resolved.sections
-    if not JobPlan.of(sections).on_cluster:
+    if not (plan := JobPlan.of(sections)).on_cluster:
         return LocalLauncher(
             warn=lambda problem: ev.emit(
                 events, ev.Warn, cause=f"the engines' fork server {problem}"
             )
         )
     keep_s = max(SERVING_RESTART_S, sections.rollout.retain_ttl)
-    return _ray_launcher(resolved, session_id, events, keep_s=keep_s)
+    kind = ColocatedEngines if plan.colocated else RayLauncher
+    return _ray_launcher(kind, resolved, session_id, events, keep_s=keep_s)
 
 
 def _ray_launcher(
+    kind: Callable[..., RayLauncher],
     resolved: Resolved,
     owner: str,
     events: EventLog,
@@ -75,6 +83,4 @@ def _ray_launcher(
     cluster, plan = resolved.sections.cluster, ClusterPlan.read(resolved.run_folder)
     ray_cluster.connect(cluster.address)
     timeout_s, health = cluster.node_timeout_s, NodeHealth(resolved.run_folder, events)
-    return RayLauncher(
-        ray_cluster, plan, owner, timeout_s, keep_s=keep_s, mirror=mirror, health=health
-    )
+    return kind(ray_cluster, plan, owner, timeout_s, keep_s=keep_s, mirror=mirror, health=health)

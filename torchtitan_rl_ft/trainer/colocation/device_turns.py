@@ -17,9 +17,9 @@ from pathlib import Path
 from torchtitan_rl_ft.config.derived.debug_mode import roles_of_trainers
 from torchtitan_rl_ft.config.derived.handover import POLL_S, handover_timeout_s
 from torchtitan_rl_ft.config.sections import RolloutSection
-from torchtitan_rl_ft.engines.device_claims import DeviceClaim
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
+from torchtitan_rl_ft.liveness.device_claims import DeviceClaim
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable, call
 from torchtitan_rl_ft.rpc.serving import ReleaseRequest
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -111,7 +111,7 @@ class ColocatedTurns(Turns):
             ev.emit(self._events, ev.Memory, phase="take", seconds=seconds)
 
     def _wait_for_engines(self, timeout_s: float) -> None:
-        request = ReleaseRequest(self._rollout.install_timeout_s, POLL_S)
+        request = ReleaseRequest(self._rollout.install_timeout_s, POLL_S, self._claim.id)
         end_s, why = pause.clock() + timeout_s, ""
         while pause.clock() < end_s:
             self._on_wait()
