@@ -169,6 +169,7 @@ EXTENDED = {
     # Serving over fake engines, weight transfer, and the status page.
     "test_engine_lifecycle.py::test_thirty_kills_leave_nothing_behind": 30,
     "test_remote_engines.py::test_requests_leave_a_silent_node": 10,
+    "test_colocated_places.py::test_turns_cross_nodes_and_a_slot_moves_in_the_trainers_turn": 15,
     "test_weights_faults.py::test_an_engine_that_hangs_in_an_update_is_replaced_after_its_limit": 10,
     "test_weights_faults.py::test_an_engine_that_hangs_is_given_up_however_often_versions_come": 5,
     "test_weights_faults.py::test_the_others_wait_for_no_limit_when_one_is_lost": 15,
@@ -293,6 +294,7 @@ SLOW = {
     "test_cli.py",
     "test_cluster_placement.py::test_no_assignment_on_a_small_cluster_is_better",
     "test_cluster_survey.py",
+    "test_colocated_places.py",
     "test_config_toml.py::test_no_document_breaks_the_reader",
     "test_console_and_summary.py",
     "test_data_hub.py",

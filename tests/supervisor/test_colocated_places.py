@@ -165,7 +165,7 @@ async def test_a_group_follows_an_engine_that_has_moved(tmp_path):
 
 
 @pytest.mark.parametrize("fault", ["silence", "drain"])
-async def test_turns_cross_nodes_and_a_slot_finds_devices_in_the_trainers_turn(
+async def test_turns_cross_nodes_and_a_slot_moves_in_the_trainers_turn(
     tmp_path, monkeypatch, fault
 ):
     monkeypatch.setattr(slot, "ROOM_RETRY_S", 0.02)
