@@ -3,10 +3,10 @@
     python -m benchmarks.ettr_live [--quick] [--kills N] [--seeds N ...] [--steps N] [--spare]
         [--loads NAME ...] [--only TEXT] [--out FILE] [--keep FOLDER] [--verify]
 
-Aims: with one trainer kill in ten steps, the default recovery keeps 95 % of the throughput and
-loses no sample.
+Aims: with one trainer kill in ten steps, the default recovery keeps 96 % of the throughput and
+loses no sample. A kill costs at most 0.1 step more than its floor, the lost share (live/floor.py).
 
-A series of kills in one job on SmolLM2-135M decides the first aim. All its steps have the same
+A series of kills in one job on SmolLM2-135M decides the timed aims. All its steps have the same
 work. Each kill is charged the extra time of its steps, against the undisturbed step before and
 after them, so a drift in the machine's speed cancels. The next kill follows at once. With a mean
 cost of c steps, the share kept is 10 / (10 + c). `--only kills` runs the series alone.
@@ -44,7 +44,7 @@ Loads:
 `all_roles`, which lose an engine in every ten steps and the rollout role in every twenty as well.
 
 The default run has 16 kills and one seed, and takes about 25 minutes on two cores. Without the
-series, it has three seeds. --quick has 2 kills, and does not judge the share kept. Each kill and
+series, it has three seeds. --quick has 2 kills, and does not judge the timed aims. Each kill and
 arm is saved when it ends. An interrupted run reuses finished arms and a finished series if the
 commit is the same and the tree is clean. Otherwise the run replaces the file.
 """
@@ -246,6 +246,7 @@ def main() -> int:
     aims = tables.aims(found, results.data.get("kills", ()))
     if args.quick:
         aims.pop("throughput_kept_percent", None)
+        aims.pop("steps_above_floor", None)
     if failed:
         print("\n".join(["not measured:", *failed]))
         aims["arms_that_failed"] = Aim(float(len(failed)), 0.0)

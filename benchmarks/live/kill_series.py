@@ -6,7 +6,8 @@ import os
 import random
 import signal
 import time
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -14,22 +15,19 @@ from typing import Any
 from benchmarks.learning import equal_steps
 from benchmarks.live.arms import GROUPS, PRETRAINED, Arm
 from benchmarks.live.driver import SUPERVISOR, Job, TimedJob
-from benchmarks.live.trace import WINDOW_STEPS
 from benchmarks.soak.verdicts import judged
 from benchmarks.soak.watch import Watch
 
-from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events.log import Kind
 
-ANSWER_TOKENS, WARM_UP_STEPS, STEPS_PER_KILL = 12, 2, 4
+Line = dict[str, Any]
 
-RESTART_WINDOW_S = RecoverySection().role_restart_window_s * STEPS_PER_KILL / WINDOW_STEPS
-"""Gives about the restart back-off that the default gives with one kill in ten steps."""
+ANSWER_TOKENS, WARM_UP_STEPS = 12, 2
 
 ARGUMENTS = (
     *Arm("role_isolated", "trainers", "pretrained", 10_000, 0, checkpoint_every_steps=10_000).keys,
     *equal_steps.arguments(ANSWER_TOKENS),
-    *("--recovery.role_restart_window_s", str(RESTART_WINDOW_S), "--recovery.disable_last_saving"),
+    "--recovery.disable_last_saving",
 )
 
 
@@ -58,11 +56,23 @@ def run(folder: Path, kills: int, save: Callable[[dict[str, Any]], None]) -> lis
         return [problem for found in judged(job, drive)["problems"].values() for problem in found]
 
 
+def seconds_by_phase(entries: Sequence[Line], marks_s: Sequence[float]) -> dict[str, list[float]]:
+    """How long one group was in each phase, between each pair of marks."""
+    found: dict[str, list[float]] = defaultdict(lambda: [0.0] * (len(marks_s) - 1))
+    ends_s = [*(entry["mono_s"] for entry in entries[1:]), marks_s[-1]]
+    for entry, end_s in zip(entries, ends_s, strict=True):
+        for step, (a, b) in enumerate(pairwise(marks_s)):
+            if (overlap_s := min(b, end_s) - max(a, entry["mono_s"])) > 0:
+                found[entry["phase"]][step] += overlap_s
+    return {phase: [round(s, 3) for s in steps_s] for phase, steps_s in found.items()}
+
+
 class _Killer:
     def __init__(self, job: Job) -> None:
         self.watch = Watch(job)
         self.watch.listeners.append(self._see)
         self._updates: dict[str, dict[str, Any]] = {}  # each group's last optimizer phase
+        self._entries: dict[int, list[Line]] = defaultdict(list)  # into phases, by pid
 
     def warm_up(self) -> None:
         self.watch.until(lambda: self.watch.participants == GROUPS, "all groups to train")
@@ -80,14 +90,23 @@ class _Killer:
         watch.until(lambda: self._updates[victim]["pid"] != pid, f"the return of {victim}")
         back = self._updates[victim]["step"]
         watch.until_step(back + 2)
-        marks_s = (commits_s[step] for step in range(first - 1, back + 3))
+        marks_s = [commits_s[step] for step in range(first - 1, back + 3)]
+        entries = {name: self._entries[line["pid"]] for name, line in self._updates.items()}
+        replacement, (survivor,) = entries.pop(victim), entries.values()
+        ready_s = next(x["mono_s"] for x in replacement if x["phase"] == "waiting_for_batch")
         return {
             "subject": victim,
             "share": round(share, 3),
+            "phase": self._entries[pid][-1]["phase"],
+            "start_s": round(ready_s - killed_s, 2),
+            "heal_s": seconds_by_phase(replacement, [killed_s, commits_s[back]])["quorum"][0],
             "recovery_s": round(commits_s[back] - killed_s, 2),
             "steps_s": [round(b - a, 3) for a, b in pairwise(marks_s)],
+            "survivor_s": seconds_by_phase(survivor, marks_s),
         }
 
     def _see(self, line: dict[str, Any]) -> None:
-        if (line["kind"], line.get("phase")) == (Kind.PHASE, "optimizer"):
-            self._updates[line["name"]] = line
+        if line["kind"] == Kind.PHASE:
+            self._entries[line["pid"]].append(line)
+            if line["phase"] == "optimizer":
+                self._updates[line["name"]] = line

@@ -9,12 +9,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from benchmarks.live.arms import Arm
+from benchmarks.live.floor import ABOVE_FLOOR_STEPS, floor_steps
 from benchmarks.live.trace import WINDOW_STEPS
 from benchmarks.report import Aim, margin
 
 OURS, SPARE = "role_isolated/trainers/default", "role_isolated/trainers/spare"
 RESTART = "full_restart/trainers"
-KEPT_PERCENT = 95.0
+KEPT_PERCENT = 96.0
 
 Saved = dict[str, Any]
 
@@ -152,6 +153,17 @@ def steps_lost(kill: Saved) -> float:
     return sum(step_s / usual_step_s(kill) - 1 for step_s in kill["steps_s"][1:-1])
 
 
+def floor_of(kill: Saved) -> float:
+    before_s, *_, after_s = kill["survivor_s"]["forward_backward"]
+    return floor_steps(kill["phase"], (before_s + after_s) / 2 / usual_step_s(kill))
+
+
+def steps_lost_in(kill: Saved, phases: Iterable[str]) -> float:
+    """The part of `steps_lost` that the survivor spent in these phases."""
+    times = (kill["survivor_s"][phase] for phase in phases if phase in kill["survivor_s"])
+    return sum(s - (t[0] + t[-1]) / 2 for t in times for s in t[1:-1]) / usual_step_s(kill)
+
+
 def kept_percent(kills: Sequence[Saved]) -> Aim:
     """With one such kill in every ten steps. The error is propagated to first order."""
     windows = [WINDOW_STEPS + steps_lost(kill) for kill in kills]
@@ -163,6 +175,8 @@ def aims(found: Sequence[Row], kills: Sequence[Saved] = ()) -> dict[str, Aim]:
     wanted = _spare_aims([r for r in found if r.load == "short"])
     if kills:
         wanted["throughput_kept_percent"] = kept_percent(kills)
+        if above := [steps_lost(kill) - floor_of(kill) for kill in kills if "phase" in kill]:
+            wanted["steps_above_floor"] = Aim.mean(above, ABOVE_FLOOR_STEPS)
     elif (ours := main_rows(found).get(OURS)) is not None:
         kept = [100 * share for share in ours.kept_per_slot_by_seed]
         wanted["throughput_kept_percent"] = Aim.mean(kept, KEPT_PERCENT, at_most=False)

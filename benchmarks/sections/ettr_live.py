@@ -12,6 +12,13 @@ HEAD = (
     *("job", "samples/s", "throughput per device, % of no faults", "range of seeds"),
     *("with start-up", "own estimate", "strict ETTR", "paper ETTR", "recovery, s", "samples lost"),
 )
+PARTS = {
+    "waiting for batches": ("report", "publish", "waiting_for_batch"),
+    "in quorums": ("quorum",),
+    "training": ("forward_backward", "reduce", "commit", "optimizer"),
+}
+FLOOR = """The floor of a kill is the usual time of one pass if the group held a share of the batch,
+    which another must then compute. Otherwise it is 0, even if the replacement misses a step."""
 
 
 def _rows(r: Result) -> dict[str, live.Row]:
@@ -31,7 +38,7 @@ def ettr_live_headline(r: Result) -> str:
         model, basis = _model(rows[live.OURS]), f"over {count(len(rows[live.OURS].seeds), 'seed')}"
     text = f"""with a trainer killed every ten steps, a job on {model} keeps
         {with_error(aims[name].value, aims[name].error, ".1f")} % of its throughput, {basis}.
-        {Result({"aims": aims_json(aims)}).judged(name, " %")}"""
+        {Result({"aims": aims_json(aims) | r.aims}).judged(name, " %")}"""
     if restarts := live.restarts(rows.values()):
         best = max(restarts, key=lambda row: row.kept_per_slot)
         text += f""" Restarting the whole job keeps {live.percent(best.kept_per_slot)} %
@@ -63,6 +70,7 @@ def _cells(row: live.Row) -> tuple[str, ...]:
 def ettr_live(r: Result) -> list[str]:
     return [
         *(_series(r.data["kills"]) if r.data.get("kills") else []),
+        *(_floors(r) if "steps_above_floor" in r.aims else []),
         *(_arms(r) if live.OURS in _rows(r) else []),
         """With the default recovery, the survivor keeps its gradients and also computes the lost
         group's samples. The replacement heals while the engines generate, if it is ready by then.
@@ -92,8 +100,28 @@ def _series(kills: list[live.Saved]) -> list[str]:
         slowdown that outlasts the recovery.""",
         "\n".join(markdown_table(head, rows)),
         """With a mean loss of c steps, one kill in ten steps keeps 10 / (10 + c) of the throughput.
-        The kills here are about four steps apart, and `recovery.role_restart_window_s` is shortened
-        in proportion, so that restarts back off as they would at ten.""",
+        The kills here are about four steps apart.""",
+    ]
+
+
+def _floors(r: Result) -> list[str]:
+    kills = sorted(r.data["kills"], key=lambda kill: kill["share"])
+    columns = {
+        "steps lost": list(map(live.steps_lost, kills)),
+        "floor": list(map(live.floor_of, kills)),
+        **{name: [live.steps_lost_in(k, phases) for k in kills] for name, phases in PARTS.items()},
+    }
+    rows = [
+        (f"{kill['share']:.2f}", kill["phase"], *(f"{c[i]:.2f}" for c in columns.values()))
+        for i, kill in enumerate(kills)
+    ]
+    rows.append(("mean", "", *(mean_of(column, ".2f") for column in columns.values())))
+    return [
+        f"""{FLOOR} A kill costs {r.value("steps_above_floor"):.2f} steps above its floor
+        ({r.verdict("steps_above_floor")}). The last three columns show where the survivor lost the
+        time. The replacement is ready {span((k["start_s"] for k in kills), ".1f")} s after the
+        kill, and heals in {span((k["heal_s"] for k in kills), ".1f")} s.""",
+        "\n".join(markdown_table(("killed at, in steps", "during", *columns), rows)),
     ]
 
 

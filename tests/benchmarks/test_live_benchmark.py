@@ -348,7 +348,11 @@ def test_each_kill_is_one_trial_whatever_the_drift(tmp_path, monkeypatch):
     def run(folder, kills, save):
         for i in range(kills):  # each step is slower than the one before
             steps_s = [(1 + i) * s for s in (8.5, 9.5 + (2, 3)[i % 2], 10.5, 11.5)]
-            save({"share": i / kills, "recovery_s": 9.0, "steps_s": steps_s})
+            passes_s = [4 * (1 + i)] * 4
+            waits_s = [step_s - passes_s[0] for step_s in steps_s]
+            kill = {"share": i / kills, "recovery_s": 9.0, "start_s": 4.0, "heal_s": 1.0}
+            kill["survivor_s"] = {"forward_backward": passes_s, "waiting_for_batch": waits_s}
+            save(kill | {"phase": ("optimizer", "reduce")[i % 2], "steps_s": steps_s})
         return []
 
     def run_one(arm, trace, keep):
@@ -361,8 +365,15 @@ def test_each_kill_is_one_trial_whatever_the_drift(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["ettr_live", "--verify", "--out", str(out)])
     assert ettr_live.main() == 0 and len(json.loads(out.read_text())["arms"]) == 3
     text = " ".join(pages.page(tmp_path).split())
-    assert "keeps 97.6 ± 0.3 %" in text and "16 kills. The aim of 95 % is met" in text
+    assert "keeps 97.6 ± 0.3 %" in text and "16 kills. The aim of 96 % is met" in text
     assert "| any | 16 | 0.25 ± 0.03 |" in text
+    assert "costs 0.05 steps above its floor" in text
+    assert "| optimizer | 0.20 | 0.00 | 0.20 |" in text and "| reduce | 0.30 | 0.40 |" in text
+
+
+def test_a_phase_is_divided_among_the_steps_that_it_spans():
+    entries = [{"phase": p, "mono_s": s} for p, s in [("a", 0), ("b", 3), ("a", 6), ("c", 20)]]
+    assert kill_series.seconds_by_phase(entries, [2, 4, 9]) == {"a": [1, 3], "b": [1, 2]}
 
 
 def test_the_aims_of_a_spare_compare_with_the_better_restart():
