@@ -65,6 +65,7 @@ class Kind(StrEnum):
     MOVE = "move"
     CHECKPOINT = "checkpoint"
     RESTORE = "restore"
+    MEMORY_SNAPSHOT = "memory_snapshot"
     DUMP = "dump"
     EVAL = "eval"
     SESSION = "session"

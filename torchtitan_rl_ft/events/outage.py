@@ -38,6 +38,7 @@ class Outage:
     nodes: tuple[str, ...] = ()  # on a cluster, where the process ran
     lost_node: str | None = None  # the process was lost with this node
     drained: bool = False  # it left a drained node, which is no fault
+    restored_from: str | None = None  # in a job with memory snapshots
 
     @property
     def closed(self) -> bool:
@@ -69,12 +70,14 @@ class Outage:
     def line(self) -> str:
         phases = ", ".join(f"{p} {s:.2f}" for p, s in self.phase_s.items() if s >= 0.005)
         end = ", then failed again" if self.overtaken else "" if self.closed else ", not recovered"
+        if self.restored_from:
+            end += f"; from {self.restored_from}"
         name = self.name + on_nodes(self.nodes)
         return f"{name}: {first_line(self.cause)}: {self.total_s:.2f} s ({phases}){end}"
 
     def to_json(self) -> dict[str, Any]:
         found = {**vars(self), "phase_s": self.phase_s}
-        for name in ("nodes", "lost_node", "drained"):  # only on a cluster
+        for name in ("nodes", "lost_node", "drained", "restored_from"):  # only in some jobs
             if not found[name]:
                 del found[name]
         return found

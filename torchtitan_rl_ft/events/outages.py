@@ -24,7 +24,7 @@ LEDGER_ANSWERS = frozenset({"rollout", "waiting_for_trainers", "waiting_for_poli
 COMPUTES = frozenset({"forward_backward", "reduce", "commit"})
 """Phases in which losing a trainer loses the work of its step."""
 
-FROM_RANK = (ev.Phase, ev.Quorum, ev.Heal, ev.Refuse)
+FROM_RANK = (ev.Phase, ev.Quorum, ev.Heal, ev.Refuse, ev.MemorySnapshot)
 """Events that a group's first rank writes. Others may come from its launcher, with another pid."""
 
 _SIGNAL_NAMES = {int(s): s.name for s in signal.Signals}
@@ -310,6 +310,8 @@ def _trainer_works(subject: _Subject, outage: Outage, event: ev.TypedEvent) -> b
             return event.phase == "report" and (_recovered(subject) or survived)
         case ev.Heal() | ev.Quorum() if outage.detected_s is not None:
             outage.connected_s = event.mono_s
+        case ev.MemorySnapshot():
+            outage.restored_from = event.source
         case ev.Refuse():
             _mark_detected(outage, first_line(event.cause), event.mono_s)
     return False

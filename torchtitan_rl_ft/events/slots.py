@@ -16,7 +16,7 @@ from torchtitan_rl_ft.events.tracks import Interval, union
 AFTER_VOTE = frozenset({"optimizer", "report"})
 """Phases that a trainer group reaches only after it voted to commit."""
 
-AFTER_COMMIT = frozenset({"publish", "checkpoint", "dump"})
+AFTER_COMMIT = frozenset({"publish", "memory_snapshot", "checkpoint", "dump"})
 """Phases that work on the step just committed."""
 
 WORK_PHASES = frozenset({"forward_backward", "reduce", "commit"}) | AFTER_VOTE | AFTER_COMMIT

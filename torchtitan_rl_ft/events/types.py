@@ -8,6 +8,7 @@ any value in it. `cause` is a sentence for people: never derive a figure from it
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import StrEnum
@@ -17,7 +18,7 @@ import msgspec
 
 from torchtitan_rl_ft.compat.released_logs import upgrade
 from torchtitan_rl_ft.events.episodes import EpisodeSums
-from torchtitan_rl_ft.events.log import Event, EventSink, Kind, parse_event
+from torchtitan_rl_ft.events.log import Event, EventSink, Kind, first_line, parse_event
 from torchtitan_rl_ft.exit_codes import ExitCode
 
 P = ParamSpec("P")
@@ -492,6 +493,21 @@ class Checkpoint(TypedEvent, frozen=True):
     saved_by: Info[int] = None
 
 
+class MemorySnapshot(TypedEvent, frozen=True):
+    """A lone group continues from `step`. Phase: restored, or unusable if it loads files instead.
+    `cause` says what was wrong with the snapshots that it did not load."""
+
+    seconds: Info[float] = None
+
+    @property
+    def source(self) -> str:
+        why = first_line(self.cause)
+        if self.phase == "restored":
+            return f"the memory snapshot of step {self.step}" + (why and f" ({why})")
+        files = f"the checkpoint of step {self.step}" if self.step else "the initial weights"
+        return f"{files} (no memory snapshot: {why})"
+
+
 class Restore(TypedEvent, frozen=True):
     """A checkpoint was loaded."""
 
@@ -551,8 +567,9 @@ class Install(TypedEvent, frozen=True):
     transport: Info[str] = None
 
 
+@functools.cache
 def kind_of(struct: Callable[..., TypedEvent]) -> Kind:
-    return Kind(struct.__name__.lower())
+    return Kind(re.sub(r"\B(?=[A-Z])", "_", struct.__name__).lower())
 
 
 TYPES: dict[Kind, type[TypedEvent]] = {kind_of(cls): cls for cls in TypedEvent.__subclasses__()}

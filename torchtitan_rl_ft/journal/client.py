@@ -165,6 +165,10 @@ class LedgerClient:
         request = m.DutyDoneRequest(self.member, state.step, state.history_id, kind, result)
         return self._post("duty_done", request, m.DutyDoneResponse).removable
 
+    def restorable(self, versions: list[Version]) -> m.RestorableResponse:
+        """Ask from which of these memory snapshots the run can continue."""
+        return self._post("restorable", m.RestorableRequest(versions), m.RestorableResponse)
+
     def unusable(self, path: str, reason: str) -> None:
         """Report a damaged checkpoint. `attach` and `begin` then name an earlier one."""
         self._post("unusable", m.UnusableRequest(self.member, path, reason), dict)

@@ -48,6 +48,15 @@ class AttachResponse(Struct, omit_defaults=True):
     heals: bool = False
 
 
+class RestorableRequest(Struct):
+    versions: list[Version]  # of memory snapshots
+
+
+class RestorableResponse(Struct):
+    objections: list[str]  # for each version; empty if it can be loaded
+    tip: Version
+
+
 class NextQuery(Struct):
     step: Step
     timeout_s: float = 0.0

@@ -303,6 +303,13 @@ def decide_attach(view: LedgerView, uuid: str) -> AttachAnswer:
     return AttachAnswer("restore", checkpoint, tuple(skipped))
 
 
+def why_not_restorable(view: LedgerView, version: Version) -> str:
+    """Empty if a trainer can continue from a memory snapshot of `version`."""
+    if not view.on_chain(version):
+        return "it is not in the ledger's history"
+    return "the batches after it are freed" if version.step < view.freed_through else ""
+
+
 # committed ----------------------------------------------------------------------------------
 
 CommitStatus = Literal["committed", "confirmed", "refused"]

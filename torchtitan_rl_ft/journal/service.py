@@ -17,6 +17,7 @@ from aiohttp import web
 from torchtitan_rl_ft.journal import messages as m
 from torchtitan_rl_ft.journal.errors import JournalError, JournalStateError, JournalWriteError
 from torchtitan_rl_ft.journal.ledger import Ledger
+from torchtitan_rl_ft.journal.protocol import why_not_restorable
 from torchtitan_rl_ft.liveness import epochs
 from torchtitan_rl_ft.rpc.server import RequestError, read_body
 
@@ -42,6 +43,10 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
         return m.AttachResponse(
             answer.start, answer.checkpoint, answer.skipped, ledger.journal.tip, heals=answer.heals
         )
+
+    def restorable(r: m.RestorableRequest) -> m.RestorableResponse:
+        view = ledger.view(lazy=True)
+        return m.RestorableResponse([why_not_restorable(view, v) for v in r.versions], view.tip)
 
     def quorum(r: m.QuorumRequest) -> m.QuorumResponse:
         return m.QuorumResponse(ledger.quorum_formed(r.member, r.key, r.replica_ids))
@@ -108,6 +113,7 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
 
     return [
         post("attach", m.MemberRequest, attach),
+        post("restorable", m.RestorableRequest, restorable),
         post("quorum", m.QuorumRequest, quorum),
         post("begin", m.BeginRequest, begin),
         post(

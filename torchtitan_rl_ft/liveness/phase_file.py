@@ -56,6 +56,7 @@ TRAINER_PHASES = (
     "report",
     "checkpoint",
     "publish",
+    "memory_snapshot",
     "dump",
     "restarting",
 )

@@ -36,6 +36,8 @@ def notice(event: ev.TypedEvent) -> str | None:
             return f"{subject} is parked: {cause}; retrying in {event.delay_s:g} s"
         case ev.Park(phase="recovered"):
             return f"{subject} has recovered"
+        case ev.MemorySnapshot():
+            return f"{subject} continues from {event.source}"
         case ev.Scale():
             return f"{subject} was {event.phase}"
         case ev.Stop():

@@ -15,6 +15,7 @@ from torchtitan_rl_ft.config.markers import (
     Default,
     Needs,
     Refused,
+    Unused,
     every_key,
     unless,
 )
@@ -86,6 +87,10 @@ class RecoverySection:
     partial_interval_tokens: Annotated[int, Default(_EPISODE_INTERVAL, Case.EPISODES)] = 256
     """Write unfinished samples to the journal at least every this many tokens, so that a restarted
     rollout role can continue them. 0: do not keep unfinished samples."""
+
+    memory_snapshot: Annotated[bool, Unused(unless("fault_tolerance.replica_groups", 1))] = True
+    """Keep the state of the last step in host memory if it fits, so that a lone replica group
+    restarts from there (docs/memory-snapshots.md). False: from the last checkpoint."""
 
     fork_server: bool = True
     """Start trainers, and engines on a CPU, as forks of a process that has imported their

@@ -19,6 +19,7 @@ from typing import Any
 from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.concurrency.tasks import in_background
 from torchtitan_rl_ft.host.local_folder import private_folder
+from torchtitan_rl_ft.host.memory import HELD_MEMORY_ENV, HeldMemory
 from torchtitan_rl_ft.host.network import ADDRESS_ENV, interface_of
 from torchtitan_rl_ft.run_folder import LIVE_ENV, ProcessId, RunFolder
 from torchtitan_rl_ft.storage.board import BOARD_ENV, Board
@@ -114,6 +115,8 @@ class PlaceActor:
         """`exit` ends the actor."""
         self._identity, self._keep_s, self._env = setup.identity, setup.keep_s, setup.env
         self._exit = exit
+        # For memory snapshots, which must end with their job.
+        self._held = HeldMemory() if setup.keep_s is None else None
         self._launcher, self._place = LocalLauncher(), LocalPlace()
         self._live = RunFolder(private_folder())
         self._leaves = {self._live.path, Board.of(self._live.path).path}
@@ -192,6 +195,9 @@ class PlaceActor:
         await asyncio.gather(*map(self.inspect, self._processes))
         await self._launcher.release([self._place])
         self._closed = True
+        if self._held is not None:
+            self._held.close()
+            self._held = None
         for path in self._leaves:
             shutil.rmtree(path, ignore_errors=True)
             with contextlib.suppress(OSError):
@@ -212,6 +218,7 @@ class PlaceActor:
         env = {"GLOO_SOCKET_IFNAME": interface}
         env |= {k: v for k, v in os.environ.items() if k not in start.unset}
         env |= {**spec.env, **self._env, ADDRESS_ENV: address, LIVE_ENV: str(self._live.path)}
+        env |= self._held.env if self._held else {HELD_MEMORY_ENV: ""}
         env[BOARD_ENV] = str(Board.of(self._live.path).path)
         if spec.preload is not None:
             spec = replace(spec, preload=replace(spec.preload, argv=start.here(spec.preload.argv)))
