@@ -152,6 +152,38 @@ async def test_a_check_at_the_end_of_a_rollout_ignores_the_waits(
         await runner.cleanup()
 
 
+@pytest.mark.parametrize("then", ["time passes", "a new version", "a lost connection"])
+async def test_an_engine_that_has_just_answered_is_not_probed(
+    tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch, then: str
+) -> None:
+    monkeypatch.setattr("torchtitan_rl_ft.rollout.serving_client.JUST_ANSWERED_S", NEVER)
+    async with (
+        open_pool(tmp_path, model, engines=1, **health(NEVER, NEVER, 1.0)) as pool,
+        aiohttp.ClientSession() as http,
+    ):
+        await pool.publish(0)
+        url, runner = await server.start(
+            server.make_app("token", Routes(pool.service, lambda: None).table())
+        )
+        client, only = ServingClient(http, lambda: url, "token"), engine(pool)
+        await pool.generate("g", n=1)
+        if then == "a new version":
+            await pool.publish(1)
+            await pool.until(lambda: only.serves(2))
+            await pool.fault(0, probe_hang=True)
+        else:
+            await pool.fault(0, probe_hang=True)
+            assert await client.check(30.0) == []
+        if then == "time passes":
+            only.history.token_mono_s -= NEVER
+            only.history.moved_mono_s -= NEVER
+        elif then == "a lost connection":
+            only.suspect(then)
+        await client.check(30.0)
+        assert only.gone.is_set()
+        await runner.cleanup()
+
+
 @pytest.mark.timeout(120)
 async def test_all_engines_are_checked_under_one_deadline(tmp_path: Path, model: Path) -> None:
     t = 2.0

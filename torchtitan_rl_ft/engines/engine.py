@@ -29,6 +29,7 @@ class HealthHistory:
     watched_mono_s: float  # start, or last resume: first_wait counts from here
     moved_mono_s: float  # last change of state
     checked_mono_s: float = float("-inf")  # end of the last check
+    token_mono_s: float = float("-inf")  # last token of a request
 
 
 @dataclass(eq=False)
@@ -166,8 +167,14 @@ class Engine:
 
     def made_progress(self) -> None:
         """A token, or a finished answer, of any request is proof of life."""
-        self.history.progress_mono_s = time.monotonic()
+        self.history.progress_mono_s = self.history.token_mono_s = time.monotonic()
         self.progressed.set()
+
+    def answered_within(self, seconds: float) -> bool:
+        """Whether it has sent a token this recently, and nothing has happened to it since."""
+        since_s = max(self.history.moved_mono_s, time.monotonic() - seconds)
+        sound = self.state is EngineState.SERVING and not self.dead_reason
+        return sound and self.history.token_mono_s > since_s
 
     def answered_probe(self) -> None:
         self.history.progress_mono_s = time.monotonic()

@@ -250,13 +250,13 @@ class EnginePool:
             )
         return found
 
-    async def check(self, timeout_s: float) -> tuple[int, list[int]]:
-        """Probe all serving engines now. Returns their number, and the slots of the dead ones,
-        which are already out of routing. A check that outlasts `timeout_s` continues in the
-        background."""
+    async def check(self, timeout_s: float, recent_s: float = 0.0) -> tuple[int, list[int]]:
+        """Check all serving engines now. One that has sent a token within `recent_s` needs no
+        probe. Returns their number, and the slots of the dead ones, which are already out of
+        routing. A check that outlasts `timeout_s` continues in the background."""
         engines = [e for e in self.engines if e.state in (EngineState.SERVING, EngineState.SUSPECT)]
-        if engines:
-            tasks = [asyncio.create_task(self._verdict(e)) for e in engines]
+        if silent := [e for e in engines if not e.answered_within(recent_s)]:
+            tasks = [asyncio.create_task(self._verdict(e)) for e in silent]
             _, late = await asyncio.wait(tasks, timeout=timeout_s)
             for task in late:
                 task.cancel()  # cancels only the wait, not the check

@@ -1,4 +1,4 @@
-"""Probes all engines before each batch is sealed, and after the final evaluation."""
+"""Checks all engines before each batch is sealed, and after the final evaluation."""
 
 from __future__ import annotations
 

@@ -46,6 +46,7 @@ from torchtitan_rl_ft.weights.messages import PublishRequest
 GRACE_S = 10.0
 """Added to a request's own timeout, for the response to arrive."""
 
+JUST_ANSWERED_S = 1.0
 CHECK_GRACE_S = 1.0
 
 PROFILE_TIMEOUT_S = 180.0
@@ -133,8 +134,9 @@ class ServingClient:
         return ServedPolicy(answer["version"], msgspec.convert(answer, Version))
 
     async def check(self, timeout_s: float) -> list[int]:
-        """Probe all engines. Returns the slots of the dead ones."""
-        return (await self._call(TimedRequest(timeout_s), timeout_s + CHECK_GRACE_S)).retired
+        """Probe the engines that have not just answered. Returns the slots of the dead ones."""
+        request = TimedRequest(timeout_s, JUST_ANSWERED_S)
+        return (await self._call(request, timeout_s + CHECK_GRACE_S)).retired
 
     async def examine(self, request: Examine) -> Examined:
         return await self._call(request, request.timeout_s + GRACE_S)

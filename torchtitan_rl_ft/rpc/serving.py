@@ -49,6 +49,8 @@ class TimedRequest(msgspec.Struct):
     answer = Checked
 
     timeout_s: Seconds
+    recent_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
+    """An engine that has sent a token within this time is not probed."""
 
 
 class Continuation(msgspec.Struct):

@@ -169,7 +169,7 @@ class Routes:
     async def check(self, request: web.Request) -> web.Response:
         """Probe all serving engines now, and retire those that fail."""
         body = await read_body(request, TimedRequest)
-        return web.json_response(await self._service.check(body.timeout_s))
+        return web.json_response(await self._service.check(body.timeout_s, body.recent_s))
 
     async def release(self, request: web.Request) -> web.Response:
         """Have colocated engines free their device memory for the trainer."""

@@ -273,9 +273,9 @@ class ServingService:
         serving = self.pool.answering(current.number)
         return {"version": current.number, **current.version.to_json(), "serving": serving}
 
-    async def check(self, timeout_s: float) -> dict[str, Any]:
+    async def check(self, timeout_s: float, recent_s: float = 0.0) -> dict[str, Any]:
         """Probe all serving engines now. This is the answer of `/v1/check`."""
-        checked, retired = await self.pool.check(timeout_s)
+        checked, retired = await self.pool.check(timeout_s, recent_s)
         return {"checked": checked, "retired": retired}
 
     def status(self) -> dict[str, Any]:
