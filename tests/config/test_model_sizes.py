@@ -101,11 +101,11 @@ def test_lora_has_gradients_copies_and_checkpoints_of_the_adapter_alone(tmp_path
     for case, trained in ((full, base), (adapted, adapter)):
         rank = memory.trainer_rank(*case, on_gpu=True)
         assert rank.device["gradients"] + rank.device["optimizer"] == 12 * trained
-        assert rank.host["copy for undoing updates"] == 12 * trained
+        assert rank.host["copy of the state"] == 12 * trained
         assert ("reference model" in rank.device) == (case is full)
     assert rank.device["parameters"] == 2 * base + 4 * adapter
     assert disk(*adapted)["checkpoints"] * base == disk(*full)["checkpoints"] * adapter
-    assert "copy for undoing updates" not in memory.trainer_rank(*sized(folder), on_gpu=True).host
+    assert "copy of the state" not in memory.trainer_rank(*sized(folder), on_gpu=True).host
 
 
 @pytest.mark.parametrize(("variant", "cached"), [("qwen3_5", 1), ("gemma3", 2), ("phi3", 2)])

@@ -15,10 +15,10 @@ import torch
 from torchtitan_rl_ft.trainer.colocation.offload import Offload
 
 
-def held_bytes(but: torch.Tensor) -> int:
+def held_bytes(but: list[torch.Tensor]) -> int:
     plain = (torch.Tensor, torch.nn.Parameter)
     tensors = [o for o in gc.get_objects() if type(o) in plain and o.device.type == "cpu"]
-    storages = {t.untyped_storage() for t in tensors} - {but.untyped_storage()}
+    storages = {t.untyped_storage() for t in tensors} - {t.untyped_storage() for t in but}
     return sum(storage.nbytes() for storage in storages)
 
 
@@ -27,9 +27,10 @@ def install() -> None:
 
     def probed(self: Offload) -> int:
         moved = offload(self)
+        on_host = [self._host, *(t for b in self.host_copy.buffers for t in b.tensors.values())]
         name = f"offload-{os.environ['TORCHTITAN_RL_FT_REPLICA_ID']}.{os.environ['RANK']}.jsonl"
         with open(Path(os.environ["TORCHTITAN_RL_FT_RUN"]) / name, "a") as f:
-            f.write(json.dumps({"moved": moved, "held": held_bytes(but=self._host)}) + "\n")
+            f.write(json.dumps({"moved": moved, "held": held_bytes(but=on_host)}) + "\n")
         return moved
 
     Offload.offload = probed

@@ -44,6 +44,7 @@ rpc.limited_runner:LimitedRunner server
 trainer.checkpoint.manager:RLCheckpointManager.Config __post_init__
 trainer.checkpoint.manager:RLCheckpointManager dcp_load _find_load_step _states_to_load
     _create_checkpoint_id _should_save _save dcp_save _purge_stale_checkpoints _close
+trainer.checkpoint.storage:Stager _stage_untyped_storage
 trainer.checkpoint.storage:Writer finish prepare_local_plan write_data
 trainer.checkpoint.storage:_SyncingFiles create_stream
 trainer.checkpoint.storage:LoadPlanner commit_tensor
@@ -93,6 +94,8 @@ torch/_dynamo/__init__.py _dynamo
 torch/_inductor/fx_passes/mkldnn_fusion.py _linear_pointwise
 torch/_utils.py _utils _get_available_device_type _get_device_module
 torch/cuda/__init__.py synchronize
+torch/distributed/checkpoint/_state_dict_stager.py _pin_memory_utils _stage_untyped_storage
+torch/distributed/checkpoint/staging.py _state_dict_stager
 torch/distributed/checkpoint/filesystem.py _FileSystemWriter
 torch/distributed/distributed_c10d.py _distributed_c10d all_to_all _abort_process_group
     _get_default_store

@@ -13,6 +13,7 @@ from threaded_groups import BATCH, Killed, Meeting, assert_equal, work
 
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events.types import Verdict
+from torchtitan_rl_ft.trainer.checkpoint.host_copy import HostCopy
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss, Stat
@@ -40,7 +41,7 @@ class Trainer(threaded_groups.Trainer):
             link=GroupLink(),
             logprobs=self.logprobs,
             step_optimizer=self.update,
-            tensors=self.state.tensors,
+            host_copy=HostCopy(self.state.tensors),
         )
 
     @torch.no_grad()

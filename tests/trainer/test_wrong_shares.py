@@ -13,6 +13,7 @@ from threaded_groups import BATCH, Meeting, assert_equal, work
 
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events.types import Verdict
+from torchtitan_rl_ft.trainer.checkpoint.host_copy import HostCopy
 from torchtitan_rl_ft.trainer.errors import WrongResult
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.plausibility import Scale
@@ -48,7 +49,7 @@ class Group(threaded_groups.Trainer):
             link=GroupLink(),
             logprobs=lambda rows: torch.zeros(rows.labels_BAC.shape[:2]),
             step_optimizer=self.update,
-            tensors=self.state.tensors,
+            host_copy=HostCopy(self.state.tensors),
         )
 
     def accumulate(self, batch, views, *rest):

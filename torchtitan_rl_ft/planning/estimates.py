@@ -11,6 +11,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.gpus import Gpu
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.planning import memory
+from torchtitan_rl_ft.planning.host_copies import CopyUses
 from torchtitan_rl_ft.planning.job_plan import Host, JobPlan, RoleSet
 from torchtitan_rl_ft.planning.memory import Memory
 from torchtitan_rl_ft.planning.model_sizes import size_of
@@ -31,6 +32,7 @@ class Load:
     shared_bytes: int = 0
     devices: int = 0
     gpus: tuple[Gpu, ...] = ()
+    note: str = ""
 
     @property
     def host_bytes(self) -> int:
@@ -73,7 +75,26 @@ def loads(
             own.append(Load("weight server", shared_bytes=shared))
         if model and host.head:
             own.append(Load("other roles", OTHER_ROLES, 0 if plan.on_cluster else shared))
+        ranks = sum(load.devices for load in own if load.name in plan.trainers.names)
+        if model and ranks:
+            own += _optional_copies(job, ranks * memory.state_copy(job, model), host, own)
         yield host, own
+
+
+def _optional_copies(job: Resolved, nbytes: int, host: Host, others: list[Load]) -> list[Load]:
+    """The copies of the state that trainers add where the memory is free."""
+    uses = CopyUses.of(job)
+    count = uses.wanted
+    if host.memory_bytes:
+        free = host.memory_bytes - sum(load.host_bytes + load.shared_bytes for load in others)
+        count = uses.count(nbytes, free + uses.required * nbytes)
+    added = Memory(host={"copies of the state": (count - uses.required) * nbytes})
+    if not uses.restarts:
+        return [Load("second state copy", added)] if added.host_bytes else []
+    note = ("does not fit: a restart loads the checkpoint", "1 copy", "2 copies")[count]
+    if uses.required:
+        note += ", with the one in the trainer's row"
+    return [Load("memory snapshot", added, note=note if host.memory_bytes else f"up to {note}")]
 
 
 def shared_bytes(job: Resolved, model: ModelSize, on_gpu: bool) -> int:

@@ -24,6 +24,7 @@ from torchtitan_rl_ft.planning.engine_options import (
     item_bytes,
     peak_load,
 )
+from torchtitan_rl_ft.planning.host_copies import CopyUses
 from torchtitan_rl_ft.platform import sglang_cpu
 
 CPU_TRAINER_PROCESS = GIB // 2
@@ -80,35 +81,52 @@ def trainer_rank(job: Resolved, model: ModelSize, *, on_gpu: bool) -> Memory:
     """One rank during a full micro-batch. Its host memory includes the largest copies of its state
     that can exist at once."""
     ft, rollout, rl = job.sections.fault_tolerance, job.sections.rollout, job.sections.rl
-    shards = ft.ranks_per_group // job.get("parallelism.data_parallel_replicate_degree")
-    weights = model.parameters * item_bytes(job.get("training.dtype")) // shards
-    adapter = 4 * model.adapter // ft.ranks_per_group  # always in float32
+    weights, adapter = _shard_bytes(job, model)
     trained = adapter or weights
     state = {"parameters": weights + adapter, "gradients": trained, "optimizer": 2 * trained}
     saved = 3 * trained
     if rl.kl_coef > 0 and (rl.kl_reference or not adapter):
         state["reference model"] = weights
     if in_windows(ft):  # the state at the window's start, outer momentum and streamed fragments
-        extra = (ft.semi_sync_method == "diloco" and ft.outer_momentum > 0) + (ft.num_fragments > 1)
+        extra = _has_outer_momentum(job) + (ft.num_fragments > 1)
         state["semi-sync"] = saved + extra * trained
     copies = {}
-    if job.get("checkpoint.enable") and job.get("checkpoint.async_mode") != "disabled":
+    if job.get("checkpoint.enable") and job.get("checkpoint.async_mode") == "async_with_pinned_mem":
         copies["copy for saving"] = saved
-    if rl.updates_per_batch > 1:
-        copies["copy for undoing updates"] = saved
+    if CopyUses.of(job).required:
+        copies["copy of the state"] = state_copy(job, model)
     step = _step(job, model, on_gpu)
     if not on_gpu:
         return Memory(host={"process": CPU_TRAINER_PROCESS} | state | step | copies)
     if job.get("training.enable_cpu_offload"):
         copies, state = copies | state, {}
     elif rollout.placement == "colocated":
-        copies["offloaded state"] = sum(state.values()) - state["gradients"]
+        copies["offloaded state"] = sum(state.values()) - trained - state_copy(job, model)
     tensors = state | step
     runtime = GPU_CONTEXT + GPU_WORKSPACE + int(FRAGMENTATION * sum(tensors.values()))
     if rollout.placement == "colocated":
         engines = (engine(job, group, model, on_gpu=True) for group in engine_groups(rollout))
         runtime += max(each.options.idle_graph_bytes for each in engines)
     return Memory(tensors | {"runtime": runtime}, {"process": GPU_PROCESS} | copies)
+
+
+def state_copy(job: Resolved, model: ModelSize) -> int:
+    """The bytes of one rank's trained parameters and optimizer state."""
+    weights, adapter = _shard_bytes(job, model)
+    return (3 + _has_outer_momentum(job)) * (adapter or weights)
+
+
+def _has_outer_momentum(job: Resolved) -> bool:
+    ft = job.sections.fault_tolerance
+    return in_windows(ft) and ft.semi_sync_method == "diloco" and ft.outer_momentum > 0
+
+
+def _shard_bytes(job: Resolved, model: ModelSize) -> tuple[int, int]:
+    """One rank's part of the model, and of the adapter, which is always in float32."""
+    ranks = job.sections.fault_tolerance.ranks_per_group
+    shards = ranks // job.get("parallelism.data_parallel_replicate_degree")
+    weights = model.parameters * item_bytes(job.get("training.dtype")) // shards
+    return weights, 4 * model.adapter // ranks
 
 
 def _step(job: Resolved, model: ModelSize, on_gpu: bool) -> dict[str, int]:

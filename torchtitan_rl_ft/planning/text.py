@@ -34,7 +34,7 @@ def render(
 
 
 def _sizes(load: Load) -> tuple[str, ...]:
-    needs, details = load.memory, ""
+    needs, details = load.memory, load.note
     if isinstance(needs, EngineMemory) and load.gpu_bytes:
         fraction, tokens = needs.static_fraction(load.gpu_bytes), needs.cache_tokens(load.gpu_bytes)
         details = f"grows to {fraction:.0%} of the GPU, to cache {tokens:,} tokens"

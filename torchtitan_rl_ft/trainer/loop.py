@@ -13,6 +13,7 @@
     compare the groups' checksums -------- corrupt: reload -+
     report to the ledger
     publish the weights      (one group, chosen by the ledger)
+    take a memory snapshot   (a lone group)
     save a checkpoint        (one group, chosen by the ledger)
 
 A refused attempt changes neither the parameters, the optimizer, the scheduler, the random numbers
@@ -31,6 +32,7 @@ from typing import Any, Protocol
 from torchtitan_rl_ft.journal.messages import Donor
 from torchtitan_rl_ft.journal.records import Decision, SealedBatch
 from torchtitan_rl_ft.journal.specimens import Question
+from torchtitan_rl_ft.trainer.checkpoint.memory_snapshot import MemorySnapshots
 from torchtitan_rl_ft.trainer.colocation.device_turns import Turns
 from torchtitan_rl_ft.trainer.errors import RunStopped, WrongResult
 from torchtitan_rl_ft.trainer.guards.engine_witness import EngineWitness
@@ -82,6 +84,7 @@ class Loop:
     check_model: Callable[[SealedBatch], None] = lambda batch: None  # before the first step
     watch: LogprobWatch | None = None
     witness: EngineWitness | None = None
+    snapshots: MemorySnapshots | None = None
 
     def run(self, data_iterator: Iterator[Any]) -> RunStopped:
         """Train until the ledger ends the run, and return the reason."""
@@ -104,6 +107,8 @@ class Loop:
                 self.state_check.raise_if_found()  # by the last save
                 return self._attempt_until_committed()
             except StateCorrupt as corrupt:
+                if self.snapshots is not None:
+                    self.snapshots.erase("the state was found corrupt")
                 if corrupt.persistent:
                     raise WrongResult(str(corrupt)) from None
             self._start_over()
@@ -240,3 +245,5 @@ class Loop:
             self.recovery.request_heal()
         else:
             self.publisher.after_commit(reply)
+            if self.snapshots is not None:
+                self.snapshots.after_commit()

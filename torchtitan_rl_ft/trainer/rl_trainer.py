@@ -34,11 +34,14 @@ from torchtitan_rl_ft.journal.protocol import CheckpointRef
 from torchtitan_rl_ft.liveness.phase_limits import limits_of
 from torchtitan_rl_ft.models.titan_moe import balanced_routing
 from torchtitan_rl_ft.models.wrapper import parallelize_wrapped
+from torchtitan_rl_ft.planning.host_copies import CopyUses
 from torchtitan_rl_ft.platform import compiling, torchtitan_cpu
 from torchtitan_rl_ft.platform.heap import keep_heap, trim_heap
 from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator, layout_of, model_id
+from torchtitan_rl_ft.trainer.checkpoint.host_copy import HostCopy
 from torchtitan_rl_ft.trainer.checkpoint.last_save import save_after_failure
 from torchtitan_rl_ft.trainer.checkpoint.manager import OPTIMIZER, RLCheckpointManager
+from torchtitan_rl_ft.trainer.checkpoint.memory_snapshot import MemorySnapshots
 from torchtitan_rl_ft.trainer.checkpoint.random_state import RandomState, seed_all
 from torchtitan_rl_ft.trainer.colocation.device_turns import first_turn
 from torchtitan_rl_ft.trainer.diagnostics import flight_record
@@ -148,6 +151,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             self,
             outer=self._outer.tensors if self._outer else dict,
         )
+        self._host_copy = HostCopy(self.state.all_tensors)
+        self.checkpointer.host_copy = self.turns.state.host_copy = self._host_copy
         self.link = GroupLink()
         self._adapter = self._build_adapter()
         if self._lora is not None:  # neither checkpoints nor heals carry the base
@@ -303,7 +308,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
                 link=self.link,
                 logprobs=self._logprobs,
                 step_optimizer=self._step_optimizer,
-                tensors=self.state.tensors,
+                host_copy=self._host_copy,
             )
         if self._outer is not None:
             window = WindowAttempt(
@@ -319,6 +324,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         state_check = self._build_state_check(ledger, window)
         attempt.before_sum = transport.after_write = state_check.verify
         self.checkpointer.state_flaw = state_check.flaw
+        self._snapshots = self._build_snapshots(ledger, state_check)
         return Loop(
             trainer=self,
             state=self.train_state,
@@ -346,6 +352,20 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             dumps=dumps,
             turns=self.turns,
             state_check=state_check,
+            snapshots=self._snapshots,
+        )
+
+    def _build_snapshots(self, ledger: GroupLedger, state_check: StateCheck) -> MemorySnapshots:
+        uses = CopyUses.of(self._job)
+        if self.ft_manager.replica_id:  # added by `torchtitan scale`; the memory is the first one's
+            uses = dataclasses.replace(uses, restarts=False)
+        random_state = RandomState(self.link.rank, self.device)
+        return MemorySnapshots(
+            self._host_copy,
+            uses,
+            ledger,
+            parts={"trainer": self, "lr_scheduler": self.lr_schedulers, "rng": random_state},
+            checksums=lambda: state_check.for_joiner().get("checksums", {}),
         )
 
     def _build_state_check(self, ledger: GroupLedger, window: WindowAttempt | None) -> StateCheck:
@@ -489,6 +509,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             base_folder=self.config.dump_folder,
             leaf_folder=f"replica_{self.ft_manager.replica_id}" if self.ft_manager.enabled else "",
         ) as self._profiler:
+            if self._snapshots.unsaved:  # the predecessor may have died before its save
+                self.save_if_due()
             stopped = self.loop.run(self.batch_generator(self.dataloader))
             self._leave(stopped.outcome)
         if self.link.is_leader:
@@ -613,6 +635,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
     def update(self) -> dict[str, float]:
         """Step the optimizer and the scheduler. Returns the learning rates that were used."""
         rates = self.lr_schedulers.get_metrics()
+        self._host_copy.changed()
         self.checkpointer.maybe_wait_for_staging()
         with self.loop.state_check.around_update(last=True):
             if self.loop.window is not None:
@@ -662,7 +685,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
                 load_hf_weights([reference.model], self._adapter, directory)
 
     def restore(self, checkpoint: CheckpointRef | None) -> None:
-        """Load a checkpoint, or the initial weights if it is None.
+        """Load a memory snapshot, or else the checkpoint, or the initial weights if it is None.
 
         Raises CheckpointDamaged, CheckpointUnusable, FileNotFoundError, or RuntimeError if the
         checkpoint belongs to another history.
@@ -678,7 +701,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             loading.stop()
 
     def _load(self, checkpoint: CheckpointRef | None) -> None:
-        if checkpoint is None:
+        if self._snapshots.restore(checkpoint.step if checkpoint else 0):
+            logger.info("restored the memory snapshot of step %d", self.step)
+        elif checkpoint is None:
             # All groups load the same file, even when checkpointing is disabled.
             if self._lora is not None:
                 self._lora.reset(self.config.rl.seed, self._job.sections.lora.adapter_path)
@@ -708,6 +733,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         return self.train_state.to_json() | {"usual_norm": self.loop.guards.rerun.scale.usual}
 
     def load_progress(self, progress: dict[str, Any]) -> None:
+        self._host_copy.changed()
         self.train_state.load(progress)
         self.loop.guards.rerun.scale.usual = progress.get("usual_norm", 0.0)
         self._copy_counters()

@@ -16,7 +16,7 @@ from torchtitan_rl_ft.commands.smoke.job import SmokeJob, SmokeJobFailed
 from torchtitan_rl_ft.commands.smoke.layout import SmokeLayout
 from torchtitan_rl_ft.commands.smoke.models import make_model
 from torchtitan_rl_ft.config.loading.command_line import Override
-from torchtitan_rl_ft.events.types import Chaos, Checkpoint, Heal, Install, Restore
+from torchtitan_rl_ft.events.types import Chaos, Checkpoint, Heal, Install, MemorySnapshot, Restore
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.journal.audit import audit
@@ -121,8 +121,12 @@ def check_healing(job: SmokeJob) -> Result:
     job.wait_event(Checkpoint, "a checkpoint", after=0.0)
     killed = _kill(job, victim)
     if groups == 1:
-        back = job.wait_event(Restore, f"{victim} to load a checkpoint", killed)
-        how = "has no peer, and loaded a checkpoint"
+        back = job.wait(
+            lambda: [*job.events(MemorySnapshot, killed), *job.events(Restore, killed)],
+            f"{victim} to load its state",
+        )[0]
+        source = back.source if isinstance(back, MemorySnapshot) else "a checkpoint"
+        how = f"has no peer, and loaded {source}"
     else:
         back = job.wait_event(Heal, f"{victim} to heal", killed, lambda e: e.subject == victim)
         how = "healed from its peer"

@@ -21,6 +21,7 @@ import shutil
 from collections.abc import Callable, Generator, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -55,6 +56,7 @@ from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.storage.pause import patiently
 from torchtitan_rl_ft.trainer.checkpoint import storage
 from torchtitan_rl_ft.trainer.checkpoint.folder import Remover, WriteLock, require_same_folder
+from torchtitan_rl_ft.trainer.checkpoint.host_copy import HostCopy
 from torchtitan_rl_ft.trainer.checkpoint.random_state import RandomState
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.lora import Adapter
@@ -148,6 +150,8 @@ class RLCheckpointManager(CheckpointManager):
         self.fence: Fence | None = None
         self.state_flaw: Callable[[], str] = str
         """Says why the state must not be saved, if it is corrupt. Collective."""
+        self.host_copy = HostCopy(dict)
+        """What an asynchronous save writes, as far as it covers the state."""
         self._without_rng = False
         self._in_flight: _Save | None = None
         self._saves_last = True
@@ -362,14 +366,16 @@ class RLCheckpointManager(CheckpointManager):
             dcp.save(state_dict, storage_writer=writer)
             gc.collect(1)
             return None
-        kinds = AsyncCheckpointerType
-        return dcp.async_save(
-            state_dict,
-            storage_writer=writer,
-            process_group=self.pg,
-            async_checkpointer_type=kinds.THREAD if self.stager is None else kinds.PROCESS,
-            async_stager=self.stager,
+        start: Any = partial(
+            dcp.async_save, state_dict, storage_writer=writer, process_group=self.pg
         )
+        if self.stager is not None:  # another process writes, from memory that PyTorch shares
+            kind = AsyncCheckpointerType.PROCESS
+            return start(async_checkpointer_type=kind, async_stager=self.stager)
+        buffer = self.host_copy.take()
+        with contextlib.closing(storage.Stager(self.host_copy.by_storage())) as stager:
+            buffer.reader = start(async_stager=stager)
+        return buffer.reader
 
     def _write(self, curr_step: int, last_step: bool) -> bool:
         marker = self._coordinator.marker()

@@ -1,21 +1,40 @@
-"""DCP's writer and loader, with reports of their progress (liveness/progress.py)."""
+"""DCP's stager, writer and loader, with reports of their progress (liveness/progress.py)."""
 
 from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Generator
+from collections.abc import Generator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint._state_dict_stager import StateDictStager
 from torch.distributed.checkpoint.filesystem import FileSystem, _FileSystemWriter
 from typing_extensions import override
 
 from torchtitan_rl_ft.liveness import progress
 from torchtitan_rl_ft.storage.pause import patiently
+
+
+class Stager(StateDictStager):
+    """Stages an asynchronous save. It copies only the storages that have no host copy yet."""
+
+    should_synchronize_after_execute = False
+
+    def __init__(self, copies: Mapping[torch.UntypedStorage, torch.UntypedStorage]) -> None:
+        super().__init__()
+        self._copies = copies
+
+    @override
+    def _stage_untyped_storage(
+        self, storage: torch.UntypedStorage, non_blocking: bool = False
+    ) -> torch.UntypedStorage:
+        if storage in self._copies:
+            return self._copies[storage]
+        return super()._stage_untyped_storage(storage, non_blocking)
 
 
 class Writer(_FileSystemWriter):

@@ -9,6 +9,7 @@ import torch
 from torch.distributed.fsdp import FSDPModule
 
 from torchtitan_rl_ft.platform.heap import trim_heap
+from torchtitan_rl_ft.trainer.checkpoint.host_copy import HostCopy
 from torchtitan_rl_ft.trainer.replica.shards import local_shard
 
 
@@ -27,10 +28,11 @@ class Offload:
         self._modules: list[torch.nn.Module] = []
         self._sources: list[Callable[[], Iterable[torch.Tensor]]] = []
         self._readers: list[Callable[[], None]] = []
-        self._emptied: list[torch.UntypedStorage] = []
+        self.host_copy = HostCopy(dict)
+        """Holds the trained state. Only the rest needs room in `_host`."""
+        self._emptied: dict[torch.UntypedStorage, torch.Tensor] = {}  # with their bytes
         # Kept between turns, because faulting in new pages takes longer than the copy.
         self._host = torch.empty(0, dtype=torch.uint8, device="cpu")
-        self._sizes: list[int] = []
 
     def add_modules(self, modules: Iterable[torch.nn.Module]) -> None:
         """Include the parameters, gradients and buffers of `modules`."""
@@ -55,37 +57,46 @@ class Offload:
                 module.reshard()
         self._synchronize()
         storages = self._storages()
-        self._sizes = [storage.nbytes() for storage in storages]
-        if len(self._host) < sum(self._sizes):
-            self._host = torch.empty(sum(self._sizes), dtype=torch.uint8, device="cpu")
-        for storage, copy in zip(storages, self._copies(), strict=True):
-            copy.copy_(_as_bytes(storage))
+        copies = self._copy(storages)
+        for storage in storages:
             _reallocate(storage, 0)
-            self._emptied.append(storage)
+            self._emptied[storage] = copies[storage]
         gc.collect()  # TorchTitan turns automatic collection off, and cycles may hold activations
         if self._device_type == "cpu":
             trim_heap()
         else:
             torch.accelerator.empty_cache()
-        return sum(self._sizes)
+        return sum(map(len, self._emptied.values()))
 
     def restore(self) -> None:
         """Does nothing unless the state is offloaded. May be repeated after an OutOfMemoryError."""
         if not self._emptied:
             return
-        for storage, copy in zip(self._emptied, self._copies(), strict=True):
+        for storage, copy in self._emptied.items():
             if storage.nbytes() == 0:
                 _reallocate(storage, len(copy))
                 _as_bytes(storage).copy_(copy)
         self._synchronize()  # healing reads the state on another stream
-        self._emptied = []
+        self._emptied = {}
 
     def reserved_bytes(self) -> int:
         """What PyTorch's allocator still holds on the accelerator."""
         return 0 if self._device_type == "cpu" else torch.accelerator.memory_reserved()
 
-    def _copies(self) -> tuple[torch.Tensor, ...]:
-        return self._host[: sum(self._sizes)].split(self._sizes)
+    def _copy(
+        self, storages: list[torch.UntypedStorage]
+    ) -> dict[torch.UntypedStorage, torch.Tensor]:
+        copies = {}
+        # With CPU offload, the trained state is not on the device.
+        if any(t.device.type == self._device_type for t in self.host_copy.live().values()):
+            copies = {s: _as_bytes(copy) for s, copy in self.host_copy.by_storage().items()}
+        rest = [storage for storage in storages if storage not in copies]
+        sizes = [storage.nbytes() for storage in rest]
+        if len(self._host) < sum(sizes):
+            self._host = torch.empty(sum(sizes), dtype=torch.uint8, device="cpu")
+        for storage, copy in zip(rest, self._host[: sum(sizes)].split(sizes), strict=True):
+            copies[storage] = copy.copy_(_as_bytes(storage))
+        return copies
 
     def _storages(self) -> list[torch.UntypedStorage]:
         """Each storage once. PyTorch has one Python object for each."""

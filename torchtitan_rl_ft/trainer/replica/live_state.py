@@ -80,6 +80,10 @@ class LiveState:
         """The tensors that are equal in all groups at the same step, by name."""
         return self.weights() | self.optimizer_state()
 
+    def all_tensors(self) -> dict[str, torch.Tensor]:
+        """With the outer optimizer's state."""
+        return self.tensors() | {f"outer {name}": t for name, t in self._outer().items()}
+
     def weights(self) -> dict[str, torch.Tensor]:
         """The trained parameters and the persistent buffers."""
         return dict(self._parameters)

@@ -11,14 +11,14 @@ it. Heals, checkpoints and publishing therefore see only committed states.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import replace
 
 import numpy as np
 import torch
 
 from torchtitan_rl_ft.journal.records import SealedBatch
-from torchtitan_rl_ft.liveness import progress
+from torchtitan_rl_ft.trainer.checkpoint.host_copy import Buffer, HostCopy
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
 from torchtitan_rl_ft.trainer.step.attempt import Attempt, Result, Update, Work
@@ -33,24 +33,24 @@ class Updates:
         link: GroupLink,
         logprobs: Callable[[MicroBatch], torch.Tensor],
         step_optimizer: Callable[[], None],
-        tensors: Callable[[], Mapping[str, torch.Tensor]],
+        host_copy: HostCopy,
     ) -> None:
-        """`logprobs` runs the model without gradients. `tensors` returns the local shards of all
-        that `step_optimizer` changes."""
+        """`logprobs` runs the model without gradients. `host_copy` covers all that
+        `step_optimizer` changes."""
         self._attempt, self._count, self._link = attempt, count, link
-        self._logprobs, self._step_optimizer, self._tensors = logprobs, step_optimizer, tensors
-        # Kept between steps, because faulting in new pages takes longer than the copy.
-        self._saved: dict[str, torch.Tensor] = {}
-        self._changed = False
+        self._logprobs, self._step_optimizer, self._copy = logprobs, step_optimizer, host_copy
+        self._before: Buffer | None = None  # once this attempt has changed the state
 
     def run(self, work: Work) -> Result:
         """After a commit, the parameters hold the gradients of the last update."""
-        self._changed, result = False, Result()
+        self._before, result = None, Result()
         try:
             result = self._attempt.vote(self._train(work))
         finally:
-            if self._changed and not result.committed:
-                _copy(self._saved, self._tensors())
+            if result.committed:
+                self._copy.changed()
+            elif self._before is not None:
+                self._copy.put_back(self._before)
         return result
 
     def _train(self, work: Work) -> Result:
@@ -82,13 +82,7 @@ class Updates:
     def _apply_gradients(self) -> None:
         # Not the phase "optimizer", which tells readers of the events that the step is committed.
         self._attempt.phases.enter("forward_backward")
-        if not self._changed:
-            live = self._tensors()
-            self._saved = self._saved or {
-                name: torch.empty(t.shape, dtype=t.dtype, device="cpu") for name, t in live.items()
-            }
-            _copy(live, self._saved)
-            self._changed = True
+        self._before = self._copy.take()
         self._step_optimizer()
         self._attempt.model.discard()
 
@@ -138,10 +132,3 @@ def _with_findings(result: Result, results: list[Result]) -> Result:
     findings = [finding for r in results for finding in r.comparison.ruling.findings]
     ruling = replace(result.comparison.ruling, findings=findings)
     return replace(result, comparison=replace(result.comparison, ruling=ruling))
-
-
-@torch.no_grad()
-def _copy(source: Mapping[str, torch.Tensor], target: Mapping[str, torch.Tensor]) -> None:
-    for name, tensor in target.items():
-        tensor.copy_(source[name])
-        progress.advance()

@@ -1,0 +1,231 @@
+"""Lets a lone replica group restart from its last step instead of its last checkpoint.
+
+    commit -> publish -> remove the older buffer's label -> copy the state -> write the label
+
+A memory snapshot is a host copy (host_copy.py) with a label, in memory that the supervisor or the
+group's place holds. The label has the version, the checksums, and the state that is no tensor. A
+replacement loads the newest version that all of its ranks have, that the ledger accepts, and whose
+checksums hold. It changes nothing before it knows all three.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import resource
+import socket
+import time
+import weakref
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+import psutil
+import torch
+
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.host.memory import available_bytes, open_held_memory
+from torchtitan_rl_ft.planning.host_copies import ROOM_PER_COPY, CopyUses
+from torchtitan_rl_ft.planning.text import amount
+from torchtitan_rl_ft.trainer.checkpoint.host_copy import Buffer, HostCopy, Tensors, size_of
+from torchtitan_rl_ft.trainer.guards.state_hashes import tensor_hash
+from torchtitan_rl_ft.trainer.process.long_work import long_work
+from torchtitan_rl_ft.trainer.replica.shards import all_finite
+from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
+from torchtitan_rl_ft.version import Version
+
+
+@dataclass(frozen=True)
+class _Label:
+    version: Version
+    layout: str
+    checksums: dict[str, int]
+    parts: dict[str, Any]
+
+
+class MemorySnapshots:
+    """Also chooses the buffers of `copy` for its other uses. All calls are collective."""
+
+    def __init__(
+        self,
+        copy: HostCopy,
+        uses: CopyUses,
+        ledger: GroupLedger,
+        parts: Mapping[str, Any],
+        checksums: Callable[[], Mapping[str, int]] = dict,
+    ) -> None:
+        """`parts` are the `Stateful`s with the rest of the state. `checksums` returns those that
+        the guards took at the commit, so a tensor that has changed since is never restored."""
+        self._copy, self._uses, self._ledger, self._link = copy, uses, ledger, ledger.link
+        self._parts, self._checksums = parts, checksums
+        self._file = self._open() if uses.restarts else None
+        self._uses = replace(uses, restarts=self._file is not None)
+        most = len(ROOM_PER_COPY)
+        self._buffers = [Buffer(self._file, most * self._link.rank + i) for i in range(most)]
+        copy.buffers = self._buffers[:1]
+        self._counted, self._why_none = False, ""
+        self.unsaved = False
+        """Whether the last `restore` gave a later step than the checkpoint has."""
+
+    def after_commit(self) -> None:
+        """Take a snapshot, and see to it that the next step finds a free buffer."""
+        ledger, copy = self._ledger, self._copy
+        if not self._uses.wanted:
+            return
+        if not self._counted:
+            self._count_buffers()
+        if not self._link.all_agree(any(buffer.is_free for buffer in copy.buffers)):
+            if not self._uses.steps:
+                return  # the snapshot stays at the step that is being saved
+            assert ledger.saves is not None
+            ledger.phases.enter("checkpoint")
+            ledger.saves.finish(wait=True)
+        if not self._uses.restarts:
+            return
+        if (tail := ledger.state.tail) is not None and tail.participants > 1:  # it was scaled up
+            return self.erase("the group was not alone")
+        ledger.phases.enter("memory_snapshot")
+        with long_work(self._link):
+            if problem := self._first(self._write()):
+                self._turn_off(problem)
+
+    def erase(self, why: str) -> None:
+        self._why_none = why
+        for buffer in self._buffers:
+            buffer.remove_label()
+
+    def restore(self, fallback_step: int) -> bool:
+        """Load a snapshot of `fallback_step` or later. Returns False if none can be used."""
+        self.unsaved = False
+        if not self._uses.restarts:
+            return False
+        started_s, reasons = time.monotonic(), []
+        labels = [(b, pickle.loads(label)) for b in self._buffers if (label := b.label())]
+        own = {label.version: (buffer, label) for buffer, label in labels}
+        versions = list(dict.fromkeys(v for rank in self._link.gather(list(own)) for v in rank))
+        versions.sort(key=lambda version: -version.step)
+        answer = self._link.ask(lambda: self._ledger.client.restorable(versions))
+        for version, why in zip(versions, answer.objections, strict=True):
+            if version.step < fallback_step:
+                why = why or "the checkpoint is newer"
+            why = why or self._first("" if version in own else "it is torn or lost")
+            if not (why := why or self._first(self._flaw(*own[version]))):
+                self._load(*own[version])
+                self.unsaved = version.step > fallback_step
+                self._report("restored", version.step, reasons, started_s)
+                return True
+            reasons.append(f"step {version.step}: {why}")
+            if version in own:
+                own[version][0].remove_label()
+        if answer.tip.step > fallback_step:
+            lost = "it is torn" if self._held_bytes() else "this node has none"
+            self._report("unusable", fallback_step, reasons or [self._why_none or lost], started_s)
+        return False
+
+    def _open(self) -> int | None:
+        file, problem = None, ""
+        try:
+            if (file := open_held_memory()) is not None:  # None in a role that was started by hand
+                weakref.finalize(self._copy, os.close, file)
+        except OSError as e:
+            problem = str(e)
+        if problem := self._first(problem):
+            self._turn_off(problem)
+        return file if self._link.all_agree(file is not None) else None
+
+    def _count_buffers(self) -> None:
+        """After a whole step, the other roles have taken their memory too."""
+        live, self._counted = self._copy.live(), True
+        nbytes, host = size_of(live), socket.gethostname()
+        private = sum(nbytes for b in self._buffers if b.tensors and b.file is None)
+        by_rank = self._link.gather((host, nbytes, private - _freed_since_peak(live)))
+        nbytes = sum(size for node, size, _ in by_rank if node == host)
+        held = self._held_bytes()
+        room = available_bytes() + held + sum(more for node, _, more in by_rank if node == host)
+        count = max(self._uses.count(nbytes, room), held // nbytes)
+        count, host, nbytes, room = min(self._link.gather((count, host, nbytes, room)))
+        if count > 1:
+            self._copy.buffers[:0] = [b for b in self._buffers if b not in self._copy.buffers]
+        elif count == 0:
+            self._turn_off(
+                f"one of {amount(nbytes)} needs {amount(int(ROOM_PER_COPY[0] * nbytes))} of free "
+                f"memory, and {host} has {amount(max(0, room))}"
+            )
+
+    def _write(self) -> str:
+        """Returns what has prevented it."""
+        checksums = dict(self._checksums())
+
+        def add_checksum(name: str, tensor: torch.Tensor) -> None:
+            if name not in checksums:
+                checksums[name] = tensor_hash(tensor)
+
+        self._copy.changed()
+        if (buffer := self._copy.take(add_checksum)).problem:
+            return buffer.problem
+        parts = {name: part.state_dict() for name, part in self._parts.items()}
+        label = _Label(self._ledger.state.version, _layout(buffer.tensors), checksums, parts)
+        try:
+            buffer.set_label(pickle.dumps(label))
+        except OSError as e:
+            return str(e)
+        self._why_none = ""
+        return ""
+
+    def _flaw(self, buffer: Buffer, label: _Label) -> str:
+        if label.layout != _layout(live := self._copy.live()):
+            return "it has other tensors"
+        buffer.allocate(live)
+        for name, tensor in live.items():
+            copy = buffer.tensors[name].to(tensor.device)  # a checksum depends on the device
+            if tensor_hash(copy) != label.checksums[name]:
+                return buffer.problem or f"{name} differs from its checksum"
+            if copy.is_floating_point() and copy.numel() and not all_finite([copy]):
+                return f"{name} is not finite"
+        return ""
+
+    def _load(self, buffer: Buffer, label: _Label) -> None:
+        for name, part in self._parts.items():
+            part.load_state_dict(label.parts[name])
+        if buffer not in self._copy.buffers:
+            self._copy.buffers = [buffer]
+        self._copy.put_back(buffer)
+
+    def _held_bytes(self) -> int:
+        """Of all ranks on this node."""
+        return 0 if self._file is None else os.fstat(self._file).st_blocks * 512
+
+    def _first(self, problem: str) -> str:
+        """The problem of the first rank that has one."""
+        by_rank = enumerate(self._link.gather(problem))
+        return next((f"{text} on rank {rank}" for rank, text in by_rank if text), "")
+
+    def _turn_off(self, why: str) -> None:
+        self._uses = replace(self._uses, restarts=False)
+        cause = (
+            f"no memory snapshots: {why}. A restart trains all steps since the last checkpoint "
+            "again; recovery.memory_snapshot = false silences this"
+        )
+        ev.emit(self._ledger.events, ev.Warn, cause=cause)
+
+    def _report(self, phase: str, step: int, reasons: list[str], started_s: float) -> None:
+        ev.emit(
+            self._ledger.events,
+            ev.MemorySnapshot,
+            phase=phase,
+            step=step,
+            cause="; ".join(reasons) or None,
+            seconds=round(time.monotonic() - started_s, 3),
+        )
+
+
+def _layout(tensors: Tensors) -> str:
+    return repr([(name, t.dtype, tuple(t.shape)) for name, t in tensors.items()])
+
+
+def _freed_since_peak(live: Tensors) -> int:
+    """The host memory that the next step's gradients and activations will take again."""
+    if not all(t.is_cpu for t in live.values()):
+        return 0
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
+    return max(0, peak - psutil.Process().memory_info().rss)
