@@ -8,16 +8,24 @@ import shlex
 import sys
 from collections import defaultdict
 from collections.abc import Generator, Iterable, Iterator
+from dataclasses import replace
 
 from torchtitan_rl_ft.config.derived.debug_mode import journaling
+from torchtitan_rl_ft.config.derived.mirror import mirror_of
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
+from torchtitan_rl_ft.job.mirror.lineage import Lineage
+from torchtitan_rl_ft.job.mirror.store import MirrorRefused
+from torchtitan_rl_ft.job.mirror.upload import Uploader
 from torchtitan_rl_ft.job.rollback import applying, copying
 from torchtitan_rl_ft.job.rollback.later_files import step_files
 from torchtitan_rl_ft.job.rollback.target import Target, find_target, spans
 from torchtitan_rl_ft.journal.errors import JournalError, JournalWriteError
+from torchtitan_rl_ft.reports.redaction import Redactor
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.serving.policy.versions import VersionsCorrupt
 from torchtitan_rl_ft.session_folder import SessionUnreadable
@@ -26,7 +34,7 @@ from torchtitan_rl_ft.storage.errors import storage_failure
 
 def main(folder: RunFolder, step: int, into: RunFolder | None, *, dry_run: bool, yes: bool) -> int:
     """Raises ConfigError, and SystemExit if the storage fails."""
-    in_place = into is None and not dry_run
+    in_place, exit_code = into is None and not dry_run, ExitCode.DONE
     with _errors(folder):
         job = _job_in(folder)
         if into is not None:
@@ -44,6 +52,7 @@ def main(folder: RunFolder, step: int, into: RunFolder | None, *, dry_run: bool,
                 copying.copy_into(job, target, into)
             elif yes or _confirmed():
                 applying.roll_back(job, target)
+                exit_code = _update_mirror(job)
             else:
                 _show([("cancelled", "nothing was changed")])
                 return ExitCode.INTERRUPTED
@@ -52,6 +61,27 @@ def main(folder: RunFolder, step: int, into: RunFolder | None, *, dry_run: bool,
     if job.sections.recovery.exit_on_missing_checkpoint and not target.base.path:
         command.append("--recovery.no-exit_on_missing_checkpoint")
     _show([("done", f"{run} is at step {step}"), ("continue", shlex.join(command))])
+    return exit_code
+
+
+def _update_mirror(job: Resolved) -> ExitCode:
+    folder = job.run_folder
+    if not (mirror_of(job) and Lineage.of(folder)):
+        return ExitCode.DONE
+    try:
+        uploader = Uploader(job, Redactor())
+        uploader.update()
+        uploader.release()
+    except (OSError, ConfigError, JournalError) as e:
+        print(
+            f"torchtitan: error: {e}. The folder is rolled back, but an empty machine may still "
+            "continue the discarded steps: repeat this command, or start the job in this folder",
+            file=sys.stderr,
+        )
+        return ExitCode.FAILED if isinstance(e, MirrorRefused | ConfigError) else ExitCode.REQUEUE
+    if event := applying.after_last_event(folder, ev.ROLLBACK, Kind.MIRROR, "hold"):
+        step = uploader.held.step if uploader.held else None
+        applying.append_event(folder, replace(event, step=step, data={}))
     return ExitCode.DONE
 
 
@@ -97,6 +127,9 @@ def _plan(job: Resolved, target: Target, into: RunFolder | None) -> Iterator[tup
         lost.append(f"serving session {session.folder.id}")
     for i, text in enumerate(lost or ["nothing"]):
         yield "" if i else "leaves out" if into else "discards", text
+    if url := mirror_of(job):
+        own = into is None and Lineage.of(job.run_folder)
+        yield "mirror", f"{url} {'goes back too' if own else 'stays with the original run'}"
     if into is not None:
         size = sum(file.stat().st_size for file in copying.files_to_copy(job, target).values())
         yield "copies", f"{size / 1e6:,.1f} MB into {into.path}"

@@ -12,6 +12,7 @@ import typing
 from collections.abc import Callable
 from typing import Any
 
+from torchtitan_rl_ft.config.derived import mirror
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
@@ -74,7 +75,7 @@ def _set_values(resolved: Resolved) -> dict[str, dict[str, Any]]:
     """The values that are not defaults, by section and key."""
     found: dict[str, dict[str, Any]] = {}
     for path, origin in resolved.origins.items():
-        if not origin.is_default:
+        if not origin.is_default and path != mirror.KEY:  # only the supervisor reads that
             section, _, key = path.partition(".")
             # A copy: the config must not share lists with the resolved job.
             found.setdefault(section, {})[key] = copy.deepcopy(resolved.get(path))

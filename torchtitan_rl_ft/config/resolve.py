@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from torchtitan_rl_ft.config.derived import mirror
 from torchtitan_rl_ft.config.derived.homes import Home, former_homes, on_its_own
 from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -415,6 +416,8 @@ class _Draft:
 
     def finish(self) -> Resolved:
         """Derive the automatic values, replacing any that were derived earlier."""
+        given = self.origins[mirror.KEY]
+        self.put(mirror.KEY, mirror.normalized(self.get(mirror.KEY), given), given)
         for path, origin in self.origins.items():
             if origin.source is Source.AUTOMATIC:
                 self.put(path, load_schema().find(path).default, DEFAULT)

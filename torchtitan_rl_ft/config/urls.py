@@ -22,8 +22,8 @@ def url_problem(path: str, where: str) -> str | None:
     if match[1].lower() == "file":
         return f"{where} is a URL: write the path without file://"
     return (
-        f"{where} is a URL: use a path on a local or shared file system, and copy files to or "
-        "from remote storage separately"
+        f"{where} is a URL: use a path on a local or shared file system, and set "
+        "checkpoint.mirror to keep a copy of a run in remote storage"
     )
 
 

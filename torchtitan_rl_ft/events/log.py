@@ -64,6 +64,7 @@ class Kind(StrEnum):
     INSTALL = "install"
     MOVE = "move"
     CHECKPOINT = "checkpoint"
+    MIRROR = "mirror"
     RESTORE = "restore"
     MEMORY_SNAPSHOT = "memory_snapshot"
     DUMP = "dump"

@@ -25,6 +25,7 @@ from torchtitan_rl_ft.events.faults import Faults
 from torchtitan_rl_ft.events.history import Rewards, Segment
 from torchtitan_rl_ft.events.log import UPDATING, Event, Kind
 from torchtitan_rl_ft.events.metric_rows import Row
+from torchtitan_rl_ft.events.mirror_state import MirrorState
 from torchtitan_rl_ft.events.nodes import Nodes
 from torchtitan_rl_ft.events.order import in_order, starts_segment
 from torchtitan_rl_ft.events.outages import Outages
@@ -138,6 +139,7 @@ class RunModel:
         self.commits = self.batches_sealed = 0
         self.dumped, self._pace = StepSet(), Pace()
         self.training_began = False
+        self.mirror = MirrorState()
         self.quorum: ev.Quorum | None = None
         self.quorum_since_mono_s = 0.0
 
@@ -155,6 +157,7 @@ class RunModel:
         self.nodes.add(event)
         self.outages.add(event)
         self.faults.add(event)
+        self.mirror.add(event)
         if self.whole is not None:
             self.whole.add(event)
         if self.for_report:
@@ -280,6 +283,8 @@ class RunModel:
             case ev.Transition() if event.old in UPDATING and event.new in UPDATING:
                 pass
             case ev.Install() | ev.Publish(role="rollout"):  # serving reports the same version
+                pass
+            case ev.Mirror(phase="upload") | ev.Mirror(cause=None):
                 pass
             case _ if not isinstance(event, _FREQUENT):
                 self.last_number += 1

@@ -29,7 +29,7 @@ _MODULES = {
         *("accounts", "bounded", "delay", "history", "model", "nodes", "outage", "outage_samples"),
         *("outages", "processes", "slot_time", "slots", "tracks", "types", "whole_run"),
         "faults",
-        *("eval_trend", "pace", "vitals"),
+        *("eval_trend", "mirror_state", "pace", "vitals"),
     )
 }
 """Their classes only hold data: none opens a file or starts a process."""

@@ -508,6 +508,15 @@ class MemorySnapshot(TypedEvent, frozen=True):
         return f"{files} (no memory snapshot: {why})"
 
 
+class Mirror(TypedEvent, frozen=True):
+    """The state of `checkpoint.mirror` changed. `step` is that of the checkpoint which it holds, if
+    any. Phase: upload, hold, fail, wait (the job has ended but for its last upload)."""
+
+    lag_steps: Info[int] = None  # behind the newest checkpoint
+    bytes: Info[int] = None
+    seconds: Info[float] = None
+
+
 class Restore(TypedEvent, frozen=True):
     """A checkpoint was loaded."""
 

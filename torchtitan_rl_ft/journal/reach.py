@@ -1,4 +1,4 @@
-"""How far back the journal of a stopped run can go."""
+"""How far back the journal of a run can go."""
 
 from __future__ import annotations
 
@@ -18,6 +18,10 @@ class Reach:
     """Reads a snapshot of any released format."""
 
     rows: Rows
+
+    @property
+    def uuid(self) -> str:
+        return self.rows("SELECT max(value) FROM meta WHERE key = 'uuid'")[0][0] or ""
 
     @property
     def tip(self) -> int:

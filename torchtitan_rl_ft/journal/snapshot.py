@@ -35,6 +35,7 @@ class Rows:
 
     each: Callable[..., Iterable[tuple[Any, ...]]]
     batch_folder: Path
+    db: sqlite3.Connection | None = None
 
     def __call__(self, sql: str, *values: Any) -> list[tuple[Any, ...]]:
         return list(self.each(sql, *values))
@@ -66,7 +67,7 @@ def snapshot(folder: Path, *, thorough: bool = True, stopped: bool = False) -> G
                 db = stack.enter_context(_locked(path))
             if thorough or path.stat().st_size <= QUICK_CHECK_MAX_BYTES:
                 check_pages(db, str(path))
-            yield Rows(lambda sql, *values: db.execute(sql, values), folder / FOLDER_NAME)
+            yield Rows(lambda sql, *values: db.execute(sql, values), folder / FOLDER_NAME, db)
     except sqlite3.Error as e:
         raise sqlite_error(e, "read", str(path)) from e
 

@@ -59,6 +59,9 @@ class Start:
     session_lost: bool = False
     """`run` ends the recorded session: its cluster is gone, or a new layout replaces it."""
 
+    downloads: bool = False
+    """`run` replaces what the run folder holds with its mirror's run."""
+
     failed: set[str] = field(default_factory=set)
     """The checks that refused the job, or were skipped because of one that did."""
 

@@ -18,6 +18,8 @@ def activity(model: RunModel) -> str:
         return model.outcome
     if pause.cause():
         return "paused: the storage fails"
+    if model.mirror.awaited:
+        return "uploading to the mirror"
     waiting = _waiting_for_nodes(model)
     if model.under_way:
         work, parked = "training" if model.groups else "rolling out", model.processes.parked
@@ -72,6 +74,8 @@ def health(model: RunModel, now_mono_s: float, limits: HealthLimits) -> JobHealt
         return JobHealth(False, "ended", f"the job has ended: {model.outcome}")
     if cause := pause.cause():
         return JobHealth(True, "paused", cause)
+    if model.mirror.awaited:  # that has its own limit
+        return JobHealth(True, "ok", activity(model))
     if model.progress_mono_s is None:
         idle_s, limit_s = model.elapsed_s(now_mono_s), limits.start_s
         reason = f"no progress in the {idle_s:.0f} s since the start: {activity(model)}"

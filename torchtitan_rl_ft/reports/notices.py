@@ -50,6 +50,10 @@ def notice(event: ev.TypedEvent) -> str | None:
         case ev.Eval(reward=float()):
             sets = "; ".join(f"{name}: {_score(score)}" for name, score in event.sets.items())
             return f"evaluation at step {event.step}: {sets or _score(event)}"
+        case ev.Mirror(phase="fail"):
+            return f"warning: {cause}"
+        case ev.Mirror(phase="hold" | "wait") if cause:
+            return cause
         case ev.Chaos():
             return f"chaos: {event.phase}: {cause} ({subject}{where})"
         case ev.Partial(lost_worker=True):
@@ -123,6 +127,8 @@ class Notices:
             case ev.Warn(shared=True):
                 pattern = _without_numbers(first_line(event.cause))
                 topic = ("shared", pattern)
+            case ev.Mirror():
+                topic, pattern = ("mirror", ""), _without_numbers(text)
             case ev.Partial():
                 topic, pattern = ("step", str(event.kind)), _without_numbers(text)
             case ev.Fault(parts=[part, *_]):
@@ -130,7 +136,9 @@ class Notices:
             case _:
                 topic, pattern = ("process", event.subject), _without_numbers(text)
         last = self._last.get(topic)
-        may_repeat = isinstance(event, ev.Refuse | ev.Quorum | ev.Warn | ev.Fault | ev.Partial)
+        may_repeat = isinstance(
+            event, ev.Refuse | ev.Quorum | ev.Warn | ev.Fault | ev.Partial | ev.Mirror
+        )
         if may_repeat and last is not None and last.pattern == pattern:
             last.repeats += 1
             return []

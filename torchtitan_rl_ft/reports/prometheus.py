@@ -56,6 +56,11 @@ def _gauges(model: RunModel, now_mono_s: float) -> Iterator[Spec]:
     yield "progress_age_seconds", "Time since the job last made progress", idle_s
     yield "published_version", "Newest policy version", model.version
     yield "checkpoint_step", "Step of the last checkpoint", model.checkpoint_step
+    if (mirror := model.mirror).in_use:
+        lag = mirror.lag_steps(model.checkpoint_step)
+        yield "mirror_step", "Step of the checkpoint in the mirror", mirror.step
+        yield "mirror_lag_steps", "Steps from the mirror's checkpoint to the newest", lag
+    yield "mirror_trouble", "1 while uploads fail or do not keep up", bool(mirror.trouble)
     yield "buffered_batches", "Batches sealed but not trained yet", model.buffered_batches
     yield "groups_up", "Trainer groups that have started", model.groups_up
     yield "groups_expected", "Trainer groups of the job", model.groups

@@ -72,6 +72,7 @@ def status_json(
         "roles": listed(processes.roles),
         "engines": listed(processes.engines),
         **_nodes_json(model),
+        **({"mirror": mirror_json(model)} if model.mirror.in_use else {}),
         "buffered_batches": model.buffered_batches,
         "faults": model.faults.count,
         "fault_records": [
@@ -93,6 +94,17 @@ def status_json(
         "eval_set_curves": {name: curve.points for name, curve in model.set_curves.items()},
         "last_event": model.last_number,
         "measured": _measured_json(model, measured),
+    }
+
+
+def mirror_json(model: RunModel) -> dict[str, Any]:
+    mirror = model.mirror
+    return {
+        "step": mirror.step,
+        "lag_steps": mirror.lag_steps(model.checkpoint_step),
+        "uploading": mirror.uploading,
+        "trouble": mirror.trouble or None,
+        "text": mirror.text(model.checkpoint_step),
     }
 
 

@@ -28,6 +28,7 @@ def run_rows(
         ("reward", f"{rewards[-1]:.3f}  {sparkline(rewards, CURVE_WIDTH)}" if rewards else ""),
         *labeled("episodes", episode_lines(model.episodes)),
         ("versions", _versions(model)),
+        ("mirror", model.mirror.text(model.checkpoint_step)),
         (
             "quorum",
             f"{quorum.quorum_id} at step {quorum.step}: {', '.join(quorum.trainers[:16])}"

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from torchtitan_rl_ft.concurrency.tasks import cancel_and_wait
 from torchtitan_rl_ft.config.derived import start_state
+from torchtitan_rl_ft.config.derived.mirror import mirror_of
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventLog
@@ -27,6 +28,8 @@ from torchtitan_rl_ft.host.forking.server import runs_module
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.job import setup as job
+from torchtitan_rl_ft.job.mirror.background import BackgroundMirror
+from torchtitan_rl_ft.job.mirror.restore import restore
 from torchtitan_rl_ft.job.resuming import TRAINS_NOTHING
 from torchtitan_rl_ft.job.scaling import Scaler
 from torchtitan_rl_ft.job.session import Session
@@ -70,15 +73,22 @@ def main(
     resolved: Resolved, checked: Start | None = None, check: Callable[[], Start] | None = None
 ) -> int:
     """Run the job to its end, and return the exit code. `checked` comes from the earlier checks,
-    and `check` repeats them after the storage has failed.
+    and `check` repeats them after the storage has failed, or after a download.
 
     Raises ConfigError, before anything starts, if the run folder does not allow a start.
     """
     storage = StorageWatch(resolved.run_folder, resolved.sections.recovery.storage_timeout_s)
 
+    def check_again() -> Start:
+        return check() if check else Start(resolved, Command.RUN)
+
     def attempt() -> int:
         nonlocal checked
-        start, checked = checked or (check() if check else Start(resolved, Command.RUN)), None
+        start, checked = checked or check_again(), None
+        if start.downloads:
+            with job.exclusive(resolved.run_folder, wait=True):
+                restore(start.job)
+            start = replace(check_again(), downloads=False)  # some values follow from the run
         return _prepare_and_run(start, notifier, storage)
 
     try:
@@ -203,6 +213,7 @@ async def _supervise(
     detector = HangDetector(
         folder, events, job_limits(resolved), learned=learned, places=state.places
     )
+    mirror = BackgroundMirror(resolved, events, env[SECRET_ENV]) if mirror_of(resolved) else None
     shown = asyncio.create_task(show(resolved, events))
     watching = asyncio.create_task(detector.run())
     try:
@@ -211,7 +222,7 @@ async def _supervise(
         if outcome.exit_code == ExitCode.REQUEUE and not pause.cause():
             reason = exits.reason_of(folder, session.owner)
             outcome = replace(outcome, cause=reason or outcome.cause)
-        return outcome
+        return await mirror.finish(outcome, supervisor.wait_after_end) if mirror else outcome
     finally:
         for task in (shown, watching):
             await cancel_and_wait(task)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import socket
 import time
 from collections.abc import Callable
@@ -46,6 +47,9 @@ class GracefulExit:
         self._ask, self._saving = ask, saving
         self._limit_s, self._hurry_limit_s = limit_s, hurry_limit_s
         self._asked_mono_s: float | None = None
+        self.deadline_mono_s = math.inf
+        """Set by a second SIGTERM."""
+
         self._task: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
 
@@ -63,6 +67,7 @@ class GracefulExit:
             self._wait_for_boundary(give_up)
         elif now_s - self._asked_mono_s > SAME_SIGNAL_S:
             why = f"no checkpoint within {self._hurry_limit_s:g} s of the second SIGTERM"
+            self.deadline_mono_s = now_s + self._hurry_limit_s
             self._set_timer(self._hurry_limit_s, why, give_up)
 
     def _wait_for_boundary(self, give_up: Callable[[str], None]) -> None:

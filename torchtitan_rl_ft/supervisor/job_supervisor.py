@@ -85,6 +85,12 @@ class JobSupervisor:
             fatal.clear(job.folder)
         return outcome
 
+    async def wait_after_end(self, done: Callable[[], bool], limit_s: float) -> None:
+        """Wait after `run`, unless signals ask for haste."""
+        if self.job.graceful is not None:
+            limit_s = min(limit_s, self.job.graceful.deadline_mono_s - time.monotonic())
+        await self._shutdown.grace(done, limit_s, time.monotonic)
+
     def add(self, spec: RoleSpec) -> Role:
         """Start another role, with a full restart budget."""
         make = StandbyRole if spec.kind is RoleKind.STANDBY else Role

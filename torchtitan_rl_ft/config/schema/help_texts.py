@@ -17,7 +17,7 @@ from pathlib import Path
 from torchtitan_rl_ft.config.markers import Marker, NoEffect
 from torchtitan_rl_ft.config.schema.keys import Key, Section
 
-# Keys of TorchTitan 0.2 that have no field in 0.3.
+# Keys in TorchTitan's sections that have no field in TorchTitan 0.3.
 _TEXTS = {
     "optimizer.name": "Optimizer: AdamW, Adam, DistMuon or SGD.",
     "optimizer.lr": "Learning rate.",
@@ -25,6 +25,10 @@ _TEXTS = {
     "optimizer.beta2": "Second momentum coefficient of Adam and AdamW.",
     "optimizer.eps": "Term added to the denominator of Adam and AdamW.",
     "optimizer.weight_decay": "Weight decay.",
+    "checkpoint.mirror": (
+        "An fsspec URL, such as s3://bucket/run, or a path. The run is uploaded there after each "
+        "checkpoint, and a job with an empty run folder continues from it (docs/mirror.md)."
+    ),
     "activation_checkpoint.mode": "Which activations are recomputed in the backward pass.",
 }
 

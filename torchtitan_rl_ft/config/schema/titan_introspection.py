@@ -28,6 +28,8 @@ def introspect() -> dict[str, Any]:
     from torchtitan.config import configs
     from torchtitan.tools.profiler import Profiler
 
+    checkpoint = _section(CheckpointManager.Config)
+    checkpoint["keys"]["mirror"] = _key(ValueType.of(str), "")  # ours, and not the trainer's
     return {
         "torchtitan": version("torchtitan"),
         "sections": {
@@ -35,7 +37,7 @@ def introspect() -> dict[str, Any]:
             "optimizer": _optimizer(),
             "lr_scheduler": _section(LRSchedulersContainer.Config),
             "parallelism": _section(configs.ParallelismConfig),
-            "checkpoint": _section(CheckpointManager.Config),
+            "checkpoint": checkpoint,
             "activation_checkpoint": _activation_checkpoint(),
             "compile": _section(configs.CompileConfig),
             "comm": _section(configs.CommConfig),

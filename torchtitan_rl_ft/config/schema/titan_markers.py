@@ -17,7 +17,9 @@ from torchtitan_rl_ft.config.markers import (
     Default,
     GpuDefault,
     Marker,
+    Needs,
     Refused,
+    Unused,
     unless,
     when,
 )
@@ -77,6 +79,12 @@ TITAN_MARKERS: dict[str, list[Marker]] = {
     "checkpoint.load_step": [MUTABLE],
     "checkpoint.enable_first_step_checkpoint": [MUTABLE],
     "checkpoint.async_mode": [MUTABLE],
+    "checkpoint.mirror": [
+        MUTABLE,
+        Needs("rollout.journal"),
+        Unused(unless("rollout.debug_mode", "none")),
+        Unused(unless("rollout.load_debug_rollout_data", "")),
+    ],
     "activation_checkpoint": [MUTABLE],
     "activation_checkpoint.mode": [GpuDefault("full", "to save GPU memory")],
     "activation_checkpoint.preserve_rng_state": [_in_modes("selective", "full")],

@@ -10,6 +10,7 @@ from torchtitan_rl_ft.config.markers import (
     PER_START,
     SELECTS_OPTIMIZER,
     Alias,
+    Automatic,
     Case,
     Computed,
     Default,
@@ -18,6 +19,7 @@ from torchtitan_rl_ft.config.markers import (
     Unused,
     every_key,
     unless,
+    when,
 )
 from torchtitan_rl_ft.config.ranges import (
     POSITIVE_OR_NONE,
@@ -43,7 +45,9 @@ _EPISODE_INTERVAL = Computed(
 @dataclass(kw_only=True, slots=True)
 class RecoverySection:
     # Restarts ---------------------------------------------------------------------------
-    auto_continue_train: Annotated[bool, PER_START] = False
+    auto_continue_train: Annotated[
+        bool, PER_START, Automatic(True, unless("checkpoint.mirror", ""))
+    ] = False
     """Resume from the run folder's newest complete checkpoint and its journal. False: refuse a run
     folder that holds an earlier run."""
 
@@ -116,6 +120,9 @@ class RecoverySection:
 
     exit_interval: Annotated[int | None, POSITIVE_OR_NONE] = None
     """Save and exit with code 75 after every step that is a multiple of this. None: never."""
+
+    mirror_timeout_s: Annotated[PositiveFloat, Unused(when("checkpoint.mirror", ""))] = 900.0
+    """How long the end of a job waits for its last upload to checkpoint.mirror."""
 
     adlr_autoresume: Annotated[bool, Alias("autoresume")] = False
     """Check periodically for autoresume_file. If it exists, save and exit with code 75."""

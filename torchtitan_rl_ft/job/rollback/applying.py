@@ -22,10 +22,11 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events import snapshot
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.jsonl import JsonlTail
-from torchtitan_rl_ft.events.log import EventList, EventLog, Kind, parse_event
+from torchtitan_rl_ft.events.log import Event, EventList, EventLog, Kind, parse_event
 from torchtitan_rl_ft.events.parts import write_waiting
 from torchtitan_rl_ft.host.storage import mount_of
 from torchtitan_rl_ft.job import setup
+from torchtitan_rl_ft.job.mirror.lineage import note_rollback
 from torchtitan_rl_ft.job.rollback import later_files
 from torchtitan_rl_ft.job.rollback.target import Target
 from torchtitan_rl_ft.job.session import SERVING, Session
@@ -136,22 +137,31 @@ def apply(job: Resolved, journal: Journal, intent: Intent) -> None:
     issued = journal.counts()["issued"]
     for path in (folder.older_transcripts, folder.transcripts):
         later_files.remove_lines(path, "group", lambda n: n > issued or n in again)
+    note_rollback(folder, intent.wall_s)
     _log(folder, intent, reason)
     folder.rollback.unlink(missing_ok=True)
     files.fsync_dir(folder.path)
 
 
 def _log(folder: RunFolder, intent: Intent, reason: str) -> None:
-    """The event takes the clocks of the last one, or the last job would seem to have lasted until
-    now. This host may also have another monotonic clock."""
     write_waiting(Board.of(folder.path), folder.events)
-    recent = JsonlTail(folder.events, parse=parse_event).last(1)
     data = {"checkpoint_step": intent.checkpoint_step, "at_wall_s": intent.wall_s}
-    if not recent or recent[0].data == data:
-        return
-    name = ev.ROLLBACK
-    event = replace(recent[0], role=name, name=name, attempt=1, pid=os.getpid(), node=None)
-    event = replace(event, kind=Kind.DISCARD, phase=name, cause=reason, version=None)
-    with contextlib.closing(EventLog(folder.events, run=event.run, role=name, name=name)) as log:
-        log.append(replace(event, step=intent.step, data=data))
+    event = after_last_event(folder, ev.ROLLBACK, Kind.DISCARD, ev.ROLLBACK)
+    if event and event.data != data:
+        append_event(folder, replace(event, cause=reason, step=intent.step, data=data))
+
+
+def after_last_event(folder: RunFolder, name: str, kind: Kind, phase: str) -> Event | None:
+    """An event between two jobs, with the data of the last one. It also takes its clocks, or the
+    last job would seem to have lasted until now. This host may have another monotonic clock."""
+    for last in JsonlTail(folder.events, parse=parse_event).last(1):
+        event = replace(last, role=name, name=name, attempt=1, pid=os.getpid(), node=None)
+        return replace(event, kind=kind, phase=phase, cause=None, step=None, version=None)
+    return None
+
+
+def append_event(folder: RunFolder, event: Event) -> None:
+    log = EventLog(folder.events, run=event.run, role=event.role, name=event.name)
+    with contextlib.closing(log):
+        log.append(event)
     files.fsync_dir(folder.events)

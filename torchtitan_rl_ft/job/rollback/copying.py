@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 
 from torchtitan_rl_ft import files
-from torchtitan_rl_ft.config.derived import homes
+from torchtitan_rl_ft.config.derived import homes, mirror
 from torchtitan_rl_ft.config.derived.model_folder import converted_folder, metadata_folder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -16,6 +16,7 @@ from torchtitan_rl_ft.job.rollback import applying
 from torchtitan_rl_ft.job.rollback.later_files import step_files
 from torchtitan_rl_ft.job.rollback.target import Target
 from torchtitan_rl_ft.journal.stored_run import FILE_NAME
+from torchtitan_rl_ft.models.hub import RECORD_FILE
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.rollout.evaluation import series
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -33,6 +34,7 @@ def files_to_copy(
     """
     run = job.run_folder
     results = (f for f in step_files(job, sealed=0) if f.step <= target.step)
+    pinned = run.path.glob(f"frozen_models/[!.]*/{RECORD_FILE}")  # the hub has their weights
     paths = [
         *(run.resolved_config, run.path / run_date.FILE, run.path / series.FILE),
         run.path / node_record.FILE,
@@ -40,8 +42,13 @@ def files_to_copy(
         *(run.journal / name for name in (FILE_NAME, f"{FILE_NAME}-wal", "resume.json")),
         *target.batch_files,
         *(run.weights / VERSIONS_FILE, plugins_folder(run) / "history.json"),
-        *(run.events, run.events.with_suffix(".recent"), run.path / "snapshots", run.metrics),
-        *(run.transcripts, run.older_transcripts),
+        *logs_of(run),
+        *(
+            file
+            for record in pinned
+            for file in record.parent.iterdir()
+            if file.suffix != ".safetensors"
+        ),
         *(f.path for f in results if f.kind.startswith(("evaluations", "export_best"))),
     ]
     sources = {path.relative_to(run.path): path for path in paths}
@@ -53,6 +60,12 @@ def files_to_copy(
         for file in sorted([source, *source.rglob("*")])
         if file.is_file()
     }
+
+
+def logs_of(run: RunFolder) -> list[Path]:
+    """The files and folders that grow with every step. A snapshot precedes what it has read."""
+    events = run.events, run.events.with_suffix(".recent")
+    return [run.path / "snapshots", run.metrics, *events, run.older_transcripts, run.transcripts]
 
 
 def require_unused(job: Resolved, new: RunFolder) -> None:
@@ -76,6 +89,8 @@ def copy_into(job: Resolved, target: Target, new: RunFolder) -> None:
     for key, path in homes.Home.of(copy).outputs.items():
         if not Path(path).is_relative_to(new.path):  # through ".."
             copy = copy.with_choice(key, homes.usual_output(key, Path(path)), "the run is a copy")
+    if copy.get(mirror.KEY):
+        copy = copy.with_choice(mirror.KEY, "", "the mirror belongs to the original")
     with files.atomic_folder(new.path) as partial:
         for name, source in files_to_copy(job, target, copy.get(homes.CHECKPOINTS)).items():
             (partial / name).parent.mkdir(parents=True, exist_ok=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -72,6 +72,20 @@ def find_target(job: Resolved, step: int) -> Target:
         f"cannot roll {job.run_folder.path} back to step {step}: "
         f"{'; '.join(dict.fromkeys(problems))}. Possible steps: {spans(itertools.chain(*possible))}"
     )
+
+
+def latest_target(job: Resolved, reach: Reach, damaged: Collection[str] = ()) -> Target | None:
+    """What a resume needs: the newest checkpoint that is not `damaged`, and every later batch.
+    Their contents are not verified. Raises OSError."""
+    for base in [*_checkpoints(job, reach), _INITIAL]:
+        if base.step >= reach.freed_through and not (
+            base.path in damaged or _why_not_loadable(base)
+        ):
+            files = reach.batch_files(base.step, reach.sealed)
+            return Target(
+                reach.tip, base, files, [], reach.tip, reach.sealed, reach.unsealed_groups
+            )
+    return None
 
 
 def spans(steps: Iterable[int]) -> str:

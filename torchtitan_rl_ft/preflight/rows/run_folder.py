@@ -6,14 +6,17 @@ import contextlib
 import os
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 from torchtitan_rl_ft.config.derived import start_state
+from torchtitan_rl_ft.config.derived.mirror import mirror_of
 from torchtitan_rl_ft.config.derived.model_folder import preview_folder, source_folder
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.storage import mount_warnings
 from torchtitan_rl_ft.job import resuming, setup
+from torchtitan_rl_ft.job.mirror.store import MirrorError
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.job.transport import KEY as TRANSPORT
 from torchtitan_rl_ft.models.hub import is_hub_name
@@ -36,6 +39,8 @@ def writable(start: Start) -> Iterator[Finding]:
 
 def describe_error(job: Resolved, error: OSError) -> str:
     """The message for an error of the file system during a start."""
+    if isinstance(error, MirrorError):
+        return str(error)
     return _run_folder_problem(job) or (
         f"run folder {job.run_folder.path}: {error.strerror or error}: {error.filename or ''}"
     )
@@ -61,6 +66,8 @@ def lock(start: Start) -> None:
 def earlier_run(start: Start) -> None:
     """Refuse to overwrite a run, or to resume an incomplete one."""
     job = start.job
+    if start.downloads:
+        return
     # `run` learns only from the cluster whether a session is lost. `setup.prepare` asks again.
     if not (start.is_real and start.plan.on_cluster) or start_state.holds_run(job):
         setup.decide_start(job, session_lost=start.session_lost)
@@ -69,17 +76,22 @@ def earlier_run(start: Start) -> None:
 def resume(start: Start) -> Iterator[Finding]:
     """Compare the job with the run that it resumes. `run` prints the changes as it records them."""
     job = start.job
-    if not start_state.holds_run(job):
+    if start.downloads or not start_state.holds_run(job):
         return
     if start.is_real:
-        resuming.Resume(job).check()
+        with _naming_mirror(job):
+            resuming.Resume(job).check()
         return
     if job.get(TRANSPORT) == "auto":  # the run has stored what that became, which is no change
         job = job.with_choice(TRANSPORT, resuming.earlier_job(job).get(TRANSPORT), "as before")
     found = resuming.Resume(job)
     downloads = is_hub_name(job.sections.model.hf_assets_path) and not source_folder(job).exists()
     if start.has_model and not (start.quick and downloads):
-        with tempfile.TemporaryDirectory() as scratch, contextlib.redirect_stdout(sys.stderr):
+        with (
+            tempfile.TemporaryDirectory() as scratch,
+            contextlib.redirect_stdout(sys.stderr),
+            _naming_mirror(job),
+        ):
             source = source_folder(job)
             if not source.exists():
                 source = preview_folder(job, Path(scratch), required=True)
@@ -89,9 +101,23 @@ def resume(start: Start) -> Iterator[Finding]:
     yield from map(warning, found.warnings())
 
 
+@contextlib.contextmanager
+def _naming_mirror(job: Resolved) -> Generator[None]:
+    """Another folder alone would get the same run from the mirror."""
+    try:
+        yield
+    except ConfigError as e:
+        if not (url := mirror_of(job)):
+            raise
+        more = f"another run also needs another checkpoint.mirror than {url}"
+        raise ConfigError([*e.problems, more]) from e
+
+
 def session(start: Start) -> Iterator[Finding]:
     """Check that the job can take over a kept session."""
     job = start.job
+    if start.downloads:
+        return
     decided = setup.decide_start(job, session_lost=start.session_lost)
     if decided is not start_state.JobStart.REATTACH:
         return

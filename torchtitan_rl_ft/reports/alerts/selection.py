@@ -19,7 +19,9 @@ from torchtitan_rl_ft.reports.notices import notice
 class Alert:
     """Users' programs read these names and those in `data`, so they stay."""
 
-    event: Literal["fault", "parked", "stall", "recovered", "checkpoint", "evaluation_fell", "end"]
+    event: Literal[
+        "fault", "parked", "stall", "recovered", "checkpoint", "mirror", "evaluation_fell", "end"
+    ]
     severity: Literal["info", "warning", "error"]
     text: str
     step: int | None
@@ -35,7 +37,7 @@ class AlertSelection:
         self._faults: list[FaultRecord] = []  # without an alert so far
         self._parked: set[str] = set()
         self._saved_step = model.checkpoint_step
-        self._stalled = False
+        self._stalled = self._mirror_lags = False
         self._progress_mono_s: float | None = None  # the last before the stall
 
     def add(self, event: ev.TypedEvent) -> None:
@@ -43,6 +45,9 @@ class AlertSelection:
             self._faults.append(self._model.faults.new)
         if alert := self._alert_of(event):
             self._alerts.append(alert)
+        if bool(self._model.mirror.trouble) != self._mirror_lags:
+            self._mirror_lags = not self._mirror_lags
+            self._alerts.append(_mirror(self._model))
 
     def due(self, now_mono_s: float, final: bool = False) -> list[Alert]:
         """The alerts since the last call. A fault comes before what follows from it."""
@@ -107,6 +112,15 @@ def _fault(record: FaultRecord) -> Alert:
     severity = "error" if record.symptom == ev.Symptom.STORAGE else "warning"
     text = f"fault in step {record.step}: {record.line()}"
     return Alert("fault", severity, text, record.step, {**data, **found})
+
+
+def _mirror(model: RunModel) -> Alert:
+    mirror, saved = model.mirror, model.checkpoint_step
+    text = f"mirror: {mirror.text(saved)}"
+    if not mirror.trouble:
+        return recovered("mirror", [], text, model.done)
+    data = {"cause": mirror.trouble, "step": mirror.step, "lag_steps": mirror.lag_steps(saved)}
+    return Alert("mirror", "warning", text, model.done, data)
 
 
 def storage_fault(cause: str) -> Alert:

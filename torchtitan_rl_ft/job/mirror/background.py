@@ -1,0 +1,131 @@
+"""Uploads in a thread of the supervisor. Nothing but the job's exit ever waits for it."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+
+from torchtitan_rl_ft.config.derived.homes import CHECKPOINTS
+from torchtitan_rl_ft.config.derived.mirror import KEY
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
+from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.job.mirror.manifest import Ending
+from torchtitan_rl_ft.job.mirror.store import MirrorError, MirrorRefused
+from torchtitan_rl_ft.job.mirror.upload import Uploader
+from torchtitan_rl_ft.journal.checkpoints import MARKER
+from torchtitan_rl_ft.reports.redaction import Redactor
+from torchtitan_rl_ft.storage import pause
+from torchtitan_rl_ft.supervisor.lifecycle import COMPLETE
+from torchtitan_rl_ft.supervisor.outcome import JobOutcome
+
+POLL_S = 1.0
+MAX_RETRY_S = 30.0
+LOOK_AGAIN_S = 300.0
+"""Without a new checkpoint, a rewind or the loss of the mirror is noticed after this time."""
+
+
+class BackgroundMirror:
+    def __init__(self, job: Resolved, events: EventSink, secret: str) -> None:
+        self._job, self._events, self._redact = job, events, Redactor(secret)
+        self._uploader = Uploader(job, self._redact)
+        self._wake, self._closed = threading.Event(), False
+        self._ending: Ending | None = None
+        self._finished = self._refused = False
+        self._problem = ""
+        self._told: object = None
+        self._thread = threading.Thread(target=self._run, name=KEY, daemon=True)
+        self._thread.start()
+
+    async def finish(
+        self, outcome: JobOutcome, wait: Callable[[Callable[[], bool], float], Awaitable[None]]
+    ) -> JobOutcome:
+        """Upload what the roles have left. `wait(done, limit_s)` may return early, at a signal.
+
+        A complete run does not exit with 0 without its upload, because its host may then be given
+        up.
+        """
+        limit_s = self._job.sections.recovery.mirror_timeout_s
+        if outcome.exit_code != ExitCode.INTERRUPTED:
+            self._emit("wait", f"waiting up to {limit_s:g} s for the last upload")
+            self._ending = Ending(self._redact(outcome.cause), int(outcome.exit_code))
+            self._wake.set()
+            await wait(lambda: not self._thread.is_alive(), limit_s)
+        if self._ending and not self._finished:
+            why = self._problem or "a signal or recovery.mirror_timeout_s has ended the wait"
+            self._emit("fail", cause := f"the last upload is unfinished: {why}")
+            if outcome.exit_code == ExitCode.DONE:
+                code = ExitCode.FAILED if self._refused else ExitCode.REQUEUE
+                cause = f"the run is complete, but {cause}. The next start uploads it"
+                outcome = replace(outcome, exit_code=code, cause=cause)
+        self._closed = True
+        self._wake.set()
+        return outcome
+
+    def _run(self) -> None:
+        folder = self._job.run_folder.path / self._job.get(CHECKPOINTS)
+        seen, saved, due_s, retry_s = set(), set(), 0.0, 0.0
+        while not self._closed:
+            with contextlib.suppress(OSError):  # the job pauses for that
+                saved = set(folder.glob(f"step-*/{MARKER}"))
+            due = saved - seen or self._wake.is_set() or time.monotonic() >= due_s
+            self._wake.clear()
+            ending = self._ending
+            if (due or (ending and not retry_s)) and not pause.cause():
+                seen, worked = saved, self._update(ending)
+                if ending and (worked or self._refused or ending.exit_code not in COMPLETE):
+                    self._finished = worked
+                    break
+                retry_s = 0.0 if worked else min(2 * retry_s + POLL_S, MAX_RETRY_S)
+                due_s = time.monotonic() + (retry_s or LOOK_AGAIN_S)
+            self._wake.wait(POLL_S)
+        if self._finished:
+            with contextlib.suppress(MirrorError):  # the next job displaces this one anyway
+                self._uploader.release()
+
+    def _update(self, ending: Ending | None) -> bool:
+        began_s = time.monotonic()
+
+        def begins(step: int) -> None:
+            if not self._problem:
+                self._emit("upload", f"uploading the checkpoint of step {step}")
+
+        try:
+            try:
+                self._uploader.update(ending, begins)
+            except FileNotFoundError:  # the job has just replaced a file
+                self._uploader.update(ending, begins)
+        except Exception as e:  # training continues
+            why = str(e) if isinstance(e, MirrorError) else f"{type(e).__name__}: {e}"
+            self._problem, self._refused = self._redact(why), isinstance(e, MirrorRefused)
+            self._emit("fail", self._problem)
+            return False
+        cause, self._problem = "the mirror works again" if self._problem else None, ""
+        self._refused = False
+        self._emit("hold", cause, round(time.monotonic() - began_s, 3))
+        return True
+
+    def _emit(self, phase: str, cause: str | None, seconds: float | None = None) -> None:
+        """A state that lasts has one event for each checkpoint."""
+        held, folder = self._uploader.held, self._job.run_folder.path / self._job.get(CHECKPOINTS)
+        with contextlib.suppress(OSError):
+            names = (marker.parent.name.split("-")[1] for marker in folder.glob(f"step-*/{MARKER}"))
+            newest = max((int(name) for name in names if name.isdecimal()), default=0)
+            step = held.step if held else None
+            if self._closed or self._told == (state := (phase, step, newest, self._ending)):
+                return
+            self._told = state
+            ev.emit(
+                self._events,
+                ev.Mirror,
+                phase=phase,
+                cause=cause,
+                step=step,
+                lag_steps=max(0, newest - (step or 0)),
+                bytes=self._uploader.sent_bytes,
+                seconds=seconds,
+            )

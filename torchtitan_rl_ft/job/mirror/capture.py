@@ -1,0 +1,154 @@
+"""The files of a run at one moment, as a kill would have left them, and without secrets.
+
+The job goes on meanwhile. Files are held open, so it may replace or remove them. Logs are measured
+before the journal is copied, because a resume completes a log that is behind the journal, but
+cannot use one that is ahead.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import os
+import zlib
+from collections.abc import Collection, Generator, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import BinaryIO
+
+from torchtitan_rl_ft import files
+from torchtitan_rl_ft.config.markers import COMMAND
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.job.mirror.manifest import BLOCK_BYTES, CHECKPOINTS
+from torchtitan_rl_ft.job.rollback.copying import files_to_copy, logs_of
+from torchtitan_rl_ft.job.rollback.later_files import step_files
+from torchtitan_rl_ft.job.rollback.target import Target, latest_target
+from torchtitan_rl_ft.journal import backup, checkpoints
+from torchtitan_rl_ft.journal.reach import Reach
+from torchtitan_rl_ft.journal.snapshot import snapshot
+from torchtitan_rl_ft.journal.stored_run import FILE_NAME
+from torchtitan_rl_ft.reports.redaction import Redactor
+
+SCRATCH = ".mirror"
+JOURNAL = f"journal/{FILE_NAME}"
+TEXT_BYTES = 1 << 20
+
+_VERBATIM = (f"{CHECKPOINTS}/", "model", "frozen_models/", "export", "journal/", "weights/")
+"""Training state, which must not change. All other JSON may quote an error or a user's text."""
+
+
+@dataclass
+class Source:
+    path: Path
+    file: BinaryIO | None
+    """None for those of which a long run has too many to hold open."""
+
+    stat: os.stat_result
+    redactor: Redactor | None = None
+    sha256: str = ""
+    """The start of the hash that the run has recorded for it."""
+
+    @property
+    def identity(self) -> tuple[object, ...]:
+        return self.path, self.stat.st_ino, self.stat.st_size, self.stat.st_ctime_ns
+
+    def blocks(self) -> Iterator[bytes]:
+        with contextlib.nullcontext(self.file) if self.file else open(self.path, "rb") as file:
+            file.seek(0)
+            if self.redactor is None:
+                yield from iter(lambda: file.read(BLOCK_BYTES), b"")
+                return
+            waiting = b""
+            for text in self._lines(file):
+                waiting += self.redactor.in_json(text)
+                while len(waiting) >= BLOCK_BYTES:
+                    yield waiting[:BLOCK_BYTES]
+                    waiting = waiting[BLOCK_BYTES:]
+            if waiting:
+                yield waiting
+
+    def _lines(self, file: BinaryIO) -> Iterator[bytes]:
+        """A log ends with the last line that was whole when it was measured."""
+        grows = ".jsonl" in self.path.suffixes
+        while text := file.read(TEXT_BYTES) + file.readline():
+            if grows and (over := file.tell() - self.stat.st_size) >= 0:
+                yield text[: text.rfind(b"\n", 0, len(text) - over) + 1]
+                return
+            yield text
+
+
+@dataclass(frozen=True)
+class Capture:
+    target: Target
+    sources: dict[str, Source]
+    exports: dict[str, int]
+    """The step of each export, by the name of its folder."""
+
+
+def position(job: Resolved, damaged: Collection[str] = ()) -> tuple[str, Target | None]:
+    """The journal's id, and what a resume would load. Raises JournalError, OSError."""
+    with snapshot(job.run_folder.journal, thorough=False) as rows:
+        return Reach(rows).uuid, latest_target(job, Reach(rows), damaged)
+
+
+@contextlib.contextmanager
+def captured(job: Resolved, redactor: Redactor, damaged: Collection[str]) -> Generator[Capture]:
+    """`damaged` are checkpoints to skip. Raises JournalError and OSError; FileNotFoundError if a
+    file went before it was opened."""
+    run, sources = job.run_folder, dict[str, Source]()
+    with contextlib.ExitStack() as stack:
+
+        def hold(path: Path, name: str = "") -> Source:
+            name = name or str(path.relative_to(run.path))
+            file = None if name.startswith("eval/") else stack.enter_context(path.open("rb"))
+            stat = os.fstat(file.fileno()) if file else path.stat()
+            is_text = ".json" in name and not name.startswith(_VERBATIM)
+            sources[name] = Source(path, file, stat, redactor if is_text else None)
+            return sources[name]
+
+        logs = [*logs_of(run), run.latest_evaluation]
+        for path in (file for log in logs for file in (log, *log.glob("[!.]*")) if file.is_file()):
+            source = hold(path)
+            if path.parent.name == "snapshots" and _may_hold_secret(source, redactor):
+                sources.popitem()  # it is only a cache
+        copy = run.path / SCRATCH / FILE_NAME
+        stack.callback(copy.unlink, missing_ok=True)
+        with snapshot(run.journal, thorough=False) as rows:  # no batch is removed meanwhile
+            if (target := latest_target(job, Reach(rows), damaged)) is None:
+                raise FileNotFoundError(f"{run.path} has no intact checkpoint")
+            base = Path(target.base.path)
+            if target.base.path:
+                stack.enter_context(checkpoints.reading(base))
+            for path in target.batch_files:
+                hold(path).sha256 = path.stem.partition("-")[2]
+            backup.write(rows, copy)
+        backup.hide_causes(copy, redactor)
+        hold(copy, JOURNAL)
+        exports = [f for f in step_files(job, sealed=0) if f.kind.startswith("export")]
+        exported = [hold(p) for f in exports for p in sorted(f.path.rglob("*")) if p.is_file()]
+        if not all(s.file and files.is_at(s.file.fileno(), s.path) for s in exported):
+            raise FileNotFoundError("an export was replaced while it was opened")
+        for name, path in files_to_copy(job, target, CHECKPOINTS).items():
+            is_log = path in logs or path.parent in logs
+            if not (is_log or str(name) in sources or str(name).startswith(JOURNAL)):
+                hold(path, str(name))
+        for name, mark in checkpoints.read_marker(base).files.items() if target.base.path else ():
+            sources[f"{CHECKPOINTS}/{base.name}/{name}"].sha256 = mark.sha256
+        sources[run.resolved_config.name].file = _without_commands(run.resolved_config)
+        yield Capture(target, sources, {f.path.name: f.step for f in exports})
+
+
+def _may_hold_secret(run_model: Source, redactor: Redactor) -> bool:
+    with contextlib.suppress(zlib.error):
+        return redactor.finds(zlib.decompress(b"".join(run_model.blocks()).partition(b"\n")[2]))
+    return True
+
+
+def _without_commands(config: Path) -> BinaryIO:
+    """An argument such as a webhook's URL is a secret that nothing marks as one."""
+    stored = json.loads(config.read_bytes())
+    for key in map(load_schema().find, load_schema().marked(COMMAND)):
+        stored["values"].setdefault(key.section, {})[key.name] = key.default
+    return io.BytesIO(json.dumps(stored, indent=1).encode())

@@ -1,0 +1,95 @@
+"""Whether a mirror belongs to a run folder, and which of the two is further on."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+from pathlib import Path
+
+import msgspec
+
+from torchtitan_rl_ft import files
+from torchtitan_rl_ft.job.mirror.manifest import Manifest
+from torchtitan_rl_ft.job.mirror.store import MirrorRefused
+from torchtitan_rl_ft.journal.snapshot import superseded_versions
+from torchtitan_rl_ft.run_folder import RunFolder
+
+FILE = "mirror.json"
+
+
+class Lineage(msgspec.Struct):
+    """The content of `mirror.json`. Methods raise OSError."""
+
+    run: str
+    """Unlike the journal's id, a copy of the run does not inherit this one."""
+
+    folder: str
+    rollbacks: list[float] = []
+    """The time of each, as its name. Without them, going back would look like being outdated."""
+
+    @classmethod
+    def of(cls, folder: RunFolder) -> Lineage | None:
+        """None if the run has never had a mirror, or is a copy of a run that still exists."""
+        if (own := cls._read(folder.path)) is None:
+            return None
+        with contextlib.suppress(PermissionError, NotADirectoryError):
+            first = cls._read(Path(own.folder))
+            if first and first.run == own.run and not os.path.samefile(own.folder, folder.path):
+                return None
+        return own
+
+    @classmethod
+    def settled_in(cls, folder: RunFolder) -> Lineage:
+        """Create it if needed, and note a move of the run."""
+        own = cls.of(folder) or cls(secrets.token_hex(8), "")
+        if own.folder != str(folder.path):
+            own.write(folder)
+        return own
+
+    @classmethod
+    def _read(cls, folder: Path) -> Lineage | None:
+        content = files.read_if_exists(folder / FILE)
+        try:
+            return None if content is None else msgspec.json.decode(content, type=cls)
+        except msgspec.DecodeError as e:
+            raise MirrorRefused(
+                f"{folder / FILE} is damaged ({e}): remove it, and name another checkpoint.mirror"
+            ) from None
+
+    def write(self, folder: RunFolder) -> None:
+        self.folder = str(folder.path)
+        files.write_atomic(folder.path / FILE, msgspec.json.encode(self))
+
+
+def note_rollback(folder: RunFolder, wall_s: float) -> None:
+    """Can be repeated."""
+    if (own := Lineage.of(folder)) and wall_s not in own.rollbacks:
+        own.rollbacks.append(wall_s)
+        own.write(folder)
+
+
+def another_run(url: str, held: Manifest, folder: RunFolder) -> MirrorRefused:
+    return MirrorRefused(
+        f"the mirror {url} holds another run ({held.folder} on {held.host}, at step {held.step}) "
+        f"than {folder.path}: name another checkpoint.mirror. A copy of a run needs its own"
+    )
+
+
+def is_ahead(url: str, held: Manifest, folder: RunFolder, journal: str, step: int) -> bool:
+    """Whether the mirror is further on than the folder, whose newest checkpoint is of `step`.
+
+    Raises MirrorRefused if neither continues the other, and JournalError.
+    """
+    own = Lineage.of(folder)
+    if own is None or (own.run, journal) != (held.run, held.journal):
+        raise another_run(url, held, folder)
+    if any(a != b for a, b in zip(own.rollbacks, held.rollbacks, strict=False)):
+        raise MirrorRefused(
+            f"{folder.path} and its mirror {url} were rolled back separately: to continue from the "
+            "mirror, name an empty job.dump_folder, and otherwise another checkpoint.mirror"
+        )
+    if own.rollbacks != held.rollbacks:
+        return len(held.rollbacks) > len(own.rollbacks)
+    version = held.step, held.history_id
+    return held.step > step and version not in superseded_versions(folder.journal)
