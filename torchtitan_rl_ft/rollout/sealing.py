@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import pairwise
 from typing import Any, Literal
 
 import numpy as np
@@ -97,6 +98,11 @@ class AcceptedGroup:
         return {self.min_version, *np.unique(changes).tolist()} - {NOT_SAMPLED}
 
 
+def _counts(flags: np.ndarray, offsets: np.ndarray) -> list[int]:
+    """The number of set flags between each two offsets."""
+    return [int(np.count_nonzero(flags[a:b])) for a, b in pairwise(offsets.tolist())]
+
+
 class _MaskedGroup:
     """Which tokens of a group are trained on, and statistics of its sampled tokens."""
 
@@ -113,7 +119,7 @@ class _MaskedGroup:
         offsets = a["sample_offsets"][np.cumsum([0, *self.rows])]
         starts, self.lengths = offsets[:-1], np.diff(offsets)
         response = a["versions"] != NOT_SAMPLED
-        self.sampled = [np.count_nonzero(part) for part in np.split(response, starts[1:])]  # [S]
+        self.sampled = _counts(response, offsets)  # [S]
         finite = np.isfinite(a["logprobs"])
         self.mask = response & finite & np.isfinite(a["rewards"]).repeat(self.lengths)  # [T]
         if mask_truncated:
@@ -124,7 +130,7 @@ class _MaskedGroup:
         if newest_only:
             youngest = [part.min() if len(part) else 0 for part in np.split(ages, starts[1:])]
             self.mask &= ages == np.repeat(youngest, self.lengths)
-        self.trained = [np.count_nonzero(part) for part in np.split(self.mask, starts[1:])]  # [S]
+        self.trained = _counts(self.mask, offsets)  # [S]
         ages = ages[response]
         self.age_sum, self.age_max = int(ages.sum()), int(ages.max(initial=0))
         self.bad_logprobs = int(np.count_nonzero(response & ~finite))
