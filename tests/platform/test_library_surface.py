@@ -106,6 +106,7 @@ torch/distributed/tensor/debug/__init__.py _clear_sharding_prop_cache
 torch/distributed/tensor/placement_types.py _StridedShard _StridedShardOffsetMode
     _local_shard_size_and_offset
 torch/lib/libtorch_python.so _swap_data_ptr_ _dump_fr_trace _dump_nccl_trace _foreach_norm
+    _foreach_mul_
 torch.distributed:ProcessGroupGloo._Options _Options _devices _threads
 torch/utils/_pytree.py _pytree
 torchft/manager.py ManagerServer _client _store _quorum_future

@@ -401,6 +401,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             dp=dp,
             guards=NumericGuards(config.recovery, dp, self.model_parts, self.events, rerun),
             phases=phases,
+            max_norm=config.training.max_norm if self.parallel_dims.world_size == 1 else None,
             skip_zero_gradient=config.rl.skip_zero_gradient,
             keeps_gradients=not self._colocated,
             is_recalled=lambda: self.link.ask(self._heartbeat.recalled.is_set),

@@ -72,18 +72,23 @@ def fingerprint(
     *,
     with_total: bool,
     samples: np.ndarray | None = None,
+    norms: torch.Tensor | None = None,
 ) -> Fingerprint:
-    """The fingerprint of this rank's shards. `total` costs another pass, so it is optional."""
-    square = squared_norm(gradients)
+    """The fingerprint of this rank's shards. `total` costs another pass, so it is optional.
+    Pass `norms_of(gradients)` if it is known."""
+    square = sum_of_squares(norms_of(gradients) if norms is None else norms)
     total = float(sum(g.sum(dtype=torch.float64) for g in gradients)) if with_total else 0.0
     checksum = 0 if samples is None else sum(hash((i,)) % 2**24 for i in samples.tolist())
     return Fingerprint(loss, square, total, math.isfinite(loss + square), checksum)
 
 
-def squared_norm(tensors: list[torch.Tensor]) -> float:
-    """Infinite if an element is not finite, or if the squares overflow as they do in clipping."""
+def norms_of(tensors: list[torch.Tensor]) -> torch.Tensor:
+    """The norm of each tensor that is not empty."""
     shards = [t for t in tensors if t.numel()]
-    if not shards:
-        return 0.0
-    square = float(torch.stack(torch._foreach_norm(shards)).double().square().sum())
+    return torch.stack(torch._foreach_norm(shards)) if shards else torch.zeros(0)
+
+
+def sum_of_squares(norms: torch.Tensor) -> float:
+    """Infinite if an element is not finite, or if the squares overflow as they do in clipping."""
+    square = float(norms.double().square().sum())
     return square if math.isfinite(square) else math.inf

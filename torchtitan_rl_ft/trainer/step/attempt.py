@@ -13,7 +13,12 @@ import torch
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.views import prefix_views
 from torchtitan_rl_ft.trainer.group_link import GroupLink
-from torchtitan_rl_ft.trainer.guards.fingerprints import Fingerprint, fingerprint, squared_norm
+from torchtitan_rl_ft.trainer.guards.fingerprints import (
+    Fingerprint,
+    fingerprint,
+    norms_of,
+    sum_of_squares,
+)
 from torchtitan_rl_ft.trainer.guards.numeric import Comparison, NumericGuards
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
@@ -23,6 +28,7 @@ from torchtitan_rl_ft.trainer.replica.gradients import local_gradients, sum_grad
 from torchtitan_rl_ft.trainer.replica.group import Quorum, ReplicaGroup
 from torchtitan_rl_ft.trainer.replica.shards import DataParallel
 from torchtitan_rl_ft.trainer.step import coverage
+from torchtitan_rl_ft.trainer.step.clipping import clip_with_norms
 from torchtitan_rl_ft.trainer.step.coverage import CoverageError, StepClaim, StepTotals
 from torchtitan_rl_ft.trainer.step.phases import PhaseClock
 from torchtitan_rl_ft.trainer.step.shares import Computed, Views, even_shares, survivor_shares
@@ -129,11 +135,15 @@ class Attempt:
     last_objection: Callable[[Mapping[str, np.ndarray]], str] = lambda columns: ""
     """Sees the guards' columns once the whole batch has passed all other checks."""
 
+    max_norm: float | None = None
+    """Set it if this rank has the whole gradients. The guards' norms then serve clipping too."""
+
     before_sum: Callable[[], None] = lambda: None
     is_recalled: Callable[[], bool] = lambda: False
     """Whether to give up the pass (journal/admission.py). Collective over the group."""
 
     _gave_up: bool = False
+    _norms: torch.Tensor | None = None  # of the summed gradients, from `all_reduce` until `check`
     _unsummed: Computed | None = None  # of this attempt, if its sum failed before any result
     _refused: tuple[Work, Computed | None] | None = None  # the previous attempt (shares.py)
 
@@ -186,12 +196,14 @@ class Attempt:
         """Sum the gradients over all groups, in place. Returns the sum of the coverage vectors."""
         self.before_sum()
         gradients = local_gradients(self.parameters)
-        own = self._fingerprint(local.loss, local.shares)
+        self._norms = norms_of(gradients)
+        own = self._fingerprint(local.loss, local.shares, self._norms)
         self.phases.enter("reduce")
         summed, stats = True, self.loss.take_stats()
         if work.quorum.participants > 1:
             with self.group.around_sum(work.quorum, work.update.last):
                 summed = sum_gradients(gradients, self.group.all_reduce, self.group.errored)
+            self._norms = norms_of(gradients)
         self._unsummed = None
         if not summed and own.finite and len(local.shares) == 1 and not self._gave_up:
             self._unsummed = Computed(local.shares[0], local.loss, local.logprobs, stats, [])
@@ -213,8 +225,11 @@ class Attempt:
         self, work: Work, own: Fingerprint, reruns: dict[int, Fingerprint]
     ) -> tuple[int, np.ndarray]:
         """This rank's row of the guards' table, once the gradients hold the sum over groups."""
-        alone = work.quorum.participants == 1
-        square = own.square if alone else squared_norm(local_gradients(self.parameters))
+        square = own.square
+        if self._norms is not None:
+            square = sum_of_squares(self._norms)
+        elif work.quorum.participants > 1:
+            square = sum_of_squares(norms_of(local_gradients(self.parameters)))
         return self.guards.table_row(work.step, work.quorum, own, reruns, work.update.index, square)
 
     def check(
@@ -227,7 +242,7 @@ class Attempt:
         self.phases.enter("commit")
         # A collective inside the group: a rank whose all-reduce has failed must join it too.
         failed = self.group.errored() is not None
-        norm = float(self.model.clip_grad_norm(None if clip and not failed else math.inf))
+        norm = self._clip(None if clip and not failed else math.inf)
         if self._gave_up:
             return Result(cause=RECALLED)
         if not self.guards.rerun.link.all_agree(not failed):  # all ranks judge, or none
@@ -348,11 +363,20 @@ class Attempt:
                 logprobs += more_logprobs
         return np.concatenate([share[self.dp.rank] for share in shares]), loss, logprobs
 
-    def _fingerprint(self, loss: float, shares: list[Views]) -> Fingerprint:
+    def _clip(self, max_norm: float | None) -> float:
+        norms, self._norms = self._norms, None
+        if norms is None or self.max_norm is None:
+            return float(self.model.clip_grad_norm(max_norm))
+        return clip_with_norms(local_gradients(self.parameters), norms, max_norm or self.max_norm)
+
+    def _fingerprint(
+        self, loss: float, shares: list[Views], norms: torch.Tensor | None = None
+    ) -> Fingerprint:
         return fingerprint(
             loss,
             local_gradients(self.parameters),
             with_total=self.guards.rerun.validates,
+            norms=norms,
             samples=np.concatenate([share[self.dp.rank] for share in shares]),
         )
 
