@@ -35,3 +35,20 @@ def test_large_gradients_are_summed_in_place_once_all_groups_answered(monkeypatc
     assert gradients.sum_gradients(shards, all_reduce, lambda: lost and sent) is not lost
     torch.testing.assert_close(shards, expected)
     assert (shards[0].data_ptr() in sent) is not lost
+
+
+@pytest.mark.parametrize("fails_after", [3, 100])
+def test_the_next_large_sum_starts_before_the_last_one_is_awaited(monkeypatch, fails_after):
+    monkeypatch.setattr(gradients, "IN_PLACE_BYTES", 64)
+    monkeypatch.setattr(gradients, "BUCKET_BYTES", 64)
+    shards, calls = [torch.ones(8, 4).T for _ in range(4)], []
+
+    def all_reduce(flat):
+        calls.append("(")
+        return lambda: (flat.mul_(2), calls.append(")"))
+
+    gradients.sum_gradients(shards, all_reduce, lambda: calls.count("(") >= fails_after)
+    if fails_after == 3:
+        assert "".join(calls) == "()(())"
+    else:
+        assert "".join(calls) == "()(()()())" and all(g.eq(2).all() for g in shards)

@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -32,7 +32,6 @@ from torchtitan_rl_ft.weights.engine_parameters import (
 )
 from torchtitan_rl_ft.weights.manifest import (
     HASH_THREADS,
-    FolderTensors,
     Manifest,
     WeightsInvalid,
     open_tensors,
@@ -215,33 +214,50 @@ def make_proofs(
     return manifest, proofs_of(manifest.model_digest, layouts, derived)
 
 
-def derive_proof(path: Path, manifest: Manifest, layout: EngineLayout) -> Proof:
-    """Reads all weights if the proof is exact. Raises WeightsInvalid, OSError."""
+def derive_proof(
+    path: Path, manifest: Manifest, layout: EngineLayout, image: memoryview | None = None
+) -> Proof:
+    """Reads all weights if the proof is exact. `image` is the caller's mapping of the folder's one
+    file, which saves the page faults of a new one. Raises WeightsInvalid, OSError."""
     config = json.loads((path / "config.json").read_bytes())
     exact = None
     if known_family(config) and layout.plain is not None:
         with contextlib.suppress(CastUnknown):
-            exact = _exact(path, manifest, config, layout)
+            exact = _exact(path, manifest, config, layout, image)
     return Proof(manifest.model_digest, exact)
 
 
 def _exact(
-    path: Path, manifest: Manifest, config: Mapping[str, Any], layout: EngineLayout
+    path: Path,
+    manifest: Manifest,
+    config: Mapping[str, Any],
+    layout: EngineLayout,
+    image: memoryview | None,
 ) -> dict[str, str]:
     shapes = {name: t.shape for name, t in manifest.tensors.items()}
     parameters = engine_parameters(shapes, config)
     with open_tensors(path, manifest) as tensors, ThreadPoolExecutor(HASH_THREADS) as threads:
-        hashes = threads.map(lambda p: _hash(p, manifest, tensors, layout), parameters.values())
+
+        def read(name: str) -> memoryview:
+            if image is None:
+                return tensors.raw(name)
+            span = manifest.image.tensors[name]
+            return image[span.start : span.end]
+
+        hashes = threads.map(lambda p: _hash(p, manifest, read, layout), parameters.values())
         return dict(zip(parameters, hashes, strict=True))
 
 
 def _hash(
-    parameter: Parameter, manifest: Manifest, tensors: FolderTensors, layout: EngineLayout
+    parameter: Parameter,
+    manifest: Manifest,
+    read: Callable[[str], memoryview],
+    layout: EngineLayout,
 ) -> str:
     target = ENGINE_DTYPES.get(layout.dtype)
     if target is None:
         raise CastUnknown(f"dtype {layout.dtype}")
-    chunks = [cast(tensors.raw(n), manifest.tensors[n].dtype, target) for n in parameter.parts]
+    chunks = [cast(read(n), manifest.tensors[n].dtype, target) for n in parameter.parts]
     if layout.hash is cpu_hash:
         parts = zip(parameter.parts, chunks, strict=True)
         chunks = [padded_for_cpu(n, manifest.tensors[n].shape, raw) for n, raw in parts]

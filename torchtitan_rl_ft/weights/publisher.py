@@ -137,9 +137,11 @@ def _gather(
 
 
 def is_finite(values: torch.Tensor) -> bool:
-    """NaN propagates through both extremes. A sum could overflow; isfinite costs ten times as
-    much."""
-    return not values.numel() or all(math.isfinite(x.item()) for x in torch.aminmax(values))
+    """A finite sum settles it with one read from the device. The extremes tell whether another sum
+    has merely overflowed. isfinite costs ten times as much."""
+    if math.isfinite(values.sum().item()):
+        return True
+    return all(math.isfinite(x.item()) for x in torch.aminmax(values))
 
 
 def chunks(tensors: Mapping[str, torch.Tensor], buffer_bytes: int) -> Iterator[list[str]]:

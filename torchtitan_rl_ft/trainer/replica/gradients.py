@@ -38,16 +38,32 @@ def sum_gradients(
     """
     small = [g for g in gradients if g.nbytes < IN_PLACE_BYTES] or [gradients[0].new_zeros(1)]
     replaced = sum_over_groups(small, all_reduce, failed)
+    pending: deque[Callable[[], None]] = deque()
     for bucket in _buckets([g for g in gradients if g.nbytes >= IN_PLACE_BYTES]):
         if failed():
             break
-        dense = [g.contiguous() for g in bucket]
-        for wait in reversed([all_reduce(g.view(-1)) for g in dense]):
+        pending.append(_start_in_place(bucket, all_reduce))
+        if len(pending) > 1:  # the link has the next bucket while this thread notices the end
+            pending.popleft()()
+    for finish in pending:
+        finish()
+    return replaced
+
+
+def _start_in_place(
+    bucket: list[torch.Tensor], all_reduce: Callable[[torch.Tensor], Callable[[], None]]
+) -> Callable[[], None]:
+    dense = [g.contiguous() for g in bucket]
+    waits = [all_reduce(g.view(-1)) for g in dense]
+
+    def finish() -> None:
+        for wait in reversed(waits):
             wait()
         for g, summed in zip(bucket, dense, strict=True):
             if summed is not g:
                 g.copy_(summed)
-    return replaced
+
+    return finish
 
 
 def sum_over_groups(

@@ -28,7 +28,7 @@ from torchtitan_rl_ft.trainer.replica import nccl
 KEY = "fault_tolerance.process_group"
 POLL_S = 0.05
 RENDEZVOUS_MARGIN_S = 1.0  # gloo retries a peer that it cannot reach for several timeouts
-WAIT_OVERHEAD = 0.05  # a wait ends at most this share of its length late
+WAIT_OVERHEAD = 0.05  # a wait ends late by at most this share of its collective's duration
 
 Lost = Callable[[float], list[str]]
 """Names the members of the quorum that are gone, given the seconds spent waiting for them."""
@@ -132,13 +132,13 @@ class _Connection:
         watch.start()
 
     def start(self, launch: Callable[[ProcessGroupWrapper], Any]) -> Callable[[], None]:
-        number = next(self._numbers)
+        number, launched_s = next(self._numbers), time.monotonic()
         try:
             if self._track(number, None):  # NCCL's first launch blocks until all peers connect
                 self._track(number, launch(self._group))
         except Exception as e:
             self.close(e)
-        return lambda: self._wait(number)
+        return lambda: self._wait(number, launched_s)
 
     def close(self, error: Exception, *, failed: bool = True) -> None:
         """Abort the group, unless that has happened. Closing its sockets also tells the members
@@ -163,8 +163,8 @@ class _Connection:
                 self._works[number] = work
             return self.error is None
 
-    def _wait(self, number: int) -> None:
-        started_s = time.monotonic()
+    def _wait(self, number: int, launched_s: float) -> None:
+        started_s = max(launched_s, time.monotonic() - POLL_S)
         try:
             while (work := self._works.get(number)) is not None and not work.is_completed():
                 self._closed.wait(min(POLL_S, WAIT_OVERHEAD * (time.monotonic() - started_s)))

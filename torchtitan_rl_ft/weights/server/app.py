@@ -114,7 +114,8 @@ class WeightServerApp:
         layouts = [EngineLayout(d, ranks, ENGINE_HASHES[h]) for d, ranks, h in request.layouts]
         if not buffer.complete:
             return m.Committed(buffer.describe(), [])
-        checksums = [derive_proof(buffer.folder, request.manifest, x).exact for x in layouts]
+        image = buffer.memory.data
+        checksums = [derive_proof(buffer.folder, request.manifest, x, image).exact for x in layouts]
         # Verified last, so that the checksums cannot be those of damaged bytes.
         damage = "" if request.chunks else self._store.verify(buffer)
         return m.Committed(buffer.describe(damage), checksums)
