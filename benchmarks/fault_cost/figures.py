@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from dataclasses import dataclass
-from itertools import pairwise
 from statistics import median
 from typing import Any
 
+from benchmarks.fault_cost import step_parts
 from benchmarks.report import Aim
 
 from torchtitan_rl_ft.events.ettr import measure
@@ -44,31 +43,6 @@ def extra_s(steps: range, killed: dict[int, float], calm: dict[int, float]) -> f
     return sum(killed[step] / drift - calm[step] for step in steps)
 
 
-def profile(events: list[Event]) -> dict[str, list[float]]:
-    """The parts of each step after the second, in percent. A part ends when the last process has
-    finished it, so a wait for a slower group counts as computing."""
-    ends = {
-        "publish and load": (Kind.INSTALL, None),
-        "generate": (Kind.SEAL, None),
-        "quorum": (Kind.PHASE, "forward_backward"),
-        "forward and backward": (Kind.PHASE, "reduce"),
-        "gradient sum": (Kind.PHASE, "commit"),
-        "clip and vote": (Kind.PHASE, "optimizer"),
-        "optimizer": (Kind.COMMIT, None),
-    }
-    found = defaultdict(list)
-    for start_s, end_s in pairwise([e.mono_s for e in events if e.kind == Kind.COMMIT][1:]):
-        last_s = {
-            (e.kind, e.phase if e.kind == Kind.PHASE else None): e.mono_s
-            for e in events
-            if start_s < e.mono_s <= end_s
-        }
-        marks_s = [start_s, *(last_s[end] for end in ends.values())]
-        for name, (a, b) in zip(ends, pairwise(marks_s), strict=True):
-            found[name].append(round(100 * (b - a) / (end_s - start_s), 2))
-    return found
-
-
 def compare(killed: Ran, calm: Ran, cores: int) -> dict[str, Any]:
     times = step_times(killed.events), step_times(calm.events)
     step_s = median(times[1].values())
@@ -87,7 +61,7 @@ def compare(killed: Ran, calm: Ran, cores: int) -> dict[str, Any]:
         "kills": kills,
         "reported_steps": (measure(killed.events).delay_s or 0.0) / step_s,
         "different_batches": sum(a != b for a, b in pairs),
-        "profile": profile(calm.events),
+        "profile": step_parts.percents(step_parts.seconds(calm.events)),
     }
 
 
@@ -95,8 +69,7 @@ def aims(figures: dict[str, Any]) -> dict[str, Aim]:
     found = {"different_batches": Aim(figures["different_batches"], 0)}
     if restart := figures.get("restart_steps"):
         costs = [k["steps"] for k in figures["kills"] if k["subject"].startswith("trainer")]
-        parts = figures["profile"]["publish and load"], figures["profile"]["gradient sum"]
         found["steps_per_trainer_kill"] = Aim.mean(costs, 0.25)
         found["share_of_restart"] = Aim.mean([cost / restart for cost in costs], 0.05)
-        found["fixed_costs_percent"] = Aim.mean(list(map(sum, zip(*parts, strict=True))), 10)
+        found |= step_parts.aims(figures["profile"])
     return found

@@ -17,6 +17,7 @@ from benchmarks.sections import (
     scale,
     semi_sync,
     silent_faults,
+    step_profile,
     sync_vs_async,
     trainer_recovery,
     training,
@@ -48,12 +49,14 @@ SECTIONS: dict[str, Callable[[Result], list[str]]] = {
     section.__name__: section
     for section in (
         versus_trl.versus_trl,
+        versus_trl.versus_trl_xeon,
         accuracy_under_faults.accuracy_under_faults,
         episodes.episodes,
         sync_vs_async.sync_vs_async,
         lora.lora,
         bfloat16.bfloat16,
         fault_cost.fault_cost,
+        step_profile.step_profile,
         faults.replica_loss,
         faults.host_loss,
         trainer_recovery.trainer_recovery,

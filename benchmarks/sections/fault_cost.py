@@ -29,6 +29,7 @@ def fault_cost(r: Result) -> list[str]:
         The rows add up to {sum(k["steps"] for k in f["kills"]):.1f}
         steps, and the job's [own estimate](docs/ettr.md#throughput) is
         {f["reported_steps"]:.1f}.""",
-        f"""An undisturbed step consists of: {parts}. Publishing, loading and the sum take
+        f"""An undisturbed step consists of: {parts}. Publishing, loading with its proof, and the
+        sum take
         {r.value("fixed_costs_percent"):.1f} % ({r.verdict("fixed_costs_percent", " %")}).""",
     ]

@@ -7,6 +7,7 @@ from statistics import fmean
 
 from benchmarks.learning.record import Run, stored_runs
 from benchmarks.sections.result import Result
+from benchmarks.sections.step_profile import parts_table
 from benchmarks.sections.text import count, markdown_table, mean_of, with_error
 from benchmarks.versus_trl import figures
 from benchmarks.versus_trl.figures import LEARNING, OURS, SIDES, SPEEDUPS, STOCK, TRL
@@ -88,6 +89,34 @@ def _ratio_table(r: Result, runs: Mapping[str, Run]) -> str:
     return "\n".join(markdown_table((SETTING, "this project / TRL"), rows))
 
 
+def _profiles(r: Result, runs: Mapping[str, Run]) -> list[str]:
+    """Of the start and of the long step, if the result has them."""
+    blocks, starts_s = [], [figures.start_s(ours) for ours, _ in figures.pairs(runs).values()]
+    if starts_s and (imports_s := r.figures.get("import_s")):
+        blocks.append(
+            f"""Our start of {fmean(starts_s):.0f} s is {fmean(starts_s) / fmean(imports_s):.1f}
+            times its floor, SGLang's import, which takes {fmean(imports_s):.0f} s alone. In a job,
+            that import shares the cores with the checks and the other roles. The engines then load
+            the model and prove the first version."""
+        )
+    if parts := r.figures.get("long_parts_s"):
+        blocks.append(parts_table({"long": parts}))
+    return blocks
+
+
+def versus_trl_xeon(r: Result) -> list[str]:
+    runs = stored_runs(r.figures)
+    options = " ".join(["--parts", *figures.pairs(runs), *r.figures["overrides"]])
+    return [
+        f"""The same comparison with `{options}`, on an older Xeon without SHA instructions. The
+        two sections differ in processor and commit, so their ratios do not show the effect of a
+        change.""",
+        _ratio_table(r, runs),
+        speed_table(runs),
+        *_profiles(r, runs),
+    ]
+
+
 def versus_trl(r: Result) -> list[str]:
     f, runs = r.figures, stored_runs(r.figures)
     overrides = f" with `{' '.join(f['overrides'])}`" if f["overrides"] else ""
@@ -100,12 +129,12 @@ def versus_trl(r: Result) -> list[str]:
         {count(f["trl_ranks"], "rank")}; its memory grows with the ranks. Both have the same
         model, prompts, reward, batch, optimizer, precision and cores. {lengths}""",
         _ratio_table(r, runs),
-        """A start lasts from the launch to the end of the first step, less a usual step. In
-        one profile of 31 s, SGLang's import took 19 s, loading 7 s and the checks 4 s. The
+        """A start lasts from the launch to the end of the first step, less a usual step. The
         intervals of start time and memory are over the loads. Those of speed are over the steps of
         one run per side, and a ratio varies by about 0.1 between runs. Tokens are means per
         sample. A sample is skipped if its advantage is 0.""",
         speed_table(runs),
+        *_profiles(r, runs),
         """A step has 48 answers, 16 in `long_small` and 8 in `long_tiny`. Forward and backward
         take 55 % of our `long` step and generation 41 %, mostly in matrix products. Each
         step also sums the gradients, and then publishes and verifies the weights. These fixed costs

@@ -17,7 +17,8 @@ long_stock: our side of `long` with SGLang's own CPU kernels, and without the sh
 short: 48 answers of 12 tokens to the example's prompts.
 
 A start lasts from the launch to the end of the first step, less a usual step. Aim: no longer than
-TRL's. --quick judges only that the jobs were sound and did equal work.
+TRL's. Its floor, SGLang's import, is timed alone after the runs.
+--quick judges only that the jobs were sound and did equal work.
 
 Two more parts run only if --parts names them. They have one seed, so they decide nothing.
 
@@ -48,15 +49,21 @@ from __future__ import annotations
 import compileall
 import sys
 import tempfile
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from benchmarks import ROOT, report
+from benchmarks.fault_cost import step_parts
 from benchmarks.learning import example_job, series
+from benchmarks.learning.record import Run
 from benchmarks.live.trace import TraceFault
 from benchmarks.sections import versus_trl as section
-from benchmarks.versus_trl import figures, install, loads, stock_kernels, trl_side
+from benchmarks.versus_trl import figures, import_floor, install, loads, stock_kernels, trl_side
 from benchmarks.versus_trl.figures import CALM, KILLED, LEARNING, OURS, SIDES, SPEEDUPS, STOCK, TRL
+
+from torchtitan_rl_ft.events.log import read_events
 
 TIMED = ("long", STOCK, *(load for load in SPEEDUPS if load != "long"))
 PARTS = (*TIMED, *LEARNING)
@@ -76,6 +83,8 @@ def main() -> int:
 
     compileall.compile_dir(ROOT / "torchtitan_rl_ft", quiet=1)  # as pip has done for TRL
     arms = series.Series(args, overrides)
+    found = {"trl": install.PINS["trl"], "target": args.target, "overrides": overrides}
+    found["trl_ranks"] = args.trl_ranks
     with tempfile.TemporaryDirectory() as scratch:
         for part in (p for p in PARTS if p in args.parts):
             load = part if part in TIMED else "learn"
@@ -87,19 +96,28 @@ def main() -> int:
             for side in args.sides:
                 trace = _kills(arms, side) if part == KILLED else []
                 arm = partial(trainers[side], arguments=arguments, trace=trace, target=args.target)
+                if (part, side) == ("long", OURS):
+                    arm = partial(_profiled, arm, found)
                 arms.measure(f"{part}/{side}", arm)
+        if OURS in args.sides and not args.quick:
+            job = example_job.resolved(overrides)
+            found["import_s"] = [import_floor.import_s(job, Path(scratch)) for _ in range(2)]
 
     print(section.speed_table(arms.runs))
     if set(args.parts) & set(LEARNING):
         print(section.time_table(arms.runs, args.target))
-    found = {"trl": install.PINS["trl"], "target": args.target, "overrides": overrides}
-    found["trl_ranks"] = args.trl_ranks
     aims = figures.aims(arms.runs, args.target)
     if args.quick:
         aims = {name: aims[name] for name in ("problems", "loads_with_unequal_work")}
     return report.finish(
         "versus_trl", found | arms.figures(), aims, verify=args.verify, out=args.out
     )
+
+
+def _profiled(arm: Callable[[Path], Run], found: dict[str, Any], folder: Path) -> Run:
+    if not (run := arm(folder)).problems:
+        found["long_parts_s"] = step_parts.seconds(list(read_events(folder / "run/events.jsonl")))
+    return run
 
 
 def _kills(arms: series.Series, side: str) -> list[TraceFault]:

@@ -1,0 +1,62 @@
+"""Divides the undisturbed steps of a sync job into their parts."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection
+from itertools import pairwise
+
+from benchmarks.report import Aim
+
+from torchtitan_rl_ft.events.log import Event, Kind
+
+Parts = dict[str, list[float]]
+"""A value for each step, by part."""
+
+MOVING = "publish and load", "gradient sum"
+FIXED = *MOVING, "weight proof"
+
+ENDS = {
+    "publish and load": "loaded",
+    "weight proof": Kind.INSTALL,
+    "generate": Kind.SEAL,
+    "quorum": "phase forward_backward",
+    "forward and backward": "phase reduce",
+    "gradient sum": "phase commit",
+    "clip and vote": "phase optimizer",
+    "optimizer": Kind.COMMIT,
+}
+
+
+def seconds(events: list[Event]) -> Parts:
+    """Of each step after the second. A part ends when the last process has finished it, so a wait
+    for a slower group counts as computing. The weight server begins its side of the proof while the
+    engines load, which counts as loading."""
+    marks = [(e.mono_s, f"phase {e.phase}" if e.kind == Kind.PHASE else e.kind) for e in events]
+    installs = (e for e in events if e.kind == Kind.INSTALL)
+    marks += [(e.mono_s - e.data["prove_ms"] / 1000, "loaded") for e in installs]
+    marks.sort()
+    found = defaultdict(list)
+    for start_s, end_s in pairwise([at_s for at_s, mark in marks if mark == Kind.COMMIT][1:]):
+        last_s = {mark: at_s for at_s, mark in marks if start_s < at_s <= end_s}
+        if last_s.keys() >= set(ENDS.values()):
+            edges_s = [start_s, *(last_s[end] for end in ENDS.values())]
+            for name, (a, b) in zip(ENDS, pairwise(edges_s), strict=True):
+                found[name].append(round(b - a, 3))
+    return dict(found)
+
+
+def total(parts: Parts, names: Collection[str]) -> list[float]:
+    return list(map(sum, zip(*(parts[name] for name in parts if name in names), strict=True)))
+
+
+def percents(parts: Parts) -> Parts:
+    steps_s = total(parts, parts)
+    return {
+        name: [round(100 * s / step_s, 2) for s, step_s in zip(values, steps_s, strict=True)]
+        for name, values in parts.items()
+    }
+
+
+def aims(shares: Parts) -> dict[str, Aim]:
+    return {"fixed_costs_percent": Aim.mean(total(shares, FIXED), 10)}

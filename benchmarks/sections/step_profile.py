@@ -1,0 +1,42 @@
+"""The section on the parts of an undisturbed step."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from benchmarks.fault_cost.step_parts import ENDS, FIXED, MOVING, Parts, percents, total
+from benchmarks.sections.result import Result
+from benchmarks.sections.text import markdown_table, mean_of
+
+ROWS = {name: (name,) for name in ENDS} | {
+    "publish, load and sum": MOVING,
+    "the same with the proof": FIXED,
+}
+
+
+def parts_table(runs: Mapping[str, Parts]) -> str:
+    columns = {}
+    for run, parts in runs.items():
+        columns |= {f"{run}, s": (parts, ".2f"), f"{run}, %": (percents(parts), ".1f")}
+    rows = [
+        (row, *(mean_of(total(parts, names), form) for parts, form in columns.values()))
+        for row, names in ROWS.items()
+    ]
+    return "\n".join(markdown_table(("part of a step", *columns), rows))
+
+
+def step_profile(r: Result) -> list[str]:
+    runs = r.figures["seconds"]
+    steps_s = total(runs["now"], ENDS)
+    before = "`before` is earlier code on the same machine." if "before" in runs else ""
+    return [
+        f"""The job of [fault_cost](#fault_cost) runs without kills. Over {len(steps_s)} steps of
+        {mean_of(steps_s, ".1f")} s, publishing, loading, the weight proof and the gradient sum take
+        {r.value("fixed_costs_percent"):.1f} % ({r.verdict("fixed_costs_percent", " %")}).
+        {before}""",
+        parts_table(runs),
+        """On a CPU, the proof is SGLang's SHA-256 of all weights, computed by each engine and by
+        the weight server. Its share is several times larger on a processor without SHA
+        instructions. An engine on a GPU uses another hash, on the device;
+        [publish_latency](#publish_latency) has the weight server's time for that one.""",
+    ]

@@ -1,0 +1,31 @@
+"""The profile of an undisturbed step."""
+
+from types import SimpleNamespace
+
+from benchmarks.fault_cost import step_parts
+from benchmarks.sections.step_profile import parts_table
+
+STEP = [
+    (4, "install", "", 2000),
+    (5, "install", "", 4000),  # the first to load, and the last to pass
+    (10, "seal", "", 0),
+    (10.5, "phase", "forward_backward", 0),
+    (15, "phase", "reduce", 0),
+    (17, "phase", "reduce", 0),
+    (18, "phase", "commit", 0),
+    (19, "phase", "optimizer", 0),
+    (20, "commit", "", 0),
+]
+
+
+def test_the_proof_has_its_own_row_and_counts_towards_the_aim():
+    events = [
+        SimpleNamespace(mono_s=20 * n + at_s, kind=kind, phase=phase, data={"prove_ms": ms})
+        for n in range(4)
+        for at_s, kind, phase, ms in STEP
+    ]
+    parts = step_parts.seconds(events)
+    assert [parts[name] for name in step_parts.FIXED] == [[2, 2], [1, 1], [3, 3]]
+    assert step_parts.total(parts, parts) == [20, 20]
+    assert step_parts.aims(step_parts.percents(parts))["fixed_costs_percent"].value == 30
+    assert "| publish, load and sum | 3.00" in parts_table({"now": parts})
