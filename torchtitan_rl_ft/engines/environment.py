@@ -71,17 +71,23 @@ def prepare_host(address: str, scratch: Path | None, python: str, colocated: boo
     """`python` is `rollout.engine_python`. Raises OSError."""
     if problem := host_problem(python):
         raise OSError(f"on {socket.gethostname()}, {problem}")
-    variables = _variables(address, python)
-    if colocated:
-        variables |= cuda_runtime(python or sys.executable)
+    variables = _variables(address, python, colocated)
     scratch = make_scratch(scratch)
     variables["TMPDIR"] = str(scratch)
-    interface = os.environ.get("GLOO_SOCKET_IFNAME") or interface_of(address) or "lo"
     gpu_bytes = min((gpu.memory_bytes or 0 for gpu in visible_gpus()), default=0)
-    return EngineHost(variables, scratch, interface, PROGRAMS, gpu_bytes)
+    return EngineHost(variables, scratch, _interface(address), PROGRAMS, gpu_bytes)
 
 
-def _variables(address: str, python: str) -> dict[str, str]:
+def preview_host(colocated: bool) -> EngineHost:
+    """This host as a local engine on a CPU will find it, without a scratch folder."""
+    return EngineHost(_variables(HOST, "", colocated), Path(os.devnull), _interface(HOST), PROGRAMS)
+
+
+def _interface(address: str) -> str:
+    return os.environ.get("GLOO_SOCKET_IFNAME") or interface_of(address) or "lo"
+
+
+def _variables(address: str, python: str, colocated: bool) -> dict[str, str]:
     path = os.environ.get("PATH", os.defpath)
     # SGLang compiles kernels with ninja, which pip puts beside the interpreter.
     program = shutil.which(python or sys.executable, path=path) or sys.executable
@@ -94,6 +100,7 @@ def _variables(address: str, python: str) -> dict[str, str]:
         "no_proxy": "*" if all_direct else ",".join(filter(None, [direct, HOST])),
         # Without an address SGLang looks for a route to the internet.
         "SGLANG_HOST_IP": os.environ.get("SGLANG_HOST_IP") or address,
+        **(cuda_runtime(python or sys.executable) if colocated else {}),
     }
 
 

@@ -11,11 +11,21 @@ from pathlib import Path
 from typing import Protocol
 
 from torchtitan_rl_ft.config.derived.frozen_models import frozen_folder
-from torchtitan_rl_ft.config.derived.groups import takes_versions, transfer_backend_of
+from torchtitan_rl_ft.config.derived.groups import (
+    engine_groups,
+    takes_versions,
+    transfer_backend_of,
+)
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.engines.context_length import widened_context
-from torchtitan_rl_ft.engines.environment import PROGRAMS, EngineHost, host_problem, hosts_of
+from torchtitan_rl_ft.engines.environment import (
+    PROGRAMS,
+    EngineHost,
+    host_problem,
+    hosts_of,
+    preview_host,
+)
 from torchtitan_rl_ft.engines.groups import SlotPlan, slot_plan
 from torchtitan_rl_ft.host.gpus import expects_gpus
 from torchtitan_rl_ft.host.ports import HOST
@@ -153,12 +163,21 @@ class SGLangCommands:
             device = 0 if place.node else plan.first_device + n * (plan.ranks // len(places))
             arguments = self._arguments(plan, n, address, device)
             nodes.append([*self._program(host.programs), *arguments, *shared, f"--port={port}"])
-            env = self._transfer_env(plan.group, host) | self._env(host, spans_hosts=len(hosts) > 1)
+            env = self._env(os.environ, plan.group, host, spans_hosts=len(hosts) > 1)
             envs.append(env | variables)
         url = f"http://{first.address}:{ports[0]}"
         scratch = {node: host.scratch for node, host in hosts.items()}
         preload = self._preload(model) if self._forked else None
         return EngineCommand(tuple(nodes), tuple(envs), url, scratch, bootstrap_port, preload)
+
+    def fork_server_env(self, base: Mapping[str, str]) -> dict[str, str] | None:
+        """The environment of the first group's fork server on this host, if serving has `base`.
+        None if engines are not forked. It reads neither the model nor the run folder."""
+        if not self._forked:
+            return None
+        host = preview_host(self._rollout.placement == "colocated")
+        env = self._env(base, engine_groups(self._rollout)[0], host, spans_hosts=False)
+        return sglang_fork_server.shared_env(env)
 
     def _preload(self, model: Path) -> Preload:
         module, scratch = sglang_fork_server.__name__, self._folder.path / "serving"
@@ -227,8 +246,10 @@ class SGLangCommands:
             env["UCX_NET_DEVICES"] = host.interface
         return env
 
-    def _env(self, host: EngineHost, *, spans_hosts: bool) -> dict[str, str]:
-        env = {k: v for k, v in os.environ.items() if k != SECRET_ENV}
+    def _env(
+        self, base: Mapping[str, str], group: EngineGroup, host: EngineHost, *, spans_hosts: bool
+    ) -> dict[str, str]:
+        env = self._transfer_env(group, host) | {k: v for k, v in base.items() if k != SECRET_ENV}
         if self.on_cpu:
             env |= sglang_cpu.ENVIRONMENT
             env.setdefault("OMP_NUM_THREADS", "1")  # or every engine would take all cores

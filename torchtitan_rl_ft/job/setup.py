@@ -40,7 +40,7 @@ from torchtitan_rl_ft.rollout.evaluation.series import close_unlisted_series
 from torchtitan_rl_ft.run_folder import RUN_ENV, SECRET_ENV, STANDBY_ENV, RunFolder
 from torchtitan_rl_ft.serving.policy.versions import VersionsCorrupt, VersionStore
 from torchtitan_rl_ft.session_folder import ServingAt, SessionUnreadable
-from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
+from torchtitan_rl_ft.supervisor.role_spec import RoleSpec, interpreter_env
 from torchtitan_rl_ft.weights.initial import check_tied_head
 
 LOCK_FILE = ".supervisor.lock"
@@ -351,7 +351,4 @@ def role_env(
     env = {**base, RUN_ENV: str(folder.path), SECRET_ENV: secret or folder.secret(create=True)}
     if session is not None:
         env |= session.owner.environment()
-    env["PYTHONUNBUFFERED"] = "1"  # so that a SIGKILL loses no log lines
-    env.setdefault("PYTHONFAULTHANDLER", "1")
-    env.setdefault("OMP_NUM_THREADS", "1")  # trainers and engines get more (threads.py)
-    return env
+    return interpreter_env(env)

@@ -90,7 +90,8 @@ _libraries: list[Any] = []
 def main(argv: Sequence[str]) -> None:
     """Run one SGLang server until it is stopped."""
     if SERVER_MODULES[0] not in sys.modules:  # a fork of sglang_fork_server.py has them
-        import_libraries(argv)
+        begin_imports()
+        finish_imports(argv)
     if kernels := _model_kernels(argv):
         argv = [*kernels.ARGUMENTS, *argv]
     _release_weights(keep="--enable-weights-cpu-backup" in argv)
@@ -98,16 +99,20 @@ def main(argv: Sequence[str]) -> None:
     serve(argv)
 
 
-def import_libraries(argv: Sequence[str], *more: str) -> None:
-    """Import and adapt SGLang, and import the modules `more`. Only the model in `argv` matters."""
+def begin_imports() -> None:
+    """Import and adapt the parts of SGLang that do not depend on the model."""
     gc.disable()  # imports create no garbage, yet the collector would take a sixth of their time
-    _load_only_needed_model(argv)
     _stub_kernel_loader()
     _fork_children()
     _define_seed_hash()
     _allow_deterministic_sampling()
     _keep_out_of_shared_memory()
     _install_kernels()
+
+
+def finish_imports(argv: Sequence[str], *more: str) -> None:
+    """Import the rest, and the modules `more`. Only the model in `argv` matters."""
+    _load_only_needed_model(argv)
     if kernels := _model_kernels(argv):
         kernels.install()
     _prefill_shared_prefixes_once()

@@ -1,6 +1,8 @@
 """The fork server of CPU engines (`recovery.fork_server`): imports SGLang once for one model.
 
-    python -m torchtitan_rl_ft.platform.sglang_fork_server MODEL SCRATCH_FOLDER SOCKET_FD
+    python -m torchtitan_rl_ft.platform.sglang_fork_server [MODEL] SCRATCH_FOLDER SOCKET_FD
+
+A server that starts during the job's checks (host/forking/early.py) is told its model later.
 
 GPU engines have none. SGLang queries the device while it is imported, which initializes CUDA, and
 its schedulers are spawned, so they would import everything again.
@@ -8,18 +10,24 @@ its schedulers are spawned, so they would import everything again.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 import sys
 import tempfile
 from collections.abc import Mapping
 
-from torchtitan_rl_ft.host.forking import server
+from torchtitan_rl_ft.host.forking import early, server
 from torchtitan_rl_ft.host.forking.proc_files import show_as
 from torchtitan_rl_ft.platform import sglang_cpu
 from torchtitan_rl_ft.platform.patching import patch
 
-PER_ENGINE = ("TMPDIR", "SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE", "TORCHTITAN_RL_FT_")
+PER_ENGINE = (
+    "TMPDIR",
+    "SGLANG_ALLOW_OVERWRITE_LONGER_CONTEXT_LEN",
+    "SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE",
+    "TORCHTITAN_RL_FT_",
+)
 """Prefixes of the variables that an engine reads only after the fork, such as its keys."""
 
 LATE_IMPORTS = (
@@ -36,12 +44,19 @@ def shared_env(env: Mapping[str, str]) -> dict[str, str]:
     return {key: value for key, value in env.items() if not key.startswith(PER_ENGINE)}
 
 
-def preload(model: str, scratch: str) -> None:
+def preload(control: socket.socket, scratch: str, model: str | None = None) -> None:
     os.makedirs(scratch, exist_ok=True)
     # GPU compilers create folders when they are imported. A CPU engine never uses them.
     with tempfile.TemporaryDirectory(dir=scratch, ignore_cleanup_errors=True) as folder:
         tempfile.tempdir = folder
-        sglang_cpu.import_libraries([f"--model-path={model}"], *LATE_IMPORTS)
+        try:
+            sglang_cpu.begin_imports()
+        finally:  # the order also brings the log, for a traceback
+            path = model or early.receive_order(control)[0]
+        sglang_cpu.finish_imports([f"--model-path={path}"], *LATE_IMPORTS)
+    if model is None:  # a supervisor that is killed could not remove it
+        with contextlib.suppress(OSError):
+            os.rmdir(scratch)
     tempfile.tempdir = None  # each fork reads its own TMPDIR
     _keep_titles_visible()
 
@@ -62,5 +77,6 @@ def _keep_titles_visible() -> None:
 
 
 if __name__ == "__main__":
-    control = socket.socket(fileno=int(sys.argv[3]))
-    server.run(control, lambda: preload(sys.argv[1], sys.argv[2]), shared_env)
+    *model, scratch, fd = sys.argv[1:]
+    control = socket.socket(fileno=int(fd))
+    server.run(control, lambda: preload(control, scratch, *model), shared_env)

@@ -129,6 +129,8 @@ class Role(SupervisedProcess):
             launcher, needs = job.cluster.launcher, replace(job.cluster.needs, role=spec.name)
         elif self._forks is not None:
             launcher = LocalLauncher(self._forks)
+        elif spec.early is not None:
+            launcher = LocalLauncher(early=spec.early)
         super().__init__(
             spec.name, launcher, lambda: job.folder, job.events, lambda: job.limits, needs
         )

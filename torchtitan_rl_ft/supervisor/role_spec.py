@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from torchtitan_rl_ft.host.forking.early import EarlyStart
 from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.run_folder import ProcessId
 
@@ -28,6 +29,19 @@ class RoleSpec:
 
     env: Mapping[str, str] = field(default_factory=dict)
     """Variables added to the environment that all roles share."""
+
+    early: EarlyStart | None = None
+    """A waiting process that becomes the role's first start."""
+
+
+def interpreter_env(base: Mapping[str, str]) -> dict[str, str]:
+    """`base` with the settings of every role's interpreter."""
+    return {
+        "PYTHONFAULTHANDLER": "1",
+        "OMP_NUM_THREADS": "1",  # trainers and engines get more (threads.py)
+        **base,
+        "PYTHONUNBUFFERED": "1",  # so that a SIGKILL loses no log lines
+    }
 
 
 def replica_id(name: str) -> int:

@@ -2,6 +2,7 @@
 
 server.py      forks on request, and runs a program in the fork
 client.py      keeps a server running, and requests forks
+early.py       lets a server begin its imports before its client starts
 safety.py      whether this process may be forked
 proc_files.py  makes `ps` show the program instead of the server
 

@@ -14,6 +14,7 @@ from typing import Any
 from torchtitan_rl_ft.host import ports, process
 from torchtitan_rl_ft.host.footprint import mapped_shared_memory
 from torchtitan_rl_ft.host.forking.client import ForkServer
+from torchtitan_rl_ft.host.forking.early import EarlyStart, take_server
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.session_folder import boot_s
 from torchtitan_rl_ft.supervisor.launchers.base import (
@@ -124,11 +125,14 @@ class LocalLauncher:
     """Use it from the main thread: the kernel ties a child to the thread that started it."""
 
     def __init__(
-        self, forks: ForkServer | None = None, warn: Callable[[str], object] | None = None
+        self,
+        forks: ForkServer | None = None,
+        warn: Callable[[str], object] | None = None,
+        early: EarlyStart | None = None,
     ) -> None:
         """`forks` is the server for processes without a `preload`. `warn` is told when the server
-        of a `preload` fails."""
-        self._forks, self._warn = forks, warn
+        of a `preload` fails. `early` becomes the first other process that is not held."""
+        self._forks, self._warn, self._early = forks, warn, early
         self._servers: dict[Hashable, tuple[ForkServer, asyncio.Task[None]]] = {}
         self._server_of_role: dict[str, Hashable] = {}
 
@@ -161,6 +165,10 @@ class LocalLauncher:
                 env=spec.env,
                 outlives_parent=spec.outlives_parent,
                 held=spec.held,
+            )
+        elif self._early is not None and not spec.held:
+            child = self._early.become(
+                spec.argv, log=spec.log, env=spec.env, outlives_parent=spec.outlives_parent
             )
         child = child or process.spawn(
             spec.argv,
@@ -204,7 +212,8 @@ class LocalLauncher:
         for unused in self._servers.keys() - self._server_of_role.values():
             self._servers.pop(unused)[1].cancel()  # a kept place may get another job's settings
         if key not in self._servers:
-            server = ForkServer(preload.argv, env, lambda: log, warn)
+            begun = take_server(preload.argv, env, log)
+            server = ForkServer(preload.argv, env, lambda: log, warn, begun)
             self._servers[key] = server, asyncio.create_task(server.run())
         return self._servers[key][0]
 

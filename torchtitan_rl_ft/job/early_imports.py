@@ -1,0 +1,44 @@
+"""Begins SGLang's import, the longest part of a start, while the job is still being checked."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Generator
+
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.engines.launch import SGLangCommands, has_accelerator
+from torchtitan_rl_ft.host.forking.early import EarlyStart
+from torchtitan_rl_ft.planning.job_plan import JobPlan
+from torchtitan_rl_ft.planning.layout.choices import default_layout, is_automatic
+from torchtitan_rl_ft.planning.threads import thread_env
+from torchtitan_rl_ft.platform import sglang_fork_server
+from torchtitan_rl_ft.supervisor.role_spec import interpreter_env
+
+
+@contextlib.contextmanager
+def early_serving(job: Resolved) -> Generator[EarlyStart | None]:
+    """The process that will be serving, with the engines' fork server. None if the job has no such
+    server on this host."""
+    early = None
+    with contextlib.suppress(ConfigError, OSError):  # the checks report it
+        if env := server_env(job):
+            early = EarlyStart(sglang_fork_server.__name__, env)
+    with contextlib.closing(early) if early else contextlib.nullcontext():
+        yield early
+
+
+def server_env(job: Resolved) -> dict[str, str] | None:
+    """The environment that serving will want for its first fork server. If it turns out to want
+    another, it starts a new server. Raises ConfigError."""
+    if job.sections.cluster.on_ray or has_accelerator():
+        return None
+    sections = (default_layout(job) if is_automatic(job) else job).sections
+    plan, folder = JobPlan.of(sections), job.run_folder
+    if not plan.count("engine"):
+        return None
+    commands = SGLangCommands(
+        sections.rollout, folder.model, folder, on_cpu=True, forked=sections.recovery.fork_server
+    )
+    return commands.fork_server_env(interpreter_env(os.environ) | thread_env(plan, "engine"))
