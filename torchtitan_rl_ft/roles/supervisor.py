@@ -24,6 +24,7 @@ from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.forking.client import ForkServer
+from torchtitan_rl_ft.host.forking.early import EarlyStart
 from torchtitan_rl_ft.host.forking.server import runs_module
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
@@ -32,7 +33,7 @@ from torchtitan_rl_ft.job.mirror.background import BackgroundMirror
 from torchtitan_rl_ft.job.mirror.restore import restore
 from torchtitan_rl_ft.job.resuming import TRAINS_NOTHING
 from torchtitan_rl_ft.job.scaling import Scaler
-from torchtitan_rl_ft.job.session import Session
+from torchtitan_rl_ft.job.session import SERVING, Session
 from torchtitan_rl_ft.job.start_warnings import StartWarnings
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.planning.role_types import RoleKind
@@ -70,10 +71,14 @@ logger = logging.getLogger(__name__)
 
 
 def main(
-    resolved: Resolved, checked: Start | None = None, check: Callable[[], Start] | None = None
+    resolved: Resolved,
+    checked: Start | None = None,
+    check: Callable[[], Start] | None = None,
+    early: EarlyStart | None = None,
 ) -> int:
     """Run the job to its end, and return the exit code. `checked` comes from the earlier checks,
-    and `check` repeats them after the storage has failed, or after a download.
+    and `check` repeats them after the storage has failed, or after a download. `early` becomes
+    the serving role.
 
     Raises ConfigError, before anything starts, if the run folder does not allow a start.
     """
@@ -89,7 +94,7 @@ def main(
             with job.exclusive(resolved.run_folder, wait=True):
                 restore(start.job)
             start = replace(check_again(), downloads=False)  # some values follow from the run
-        return _prepare_and_run(start, notifier, storage)
+        return _prepare_and_run(start, notifier, storage, early)
 
     try:
         with Notifier(resolved) as notifier:
@@ -99,7 +104,9 @@ def main(
         return ExitCode.FAILED
 
 
-def _prepare_and_run(checked: Start, notifier: Notifier, storage: StorageWatch) -> int:
+def _prepare_and_run(
+    checked: Start, notifier: Notifier, storage: StorageWatch, early: EarlyStart | None
+) -> int:
     """Raises ConfigError, OSError."""
     resolved, warnings = checked.job, checked.warnings
     folder, wait = resolved.run_folder, resolved.sections.recovery.auto_continue_train
@@ -109,6 +116,9 @@ def _prepare_and_run(checked: Start, notifier: Notifier, storage: StorageWatch) 
         session = Session(resolved)
         start = job.prepare(resolved, session, warnings)
         specs = [session.role(s) for s in job.role_specs(resolved.sections, folder)]
+        if early is not None and start is start_state.JobStart.REATTACH:
+            early.close()  # the engines are running
+        specs = [replace(s, early=early) if s.name == SERVING else s for s in specs]
         exit_code = run_job(resolved, start, specs, session, warnings, notifier, storage)
         if exit_code == ExitCode.DONE:  # the summary shows the steps of earlier jobs too
             for cause in warnings.starting_with(TRAINS_NOTHING):
