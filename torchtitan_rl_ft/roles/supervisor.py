@@ -27,6 +27,7 @@ from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.host.forking.early import EarlyStart
 from torchtitan_rl_ft.host.forking.server import runs_module
 from torchtitan_rl_ft.host.gpus import visible_gpus
+from torchtitan_rl_ft.host.memory import HeldMemory
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.job import setup as job
 from torchtitan_rl_ft.job.mirror.background import BackgroundMirror
@@ -190,6 +191,8 @@ async def _supervise(
     env = job.role_env(
         folder, {**os.environ, **launchers.head_env(resolved), **storage.env}, session
     )
+    held = HeldMemory()  # for memory snapshots
+    env |= held.env
     job_id, lender = session.owner.attempt, _lender(resolved)
     nodes = launchers.trainer_cluster(resolved, job_id, session.folder.places_owner, events, lender)
     slots = BorrowedSlots(lender, job_id, plan.trainers.ranks, events) if lender else None
@@ -234,6 +237,7 @@ async def _supervise(
             outcome = replace(outcome, cause=reason or outcome.cause)
         return await mirror.finish(outcome, supervisor.wait_after_end) if mirror else outcome
     finally:
+        held.close()
         for task in (shown, watching):
             await cancel_and_wait(task)
 
