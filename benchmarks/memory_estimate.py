@@ -37,7 +37,7 @@ from torchtitan_rl_ft.run_folder import REPLICA_ENV
 
 JOB = """--training.steps 2 --rl.groups_per_step 1 --rl.samples_per_prompt 2 --rl.eval_prompts 0
 --rollout.engines 1 --rollout.max_prompt_tokens 496 --rollout.max_response_tokens 16
---fault_tolerance.replica_groups 1 --export.no-final"""
+--fault_tolerance.replica_groups 1 --export.no-final --recovery.memory_snapshot false"""
 CASES = {
     "one rank": "",
     "recomputed activations, KL": "--activation_checkpoint.mode full --rl.kl_coef 0.1",

@@ -52,7 +52,7 @@ def test_the_job_for_one_gpu_passes_and_a_wrong_result_is_a_fault(tmp_path):
     code, found = smoke(tmp_path, *one_gpu, "--rl.kl_coef=0")
     assert [name for name in CHECKS if not found[name]["ok"]] == ["KL"], found
     assert code == ExitCode.FAILED
-    assert "loaded a checkpoint" in found["heal"]["text"]
+    assert "loaded the memory snapshot" in found["heal"]["text"]
 
 
 @pytest.mark.timeout(480)

@@ -137,6 +137,7 @@ def test_saves_and_restores_are_killed_only_once_they_stop(job):
     """Rank 0 is done at once, and waits for rank 1 beyond the timeout of their collectives."""
     keys = {
         "fault_tolerance.replica_groups": 1,
+        "recovery.memory_snapshot": "false",
         "fault_tolerance.ranks_per_group": 2,
         "comm.train_timeout_seconds": 8,
         "recovery.phase_timeout_s": 8,

@@ -83,7 +83,20 @@ def held(monkeypatch):
 @pytest.fixture
 def room_for(monkeypatch):
     nbytes = size_of(Rank().tensors)
-    return lambda n: monkeypatch.setattr(memory_snapshot, "available_bytes", lambda: n * nbytes)
+
+    def set_room(copies):
+        free = lambda: int(copies * nbytes) - held_bytes()  # noqa: E731
+        monkeypatch.setattr(memory_snapshot, "available_bytes", free)
+
+    return set_room
+
+
+def held_bytes():
+    return os.stat(os.environ[HELD_MEMORY_ENV].split(":")[0]).st_blocks * 512
+
+
+def held_copies():
+    return held_bytes() // size_of(Rank().tensors)
 
 
 def die_while_copying(rank, step):
@@ -101,14 +114,30 @@ def test_a_replacement_gets_the_last_step_and_its_random_state():
 
 
 @pytest.mark.parametrize("whole", [1, 2])
-def test_kills_during_the_copy_leave_the_step_before(whole, room_for):
+def test_kills_during_the_copy_leave_the_step_before(whole):
     rank = Rank().commit(*range(1, whole + 1))
-    room_for(0)  # what the predecessor has allocated still counts
-    for _ in range(3):
+    for _ in range(2):
         die_while_copying(rank, whole + 1)
         assert (rank := Rank()).restore() == whole
     rank.commit(whole + 1)
     assert Rank().restore() == whole + 1
+
+
+def test_copies_follow_the_free_memory(room_for):
+    rank, found = Rank(), []
+    for room in (2.9, 3, 2.6, 2.4, 1.3, 1.2):
+        room_for(room)
+        rank.commit(1, 2)
+        found.append(held_copies())
+    assert found == [1, 2, 2, 1, 1, 0] and "of free memory" in rank.cause
+
+
+def test_a_group_that_keeps_dying_in_one_step_gives_its_memory_back():
+    Rank().commit(1, 2)
+    for copies in (2, 1, 0):
+        assert (rank := Rank()).restore() == 2 and held_copies() == copies
+    rank.commit(3)
+    assert Rank().restore() == 3
 
 
 def test_the_only_copy_can_be_torn(room_for):
@@ -157,7 +186,7 @@ def test_a_group_with_peers_keeps_none():
     rank = Rank().commit(1, 2)
     rank.ledger.state.tail = SimpleNamespace(participants=2)
     rank.commit(3)
-    assert Rank().restore() == 0
+    assert Rank().restore() == 0 and held_copies() == 0
 
 
 def test_without_room_there_is_one_warning_unless_the_job_has_a_copy_anyway(room_for):

@@ -64,7 +64,7 @@ class Members:
         """A heartbeat can arrive late, so it never lowers the member's step."""
         entry = self._entries.get(member.uuid)
         if entry is None or entry.state is None:  # it may have taken a duty from an earlier ledger
-            busy = phase in ("publish", "checkpoint")
+            busy = phase in ("publish", "memory_snapshot", "checkpoint")
             self._entries[member.uuid] = _Entry(member, self.clock(), version, phase, busy)
             return
         self.advances(member.uuid, version)

@@ -42,6 +42,9 @@ because caches are cold and code is compiled."""
 ONCE = frozenset({"starting", "warm_up", "standby"})
 """Phases that precede all steps, and so never get the `FIRST` prefix."""
 
+SAVING = frozenset({"memory_snapshot", "checkpoint"})
+"""The end of a job waits for these phases. The last snapshot precedes the last checkpoint."""
+
 TRAINER_PHASES = (
     "starting",
     "warm_up",
@@ -276,7 +279,7 @@ def mirrored_records(folder: Path) -> Iterator[PhaseRecord]:
 
 def anyone_saves(folder: Path) -> bool:
     """Whether a rank is writing a checkpoint. The hang detector ends one that does not advance."""
-    return any(r.phase == "checkpoint" for r in (*records(folder), *mirrored_records(folder)))
+    return any(r.phase in SAVING for r in (*records(folder), *mirrored_records(folder)))
 
 
 def mirror(folder: Path, record: PhaseRecord) -> None:

@@ -37,6 +37,7 @@ from torchtitan_rl_ft.journal.exits import REQUEUE
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.liveness.loop_beats import beating
+from torchtitan_rl_ft.liveness.phase_file import SAVING
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.preflight.rules.evaluation import require_context
 from torchtitan_rl_ft.reports.ettr_metrics import EttrMetrics
@@ -332,7 +333,7 @@ async def _linger(ledger: Ledger, timeout_s: float) -> None:
     ledger. A trainer without heartbeats counts as exited."""
     end = pause.clock() + timeout_s
     while phases := [m["phase"] for m in ledger.status()["members"] if m["alive"]]:
-        if "checkpoint" in phases:  # the hang detector bounds a save
+        if SAVING.intersection(phases):  # the hang detector bounds a save
             end = pause.clock() + timeout_s
         if pause.clock() >= end:
             return

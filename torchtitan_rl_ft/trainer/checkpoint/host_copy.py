@@ -39,6 +39,7 @@ class Buffer:
         self.tensors: dict[str, torch.Tensor] = {}
         self.reader: Future[Any] | None = None
         """The save that was started from this copy."""
+        self._unpin: Callable[[], object] = lambda: None
         self.problem = ""
         """Why the buffer is not in its file after all."""
 
@@ -59,6 +60,23 @@ class Buffer:
                 flat = torch.frombuffer(memory, dtype=t.dtype, count=t.numel(), offset=offset)
             self.tensors[name] = flat.view(t.shape)
             offset += _aligned(t.nbytes)
+
+    def release(self, nbytes: int) -> None:
+        """Give the memory back, even if an earlier process has allocated it."""
+        self.wait_for_reader()
+        self.remove_label()
+        self._unpin()
+        self.tensors = {}
+        if self.file is not None:
+            start = self._start + LABEL_BYTES
+            if (nbytes := min(nbytes, os.fstat(self.file).st_size - start)) > 0:
+                with contextlib.suppress(OSError), mmap.mmap(self.file, nbytes, offset=start) as m:
+                    m.madvise(mmap.MADV_REMOVE)
+
+    def wait_for_reader(self) -> None:
+        if self.reader is not None:
+            self.reader.exception()
+            self.reader = None
 
     def label(self) -> bytes:
         """Empty unless a whole label was written since the copy last changed."""
@@ -87,6 +105,7 @@ class Buffer:
                 flags = mmap.MAP_SHARED | mmap.MAP_POPULATE
                 return mmap.mmap(self.file, nbytes, flags, offset=start)
             except OSError as e:
+                self.release(nbytes)
                 self.file, self.problem = None, str(e)
         return mmap.mmap(-1, nbytes, mmap.MAP_PRIVATE)
 
@@ -99,7 +118,8 @@ class Buffer:
             with contextlib.suppress(RuntimeError):  # CUDA reports it again at the next kernel
                 torch.ones(1, device=device)
         else:  # `whole` keeps the pages mapped until then
-            weakref.finalize(self, lambda: unpin_memory(whole.data_ptr())).atexit = False
+            self._unpin = unpin = weakref.finalize(self, lambda: unpin_memory(whole.data_ptr()))
+            unpin.atexit = False
 
 
 class HostCopy:
@@ -121,9 +141,7 @@ class HostCopy:
         if self._current is not None:
             return self._current
         buffer = next((b for b in self.buffers if b.is_free), self.buffers[0])
-        if buffer.reader is not None:
-            buffer.reader.exception()  # waits
-            buffer.reader = None
+        buffer.wait_for_reader()
         buffer.remove_label()
         buffer.allocate(live := self.live())
         for name, tensor in live.items():

@@ -34,6 +34,9 @@ from torchtitan_rl_ft.trainer.replica.shards import all_finite
 from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
 from torchtitan_rl_ft.version import Version
 
+HYSTERESIS = 1.2
+"""A copy that exists is kept until the memory is this much too small for it."""
+
 
 @dataclass(frozen=True)
 class _Label:
@@ -41,6 +44,7 @@ class _Label:
     layout: str
     checksums: dict[str, int]
     parts: dict[str, Any]
+    loads: int = 0
 
 
 class MemorySnapshots:
@@ -63,18 +67,20 @@ class MemorySnapshots:
         most = len(ROOM_PER_COPY)
         self._buffers = [Buffer(self._file, most * self._link.rank + i) for i in range(most)]
         copy.buffers = self._buffers[:1]
-        self._counted, self._why_none = False, ""
+        self._why_none = ""
         self.unsaved = False
         """Whether the last `restore` gave a later step than the checkpoint has."""
 
     def after_commit(self) -> None:
         """Take a snapshot, and see to it that the next step finds a free buffer."""
         ledger, copy = self._ledger, self._copy
-        if not self._uses.wanted:
+        if self._uses.wanted == self._uses.required:
             return
-        if not self._counted:
-            self._count_buffers()
-        if not self._link.all_agree(any(buffer.is_free for buffer in copy.buffers)):
+        alone = ledger.state.tail is None or ledger.state.tail.participants == 1
+        uses = self._uses if alone else replace(self._uses, restarts=False)
+        if self._link.all_agree(all(buffer.is_free for buffer in copy.buffers)):
+            self._count_buffers(uses)
+        elif not self._link.all_agree(any(buffer.is_free for buffer in copy.buffers)):
             if not self._uses.steps:
                 return  # the snapshot stays at the step that is being saved
             assert ledger.saves is not None
@@ -82,12 +88,13 @@ class MemorySnapshots:
             ledger.saves.finish(wait=True)
         if not self._uses.restarts:
             return
-        if (tail := ledger.state.tail) is not None and tail.participants > 1:  # it was scaled up
+        if not alone:  # it was scaled up
             return self.erase("the group was not alone")
         ledger.phases.enter("memory_snapshot")
         with long_work(self._link):
             if problem := self._first(self._write()):
                 self._turn_off(problem)
+                self._keep(uses.required)
 
     def erase(self, why: str) -> None:
         self._why_none = why
@@ -118,7 +125,7 @@ class MemorySnapshots:
             if version in own:
                 own[version][0].remove_label()
         if answer.tip.step > fallback_step:
-            lost = "it is torn" if self._held_bytes() else "this node has none"
+            lost = "it is torn or was released" if self._held_bytes() else "this node has none"
             self._report("unusable", fallback_step, reasons or [self._why_none or lost], started_s)
         return False
 
@@ -133,24 +140,35 @@ class MemorySnapshots:
             self._turn_off(problem)
         return file if self._link.all_agree(file is not None) else None
 
-    def _count_buffers(self) -> None:
-        """After a whole step, the other roles have taken their memory too."""
-        live, self._counted = self._copy.live(), True
+    def _count_buffers(self, uses: CopyUses) -> None:
+        """Follow the free memory, which other roles and longer samples take over time."""
+        live = self._copy.live()
         nbytes, host = size_of(live), socket.gethostname()
         private = sum(nbytes for b in self._buffers if b.tensors and b.file is None)
-        by_rank = self._link.gather((host, nbytes, private - _freed_since_peak(live)))
-        nbytes = sum(size for node, size, _ in by_rank if node == host)
-        held = self._held_bytes()
-        room = available_bytes() + held + sum(more for node, _, more in by_rank if node == host)
-        count = max(self._uses.count(nbytes, room), held // nbytes)
+        by_rank = self._link.gather((host, (nbytes, private, _freed_since_peak(live))))
+        here = (sizes for node, sizes in by_rank if node == host)
+        nbytes, private, freed = map(sum, zip(*here, strict=True))
+        held = self._held_bytes() + private
+        room = available_bytes() + held - freed
+        kept = min(held // nbytes, uses.count(nbytes, int(HYSTERESIS * room)))
+        count = max(kept, uses.count(nbytes, room))
         count, host, nbytes, room = min(self._link.gather((count, host, nbytes, room)))
-        if count > 1:
-            self._copy.buffers[:0] = [b for b in self._buffers if b not in self._copy.buffers]
-        elif count == 0:
+        self._keep(count)
+        if uses.restarts and not count:
             self._turn_off(
                 f"one of {amount(nbytes)} needs {amount(int(ROOM_PER_COPY[0] * nbytes))} of free "
                 f"memory, and {host} has {amount(max(0, room))}"
             )
+
+    def _keep(self, count: int) -> None:
+        """Use the `count` most recent buffers, and release the others."""
+        copy = self._copy
+        buffers = [*(b for b in self._buffers if b not in copy.buffers), *copy.buffers]
+        for buffer in buffers[: len(buffers) - count]:
+            buffer.release(size_of(copy.live()))
+        copy.buffers = buffers[-max(1, count) :]
+        if not count:
+            copy.changed()
 
     def _write(self) -> str:
         """Returns what has prevented it."""
@@ -161,11 +179,11 @@ class MemorySnapshots:
                 checksums[name] = tensor_hash(tensor)
 
         self._copy.changed()
-        if (buffer := self._copy.take(add_checksum)).problem:
-            return buffer.problem
         parts = {name: part.state_dict() for name, part in self._parts.items()}
-        label = _Label(self._ledger.state.version, _layout(buffer.tensors), checksums, parts)
         try:
+            if (buffer := self._copy.take(add_checksum)).problem:
+                return buffer.problem
+            label = _Label(self._ledger.state.version, _layout(buffer.tensors), checksums, parts)
             buffer.set_label(pickle.dumps(label))
         except OSError as e:
             return str(e)
@@ -190,6 +208,9 @@ class MemorySnapshots:
         if buffer not in self._copy.buffers:
             self._copy.buffers = [buffer]
         self._copy.put_back(buffer)
+        buffer.set_label(pickle.dumps(replace(label, loads=label.loads + 1)))
+        # A group that keeps dying in one step may lack memory, so each repeat gives up a copy.
+        self._keep(max(self._uses.required, len(self._buffers) - label.loads))
 
     def _held_bytes(self) -> int:
         """Of all ranks on this node."""
