@@ -38,7 +38,7 @@ models.wrapper:WrappedDecoder.Config to_dict update_from_config get_nparams_and_
 models.wrapper:WrappedDecoder train verify_module_protocol init_states forward
 models.wrapper:WrappedAdapter to_hf from_hf
 platform.packed_attention:BlockwiseAttention forward
-reports.prometheus:_Scrape collect
+reports.prometheus:_One collect
 rpc.json_body:JsonBody decode write
 rpc.limited_runner:LimitedRunner server
 trainer.checkpoint.manager:RLCheckpointManager.Config __post_init__
