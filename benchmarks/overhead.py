@@ -173,6 +173,7 @@ def measure(load: Workload, steps: int) -> tuple[list[dict[str, float]], str]:
         {
             "step": watch.commits_mono_s[step] - watch.commits_mono_s[before],
             "seal": seal_s(events, step),
+            "engine_check": rows[step]["rollout/engine_check_s"],  # a part of the seal
             "report": rows[step]["time/report_s"],
             **{name: used - cpu_s[before][name] for name, used in cpu_s[step].items()},
         }
