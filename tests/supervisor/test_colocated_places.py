@@ -151,6 +151,20 @@ async def test_an_engine_on_two_nodes_returns_to_the_group_that_survived(tmp_pat
         assert on["z"].starts == 1 and not on["z"].on_draining_node
 
 
+async def test_a_group_on_two_nodes_restarts_on_its_old_and_its_new_engine(tmp_path):
+    async with (
+        PretendRay({"a": 1, "b": 1, "c": 1, "d": 1}) as ray,
+        groups(ray, tmp_path, 1, 2, nodes=2) as (group,),
+    ):
+        engines = engine_launcher(ray, tmp_path)
+        await place(engines, 0, 1)
+        assert await started(group) == ["a", "b"]
+        await ray.kill("a")
+        await until(lambda: not group.places)
+        await place(engines, 0, on="d")
+        assert await started(group, 2) == ["b", "d"] and free(ray) == {"b": 0, "c": 1, "d": 0}
+
+
 async def test_a_group_follows_an_engine_that_has_moved(tmp_path):
     async with PretendRay({"a": 1, "b": 1}) as ray, groups(ray, tmp_path, 1, 1) as (group,):
         engines = engine_launcher(ray, tmp_path)

@@ -5,18 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Literal, NamedTuple
 
+from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.models.size import Dimensions, ModelSize
+from torchtitan_rl_ft.planning.context_degrees import flags_to_split
 from torchtitan_rl_ft.planning.estimates import Load, loads
 from torchtitan_rl_ft.planning.job_plan import JobPlan, layout_hint
 from torchtitan_rl_ft.planning.memory import GIB, GPU_CONTEXT, EngineMemory, Memory
 from torchtitan_rl_ft.planning.text import gib
 
 UNKNOWN_MEMORY = "the GPUs' memory is unknown: add --gpu-memory-gb to see if the job fits"
-TRAINER_REMEDY = (
-    'lower training.local_batch_size, set activation_checkpoint.mode = "full", or raise '
-    "fault_tolerance.ranks_per_group"
-)
 
 
 class Misfit(NamedTuple):
@@ -38,11 +36,23 @@ def misfit(needs: Memory, gpu_bytes: int, *, colocated: bool) -> Misfit | None:
     return None
 
 
+def trainer_remedy(job: Resolved, model: Dimensions | None) -> str:
+    """The ways that are left to lower a rank's GPU memory. A run can resume with each."""
+    ways = ["lower training.local_batch_size"] * (job.get("training.local_batch_size") > 1)
+    if job.get("activation_checkpoint.mode") != "full":
+        ways.append('set activation_checkpoint.mode = "full"')
+    ways.append("raise fault_tolerance.ranks_per_group")
+    if model and (flags := flags_to_split(job, model)):
+        ways.append(f"split long samples with {flags}")
+    return listed(ways, "or")
+
+
 def shortfalls(job: Resolved, plan: JobPlan, model: ModelSize | None) -> Iterator[str]:
     """One message for each role and host of a placed `plan` that is estimated to lack memory."""
     colocated = job.sections.rollout.placement == "colocated"
+    remedy = trainer_remedy(job, model)
     for host, own in loads(job, plan, model):
-        for text in filter(None, (_gpu_shortfall(load, colocated) for load in own)):
+        for text in filter(None, (_gpu_shortfall(load, colocated, remedy) for load in own)):
             yield text + layout_hint(job.sections)
         needed = sum(load.host_bytes + load.shared_bytes for load in own)
         if host.memory_bytes and needed > host.memory_bytes:
@@ -54,11 +64,11 @@ def shortfalls(job: Resolved, plan: JobPlan, model: ModelSize | None) -> Iterato
             )
 
 
-def _gpu_shortfall(load: Load, colocated: bool) -> str | None:
+def _gpu_shortfall(load: Load, colocated: bool, remedy: str) -> str | None:
+    """`remedy` is the one for a trainer."""
     needs, size = load.memory, load.gpu_bytes
     if not (needs and size and (found := misfit(needs, size, colocated=colocated))):
         return None
-    remedy = TRAINER_REMEDY
     if isinstance(needs, EngineMemory):
         remedy = "raise --tp-size in rollout.engine_args"
         if found.limit == "static fraction":

@@ -15,7 +15,9 @@ from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.derived.windows import in_windows
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import EngineGroup
+from torchtitan_rl_ft.models.head_split import split_heads
 from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.planning.context_degrees import DEGREE as CONTEXT_DEGREE
 from torchtitan_rl_ft.planning.engine_options import (
     GIB,
     GPU_CONTEXT,
@@ -38,6 +40,9 @@ FRAGMENTATION = 0.1
 
 CPU_LOSS_CHUNK, GPU_LOSS_CHUNK = 256, 1024
 """The tokens whose logits exist at a time (trainer/losses/packed_loss.py)."""
+
+MOST_CHUNK_PARTS = 4
+"""Up to so many context-parallel ranks divide a chunk among them."""
 
 LOSS_BYTES_PER_LOGIT = 21
 """Within one chunk, as benchmarks/loss_memory.py measures it: float32 logits, their tempered copy,
@@ -133,9 +138,10 @@ def _step(job: Resolved, model: ModelSize, on_gpu: bool) -> dict[str, int]:
     """What exists only during the forward and backward passes."""
     precision = "training.mixed_precision_param"
     size = item_bytes(job.get(precision)) if on_gpu or job.is_set(precision) else 4
-    tensor = job.get("parallelism.tensor_parallel_degree")
-    tokens = job.get("training.local_batch_size") * job.get("training.seq_len")
-    chunk = min(tokens, GPU_LOSS_CHUNK if on_gpu else CPU_LOSS_CHUNK)
+    tensor, context = job.get("parallelism.tensor_parallel_degree"), job.get(CONTEXT_DEGREE)
+    tokens = math.ceil(job.get("training.local_batch_size") * job.get("training.seq_len") / context)
+    chunk = GPU_LOSS_CHUNK if on_gpu else CPU_LOSS_CHUNK
+    chunk = min(tokens, chunk // min(context, MOST_CHUNK_PARTS))
     logit = LOSS_BYTES_PER_LOGIT + ENTROPY_BYTES_PER_LOGIT * bool(job.sections.rl.entropy_coef)
     found = {
         "activations": tokens * _activations(job, model, size) * size // tensor,
@@ -162,14 +168,28 @@ def _activations(job: Resolved, model: ModelSize, size: int) -> int:
         copies = model.experts.active * (EXPERT_IMBALANCE if job.get(EXPERT_DEGREE) > 1 else 1)
         hidden, routed = copies * hidden, copies * model.dim * (1 + 4 // size)
     layer = 6 * model.dim + max(4 * attention, recurrent) + 4 * hidden + routed
+    layer += (exchanged := _exchanged(job, model))
+    output = model.q_dim + exchanged
     kept = {
         "none": layer,
         "full": model.dim,
         # The layer's input, the attention's output and every second matrix product.
-        "selective": 2 * model.dim + model.q_dim + max(attention, recurrent // 4) + hidden,
+        "selective": 2 * model.dim + output + max(attention, recurrent // 4) + hidden,
         "memory_budget": int(layer * job.get("activation_checkpoint.memory_budget")),
     }[job.get("activation_checkpoint.mode")]
     return model.layers * kept + 2 * layer  # one layer is recomputed, and has gradients
+
+
+def _exchanged(job: Resolved, model: ModelSize) -> int:
+    """What context parallelism adds to a token's values in one layer: a second copy of the
+    attention's output, and the heads that make the split even."""
+    tensor, degree = job.get("parallelism.tensor_parallel_degree"), job.get(CONTEXT_DEGREE)
+    if degree == 1:
+        return 0
+    heads, kv_heads = (max(1, n // tensor) for n in (model.heads, model.kv_heads))
+    own = split_heads(heads, kv_heads, degree)
+    added = degree * (own.heads + own.kv_heads) - heads - kv_heads
+    return model.q_dim + 2 * added * tensor * model.q_dim // model.heads
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,6 +13,7 @@ from torchtitan_rl_ft.config.derived.published import ITEM_BYTES
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.planning import memory
+from torchtitan_rl_ft.planning.context_degrees import DEGREE as CONTEXT_DEGREE
 from torchtitan_rl_ft.planning.engine_options import FILL, mean_context, training_load
 from torchtitan_rl_ft.planning.job_plan import JobPlan, Nodes
 from torchtitan_rl_ft.planning.shared_memory import published_dtype
@@ -28,6 +29,7 @@ UNFUSED_RECURRENCE_BYTES = 320
 token's keys and values. A fit to the operators of Qwen3.5-4B on meta tensors."""
 
 TCP_BYTES_PER_S, RDMA_BYTES_PER_S = 25e9 / 8, 200e9 / 8
+NVLINK_BYTES_PER_S = 2e11
 
 
 class StepTime(NamedTuple):
@@ -61,7 +63,8 @@ def step_time(
     passes = 2 if model.adapter else 3
     passes += (job.get("activation_checkpoint.mode") == "full") + (rl.kl_coef > 0)
     passes += 1 - 1 / rl.updates_per_batch  # the old log-probs of the later updates
-    training_s = _token_s(model) * passes * samples * (prompt + response)
+    token_s = _token_s(model) + _exchange_s(model, job.get(CONTEXT_DEGREE))
+    training_s = token_s * passes * samples * (prompt + response)
     ranks = plan.trainers.total_ranks
     transfer_s = _transfer_s(job, model, nodes or {})
     return StepTime(total / speed, training_s / ranks, transfer_s)
@@ -72,6 +75,11 @@ def _token_s(model: ModelSize) -> float:
     r = model.recurrence
     unfused = 0 if fla_package.installed() else r.layers * r.heads * (r.key_dim + r.value_dim)
     return 2 * model.used_by(1) / FLOPS + unfused * UNFUSED_RECURRENCE_BYTES / BYTES_PER_S
+
+
+def _exchange_s(model: ModelSize, degree: int) -> float:
+    """What context parallelism adds: queries, keys, values and outputs change ranks in bfloat16."""
+    return 4 * model.layers * (model.q_dim + model.kv_dim) * (1 - 1 / degree) / NVLINK_BYTES_PER_S
 
 
 def _generation_s(

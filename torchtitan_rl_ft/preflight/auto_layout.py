@@ -25,6 +25,7 @@ from torchtitan_rl_ft.planning.layout.choices import (
     default_layout,
     fixed_by_session,
     recorded_layout,
+    widened,
 )
 from torchtitan_rl_ft.planning.layout.remedies import no_layout
 from torchtitan_rl_ft.planning.layout.search import Search
@@ -91,9 +92,9 @@ class Planner:
         if not job.sections.job.use_gpus:
             return Chosen(job, summary(job, "the CPU"))
         search = self.search(job, hosts)
-        if (session := _kept_keys(job) if kept else None) is None:
+        if (session := kept_keys(job) if kept else None) is None:
             return _afresh(search)
-        last = recorded_layout(job)
+        last = widened(recorded_layout(job))
         return _around(search, session, kept) or Chosen(last, summary(last, "the kept session"))
 
     def _size(self, job: Resolved) -> ModelSize | None:
@@ -134,7 +135,7 @@ def _around(search: Search, session: Mapping[str, Any], kept: Nodes) -> Chosen |
     return Chosen(job, summary(job, where), keeps_engines=True)
 
 
-def _kept_keys(job: Resolved) -> Mapping[str, Any] | None:
+def kept_keys(job: Resolved) -> Mapping[str, Any] | None:
     with contextlib.suppress(SessionUnreadable):  # the check of the session reports it
         record = Session(job).folder.read()
         return record.frozen if record else None

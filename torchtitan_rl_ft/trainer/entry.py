@@ -100,11 +100,12 @@ def _skip_argument_parser() -> None:
 
 def _train(train: Callable[[], None]) -> None:
     """Train, with in-process restarts if `recovery.inprocess_restart` is on."""
-    from torchtitan_rl_ft.trainer.process import standby
+    from torchtitan_rl_ft.trainer.process import out_of_memory, standby
 
     if RUN_ENV in os.environ:
         run = RunFolder(os.environ[RUN_ENV])
-        recovery = Resolved.read(run.path).sections.recovery
+        job = Resolved.read(run.path)
+        recovery, train = job.sections.recovery, out_of_memory.advising(job)(train)
         # The launcher of a multi-rank standby never learns its replica id, so it cannot regroup.
         multi_rank_standby = standby.is_standby() and os.environ.get("WORLD_SIZE", "1") != "1"
         if recovery.inprocess_restart and not multi_rank_standby:

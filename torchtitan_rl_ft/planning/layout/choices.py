@@ -13,16 +13,17 @@ from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.planning.context_degrees import DEGREE as CONTEXT_DEGREE
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.planning.placement import DEVICE_OPTIONS, engine_ranks
 
 PLACEMENT, ENGINES, ARGUMENTS = "rollout.placement", "rollout.engines", "rollout.engine_args"
 GROUPS, RANKS = "fault_tolerance.replica_groups", "fault_tolerance.ranks_per_group"
 MICRO_BATCH = "training.local_batch_size"
-SIZE_KEYS = (PLACEMENT, ENGINES, GROUPS, RANKS, MICRO_BATCH)
+SIZE_KEYS = (PLACEMENT, ENGINES, GROUPS, RANKS, MICRO_BATCH, CONTEXT_DEGREE)
 
 NODE_GPUS = 8
-"""Tensor and expert parallelism stay within so many GPUs. Larger groups are multiples of it."""
+"""Tensor, context and expert parallelism stay within so many GPUs. Larger groups are multiples."""
 
 MOST_RANKS, MOST_GROUPS = 128, 8
 _TENSOR = "--tp-size="
@@ -47,7 +48,7 @@ def is_open(job: Resolved, key: str) -> bool:
 def assign(job: Resolved, values: Mapping[str, Any]) -> Resolved:
     """The job with those of `values` that the planner may set."""
     taken = {key: value for key, value in values.items() if is_open(job, key)}
-    for key in (ARGUMENTS, EXPERT_DEGREE):  # most jobs have no use for these
+    for key in (ARGUMENTS, EXPERT_DEGREE, CONTEXT_DEGREE):  # most jobs have no use for these
         if taken.get(key) == job.get(key):
             del taken[key]
     return job.with_layout(taken)
@@ -69,7 +70,8 @@ def default_layout(job: Resolved) -> Resolved:
     the layout where there are no GPUs to count, and every search starts from it."""
     if not job.sections.fault_tolerance.enable and JobPlan.of(job.sections).trains:
         job = assign(job, {"fault_tolerance.enable": True})
-    first = {PLACEMENT: "separate", ARGUMENTS: arguments(job, 1), EXPERT_DEGREE: 1, MICRO_BATCH: 1}
+    first = {PLACEMENT: "separate", ARGUMENTS: arguments(job, 1)}
+    first |= dict.fromkeys((EXPERT_DEGREE, CONTEXT_DEGREE, MICRO_BATCH), 1)
     job = job.with_layout({key: value for key, value in first.items() if is_planned(job, key)})
     plan, rollout = JobPlan.of(job.sections), job.sections.rollout
     ranks = max(1, _fewest_ranks(job) if job.is_free(RANKS) else job.get(RANKS))
@@ -100,6 +102,25 @@ def recorded_layout(job: Resolved) -> Resolved:
         earlier = Resolved.read(job.run_folder.path, only_to_look=True)
         return assign(job, {k: earlier.get(k) for k in earlier.origins if is_planned(earlier, k)})
     return job
+
+
+def widened(job: Resolved) -> Resolved:
+    """Merge the replica groups of a recorded layout if the user has raised a degree since."""
+    plan, ranks = JobPlan.of(job.sections), math.lcm(job.get(RANKS), _fewest_ranks(job))
+    groups = max(plan.min_trainers, plan.trainers.total_ranks // ranks)
+    return job if ranks == job.get(RANKS) else assign(job, {RANKS: ranks, GROUPS: groups})
+
+
+def on_kept_engines(job: Resolved, session: Mapping[str, Any]) -> Resolved:
+    """A default layout has more colocated engines for wider groups, which a kept `session` would
+    refuse. Prefer fewer groups on its engines."""
+    if not JobPlan.of(job.sections).colocated or session.get(ENGINES, math.inf) >= job.get(ENGINES):
+        return job
+    plan = JobPlan.of((kept := assign(job, {ENGINES: session[ENGINES]})).sections)
+    kept = assign(kept, {GROUPS: max(1, plan.active_ranks["engine"] // plan.trainers.ranks)})
+    ranks = JobPlan.of(kept.sections).active_ranks
+    fits = kept.get(GROUPS) >= plan.min_trainers and ranks["trainer"] <= ranks["engine"]
+    return kept if fits else job
 
 
 def fixed_by_session(job: Resolved, session: Mapping[str, Any]) -> dict[str, Any]:

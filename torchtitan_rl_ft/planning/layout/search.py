@@ -4,9 +4,10 @@ The goals, in order of priority:
 
 1. Fit the hosts' main memory, if any layout does.
 2. Have a replica group to spare, so that training continues through a trainer fault.
-3. Give every rank a sample, use every GPU, and lower the batch as little as possible.
-4. Be about as fast as the fastest such layout.
-5. Have an engine to spare, then as few groups as 2 allows, and then separate GPUs for each side.
+3. Do without context parallelism.
+4. Give every rank a sample, use every GPU, and lower the batch as little as possible.
+5. Be about as fast as the fastest such layout.
+6. Have an engine to spare, then as few groups as 2 allows, and then separate GPUs for each side.
 """
 
 from __future__ import annotations
@@ -22,6 +23,8 @@ from torchtitan_rl_ft.config.loading.automatic import data_parallel_parts
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.planning import cluster_placement, memory
+from torchtitan_rl_ft.planning.context_degrees import DEGREE as CONTEXT_DEGREE
+from torchtitan_rl_ft.planning.context_degrees import higher_degrees
 from torchtitan_rl_ft.planning.engine_sharding import tensor_parallel_sizes
 from torchtitan_rl_ft.planning.estimates import loads, role_memory
 from torchtitan_rl_ft.planning.fit import misfit
@@ -118,7 +121,25 @@ class Search:
 
     def group_shapes(self) -> Iterator[Resolved]:
         experts = self.model.experts.count if self.model and self.model.experts else 0
-        return choices.group_shapes(self.job, self.gpus, experts)
+        return map(self._split_to_fit, choices.group_shapes(self.job, self.gpus, experts))
+
+    def _split_to_fit(self, shape: Resolved) -> Resolved:
+        """The shape with the best context parallelism that makes it fit, or else with the most."""
+        plan = JobPlan.of(shape.sections)
+        if not (self.model and plan.trains) or self.fits(shape, plan, plan.trainers):
+            return shape
+        tensor = shape.get("parallelism.tensor_parallel_degree")
+        split = [
+            assign(shape, {CONTEXT_DEGREE: degree})
+            for degree in higher_degrees(shape, self.model)
+            if degree * tensor <= self._node_gpus and plan.trainers.ranks % (degree * tensor) == 0
+        ]
+        most = max([shape, *split], key=lambda job: job.get(CONTEXT_DEGREE))
+        return next((job for job in split if self.fits(job, plan, plan.trainers)), most)
+
+    @property
+    def _node_gpus(self) -> int:
+        return min(NODE_GPUS, max(len(host.gpus) for host in self.hosts))
 
     def allowed(self, shape: Resolved) -> Iterator[tuple[Resolved, JobPlan]]:
         """The layouts that have enough GPUs and break no rule, whatever memory they need."""
@@ -141,9 +162,8 @@ class Search:
         if not (self.model and self.gpu_bytes):
             yield 1
             return
-        most = min(NODE_GPUS, max(len(host.gpus) for host in self.hosts))
         for size in tensor_parallel_sizes(self.model):
-            if size > most or size.bit_count() > 1:
+            if size > self._node_gpus or size.bit_count() > 1:
                 continue
             yield size
             job = assign(self.job, {ARGUMENTS: choices.arguments(self.job, size)})
@@ -181,6 +201,8 @@ class Search:
         job, plan, rl = chosen.job, chosen.plan, chosen.job.sections.rl
         if not (self.model and self.gpu_bytes and plan.trains):
             return job
+        if job.get(CONTEXT_DEGREE) > 1:  # more rows would take the memory that it is meant to save
+            return job
         samples = rl.groups_per_step * rl.samples_per_prompt / rl.updates_per_batch
         parts = _batch_parts(job, plan)
         most = min(math.ceil(samples / parts), MICRO_BATCH_TOKENS // job.get("training.seq_len"))
@@ -197,10 +219,11 @@ def _batch_parts(job: Resolved, plan: JobPlan) -> int:
 
 
 def _preferred(candidates: Sequence[Candidate]) -> Candidate:
-    def before_speed(each: Candidate) -> tuple[bool, bool, int, int]:
+    def before_speed(each: Candidate) -> tuple[bool, bool, bool, int, int]:
         plan, rl = each.plan, each.job.sections.rl
         busy = _batch_parts(each.job, plan) <= rl.groups_per_step * rl.samples_per_prompt
-        return plan.trainers.count > plan.min_trainers, busy, each.gpus, rl.groups_per_step
+        whole = each.job.get(CONTEXT_DEGREE) == 1
+        return plan.trainers.count > plan.min_trainers, whole, busy, each.gpus, rl.groups_per_step
 
     def after_speed(each: Candidate) -> tuple[bool, int, bool, float]:
         plan, rollout = each.plan, each.job.sections.rollout

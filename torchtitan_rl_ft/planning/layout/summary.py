@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from torchtitan_rl_ft.config.derived.windows import in_windows
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.planning.context_degrees import DEGREE as CONTEXT_DEGREE
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.planning.layout.choices import MICRO_BATCH
 from torchtitan_rl_ft.planning.layout.search import Search
@@ -22,6 +23,8 @@ def summary(job: Resolved, where: str) -> str:
         return f"layout for {where}: {' and '.join(parts) or 'external engines'}"
     groups, ranks = plan.trainers.count, plan.trainers.ranks
     parts.insert(0, _counted(groups, "replica group") + f" of {ranks} ranks" * (ranks > 1))
+    if (degree := job.get(CONTEXT_DEGREE)) > 1:
+        parts[0] += f" (context parallelism {degree})"
     return (
         f"layout for {where}: {' and '.join(parts)}{', colocated' * plan.colocated}, micro-batch "
         f"{job.get(MICRO_BATCH)}; a trainer fault {_fault_cost(job, plan)}"

@@ -9,10 +9,15 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.planning.job_plan import Host
-from torchtitan_rl_ft.planning.layout.choices import default_layout, is_automatic, recorded_layout
+from torchtitan_rl_ft.planning.layout.choices import (
+    default_layout,
+    is_automatic,
+    on_kept_engines,
+    recorded_layout,
+)
 from torchtitan_rl_ft.planning.layout.summary import summary
 from torchtitan_rl_ft.preflight import checks
-from torchtitan_rl_ft.preflight.auto_layout import Planner
+from torchtitan_rl_ft.preflight.auto_layout import Planner, kept_keys
 from torchtitan_rl_ft.preflight.findings import Finding, fact, warnings_of
 from torchtitan_rl_ft.preflight.start import Command, Start
 
@@ -30,14 +35,20 @@ def layout(start: Start) -> Iterator[Finding]:
     elif not (job.sections.job.use_gpus and (gpus or cluster.on_ray)):
         if not cluster.on_ray and not Session(job).has_same_gpus():
             yield from _give_up_session(start)
-        yield fact(summary(job, "the CPU"))
+        yield _default_layout(start, "the CPU")
     elif cluster.on_ray and cluster.autoscale:
-        yield fact(summary(job, "a cluster that grows to the job's size"))
+        yield _default_layout(start, "a cluster that grows to the job's size")
     elif not checks.all_problems(start.for_rules):  # else the check of the keys reports them
         start.planner = Planner.of(job, quick=start.quick)
         if not cluster.on_ray:
             host = Host("", len(gpus), True, gpus, start.host_bytes)
             yield from _layout_on_host(start, start.planner, host)
+
+
+def _default_layout(start: Start, where: str) -> Finding:
+    if start.this_host and not start.session_lost and (session := kept_keys(start.job)):
+        start.job = on_kept_engines(start.job, session)
+    return fact(summary(start.job, where))
 
 
 def _layout_on_host(start: Start, planner: Planner, host: Host) -> Iterator[Finding]:

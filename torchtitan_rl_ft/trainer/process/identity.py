@@ -47,7 +47,7 @@ def this_member(replica_id: int) -> Member:
 
 def event_sink(run: RunFolder, replica_id: int) -> EventSink:
     """Only rank 0 writes the events of its group."""
-    return _event_log(run.path, replica_id) if os.environ.get("RANK", "0") == "0" else _NoEvents()
+    return event_log(run.path, replica_id) if os.environ.get("RANK", "0") == "0" else _NoEvents()
 
 
 class _NoEvents:
@@ -56,7 +56,7 @@ class _NoEvents:
 
 
 @functools.cache  # the log outlives in-process restarts
-def _event_log(path: Path, replica_id: int) -> EventLog:
+def event_log(path: Path, replica_id: int) -> EventLog:
     run = RunFolder(path)
     events = EventLog(
         run.events,
