@@ -12,6 +12,7 @@ import os
 from collections.abc import Callable
 from typing import Any
 
+import torch.distributed as dist
 from safetensors.torch import save_file
 from torch.distributed.tensor import DTensor
 
@@ -21,6 +22,7 @@ from torchtitan_rl_ft.trainer.replica.group import ReplicaGroup
 from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer
 
 POINTS = {  # point: what is called, and whether it is before or after it
+    "exchange": (dist, "all_to_all_single", "before"),  # its peers wait in an all-to-all
     "reducing": (ReplicaGroup, "all_reduce", "after"),  # a sum has begun
     "updated": (RLFaultTolerantTrainer, "_step_optimizer", "after"),  # between two updates
     "announced": (Announcer, "announce", "after"),  # serving has the policy

@@ -125,7 +125,6 @@ def test_trainers_avoid_an_engine_that_the_user_has_pinned():
         ("rollout.engine_args", '["--gpu-id-step", "2"]', "--gpu-id-step is not supported"),
         ("rollout.engine_args", '["--tp-size=two"]', "not a number"),
         ("rollout.engine_args", '["--tp-size=0"]', "at least 1"),
-        ("parallelism.context_parallel_degree", "2", "context parallelism is not supported"),
         ("parallelism.expert_parallel_degree", "2", "the model has no experts"),
     ],
 )

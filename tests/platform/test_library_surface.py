@@ -48,6 +48,7 @@ trainer.checkpoint.storage:Stager _stage_untyped_storage
 trainer.checkpoint.storage:Writer finish prepare_local_plan write_data
 trainer.checkpoint.storage:_SyncingFiles create_stream
 trainer.checkpoint.storage:LoadPlanner commit_tensor
+trainer.context_parallel.layout:GroupLayout get_all_one_dimensional_meshes non_data_parallel_size
 trainer.losses.policy_loss:PolicyLoss __call__
 trainer.losses.recorder:Recorder __call__
 trainer.optimizers:RLOptimizers _resolve_optimizer_factory
@@ -98,7 +99,7 @@ torch/distributed/checkpoint/_state_dict_stager.py _pin_memory_utils _stage_unty
 torch/distributed/checkpoint/staging.py _state_dict_stager
 torch/distributed/checkpoint/filesystem.py _FileSystemWriter
 torch/distributed/distributed_c10d.py _distributed_c10d all_to_all _abort_process_group
-    _get_default_store
+    _get_default_store _resolve_process_group
 torch/distributed/rendezvous.py TCPStore
 torch/distributed/tensor/_api.py _local_tensor _dtensor_spec _redistribute
 torch/distributed/tensor/_random.py _random _rng_tracker

@@ -44,6 +44,7 @@ from torchtitan_rl_ft.trainer.checkpoint.manager import OPTIMIZER, RLCheckpointM
 from torchtitan_rl_ft.trainer.checkpoint.memory_snapshot import MemorySnapshots
 from torchtitan_rl_ft.trainer.checkpoint.random_state import RandomState, seed_all
 from torchtitan_rl_ft.trainer.colocation.device_turns import first_turn
+from torchtitan_rl_ft.trainer.context_parallel.layout import GroupLayout, with_split_rows
 from torchtitan_rl_ft.trainer.diagnostics import flight_record
 from torchtitan_rl_ft.trainer.diagnostics.step_profiles import StepProfiles
 from torchtitan_rl_ft.trainer.errors import RunStopped, leaves_state_intact
@@ -75,7 +76,6 @@ from torchtitan_rl_ft.trainer.replica import nccl
 from torchtitan_rl_ft.trainer.replica.group import GroupHooks, ReplicaGroup, epochs_of
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
 from torchtitan_rl_ft.trainer.replica.peers import Peers
-from torchtitan_rl_ft.trainer.replica.shards import DataParallel
 from torchtitan_rl_ft.trainer.sealed_batches import SealedBatchLoader
 from torchtitan_rl_ft.trainer.semi_sync.outer_optimizer import outer_optimizer
 from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
@@ -117,6 +117,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         recovery: RecoverySection = field(default_factory=RecoverySection)
 
     config: Config
+    parallel_dims: GroupLayout
     loss_fn: PolicyLoss
     ft_manager: ReplicaGroup
     checkpointer: RLCheckpointManager
@@ -134,7 +135,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         metrics = dataclasses.replace(config.metrics, enable_tensorboard=False, enable_wandb=False)
         if (unsharded := without_needless_fsdp(config)) is not config:
             keep_heap()  # FSDP's buffers would fragment it by a gigabyte per rank
-        config = dataclasses.replace(unsharded, metrics=metrics)
+        # TorchTitan would divide a global batch size among all FSDP ranks, in whole micro-batches.
+        training = dataclasses.replace(config.training, global_batch_size=-1)
+        config = with_split_rows(dataclasses.replace(unsharded, metrics=metrics, training=training))
         self._job = Resolved.read(self.run_folder.path)
         lora = job_lora(self._job, Path(config.hf_assets_path))
         self._lora = None if lora is None else Adapter(lora)
@@ -161,7 +164,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             self._lora.reset(config.rl.seed)
         self._reference = self._build_reference(config) if config.rl.kl_coef > 0 else None
         self._frozen = frozen_parameters(self.model_parts, self._reference)
-        self._batcher = build_batcher(config, self.model_config, self.parallel_dims)
+        self._batcher = build_batcher(config, self.model_config, self.parallel_dims.asked)
         self._throughput = self._build_throughput()
         self._warm_up()
 
@@ -187,7 +190,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         parallel_dims = super().init_distributed()
         # TorchTitan's base trainer makes this call, and its fault-tolerant trainer does not.
         dist_utils.set_spmd_backend(self.config.parallelism.spmd_backend)
-        return parallel_dims
+        return GroupLayout(parallel_dims)
 
     def _handle_signals(self, config: Config) -> None:
         if not config.recovery.exit_signal_handler:
@@ -382,10 +385,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         return ChecksumCheck(state, ledger, optimizer_due)
 
     def _build_attempt(self, phases: PhaseClock) -> Attempt:
-        config, dp = self.config, DataParallel()
-        if self.parallel_dims.dp_enabled:
-            mesh = self.parallel_dims.get_mesh("batch")
-            dp = DataParallel(mesh.get_local_rank(), mesh.size(), mesh.get_group())
+        config, dp = self.config, self.parallel_dims.data_parallel()
         rerun = Rerun(
             config.recovery,
             self.link,
@@ -424,7 +424,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             parameters=self._parameters(),
             reseed=self.seed_step,
             model=model_id(config),
-            layout=layout_of(config, self.parallel_dims, config.fault_tolerance.replica_groups),
+            layout=layout_of(
+                config, self.parallel_dims.asked, config.fault_tolerance.replica_groups
+            ),
         )
         self.checkpointer.bind(
             self._coordinator,

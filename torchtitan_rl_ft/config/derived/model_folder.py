@@ -127,6 +127,13 @@ def _check_wrapped(resolved: Resolved, model: WrappedArchitecture) -> None:
                 f"{model.text['model_type']} models are trained through transformers, with FSDP "
                 f"alone: remove {resolved.where(key)}"
             )
+    if get(key := "parallelism.context_parallel_degree") > 1 and (
+        model.attention_layers < model.layers
+    ):
+        raise ModelConfigError(
+            f"context parallelism cannot split the recurrent layers of {model.text['model_type']} "
+            f"models: remove {resolved.where(key)}, and save memory with activation_checkpoint.mode"
+        )
 
 
 def check_context(resolved: Resolved, model: Architecture, *, rows: bool = True) -> None:

@@ -14,6 +14,7 @@ from torchtitan_rl_ft.config.markers import (
     Automatic,
     Case,
     Computed,
+    Condition,
     Default,
     GpuDefault,
     Marker,
@@ -37,6 +38,10 @@ def _longest_row(job: Resolved) -> int:
 
 _SEQ_LEN = Computed(
     f"the sum of both token limits, rounded up to a multiple of {ROW_MULTIPLE}", _longest_row
+)
+_CONTEXT = "parallelism.context_parallel_degree"
+_ALREADY_BALANCED = Unused(
+    Condition(_CONTEXT, "any degree, because ranks divide attention by heads", lambda job: True)
 )
 
 
@@ -64,6 +69,9 @@ TITAN_MARKERS: dict[str, list[Marker]] = {
     "optimizer.param_groups": [SELECTS_OPTIMIZER],
     "parallelism": [MUTABLE],
     "parallelism.tensor_parallel_degree": [SETS_PACE],
+    _CONTEXT: [SETS_PACE],
+    "parallelism.context_parallel_load_balancer": [_ALREADY_BALANCED],
+    "parallelism.context_parallel_ptrr_mask_key": [_ALREADY_BALANCED],
     "checkpoint.enable": [MUTABLE],
     "checkpoint.folder": [MUTABLE, OUTPUT_PATH],
     "checkpoint.interval": [MUTABLE],

@@ -28,12 +28,6 @@ def parallelism(job: CheckedJob) -> Iterator[str]:
         for path in wrong or [shard]:
             yield job.broken(f"{path} must be positive", path)
         return
-    if get(context := "parallelism.context_parallel_degree") > 1:
-        yield job.broken(
-            "context parallelism is not supported; use tensor_parallel_degree for long sequences",
-            context,
-        )
-        return
     if ft.enable and get("parallelism.data_parallel_replicate_degree") > 1:
         yield job.broken(
             "with fault tolerance, replicate with fault_tolerance.replica_groups instead",

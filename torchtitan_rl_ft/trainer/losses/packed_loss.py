@@ -12,7 +12,9 @@ from torchtitan_rl_ft.models.wrapper import WrappedDecoder
 from torchtitan_rl_ft.platform.compiling import never_unfused
 from torchtitan_rl_ft.platform.packed_attention import packed_mask
 from torchtitan_rl_ft.platform.patching import patch
+from torchtitan_rl_ft.trainer.context_parallel.row_part import RowPart, part_of
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
+from torchtitan_rl_ft.trainer.losses.recorder import Recorder
 from torchtitan_rl_ft.trainer.losses.rows import (
     SAMPLE_LOG_RATIO,
     WEIGHT,
@@ -23,6 +25,7 @@ from torchtitan_rl_ft.trainer.titan import BaseLoss, ChunkedLossWrapper
 # Answer tokens whose logits exist at a time. A GPU needs larger products to run at full speed.
 CPU_CHUNK_TOKENS = 256
 GPU_CHUNK_TOKENS = 1024
+MOST_CHUNK_PARTS = 4  # context-parallel ranks divide a chunk, but smaller parts would be slow
 
 
 def packed_loss(
@@ -32,31 +35,64 @@ def packed_loss(
 
     The output layer's backward pass runs here, chunk by chunk; `backward()` of the result runs the
     rest. FSDP ranks may have different numbers of chunks: only the last one reduces gradients.
+
+    Under context parallelism, the gradients are those of this rank's part of the row. The result's
+    value, and all that `loss` records, are those of the whole row.
     """
-    device, answers = labels_BAC.device, labels_BAC.shape[1]
+    device, answers, part = labels_BAC.device, labels_BAC.shape[1], part_of(model)
+    own_A, predictors_A = part.answers(row.predictors_A)
     limit = chunk_tokens or (CPU_CHUNK_TOKENS if device.type == "cpu" else GPU_CHUNK_TOKENS)
-    chunks = max(1, -(-answers // limit))
-    # Chunks have one size. It is at least 2, because a compiled loss would specialize on 1. Padded
-    # labels have weight 0.
-    padding = max(-answers % chunks, 2 - answers)
-    predictors_A = F.pad(row.predictors_A, (0, padding)).to(device)
+    chunks = max(1, -(-len(own_A) * min(part.degree, MOST_CHUNK_PARTS) // limit))
+    # Chunks have one size. It is at least 2, because a compiled loss would specialize on 1. The
+    # padding gets an added label of weight 0.
+    padding = max(-len(own_A) % chunks, 2 - len(own_A))
+    own_A = F.pad(own_A, (0, padding), value=answers).to(device)
+    predictors_A = F.pad(predictors_A, (0, padding)).to(device)
     hidden_BAD = _select(_hidden_states(model, row, device), predictors_A)
-    labels_BAC = F.pad(labels_BAC, (0, 0, 0, padding))
+    labels_BAC = F.pad(labels_BAC, (0, 0, 0, 1))
 
     def run_head(loss_fn: Any, hidden_BAD: torch.Tensor) -> torch.Tensor:
+        partial: Any = _PartialLoss(loss_fn) if part.degree > 1 else None
         chunked = ChunkedLossWrapper(ChunkedLossWrapper.Config(num_chunks=chunks))
-        chunked.loss_fn = loss_fn
+        chunked.loss_fn = partial or loss_fn
         chunked.set_lm_head(model.lm_head)
-        return chunked(hidden_BAD, labels_BAC)[0]
+        own = chunked(hidden_BAD, labels_BAC.index_select(1, own_A))[0]
+        return own - own.detach() + partial.complete(part, own_A, answers) if partial else own
 
     if isinstance(loss, PolicyLoss) and loss.objective.sequence_level:
         # A sample can span chunks, so its ratio takes a pass of the output layer of its own.
         with loss.recorder.recording() as logprobs:
             run_head(loss.recorder, hidden_BAD.detach())
+        logprobs_A = F.pad(torch.cat(logprobs)[:answers], (0, 1))
         labels_BAC[0, :, SAMPLE_LOG_RATIO] = _sample_log_ratios(
-            loss, torch.cat(logprobs), labels_BAC[0], [*row.answer_lengths, padding]
+            loss, logprobs_A, labels_BAC[0], [*row.answer_lengths, 1]
         )
     return run_head(loss, hidden_BAD)
+
+
+class _PartialLoss:
+    """Holds back the results of one rank's chunks, so that `loss` records only whole rows."""
+
+    def __init__(self, loss: PolicyLoss | Recorder) -> None:
+        self._loss = loss
+        self._chunks: list[tuple[torch.Tensor, ...]] = []
+
+    def __call__(
+        self, pred: torch.Tensor, labels: torch.Tensor, *_: Any
+    ) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
+        value, stats, logprobs = self._loss.compute(pred, labels)
+        self._chunks.append((value.detach(), stats, logprobs))
+        return value, {}
+
+    @torch.no_grad()
+    def complete(self, part: RowPart, own_A: torch.Tensor, answers: int) -> torch.Tensor:
+        """Add the other ranks' results, and return the row's loss. `own_A` has the places of this
+        rank's log-probs among the row's `answers`."""
+        values, stats, own = (torch.stack(each) for each in zip(*self._chunks, strict=True))
+        logprobs_A = own.new_zeros(answers + 1).index_copy_(0, own_A, own.flatten())
+        value, stats, logprobs_A = part.sum(values.sum(), stats.sum(0), logprobs_A)
+        self._loss.keep(stats, logprobs_A[None, :answers])
+        return value
 
 
 def _sample_log_ratios(
@@ -81,6 +117,7 @@ def _hidden_states(model: Any, row: MicroBatch, device: torch.device) -> torch.T
         mask = model.packed_row(row.ends_S.to(device), positions_BS[0], row.n_tokens)
     else:
         mask = packed_mask(model.config.first_attention.inner_attention, row.ends_S.to(device))
+    input_BS, positions_BS = map(part_of(model).tokens, (input_BS, positions_BS))
     patch(model, "_skip_lm_head", True)
     try:
         with never_unfused():
@@ -90,7 +127,7 @@ def _hidden_states(model: Any, row: MicroBatch, device: torch.device) -> torch.T
 
 
 def _select(hidden_BSD: torch.Tensor, index_A: torch.Tensor) -> torch.Tensor:
-    """After the last norm, each rank has its whole row under any SPMD backend."""
+    """After the last norm, each rank has all its tokens under any SPMD backend."""
     if not isinstance(hidden_BSD, DTensor):
         return hidden_BSD.index_select(1, index_A)
     local_BAD = hidden_BSD.to_local().index_select(1, index_A)

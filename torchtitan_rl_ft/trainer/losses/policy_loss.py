@@ -120,15 +120,23 @@ class PolicyLoss(BaseLoss):
         **kwargs: Any,
     ) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
         """`pred` logits [B, S, V], `labels` [B, S, C]; returns the scalar weighted sum."""
+        loss, stats, logprobs = self.compute(pred, labels)
+        self.keep(stats, logprobs)
+        return loss, {}
+
+    def compute(self, pred: torch.Tensor, labels: torch.Tensor) -> tuple[torch.Tensor, ...]:
+        """The loss, and the arguments of `keep`."""
         # A chunk has the strides of its whole row, for which a compiled loss would recompile.
         labels = labels.clone(memory_format=torch.contiguous_format)
         loss, stats, logprobs = self.fn(pred, labels)
+        return loss, stats, logprobs
+
+    def keep(self, stats: torch.Tensor, logprobs: torch.Tensor) -> None:
         if self.config.record:
             self._logprobs.append(logprobs)
         if self._watched is not None:
             self._watched.append(logprobs)
         self.add_stats(stats)
-        return loss, {}
 
     @contextlib.contextmanager
     def watching(self) -> Generator[list[torch.Tensor]]:

@@ -44,8 +44,17 @@ class Recorder(BaseLoss):
         global_valid_tokens: torch.Tensor | None = None,
         **kwargs: Any,
     ) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-        self._chunks.append(self.fn(pred, labels.clone(memory_format=torch.contiguous_format))[0])
-        return labels.new_zeros(()), {}
+        loss, stats, logprobs = self.compute(pred, labels)
+        self.keep(stats, logprobs)
+        return loss, {}
+
+    def compute(self, pred: torch.Tensor, labels: torch.Tensor) -> tuple[torch.Tensor, ...]:
+        """Like `PolicyLoss.compute`, with no statistics."""
+        logprobs = self.fn(pred, labels.clone(memory_format=torch.contiguous_format))
+        return labels.new_zeros(()), labels.new_zeros(0), logprobs
+
+    def keep(self, stats: torch.Tensor, logprobs: torch.Tensor) -> None:
+        self._chunks.append(logprobs[0])
 
     def _logprobs(self, pred: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
         logits = tempered(pred, self._temperature)

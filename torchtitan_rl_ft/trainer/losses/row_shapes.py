@@ -6,7 +6,6 @@ import logging
 import math
 from typing import Any
 
-from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.platform.packed_attention import row_multiple
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.titan import ParallelDims, Trainer
@@ -15,22 +14,16 @@ logger = logging.getLogger(__name__)
 
 
 def build_batcher(config: Trainer.Config, model_config: Any, dims: ParallelDims) -> MicroBatcher:
-    """Raises ModelConfigError."""
-    if dims.cp_enabled:
-        raise ModelConfigError(
-            "context parallelism cannot split packed rows: set "
-            "parallelism.context_parallel_degree = 1, and use tensor parallelism instead"
-        )
     if not config.training.disable_cuda_graphs:
         logger.warning("CUDA graphs are not used, because the shapes of micro-batches vary")
     block = row_multiple(model_config.first_attention.inner_attention)
     return MicroBatcher(
         rows=config.training.local_batch_size,
         seq_len=config.training.seq_len,
-        # Sequence parallelism splits a row evenly over the tensor-parallel ranks.
-        multiple=math.lcm(block, dims.tp),
-        # FlexAttention would be compiled once more for a single block.
-        shortest=2 * block,
+        # Context and sequence parallelism split a row evenly.
+        multiple=math.lcm(block, dims.cp * dims.tp),
+        # A single block of FlexAttention, or a single token, would be compiled once more.
+        shortest=2 * max(block, dims.cp * dims.tp),
         # Asynchronous tensor parallelism keeps the one shape that it has in TorchTitan.
         fixed=dims.tp_enabled and config.compile.enable_async_tensor_parallel,
     )
