@@ -126,6 +126,8 @@ def _command(name: str) -> str:
     script = ROOT / "benchmarks" / f"{name}.py"
     if not script.exists():
         script = script.with_suffix("") / "__main__.py"
+    if not script.exists():  # an arm of fault_cost
+        script = ROOT / "benchmarks" / "fault_cost" / f"{name}.py"
     text = ast.get_docstring(ast.parse(script.read_text())) or ""
     if not (found := re.search(r"^ {4}(python (?:-m )?\S+)", text, re.MULTILINE)):
         raise ValueError(f"the docstring of {script} has no command")

@@ -205,12 +205,11 @@ class MemorySnapshots:
     def _load(self, buffer: Buffer, label: _Label) -> None:
         for name, part in self._parts.items():
             part.load_state_dict(label.parts[name])
-        if buffer not in self._copy.buffers:
-            self._copy.buffers = [buffer]
+        self._copy.buffers = [buffer]  # until the next commit counts them
         self._copy.put_back(buffer)
         buffer.set_label(pickle.dumps(replace(label, loads=label.loads + 1)))
-        # A group that keeps dying in one step may lack memory, so each repeat gives up a copy.
-        self._keep(max(self._uses.required, len(self._buffers) - label.loads))
+        if label.loads:  # a group that keeps dying in one step may lack memory
+            self._keep(max(self._uses.required, len(self._buffers) - label.loads))
 
     def _held_bytes(self) -> int:
         """Of all ranks on this node."""
