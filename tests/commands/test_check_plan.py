@@ -94,7 +94,8 @@ def test_the_lora_recipe_would_not_fit_without_lora(capsys):
 
 def test_what_does_not_fit_is_named_with_a_remedy(capsys):
     said = check(capsys, "qwen3_8b_math.toml", "--gpus", "8", "--gpu-memory-gb", "16")
-    assert re.search(r"trainer-0 does not fit: .*optimizer 15\.3.* has 16\.0 GiB; lower", said)
+    assert re.search(r"trainer-0 does not fit: .*optimizer 15\.3.* has 16\.0 GiB; raise", said)
+    assert "or split long samples with --parallelism.context_parallel_degree=2" in said
     assert re.search(r"engine-1 does not fit: .*weights 15\.3.*--tp-size", said)
 
 
