@@ -123,6 +123,7 @@ def _against_aim(name: str, aim: dict[str, Any]) -> str:
 
 def _command(name: str) -> str:
     """The command in the benchmark's docstring, without its options."""
+    name = name.removesuffix("_xeon")  # a second result, from another processor
     script = ROOT / "benchmarks" / f"{name}.py"
     if not script.exists():
         script = script.with_suffix("") / "__main__.py"
