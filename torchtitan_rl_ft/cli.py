@@ -12,7 +12,7 @@ import json
 import os
 import shlex
 import sys
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.commands import key_help
@@ -35,6 +35,7 @@ from torchtitan_rl_ft.storage.errors import probe, storage_failure
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.commands.target import CommandTarget
+    from torchtitan_rl_ft.host.forking.early import EarlyStart
     from torchtitan_rl_ft.preflight.start import Start
 
 __all__ = ["ROLES", "main", "role_module"]
@@ -89,18 +90,32 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
         _say(note)
     if args.role is not None and is_supervised():  # the supervisor has checked the job
         return _role_main(args.role, resolved)
+    if args.role is not None or not args.own_process:
+        return _check_and_run(resolved, args.role, resolve)
+    from torchtitan_rl_ft.job.early_imports import early_serving
+
+    with early_serving(resolved) as early:
+        return _check_and_run(resolved, None, resolve, early)
+
+
+def _check_and_run(
+    resolved: Resolved,
+    role: str | None,
+    resolve: Callable[[], Resolved],
+    early: EarlyStart | None = None,
+) -> int:
     from torchtitan_rl_ft.preflight.rows.run_folder import describe_error
 
     try:
-        with _reporting_refusal(resolved) if args.role is None else contextlib.nullcontext():
-            start = _checked(resolved, args.role) if args.role else _checked_or_none(resolved)
+        with _reporting_refusal(resolved) if role is None else contextlib.nullcontext():
+            start = _checked(resolved, role) if role else _checked_or_none(resolved)
     except OSError as e:
         _say(f"error: {describe_error(resolved, e)}")
         return ExitCode.FAILED
     job = resolved if start is None else start.job
-    if args.role is None:
-        return _role_main("supervisor", job, start, lambda: _checked(resolve(), None))
-    return _role_main(args.role, job)
+    if role is None:
+        return _role_main("supervisor", job, start, lambda: _checked(resolve(), None), early)
+    return _role_main(role, job)
 
 
 def _checked(resolved: Resolved, role: str | None) -> Start:
