@@ -6,9 +6,10 @@ Needs root. SmolLM2-135M trains in sync mode, without learning, on two hosts tha
 this machine. Each has a replica group and an engine, and the head is on the first one's side of
 the link. The kernel counts every byte on that link. Shared storage does not use it.
 
-A job of quantized DiLoCo with four inner steps runs pairs of windows, one at 200 Mbit/s in each
+A job of four-bit DiLoCo with four inner steps runs pairs of windows, one at 200 Mbit/s in each
 direction and one without a limit, in alternating order. A plain job runs one step per pair at
 200 Mbit/s. Neither is limited or measured before its first commit with both engines.
+--skip-plain leaves the plain job out. Then the exchange runs alone, three times at 8 and at 4 bits.
 
 Aims: DiLoCo keeps 85 % of its throughput, and has twice that of plain training. No published
 weights cross the link. --quick runs one pair with the tiny model, and does not judge speed.
@@ -17,8 +18,8 @@ weights cross the link. --quick runs one pair with the tiny model, and does not 
 Each arm is a whole job of rl_ft_semi_sync.toml with one engine. The streamed arms use two
 fragments, a delay of 1 and an alpha of 0.5. Bytes are the kernel's counters (`ss` from iproute2) of
 the TCP connections between the two trainers: the median per window and group. Aims: quantization
-sends at most 0.3 of the plain bytes, and no arm loses more than 0.1 of held-out reward (two of the
-20 prompts). --quick runs 6 windows, which is too few to judge the reward.
+sends at most 0.3 of the plain bytes, or 0.18 with four bits, and no arm loses more than 0.1 of
+held-out reward (two of the 20 prompts). --quick runs 6 windows, too few to judge the reward.
 """
 
 from __future__ import annotations
@@ -34,9 +35,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-from benchmarks.report import Aim, also_written_to, finish, options
-from benchmarks.slow_link import jobs
-from benchmarks.slow_link.figures import INNER_STEPS, MBIT_PER_S, soundness, speed, summary
+from benchmarks.report import Aim, also_written_to, finish, options, run_part
+from benchmarks.slow_link import exchange, jobs
+from benchmarks.slow_link.figures import BITS, INNER_STEPS, MBIT_PER_S, soundness, speed, summary
 
 from job_run import COMMAND, SUPERVISOR, Job
 from namespace_host import why_impossible
@@ -50,7 +51,13 @@ STREAMED = [
     "--fault_tolerance.fragment_sync_delay=1",
     "--fault_tolerance.fragment_update_alpha=0.5",
 ]
-ARMS = {"quantized": QUANTIZED, "streamed": STREAMED, "streamed+quantized": STREAMED + QUANTIZED}
+ARMS = {
+    "quantized": QUANTIZED,
+    "four-bit": [*QUANTIZED, "--fault_tolerance.quantize_bits=4"],
+    "streamed": STREAMED,
+    "streamed+quantized": STREAMED + QUANTIZED,
+}
+BYTES_VS_PLAIN = {"quantized": 0.3, "four-bit": 0.18}
 TRAINERS = ("trainer-0", "trainer-1")
 SOCKET = re.compile(r"(\S+) +(\S+) +users:.*?pid=(\d+).* bytes_sent:(\d+)")
 
@@ -96,6 +103,7 @@ def measure(flags: list[str], seed: int, windows: int) -> dict[str, float]:
         return {
             "bytes_per_window": per_window / len(TRAINERS),
             "train_reward": statistics.mean(m["reward/mean"] for m in job.metrics()[-5:]),
+            "whole_run_reward": statistics.mean(m["reward/mean"] for m in job.metrics()),
             "held_out_reward": evaluation["reward/mean"],
             "refusals": len(job.events(Kind.REFUSE)),
         }
@@ -104,10 +112,10 @@ def measure(flags: list[str], seed: int, windows: int) -> dict[str, float]:
 def aims_of(figures: dict[str, dict[str, float]], *, quick: bool) -> dict[str, Aim]:
     plain = figures["plain"]
     aims = {"refusals": Aim(sum(arm["refusals"] for arm in figures.values()), 0)}
-    if "quantized" in figures:
-        ratio = figures["quantized"]["bytes_per_window"] / plain["bytes_per_window"]
-        aims["quantized/bytes_vs_plain"] = Aim(ratio, 0.3)
     for name, arm in figures.items():
+        if name in BYTES_VS_PLAIN:
+            ratio = arm["bytes_per_window"] / plain["bytes_per_window"]
+            aims[f"{name}/bytes_vs_plain"] = Aim(ratio, BYTES_VS_PLAIN[name])
         if arm is not plain and not quick:
             lost = plain["held_out_reward"] - arm["held_out_reward"]
             aims[f"{name}/held_out_reward_lost"] = Aim(round(lost, 6), 0.1)
@@ -137,14 +145,18 @@ def compare_links(args: argparse.Namespace) -> int:
     with tempfile.TemporaryDirectory() as temp:
         folder = Path(args.folder or temp).resolve()
         diloco = jobs.run(folder / "diloco", "diloco", order, tiny=args.quick)
-        plain = jobs.run(folder / "plain", "plain", [True] * pairs, tiny=args.quick)
+        plain = []
+        if not args.skip_plain:
+            plain = jobs.run(folder / "plain", "plain", [True] * pairs, tiny=args.quick)
     fast, slow = [w for w in diloco if not w.slow], [w for w in diloco if w.slow]
     arms = {"DiLoCo, unlimited": fast, "DiLoCo, slow link": slow, "plain, slow link": plain}
     found = {
         "model": "The tiny model" if args.quick else "SmolLM2-135M",
         "mbit_per_s": MBIT_PER_S,
+        "bits": BITS,
         "inner_steps": INNER_STEPS,
-        "arms": {name: summary(windows) for name, windows in arms.items()},
+        "arms": {name: summary(windows) for name, windows in arms.items() if windows},
+        "exchange": exchange.measure(3, tiny=args.quick),
     }
     aims = soundness(diloco + plain) | ({} if args.quick else speed(fast, slow, plain))
     return finish("semi_sync", found, aims, verify=args.verify, out=args.out)
@@ -154,12 +166,14 @@ def main() -> int:
     parser = options(__doc__)
     parser.add_argument("--pairs", type=int, help=f"of windows (default: {PAIRS})")
     parser.add_argument("--folder", type=Path, help="a new folder in which run folders are kept")
+    parser.add_argument("--skip-plain", action="store_true", help="run only the DiLoCo job")
     parser.add_argument("--arms", nargs="+", choices=ARMS)
     parser.add_argument("--seeds", nargs="+", type=int)
+    run_part(parser, ["slow_link.rounding"])
     args = parser.parse_args()
     if args.arms or args.seeds:
-        if args.pairs is not None or args.folder:
-            parser.error("--pairs and --folder have no effect with --arms or --seeds")
+        if args.pairs is not None or args.folder or args.skip_plain:
+            parser.error("--pairs, --folder and --skip-plain have no effect with --arms or --seeds")
         if shutil.which("ss") is None:
             parser.error("`ss` is needed to count bytes: install iproute2")
         args.arms, args.seeds = args.arms or list(ARMS), args.seeds or [1]

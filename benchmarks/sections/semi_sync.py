@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from statistics import fmean
+from typing import Any
+
+from benchmarks.report import margin
 from benchmarks.sections.result import Result
 from benchmarks.sections.text import markdown_table
 
@@ -18,12 +22,15 @@ def semi_sync(r: Result) -> list[str]:
             for part in next(iter(arms))["parts_s"]
         ),
     ]
+    kind, versus_plain = f"{f['bits']}-bit" if "bits" in f else "quantized", ""
+    if "versus_plain" in r.aims:
+        versus_plain = f"""It has {r.value("versus_plain"):.2f} times the throughput of plain
+        training on the slow link ({r.verdict("versus_plain")})."""
     return [
         f"""{f["model"]} trains on two hosts, each with a replica group and an engine. At
-        {f["mbit_per_s"]} Mbit/s, quantized DiLoCo with {f["inner_steps"]} inner steps keeps
-        {r.value("kept"):.2f} of its throughput on an unlimited link ({r.verdict("kept")}). It has
-        {r.value("versus_plain"):.2f} times the throughput of plain training on the slow link
-        ({r.verdict("versus_plain")}).""",
+        {f["mbit_per_s"]} Mbit/s, {kind} DiLoCo with {f["inner_steps"]} inner steps keeps
+        {r.value("kept"):.2f} of its throughput on an unlimited link ({r.verdict("kept")}).
+        {versus_plain}""",
         "\n".join(markdown_table(("", *f["arms"]), rows)),
         f"""The windows of a pair have different samples. If both are charged the same time for
         generating and training, DiLoCo keeps {r.value("kept_at_equal_compute"):.2f}
@@ -31,4 +38,17 @@ def semi_sync(r: Result) -> list[str]:
         first commit; {r.value("weight_bytes_on_link") / 1e6:,.0f} MB were published weights. The
         hosts are namespaces that share the cores and the run folder, and the link adds no latency.
         Faster devices need a faster link, or longer windows, for the same ratios.""",
+        *_exchange(f),
     ]
+
+
+def _exchange(figures: dict[str, Any]) -> list[str]:
+    rows = []
+    for bits, arm in figures.get("exchange", {}).items():
+        seconds, megabytes = arm["seconds"], fmean(arm["link_bytes"]) / 1e6
+        took = f"{fmean(seconds):.2f} ± {margin(seconds):.2f}"
+        floor_s = 8 * megabytes / 2 / figures["mbit_per_s"]
+        rows.append((bits, f"{megabytes:,.0f}", took, f"{floor_s:.2f}"))
+    head = ("bits", "MB, both directions", "seconds", "seconds that the bytes need")
+    text = "The exchange alone, with random values of the model's sizes on the slow link:"
+    return [text, "\n".join(markdown_table(head, rows))] if rows else []

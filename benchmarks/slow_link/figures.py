@@ -12,7 +12,7 @@ from benchmarks.report import Aim
 from torchtitan_rl_ft.events.log import Event, Kind
 from torchtitan_rl_ft.serving.policy.weight_server import NAME_PREFIX
 
-MBIT_PER_S, INNER_STEPS = 200, 4
+MBIT_PER_S, INNER_STEPS, BITS = 200, 4, 4
 PART_ENDS = {
     "publish and load": (Kind.INSTALL, None),
     "generate": (Kind.SEAL, None),
@@ -82,8 +82,10 @@ def speed(fast: list[Window], slow: list[Window], plain: list[Window]) -> dict[s
     pairs = list(zip(fast, slow, strict=True))
     by_phases = [(f.seconds - f.computing_s + s.computing_s) / s.seconds for f, s in pairs]
     plain_s, slow_s = ([w.seconds / w.samples for w in windows] for windows in (plain, slow))
-    return {
+    aims = {
         "kept": Aim.mean([f.seconds / s.seconds for f, s in pairs], 0.85, at_most=False),
         "kept_at_equal_compute": Aim.mean(by_phases, 0.85, at_most=False),
-        "versus_plain": Aim.ratio(plain_s, slow_s, 2, at_most=False),
     }
+    if plain:
+        aims["versus_plain"] = Aim.ratio(plain_s, slow_s, 2, at_most=False)
+    return aims

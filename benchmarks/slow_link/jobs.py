@@ -8,7 +8,7 @@ from pathlib import Path
 
 from benchmarks.learning.example_job import resolved
 from benchmarks.live.arms import PRETRAINED, TOY
-from benchmarks.slow_link.figures import INNER_STEPS, MBIT_PER_S, Window, window
+from benchmarks.slow_link.figures import BITS, INNER_STEPS, MBIT_PER_S, Window, window
 
 from cluster_job import ON_RAY, ClusterJob
 from job_run import COMMAND, SUPERVISOR
@@ -21,7 +21,7 @@ COMMON = """--training.steps 1000 --checkpoint.interval 1000 --recovery.disable_
     --fault_tolerance.min_replica_size 2 --fault_tolerance.process_group_timeout_ms 30000"""
 METHODS = {
     "diloco": f"""--fault_tolerance.semi_sync_method diloco --fault_tolerance.should_quantize
-        --fault_tolerance.sync_steps {INNER_STEPS}
+        --fault_tolerance.sync_steps {INNER_STEPS} --fault_tolerance.quantize_bits {BITS}
         --fault_tolerance.outer_lr 1 --fault_tolerance.outer_momentum 0""",
     "plain": "",
 }

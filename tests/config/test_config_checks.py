@@ -369,6 +369,15 @@ SEMI_SYNC = [
         ["below 1", f"{FT}.outer_momentum = 1.0"],
     ),
     (
+        "--fault_tolerance.semi_sync_method diloco --fault_tolerance.quantize_bits 4",
+        [f"{FT}.quantize_bits = 4", f"{FT}.should_quantize = False"],
+    ),
+    (
+        "--fault_tolerance.semi_sync_method diloco --fault_tolerance.should_quantize "
+        "--fault_tolerance.quantize_bits 2",
+        ["8 or 4", f"{FT}.quantize_bits = 2"],
+    ),
+    (
         "--fault_tolerance.semi_sync_method local_sgd --fault_tolerance.outer_lr 0.5",
         [f"{FT}.outer_lr = 0.5", f"{FT}.semi_sync_method = 'local_sgd'"],
     ),

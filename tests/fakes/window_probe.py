@@ -2,7 +2,8 @@
 
 RUN/window-<replica>.<rank>.jsonl gets each inner step's samples before it is done, and what the
 model holds after a refusal and after a restore. While RUN/hold-<replica> names an inner step
-(from 0), the group stops before it in any window, and says so by RUN/held-<replica>.
+(from 0), the group stops before it in any window, and says so by RUN/held-<replica>. With
+"exchange", it stops after it has started a sum of pseudo-gradients.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ def install(
 ) -> None:
     restore = RLFaultTolerantTrainer.restore
     run, inner_step = WindowAttempt.run, WindowAttempt._inner_step
+    start_sum = WindowAttempt._start_sum
     trainers: list[weakref.ref] = []  # of this process now; a restart in process lets it go
 
     def probed_restore(self, *args, **kwargs):
@@ -41,11 +43,17 @@ def install(
         wait_while_held(trainer, inner)
         return inner_step(self, batch, samples)
 
+    def probed_start_sum(self, work, flat):
+        pending = start_sum(self, work, flat)
+        wait_while_held(trainers[0](), "exchange")
+        return pending
+
+    WindowAttempt._start_sum = probed_start_sum
     RLFaultTolerantTrainer.restore = probed_restore
     WindowAttempt.run, WindowAttempt._inner_step = probed_run, probed_inner_step
 
 
-def wait_while_held(trainer: RLFaultTolerantTrainer, inner: int) -> None:
+def wait_while_held(trainer: RLFaultTolerantTrainer, inner: int | str) -> None:
     folder, group = trainer.run_folder.path, trainer.ft_manager.replica_id
     hold = folder / f"hold-{group}"
     while hold.exists() and hold.read_text() == str(inner):

@@ -11,6 +11,7 @@ from torch.nn.utils import parameters_to_vector
 from torchft.local_sgd import DiLoCo
 
 TWO_FRAGMENTS = {"module_fqns_per_model_fragment": [["0"], ["1"]]}
+QUANTIZATIONS = [{}, {"should_quantize": True}, {"should_quantize": True, "quantize_bits": 4}]
 STREAMED = {**TWO_FRAGMENTS, "fragment_sync_delay": 1, "fragment_update_alpha": 0.5}
 MEAN = {"outer_lr": 1.0, "outer_momentum": 0.0}
 FIRST, LAST = 0, -1  # an element of each fragment
@@ -114,12 +115,12 @@ def test_a_commit_holds_every_inner_update_once_in_every_fragment(groups, keys):
     torch.testing.assert_close(vector(streamed[0].model), vector(plain[0].model))
 
 
-@pytest.mark.parametrize("quantize", [False, True])
+@pytest.mark.parametrize("quantize", QUANTIZATIONS, ids=["exact", "8 bits", "4 bits"])
 @pytest.mark.parametrize("kill_at", range(1, SYNC_STEPS + 1))
 def test_a_lost_group_leaves_no_trace_in_the_retried_window(kill_at, quantize):
-    a, b, joiner = (Trainer("diloco", should_quantize=quantize, **STREAMED) for _ in range(3))
+    a, b, joiner = (Trainer("diloco", **quantize, **STREAMED) for _ in range(3))
     together(a, b)
-    undisturbed = [Trainer("diloco", should_quantize=quantize, **TWO_FRAGMENTS) for _ in range(2)]
+    undisturbed = [Trainer("diloco", **quantize, **TWO_FRAGMENTS) for _ in range(2)]
     for trainer in undisturbed:
         heal(trainer, a)
     b.kill_at = kill_at
@@ -150,9 +151,9 @@ def test_a_healed_group_starts_from_the_base_while_its_donor_keeps_its_offset():
     assert torch.equal(b.steps_done[0], base) and not torch.equal(a.steps_done[0], base)
 
 
-@pytest.mark.parametrize("quantize", [False, True])
+@pytest.mark.parametrize("quantize", QUANTIZATIONS, ids=["exact", "8 bits", "4 bits"])
 def test_an_overflow_does_not_spread_through_a_fragment(quantize):
-    a, b = (Trainer(should_quantize=quantize, **STREAMED) for _ in range(2))
+    a, b = (Trainer(**quantize, **STREAMED) for _ in range(2))
     b.window._inner_update = Descent(b.model, lambda p: p * float("inf"))
     assert all(r.numeric and not r.committed for r in together(a, b, step=4))
     assert a.group.steps_set == [] and b.group.steps_set == [0]

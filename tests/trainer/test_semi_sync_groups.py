@@ -150,11 +150,11 @@ def test_groups_of_two_ranks_take_the_mean_and_commit_no_number_that_is_not_fini
             assert sorted(flat(one + other)) == list(range(SAMPLES))
 
 
-def kill_before_inner_step(run, group, index):
-    """Returns the window in which the group was killed."""
+def kill_at(run, group, index):
+    """Kill it before an inner step, or in the "exchange". Returns the window."""
     hold, held = (run.run.path / f"{name}-{group}" for name in ("hold", "held"))
     hold.write_text(str(index))
-    run.wait_for(held.exists, f"inner step {index}")
+    run.wait_for(held.exists, f"the group to stop at {index}")
     at = run.window(group)[-1]["step"]
     run.kill(f"trainer-{group}")
     hold.unlink()
@@ -189,7 +189,7 @@ def test_a_streamed_window_restarts_from_its_base_after_a_kill(tmp_path, groups,
         run.start_all(HOST)
         wait_for_all_groups(run)
         for index in (1, 2, 3):  # the first fragment is not yet sent, in flight, merged
-            at = kill_before_inner_step(run, 1, index)
+            at = kill_at(run, 1, index)
             run.wait_step(at)
             trained = []
             for group in survivors:
@@ -202,4 +202,34 @@ def test_a_streamed_window_restarts_from_its_base_after_a_kill(tmp_path, groups,
             run.start("trainer-1")
             wait_for_all_groups(run)
         assert_bases_equal(run, at_least=8, ranks=ranks)
+        assert_each_step_once(run)
+
+
+def test_four_bits_keep_groups_equal_through_kills_in_the_exchange(tmp_path):
+    """Three groups sum in slices, and two swap their tensors."""
+    keys = {
+        **WINDOW,
+        "rl__groups_per_step": 12,
+        "fault_tolerance__semi_sync_method": "diloco",
+        "fault_tolerance__outer_momentum": 0.5,
+        "fault_tolerance__num_fragments": 2,
+        "fault_tolerance__should_quantize": True,
+        "fault_tolerance__quantize_bits": 4,
+        "fault_tolerance__heartbeat_timeout_ms": 5000,
+    }
+    with TrainerRun(tmp_path / "run", steps=1000, groups=3, ranks=2, forked=True, **keys) as run:
+        run.start_all(HOST)
+        wait_for_all_groups(run)
+        for group in (2, 1):
+            at = kill_at(run, group, "exchange")
+            run.wait_step(at + 1)
+            assert run.metrics()[at - 1]["participants"] == group
+            refused = [x for x in run.window(0) if x["kind"] == "refused" and x["step"] == at - 1]
+            base = run.probe(0)[at - 1]
+            assert {k: refused[-1][k] for k in HELD} == {k: base[k] for k in HELD}
+            trained = flat(flat(inner(run, survivor, at)) for survivor in range(group))
+            assert sorted(trained) == list(range(SAMPLES))
+        run.start("trainer-1", "trainer-2")
+        wait_for_all_groups(run)
+        assert_bases_equal(run, at_least=5, ranks=2)
         assert_each_step_once(run)

@@ -30,6 +30,7 @@ from torchtitan_rl_ft.config.ranges import (
     NonNegativeInt,
     Port,
     PositiveInt,
+    Range,
 )
 
 _ENABLE, _METHOD = "fault_tolerance.enable", "fault_tolerance.semi_sync_method"
@@ -40,6 +41,8 @@ _SEMI_SYNC_ONLY = Refused(
     )
 )
 _DILOCO_ONLY = Refused(when(_METHOD, "local_sgd"))
+_QUANTIZED_ONLY = Refused(when("fault_tolerance.should_quantize", False))
+_EIGHT_OR_FOUR = Range(lambda x: x in (8, 4), "be 8 or 4", "8 or 4")
 _GRADIENTS_ON_GPUS = Condition(
     "job.use_gpus",
     "fault tolerance on GPUs and no CPU offload",
@@ -91,7 +94,7 @@ class FaultToleranceSection:
     """Inner steps per window. training.steps and the LR schedule then count windows."""
 
     should_quantize: Annotated[bool, _SEMI_SYNC_ONLY] = False
-    """Send pseudo-gradients as 8-bit integers, about a quarter of the bytes of float32."""
+    """Send pseudo-gradients as integers of quantize_bits bits."""
 
     fragment_sync_delay: Annotated[int, _SEMI_SYNC_ONLY] = 0
     """Inner steps between sending a fragment and merging the result. Above 0, fragments are also
@@ -174,3 +177,7 @@ class FaultToleranceSection:
 
     outer_momentum: Annotated[float, SELECTS_OUTER_OPTIMIZER, _SEMI_SYNC_ONLY, _DILOCO_ONLY] = 0.9
     """Nesterov momentum of the outer optimizer, from 0 to below 1."""
+
+    quantize_bits: Annotated[int, _EIGHT_OR_FOUR, _QUANTIZED_ONLY] = 8
+    """Bits per value of a quantized pseudo-gradient. 8 sends about a quarter of the bytes of
+    float32, and 4 about an eighth, with a larger rounding error (docs/semi_sync.md)."""

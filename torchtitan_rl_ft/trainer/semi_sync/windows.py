@@ -345,8 +345,8 @@ class WindowAttempt:
         return total[: len(vector)], total[len(vector) :].numpy()
 
     def _start_sum(self, work: Work, flat: torch.Tensor) -> PendingSum:
-        quantize = self._config.should_quantize
-        return start_sum(self._group, flat, work.quorum.participants, quantize=quantize)
+        bits = self._config.quantize_bits if self._config.should_quantize else None
+        return start_sum(self._group, flat, work.quorum.participants, bits=bits)
 
 
 def _key(work: Work) -> tuple[Version, str]:
