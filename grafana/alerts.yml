@@ -42,6 +42,13 @@ groups:
         annotations:
           summary: "A role or engine of {{ $labels.instance }} is out of restarts or has no node."
 
+      - alert: RLMirrorLags
+        expr: rl_ft_mirror_trouble == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The uploads of {{ $labels.instance }} to its mirror fail, or do not keep up."
+
       - alert: RLPartMissing
         expr: >-
           (rl_ft_groups_up < rl_ft_groups_expected or rl_ft_engines_serving < rl_ft_engines_expected)

@@ -178,6 +178,7 @@ SORTING = "--rl.data_source=torchtitan_rl_ft.rollout.tasks.sorting:SortDigits"
         ("untouched", [ROLLOUT_ONLY, *DEBUG], "a debug mode must not touch", 0),
         ("untouched", [NEW, "--recovery.exit_on_missing_checkpoint"], "forbids a start", 0),
         ("without_journal", [], "but no journal", 0),
+        ("untouched", [NEW, "--checkpoint.mirror=unmounted/run"], "create or mount it", 0),
         ("locked", [], "another `torchtitan run`", 0),
         ("locked_elsewhere", [ANEW], "It runs on old-head", 0),
         ("without_locks", [NEW], "without working locks", 0),

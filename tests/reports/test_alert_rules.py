@@ -46,6 +46,7 @@ CASES = [  # the alert, the minute from which it fires, and what differs from th
     ("RLStorageFails", 61, {STORAGE: "0x59 1x60"}),
     ("RLEvaluationFell", 60, {"evaluation_fallen": "0x59 1x60"}),
     ("RLPartParked", 70, {"degraded": "0x59 1x60"}),
+    ("RLMirrorLags", 75, {"mirror_trouble": "0x59 1x60"}),
     ("RLPartMissing", 90, {"groups_up": "2x59 1x60"}),
     ("RLPartMissing", 90, {"engines_serving": "2x59 1x60"}),
     ("RLFaultLasts", 90, {SLOW: "0x59 1x60"}),

@@ -17,6 +17,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.job.mirror.lineage import Lineage
 from torchtitan_rl_ft.job.mirror.store import MirrorRefused
@@ -68,17 +69,20 @@ def _update_mirror(job: Resolved) -> ExitCode:
     folder = job.run_folder
     if not (mirror_of(job) and Lineage.of(folder)):
         return ExitCode.DONE
+    open_files.raise_limit()
     try:
         uploader = Uploader(job, Redactor())
         uploader.update()
         uploader.release()
     except (OSError, ConfigError, JournalError) as e:
+        lasts = isinstance(e, MirrorRefused | ConfigError)
+        remedy = "" if lasts else ": repeat this command, or start the job in this folder"
         print(
             f"torchtitan: error: {e}. The folder is rolled back, but an empty machine may still "
-            "continue the discarded steps: repeat this command, or start the job in this folder",
+            f"continue the discarded steps{remedy}",
             file=sys.stderr,
         )
-        return ExitCode.FAILED if isinstance(e, MirrorRefused | ConfigError) else ExitCode.REQUEUE
+        return ExitCode.FAILED if lasts else ExitCode.REQUEUE
     if event := applying.after_last_event(folder, ev.ROLLBACK, Kind.MIRROR, "hold"):
         step = uploader.held.step if uploader.held else None
         applying.append_event(folder, replace(event, step=step, data={}))

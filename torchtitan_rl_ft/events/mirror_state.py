@@ -45,7 +45,7 @@ class MirrorState:
         """Empty without a mirror."""
         lag = self.lag_steps(checkpoint_step)
         parts = [
-            "no upload yet" if self.step is None else f"holds step {self.step}",
+            "no known upload" if self.step is None else f"holds step {self.step}",
             f", {lag} step{'s' * (lag > 1)} behind the newest checkpoint" * bool(lag),
             ", uploading" * self.uploading,
             f": {self.trouble}" * bool(self.trouble),

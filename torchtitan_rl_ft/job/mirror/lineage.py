@@ -10,8 +10,9 @@ from pathlib import Path
 import msgspec
 
 from torchtitan_rl_ft import files
-from torchtitan_rl_ft.job.mirror.manifest import Manifest
+from torchtitan_rl_ft.job.mirror.manifest import Manifest, Rollback
 from torchtitan_rl_ft.job.mirror.store import MirrorRefused
+from torchtitan_rl_ft.job.rollback.target import Target
 from torchtitan_rl_ft.journal.snapshot import superseded_versions
 from torchtitan_rl_ft.run_folder import RunFolder
 
@@ -25,8 +26,8 @@ class Lineage(msgspec.Struct):
     """Unlike the journal's id, a copy of the run does not inherit this one."""
 
     folder: str
-    rollbacks: list[float] = []
-    """The time of each, as its name. Without them, going back would look like being outdated."""
+    rollbacks: list[Rollback] = []
+    """Without them, going back would look like being outdated."""
 
     @classmethod
     def of(cls, folder: RunFolder) -> Lineage | None:
@@ -62,10 +63,10 @@ class Lineage(msgspec.Struct):
         files.write_atomic(folder.path / FILE, msgspec.json.encode(self))
 
 
-def note_rollback(folder: RunFolder, wall_s: float) -> None:
+def note_rollback(folder: RunFolder, rollback: Rollback) -> None:
     """Can be repeated."""
-    if (own := Lineage.of(folder)) and wall_s not in own.rollbacks:
-        own.rollbacks.append(wall_s)
+    if (own := Lineage.of(folder)) and rollback not in own.rollbacks:
+        own.rollbacks.append(rollback)
         own.write(folder)
 
 
@@ -76,20 +77,31 @@ def another_run(url: str, held: Manifest, folder: RunFolder) -> MirrorRefused:
     )
 
 
-def is_ahead(url: str, held: Manifest, folder: RunFolder, journal: str, step: int) -> bool:
-    """Whether the mirror is further on than the folder, whose newest checkpoint is of `step`.
+def is_ahead(
+    url: str, held: Manifest, folder: RunFolder, journal: str, target: Target | None
+) -> bool:
+    """Whether the mirror is further on than the folder, which would resume from `target`.
 
     Raises MirrorRefused if neither continues the other, and JournalError.
     """
     own = Lineage.of(folder)
     if own is None or (own.run, journal) != (held.run, held.journal):
         raise another_run(url, held, folder)
-    if any(a != b for a, b in zip(own.rollbacks, held.rollbacks, strict=False)):
+
+    def has_passed(step: int) -> bool:
+        version = held.step, held.history_id
+        return held.step > step and version not in superseded_versions(folder.journal)
+
+    # A rollback of an outdated folder must not discard steps that its user has not seen.
+    unseen = any(has_passed(r.from_step) for r in own.rollbacks[len(held.rollbacks) :][:1])
+    if unseen or any(a != b for a, b in zip(own.rollbacks, held.rollbacks, strict=False)):
         raise MirrorRefused(
-            f"{folder.path} and its mirror {url} were rolled back separately: to continue from the "
-            "mirror, name an empty job.dump_folder, and otherwise another checkpoint.mirror"
+            f"{folder.path} was rolled back, but its mirror {url} has gone on separately, to step "
+            f"{held.step} on {held.host}: to continue from the mirror, name an empty "
+            "job.dump_folder, and otherwise another checkpoint.mirror"
         )
     if own.rollbacks != held.rollbacks:
         return len(held.rollbacks) > len(own.rollbacks)
-    version = held.step, held.history_id
-    return held.step > step and version not in superseded_versions(folder.journal)
+    step, sealed = (target.base.step, target.sealed) if target else (0, 0)
+    is_complete = held.ending is not None and not held.ending.exit_code  # maybe without a last save
+    return has_passed(step) or (is_complete and held.step == step and held.tip > sealed)

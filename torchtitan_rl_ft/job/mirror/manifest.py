@@ -44,6 +44,11 @@ class Entry(msgspec.Struct, omit_defaults=True):
             yield block, start, min(BLOCK_BYTES, self.size - start)
 
 
+class Rollback(msgspec.Struct):
+    wall_s: float
+    from_step: int
+
+
 class Ending(msgspec.Struct):
     cause: str
     exit_code: int
@@ -52,13 +57,16 @@ class Ending(msgspec.Struct):
 class Manifest(msgspec.Struct, kw_only=True):
     format: int = FORMAT
     run: str
-    rollbacks: list[float]
+    rollbacks: list[Rollback]
     """These two are from the `Lineage`."""
 
     journal: str
     step: int
     history_id: str
     """These two are the checkpoint's. Step 0 has none."""
+
+    tip: int
+    """The last committed step."""
 
     host: str
     folder: str

@@ -60,7 +60,7 @@ def continues_from(job: Resolved, held: Manifest) -> bool:
     try:
         if StoredRun(run.journal).was_used():
             journal, target = position(job)
-            if not is_ahead(url, held, run, journal, target.base.step if target else 0):
+            if not is_ahead(url, held, run, journal, target):
                 return False
         elif run.resolved_config.exists() and start_state.holds_run(job) and not _is_of(run, held):
             raise another_run(url, held, run)
@@ -136,7 +136,13 @@ class _Download:
             path, entry, block, start, _ = lacking[number]
             if data is None or digest(data) != block:
                 name, state = entry.whole or block_name(block), "damaged" if data else "missing"
-                return f"{name} of step {self._held.step} is {state}"
+                if not entry.whole:
+                    return f"{name} of step {self._held.step} is {state}"
+                # Its user may have moved an export away, and training does not need it.
+                export, listed = name.partition("/")[0] + "/", self._held.files.items()
+                _say(f"warning: {name} is {state}, so the run continues without that export")
+                self._held.files = {n: e for n, e in listed if not e.whole.startswith(export)}
+                return self.fetch(store)
             with open(path, "r+b") as file:
                 file.seek(start)
                 file.write(data)

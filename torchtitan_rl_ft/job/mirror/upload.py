@@ -59,7 +59,7 @@ class Uploader:
         if not StoredRun(folder.journal).was_used():
             return
         journal, target = position(self._job, self._damaged)
-        ahead = held and is_ahead(url, held, folder, journal, target.base.step if target else 0)
+        ahead = held and is_ahead(url, held, folder, journal, target)
         self.held = held
         if held and ahead:
             raise MirrorRefused(
@@ -81,6 +81,7 @@ class Uploader:
                 journal=journal,
                 step=capture.target.base.step,
                 history_id=capture.target.base.token,
+                tip=capture.target.tip,
                 host=socket.gethostname(),
                 folder=str(folder.path),
                 ending=ending,

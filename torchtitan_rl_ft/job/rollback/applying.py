@@ -27,6 +27,7 @@ from torchtitan_rl_ft.events.parts import write_waiting
 from torchtitan_rl_ft.host.storage import mount_of
 from torchtitan_rl_ft.job import setup
 from torchtitan_rl_ft.job.mirror.lineage import note_rollback
+from torchtitan_rl_ft.job.mirror.manifest import Rollback
 from torchtitan_rl_ft.job.rollback import later_files
 from torchtitan_rl_ft.job.rollback.target import Target
 from torchtitan_rl_ft.job.session import SERVING, Session
@@ -137,7 +138,7 @@ def apply(job: Resolved, journal: Journal, intent: Intent) -> None:
     issued = journal.counts()["issued"]
     for path in (folder.older_transcripts, folder.transcripts):
         later_files.remove_lines(path, "group", lambda n: n > issued or n in again)
-    note_rollback(folder, intent.wall_s)
+    note_rollback(folder, Rollback(intent.wall_s, intent.tip))
     _log(folder, intent, reason)
     folder.rollback.unlink(missing_ok=True)
     files.fsync_dir(folder.path)

@@ -1,0 +1,502 @@
+"""`checkpoint.mirror`, on the killed runs of the releases, which have committed step 5 and saved
+step 4. Every test has a real S3 server, or no URL that a client could be made for."""
+
+import asyncio
+import contextlib
+import itertools
+import json
+import os
+import shutil
+import sqlite3
+import threading
+from pathlib import Path
+from unittest import mock
+
+import pytest
+from compat import harness
+from compat.releases import RELEASES, THIRD
+from run_events import typed
+from s3_server import SECRET, URL, S3Server
+from waiting import until, wait_for
+
+from torchtitan_rl_ft import cli
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.loading.command_line import Override
+from torchtitan_rl_ft.config.resolve import Resolved, resolve
+from torchtitan_rl_ft.events.log import EventList, Kind, read_events
+from torchtitan_rl_ft.events.model import JobRecord, Measured, RunModel
+from torchtitan_rl_ft.job import setup
+from torchtitan_rl_ft.job.mirror import store
+from torchtitan_rl_ft.job.mirror.background import BackgroundMirror
+from torchtitan_rl_ft.job.mirror.manifest import BLOCK_BYTES, Ending, Manifests, digest
+from torchtitan_rl_ft.job.mirror.restore import restore
+from torchtitan_rl_ft.job.mirror.store import MirrorError, Store
+from torchtitan_rl_ft.job.mirror.upload import Uploader
+from torchtitan_rl_ft.job.resuming import Resume
+from torchtitan_rl_ft.journal.audit import audit
+from torchtitan_rl_ft.journal.store import Journal, NewGroup
+from torchtitan_rl_ft.models.files import has_weights
+from torchtitan_rl_ft.models.hub import HubModel
+from torchtitan_rl_ft.preflight.rows.mirror import mirror as row
+from torchtitan_rl_ft.preflight.start import Command, Start
+from torchtitan_rl_ft.reports.alerts.selection import AlertSelection
+from torchtitan_rl_ft.reports.health import HealthLimits, health
+from torchtitan_rl_ft.reports.prometheus import exposition
+from torchtitan_rl_ft.reports.redaction import Redactor
+from torchtitan_rl_ft.reports.status_json import status_json
+from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.supervisor.outcome import JobOutcome
+
+pytestmark = pytest.mark.timeout(240)
+
+END = Ending("complete", 0)
+both_stores = pytest.mark.parametrize("scene", ["path", "s3"], indirect=True)
+on_s3 = pytest.mark.parametrize("scene", ["s3"], indirect=True)
+
+
+class Scene:
+    def __init__(self, run, url, files, server, capsys):
+        self.run, self.url, self.files, self.server, self._capsys = run, url, files, server, capsys
+        keys = {"checkpoint.mirror": url, "recovery.auto_continue_train": True}
+        self.job = Resolved.read(run).with_overrides([Override(*item) for item in keys.items()])
+        self.job.write()
+
+    def job_in(self, folder):
+        return self.job.with_choice("job.dump_folder", str(self.run.parent / folder), "test")
+
+    def uploader(self, folder="run"):
+        return Uploader(self.job_in(folder), Redactor())
+
+    def upload(self, folder="run"):
+        (uploader := self.uploader(folder)).update(END)
+        return uploader
+
+    def start(self, folder):
+        """What a job does about its mirror before it reads its folder."""
+        start = Start(self.job_in(folder), Command.RUN)
+        assert False not in [finding.ok for finding in row(start)]
+        if start.downloads:
+            restore(start.job)
+        return start.job.run_folder.path
+
+    def held(self):
+        return Manifests(Store(self.url)).newest
+
+    def command(self, *words, code=0):
+        self._capsys.readouterr()
+        found = cli.main(list(map(str, words)))
+        said = "".join(self._capsys.readouterr())
+        assert found == code, said
+        return said
+
+
+@pytest.fixture
+def release():
+    return THIRD
+
+
+@pytest.fixture
+def scene(tmp_path, monkeypatch, request, capsys, release):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    run = harness.unpack(tmp_path, release)
+    if getattr(request, "param", "path") == "s3":
+        with S3Server(tmp_path / "s3", monkeypatch) as server:
+            yield Scene(run, URL, server.files, server, capsys)
+    else:
+        yield Scene(run, str(tmp_path / "my mirror [1]"), tmp_path / "my mirror [1]", None, capsys)
+
+
+def content(folder, pattern="**/*"):
+    return {str(p.relative_to(folder)): p.read_bytes() for p in folder.glob(pattern) if p.is_file()}
+
+
+def state(run):
+    found = audit(run / "journal")
+    assert found.ok, found.problems
+    patterns = "checkpoint/step-4-*/*", "export*/*", "eval/*", "metrics.jsonl", "transcripts.jsonl"
+    return found.counts, [content(run, pattern) for pattern in patterns]
+
+
+def tip(run):
+    with Journal.open(run / "journal", events=EventList()) as journal:
+        return journal.tip.step
+
+
+def flip(path):
+    path.write_bytes(bytes([path.read_bytes()[0] ^ 1]) + path.read_bytes()[1:])
+
+
+class Killed(BaseException):
+    pass
+
+
+@contextlib.contextmanager
+def killed_at(nth, owner, name):
+    calls, original = itertools.count(1), getattr(owner, name)
+
+    def call(*arguments):
+        if next(calls) >= nth:
+            raise Killed
+        return original(*arguments)
+
+    with mock.patch.object(owner, name, call), contextlib.suppress(Killed):
+        yield
+    wait_for(lambda: "checkpoint.mirror" not in [t.name for t in threading.enumerate()])
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+def test_a_released_run_comes_back_in_another_folder(scene):
+    scene.upload()
+    expected = state(scene.run)
+    shutil.rmtree(scene.run)
+    assert state(new := scene.start("elsewhere")) == expected and tip(new) == 5
+    assert list(read_events(new / "events.jsonl"))[-1].data == {"exit_code": 0}
+
+
+@both_stores
+def test_only_changes_are_sent_and_only_our_files_are_removed(scene):
+    theirs = ["notes.txt", "blocks/mine.block", "export/config.json", "manifest-1.json"]
+    Store(scene.url).write_all((name, b"mine") for name in theirs)
+    export = shutil.copytree(scene.run / "export_best", scene.run / "export")
+    (export / "large").write_bytes(os.urandom(7 * BLOCK_BYTES))  # S3 takes it in parts
+    (scene.run / "model_metadata/large").write_bytes(os.urandom(BLOCK_BYTES + 1))
+    (scene.run / "model_metadata/empty").touch()
+    assert scene.upload().sent_bytes > 8 * BLOCK_BYTES
+    assert [content(f) for f in scene.files.glob("export-step-*")] == [content(export)]
+    assert scene.upload().sent_bytes < 1e6
+    assert state(new := scene.start("new")) == state(scene.run)
+    assert content(new / "model_metadata") == content(scene.run / "model_metadata")
+    scene.command("rollback", scene.run, "--to-step", 0)
+    (manifest,) = Manifests(Store(scene.url)).names
+    assert set(content(scene.files)) == {*theirs, manifest, *scene.held().objects()}
+    assert tip(scene.start("at 0")) == 0 and not list(scene.files.glob("export*-step-4*/*"))
+
+
+def test_a_frozen_hub_model_keeps_its_commit_and_checkpoints_may_go_to_another_disk(
+    scene, tmp_path
+):
+    teacher = shutil.copytree("model", scene.run / "frozen_models/org--teacher")
+    (teacher / "hub.json").write_text('{"name": "org/teacher", "revision": "main", "commit": "c0"}')
+    scene.upload()
+    scene.job = scene.job.with_choice("checkpoint.folder", str(tmp_path / "disk"), "test")
+    copy = scene.start("new") / teacher.relative_to(scene.run)
+    assert HubModel.installed_in(copy).commit == "c0" and not has_weights(copy)
+    assert f"(checkpoint {tmp_path}/disk/step-4-" in Resume(Resolved.read("new")).position()
+
+
+def test_the_job_may_change_its_files_during_an_upload(scene):
+    expected = state(scene.run)
+    with open(scene.run / "metrics.jsonl", "ab") as log:
+        log.write(b'{"step": 6, "half of')
+
+    def change(_):
+        for name in ("checkpoint", "journal/batches", "export_best"):
+            shutil.rmtree(scene.run / name)
+        with open(scene.run / "metrics.jsonl", "ab") as log:
+            log.write(b' a line": 1}\n')
+
+    scene.uploader().update(begins=change)
+    assert state(scene.start("new")) == expected
+
+
+@pytest.mark.parametrize("exclusive", [False, True], ids=["local disk", "network disk"])
+def test_a_journal_is_copied_while_its_owner_writes(scene, exclusive):
+    if (pid := os.fork()) == 0:
+        try:
+            journal = Journal.open(scene.run / "journal", events=EventList(), exclusive=exclusive)
+            for number in itertools.count():
+                journal.issue([NewGroup("x" * 500, f"new {number}")], number)
+                Path("writing").touch()
+                threading.Event().wait(0.005)
+        finally:
+            os._exit(1)
+    try:
+        wait_for(Path("writing").exists, timeout_s=60)
+        scene.upload()
+    finally:
+        os.kill(pid, 9)
+        assert os.waitpid(pid, 0)[1] == 9
+    state(new := scene.start("new"))
+    with contextlib.closing(sqlite3.connect(new / "journal/journal.sqlite")) as db:
+        query = "SELECT count(*), (SELECT cursor + 1 FROM source) FROM groups WHERE key GLOB 'new*'"
+        groups, drawn = db.execute(query).fetchone()
+    assert groups == drawn > 0
+
+
+def test_an_upload_that_is_cut_anywhere_leaves_one_whole(scene):
+    scene.upload()
+    shutil.copytree(scene.files, "before")
+    with mock.patch.object(Uploader, "update"):
+        scene.command("rollback", scene.run, "--to-step", 4)
+    tips = []
+    while not tips or len(list(scene.files.glob("manifest-*"))) > 1 or tips[-1] == 5:
+        shutil.rmtree(scene.files)
+        shutil.copytree("before", scene.files)
+        with killed_at(len(tips) + 1, Store, "_start"):
+            scene.upload()
+        state(new := scene.start(f"new-{len(tips)}"))
+        tips.append(tip(new))
+    assert tips == sorted(tips, reverse=True) and tips.count(5) > 5 and tips.count(4) > 1
+
+
+@pytest.mark.parametrize("torn", ["manifest-*", "blocks/*"])
+def test_a_damaged_upload_falls_back_and_is_never_taken_for_none(scene, torn):
+    scene.upload()
+    older = set(scene.files.glob(torn))
+    with killed_at(1, Store, "remove"):
+        scene.command("rollback", scene.run, "--to-step", 4)
+    flip(min(set(scene.files.glob(torn)) - older))
+    assert tip(scene.start("new")) == 5
+    for path in older:
+        flip(path)
+    with pytest.raises(ConfigError, match="holds no whole upload.* is damaged"):
+        restore(scene.job_in("none"))
+    assert not Path("none/journal").exists()
+
+
+def test_a_download_that_is_cut_anywhere_is_completed(scene):
+    scene.upload()
+    with killed_at(20, Store, "_start"):
+        scene.start("new")
+    with mock.patch.object(Store, "_read", autospec=True, side_effect=Store._read) as read:
+        assert state(scene.start("new")) == state(scene.run)
+    assert 2 < read.call_count < len(scene.held().files)
+    for nth in itertools.count(1):
+        with killed_at(nth, Path, "rename"):
+            scene.start(f"new-{nth}")
+            break
+        assert state(scene.start(f"new-{nth}")) == state(scene.run)
+    assert nth > 8
+
+
+def test_a_damaged_checkpoint_does_not_replace_the_mirrors(scene):
+    scene.upload()
+    expected = state(scene.run)
+    flip(*scene.run.glob("checkpoint/*/*.distcp"))
+    with pytest.raises(MirrorError, match="is damaged, so the mirror keeps"):
+        scene.upload()
+    assert state(scene.start("new")) == expected
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"format": 2}, "has format 2"),
+        *(
+            ({"files": {name: {"size": 0, "blocks": []}}}, "not a file of a run folder")
+            for name in ("../out", "TMP/out", "checkpoint/../../out", "", ".supervisor.lock")
+        ),
+        ({"files": {"a": {"size": 0, "blocks": [], "whole": "notes.txt"}}}, "of an export"),
+        ({"files": {"a": {"size": 1, "blocks": []}}}, "do not match its size"),
+    ],
+)
+def test_a_wrong_manifest_is_refused(scene, change, message, tmp_path):
+    scene.upload()
+    (path,) = scene.files.glob("manifest-*")
+    data = json.dumps(json.loads(path.read_text()) | change).replace("TMP", str(tmp_path)).encode()
+    path.rename(path.with_name(f"manifest-0000000001-{digest(data)}.json")).write_bytes(data)
+    with pytest.raises(ConfigError, match=message):
+        restore(scene.job_in("new"))
+    assert not Path("new").exists() and not Path("out").exists()
+
+
+def test_a_copy_is_another_run_and_a_moved_run_is_not(scene):
+    scene.upload()
+    before = content(scene.files)
+    shutil.copytree(scene.run, "copy")
+    for words in (["copy"], ["run", "--into", "into"]):
+        assert "stays with the original" in scene.command("rollback", *words, "--to-step", 4)
+    assert Resolved.read("into").get("checkpoint.mirror") == ""
+    for folder, action in itertools.product(("copy", "into"), (scene.start, scene.upload)):
+        with pytest.raises((ConfigError, MirrorError), match="holds another run"):
+            action(folder)
+    with setup.exclusive(RunFolder("run")), pytest.raises(ConfigError, match="is running in"):
+        scene.start("beside")
+    assert content(scene.files) == before
+    scene.run.rename("moved")
+    assert scene.upload("moved").held.folder.endswith("moved")
+
+
+def test_an_outdated_folder_follows_the_mirror_and_keeps_its_files(scene):
+    scene.upload()
+    expected = state(scene.run)
+    shutil.rmtree(scene.run / "checkpoint")
+    assert state(scene.start("run")) == expected
+    scene.command("rollback", scene.start("other"), "--to-step", 0)
+    with pytest.raises(MirrorError, match="is further on"):
+        scene.upload()
+    assert tip(scene.start("run")) == 0 and tip(scene.run / "replaced-2") == 5
+    assert [p.parent.name for p in scene.run.glob("checkpoint/**/step-*")] == ["replaced-2"]
+
+
+def test_an_outdated_folder_removes_no_later_step_from_the_mirror(scene):
+    held = scene.upload().held
+    held.tip = 9  # another host has completed the run, without a last save
+    Manifests(Store(scene.url)).add(held)
+    with pytest.raises(MirrorError, match="is further on"):
+        scene.upload()
+    held.step = 8
+    Manifests(Store(scene.url)).add(held)
+    before = content(scene.files)
+    assert "separately, to step 8" in scene.command("rollback", "run", "--to-step", 4, code=1)
+    assert content(scene.files) == before
+
+
+def test_a_run_continues_without_an_export_that_was_moved_away(scene, capsys):
+    scene.upload()
+    next(scene.files.glob("export_best-step-*/*.safetensors")).unlink()
+    assert tip(new := scene.start("new")) == 5 and not (new / "export_best").exists()
+    assert "without that export" in capsys.readouterr().err
+
+
+def test_the_later_of_two_writers_wins_until_it_ends(scene):
+    first = scene.upload()
+    second = scene.uploader(scene.start("other").name)
+    for begins in (lambda _: second.update(END), print):
+        with pytest.raises(MirrorError, match="another job has taken over"):
+            first.update(END, begins)
+    assert state(scene.start("third")) == state(scene.run) and scene.held().folder.endswith("other")
+    second.release()
+    first.update(END)
+    assert scene.held().folder == str(scene.run)
+
+
+@on_s3
+def test_a_rollback_reaches_a_store_that_was_down(scene):
+    scene.upload()
+    other = scene.start("other")
+    scene.server.kill()
+    for run in (scene.run, other):
+        assert "repeat this command" in scene.command("rollback", run, "--to-step", 0, code=75)
+    assert tip(scene.start("run")) == 0
+    scene.server.start()
+    assert tip(scene.start("run")) == 0 and scene.held().step == 4
+    scene.uploader().update()
+    assert tip(scene.start("new")) == 0
+    with pytest.raises(ConfigError, match="gone on separately"):
+        scene.start("other")
+
+
+@on_s3
+def test_no_secret_is_uploaded(scene):
+    cause = f"401 for {SECRET} at https://me:pass-1234@host/x?api_key=query-1234"
+    scene.job.with_choice("observability.on_event", "post hook-1234", "test").write()
+    line = json.loads((scene.run / "events.jsonl").read_text().splitlines()[-1]) | {"cause": cause}
+    for name in ("events.jsonl", "transcripts.jsonl", "eval/step-1.json"):
+        with open(scene.run / name, "a") as file:
+            print(json.dumps(line), file=file)
+    for run in ("run", "new"):  # the second has the same cause twice, once hidden
+        with Journal.open(scene.start(run) / "journal", events=EventList()) as journal:
+            (group,) = journal.issue([NewGroup("x", run)], None)
+            journal.drop(group, cause)
+        scene.upload(run)
+        stored = b"".join(content(scene.files).values())
+        for secret in (SECRET, "pass-1234", "query-1234", "hook-1234"):
+            assert secret.encode() not in stored
+    state(last := scene.start("last"))
+    assert "401 for ***" in str(harness.read_lines(last / "events.jsonl"))
+
+
+def test_hiding_keeps_json_valid(monkeypatch):
+    monkeypatch.setenv("A_TOKEN", "12345678")
+    monkeypatch.setenv("B_PASSWORD", 'pä"ss\\word')
+    text = json.dumps({"12345678": 0.12345678, "a": ['x 12345678 pä"ss\\word']}).encode()
+    hidden = Redactor().in_json(text)
+    assert json.loads(hidden) == {"12345678": 0.12345678, "a": [f"x ******** {'*' * 17}"]}
+    assert len(hidden) == len(text)
+
+
+@on_s3
+@pytest.mark.parametrize(
+    ("case", "code", "message"),
+    [
+        ("s3://absent/run", 2, "absent does not exist"),
+        ("denied", 2, "access is denied"),
+        ("down", 1, "Could not connect"),
+        ("frozen", 1, "has not answered for 1 s"),
+        ("no s3fs", 2, "pip install 'torchtitan_rl_ft[s3]'"),
+        ("s4://bucket/run", 2, "Protocol not known"),
+        ("unmounted/run", 2, "create or mount it"),
+        ("job.toml", 2, "is a file"),
+        ("new/mirror", 2, "name a folder outside"),
+    ],
+)
+def test_an_unreadable_mirror_is_not_an_empty_one(scene, monkeypatch, case, code, message):
+    if case == "denied":
+        monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "another-made-up-secret")
+    elif case == "down":
+        scene.server.kill()
+    elif case == "frozen":
+        scene.server.freeze()
+        monkeypatch.setattr(store, "ANSWER_TIMEOUT_S", 1)
+    elif case == "no s3fs":
+        monkeypatch.setattr("fsspec.get_filesystem_class", mock.Mock(side_effect=ImportError))
+    url = case if set(case) & set("/.") else URL
+    words = "rl_ft_debug.toml", "--job.dump_folder", "new", "--checkpoint.mirror", url
+    try:
+        said = scene.command("run", *words, code=code)
+    finally:
+        scene.server.thaw()
+        wait_for(lambda: "checkpoint.mirror" not in [t.name for t in threading.enumerate()], "", 60)
+    assert message in said and "made-up" not in said and not Path("new").exists()
+
+
+def test_another_job_on_an_empty_machine_is_refused(scene):
+    scene.upload()
+    before = content(scene.files)
+    words = "rl_ft_debug.toml", "--job.dump_folder", "new", "--checkpoint.mirror", scene.url
+    said = scene.command("run", *words, "--recovery.no-auto_continue_train", code=2)
+    assert "holds a run at step 4" in said
+    assert "needs another checkpoint.mirror" in scene.command("run", *words, code=2)
+    assert content(scene.files) == before
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        *("s3://id:se/cret@bucket/run", "az://c/run?sig=cret", "cache::s3://a:cret@b", "s3://"),
+        *("s3:/bucket/run", "s3:bucket", "https://host/bucket", "memory://run"),
+    ],
+)
+def test_a_wrong_value_is_refused_without_being_shown(value):
+    with pytest.raises(ConfigError, match=r"checkpoint.mirror \(command line\)") as refused:
+        resolve(["--checkpoint.mirror", value])
+    assert "cret" not in str(refused.value)
+
+
+@on_s3
+@pytest.mark.parametrize("returns", [True, False])
+def test_the_end_waits_for_a_store_that_is_down(scene, returns):
+    scene.server.kill()
+    mirror = BackgroundMirror(scene.job, log := EventList(), "")
+
+    async def wait(done, limit_s):
+        await until(lambda: any(e["phase"] == "fail" for e in log.events), 60)
+        if returns:
+            scene.server.start()
+            await until(done, 60)
+
+    outcome = asyncio.run(mirror.finish(JobOutcome(0, "complete"), wait))
+    mirror._thread.join()
+    found = outcome.exit_code, log.events[-1]["phase"], log.events[-1]["lag_steps"]
+    assert found == ((0, "hold", 0) if returns else (75, "fail", 4))
+
+
+def test_status_metrics_and_alerts_show_the_lag():
+    model, limits = RunModel(JobRecord()), HealthLimits(10, 10)
+    selection = AlertSelection(model, limits)
+
+    def alerts_of(kind, **fields):
+        model.add(event := typed(kind, **fields))
+        selection.add(event)
+        return [a.event for a in selection.due(0, final=True) if a.event != "checkpoint"]
+
+    assert alerts_of(Kind.MIRROR, phase="upload", step=2) == []
+    assert [alerts_of(Kind.CHECKPOINT, step=n) for n in (4, 6, 6, 8)] == [[], [], [], ["mirror"]]
+    assert "holds step 2, 6 steps behind" in status_json(model, Measured(), 0)["mirror"]["text"]
+    metrics = exposition(model, Measured(), run="", healthy=True, now_mono_s=0)
+    assert b"mirror_lag_steps 6" in metrics and b"mirror_trouble 1.0" in metrics
+    assert alerts_of(Kind.MIRROR, phase="hold", step=8) == ["recovered"]
+    assert alerts_of(Kind.MIRROR, phase="fail", step=8, cause="down") == ["mirror"]
+    assert alerts_of(Kind.MIRROR, phase="wait") == [] and health(model, 1e9, limits).ok

@@ -1,0 +1,86 @@
+"""Real jobs that lose their host with its disk, and continue from a real S3 server."""
+
+import shutil
+import signal
+import time
+
+import pytest
+from gated_job import STEPS, GatedJob
+from s3_server import SECRET, URL, S3Server
+
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.run_folder import ProcessId
+
+pytestmark = pytest.mark.timeout(900)
+
+SMALL = """
+    --fault_tolerance.replica_groups 1 --rollout.engines 1 --rollout.retain_ttl 0
+    --rollout.max_response_tokens 8 --rl.eval_prompts 2 --checkpoint.keep_latest_k 2
+"""
+MIRRORED = f"{SMALL} --checkpoint.mirror {URL}"
+
+
+@pytest.fixture
+def server(tmp_path, monkeypatch):
+    with S3Server(tmp_path / "s3", monkeypatch) as server:
+        yield server
+
+
+def start(job, until_step=STEPS + 1):
+    job.allow_half_of(until_step)
+    return job.start(*(key for key in job.keys if key != "--recovery.auto_continue_train"))
+
+
+def result(job):
+    assert job.end(timeout_s=300) == 0 and job.audit().ok, job.story()
+    job.assert_whole()
+    rewards = {row["step"]: row["reward/mean"] for row in job.metrics()}
+    return rewards, job.audit().counts, exported(job.folder.path)
+
+
+def exported(folder):
+    weights = [path.read_bytes() for path in sorted(folder.glob("export*/*.safetensors"))]
+    assert weights
+    return weights
+
+
+def test_a_host_that_is_lost_in_mid_upload_leaves_no_trace(tmp_path, server):
+    with GatedJob(tmp_path / "calm", SMALL) as job:
+        expected = result(start(job))
+
+    with GatedJob(tmp_path / "lost", MIRRORED) as job:
+        start(job, until_step=5).wait_step(4)
+        job.wait_for(lambda: any(e.step == 3 for e in job.events(Kind.MIRROR)), "the upload")
+        server.freeze()
+        manifests, blocks = (set(server.files.glob(each)) for each in ("manifest-*", "blocks/*"))
+        job.allow_half_of(8)
+        job.wait_step(7)
+        status = job.command("status", str(job.folder.path)).stdout
+        assert "holds step 3, 3 steps behind the newest checkpoint" in status
+        secret, supervisor = job.session.secret(), job.processes["supervisor"]
+
+        def has_new_block():
+            """Client and server take turns, so the upload advances by one answer at most."""
+            supervisor.send_signal(signal.SIGSTOP)
+            server.thaw()
+            time.sleep(0.1)
+            server.freeze()
+            supervisor.send_signal(signal.SIGCONT)
+            return set(server.files.glob("blocks/*")) - blocks
+
+        job.wait_for(has_new_block, "a part of the next upload")
+        for each in process.freeze([ProcessId.of(supervisor.pid), *job.alive()]):
+            process.kill(each)
+        job.wait_for_none_alive(30)
+    shutil.rmtree(tmp_path / "lost")
+    assert set(server.files.glob("manifest-*")) == manifests
+    stored = b"".join(path.read_bytes() for path in server.files.rglob("*") if path.is_file())
+    assert secret.encode() not in stored and SECRET.encode() not in stored
+    server.thaw()
+
+    with GatedJob(tmp_path / "new", MIRRORED) as job:
+        assert result(start(job)) == expected
+        assert job.events(Kind.RESTORE)[-1].step == 3 and "resuming with" not in job.err()
+    assert exported(server.files) == expected[-1]
+    assert len(list(server.files.glob("manifest-*"))) == 1
