@@ -10,8 +10,9 @@ sides of those correct for a drift in the machine's speed.
 A third job is restarted as a whole, 1.5 steps after a checkpoint. It pays nothing for checkpoints
 or for scheduling.
 
-Aims: a quarter of a step per trainer kill, and a twentieth of the restart. Handing the weights to
-the engines and summing the gradients take at most 10 % of a step together.
+Aims: a trainer kill costs at most 0.1 step more than its floor, which is the lost share
+(benchmarks/live/floor.py), and a twentieth of the restart. Handing the weights to the engines and
+summing the gradients take at most 10 % of a step together.
 
 --quick kills a trainer in three phases, and judges only whether the jobs were sound.
 """
@@ -58,7 +59,8 @@ def main() -> int:
             extra_s = jobs.restarted_step_s(folder / "restarted", step_s) - step_s
             found["restart_steps"] = extra_s / found["step_s"]
     for kill in found["kills"]:
-        print("{subject} {phase}: {steps:.2f} steps, CPU for its start {start:.2f}".format(**kill))
+        row = "{subject} {phase}: {steps:.2f} steps, floor {floor:.2f}, CPU to start {start:.2f}"
+        print(row.format(**kill))
     for name, percents in found["profile"].items():
         print(f"{name}: {median(percents):.1f} % of a step of {found['step_s']:.1f} s")
     return finish("fault_cost", found, figures.aims(found), verify=args.verify, out=args.out)

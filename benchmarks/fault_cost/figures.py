@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from statistics import median
+from statistics import fmean, median
 from typing import Any
 
 from benchmarks.fault_cost import step_parts
+from benchmarks.live.floor import ABOVE_FLOOR_STEPS, floor_steps
 from benchmarks.report import Aim
 
 from torchtitan_rl_ft.events.ettr import measure
@@ -43,6 +44,15 @@ def extra_s(steps: range, killed: dict[int, float], calm: dict[int, float]) -> f
     return sum(killed[step] / drift - calm[step] for step in steps)
 
 
+def pass_s(events: list[Event], step: int) -> float:
+    """The mean duration of the groups' passes in an undisturbed step."""
+    start_s, end_s = (
+        fmean(e.mono_s for e in events if (e.kind, e.phase, e.step) == (Kind.PHASE, phase, step))
+        for phase in ("forward_backward", "reduce")
+    )
+    return end_s - start_s
+
+
 def compare(killed: Ran, calm: Ran, cores: int) -> dict[str, Any]:
     times = step_times(killed.events), step_times(calm.events)
     step_s = median(times[1].values())
@@ -51,6 +61,7 @@ def compare(killed: Ran, calm: Ran, cores: int) -> dict[str, Any]:
             "subject": kill.subject,
             "phase": kill.phase,
             "steps": extra_s(kill.steps, *times) / step_s,
+            "floor": floor_steps(kill.phase, pass_s(calm.events, kill.steps.start) / step_s),
             "start": kill.start_cpu_s / cores / step_s,
         }
         for kill in killed.kills
@@ -65,11 +76,16 @@ def compare(killed: Ran, calm: Ran, cores: int) -> dict[str, Any]:
     }
 
 
+def above_floor(kills: list[dict[str, Any]]) -> Aim:
+    above = [k["steps"] - k["floor"] for k in kills if k["subject"].startswith("trainer")]
+    return Aim.mean(above, ABOVE_FLOOR_STEPS)
+
+
 def aims(figures: dict[str, Any]) -> dict[str, Aim]:
     found = {"different_batches": Aim(figures["different_batches"], 0)}
     if restart := figures.get("restart_steps"):
         costs = [k["steps"] for k in figures["kills"] if k["subject"].startswith("trainer")]
-        found["steps_per_trainer_kill"] = Aim.mean(costs, 0.25)
+        found["steps_above_floor"] = above_floor(figures["kills"])
         found["share_of_restart"] = Aim.mean([cost / restart for cost in costs], 0.05)
         found |= step_parts.aims(figures["profile"])
     return found

@@ -4,21 +4,33 @@ from __future__ import annotations
 
 from statistics import fmean
 
+from benchmarks.fault_cost.figures import above_floor
+from benchmarks.live.floor import floor_steps
+from benchmarks.report import aims_json
+from benchmarks.sections.ettr_live import FLOOR
 from benchmarks.sections.result import Result
-from benchmarks.sections.text import markdown_table
+from benchmarks.sections.text import markdown_table, mean_of
 
 
 def fault_cost(r: Result) -> list[str]:
     f = r.figures
-    head = ("killed", "during", "steps lost", "CPU time of its start, in steps")
+    kills = f["kills"]
+    if "floor" not in kills[0]:  # an older result
+        pass_steps = fmean(f["profile"]["forward and backward"]) / 100
+        kills = [k | {"floor": floor_steps(k["phase"], pass_steps)} for k in kills]
+    costs = [k["steps"] for k in kills if k["subject"].startswith("trainer")]
+    above = Result({"aims": aims_json({"floor": above_floor(kills)})})
+    head = ("killed", "during", "steps lost", "floor", "CPU time of its start, in steps")
     rows = [
-        (k["subject"], k["phase"], f"{k['steps']:.2f}", f"{k['start']:.2f}") for k in f["kills"]
+        (k["subject"], k["phase"], *(f"{k[key]:.2f}" for key in ("steps", "floor", "start")))
+        for k in kills
     ]
     parts = ", ".join(f"{name} {fmean(values):.1f} %" for name, values in f["profile"].items())
     return [
         f"""SmolLM2-135M trains in sync mode with two groups and two engines, at {f["step_s"]:.1f} s
         per step. Against a job without faults on the same samples, a killed trainer group costs
-        {r.value("steps_per_trainer_kill"):.2f} steps ({r.verdict("steps_per_trainer_kill")}).
+        {mean_of(costs, ".2f")} steps, which is {above.value("floor"):.2f} above its floor
+        ({above.verdict("floor")}). {FLOOR}
         One restart of the whole job, 1.5 steps after a checkpoint, costs {f["restart_steps"]:.1f}.
         The ratio is {r.value("share_of_restart"):.3f} ({r.verdict("share_of_restart")}).""",
         "\n".join(markdown_table(head, rows)),

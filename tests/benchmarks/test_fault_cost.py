@@ -15,9 +15,11 @@ def test_aims_are_about_trainers_and_need_a_full_run():
     costs = {"trainer-0": 0.1, "trainer-1": 0.3, "engine-0": 5.0}
     figures = {
         "different_batches": 0,
-        "kills": [{"subject": name, "steps": steps} for name, steps in costs.items()],
+        "kills": [
+            {"subject": name, "steps": steps, "floor": 0.05} for name, steps in costs.items()
+        ],
         "profile": {"publish and load": [5, 7], "gradient sum": [6, 6]},
     }
     assert list(aims(figures)) == ["different_batches"]
     full = aims(figures | {"restart_steps": 10})
-    assert [aim.value for aim in full.values()] == pytest.approx([0, 0.2, 0.02, 12])
+    assert [aim.value for aim in full.values()] == pytest.approx([0, 0.15, 0.02, 12])

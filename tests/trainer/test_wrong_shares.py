@@ -127,6 +127,19 @@ class Job:
             assert_equal(group.parameters(), calm.groups[0].parameters())
 
 
+@pytest.mark.parametrize("groups", [1, 2])
+@pytest.mark.parametrize(("mode", "updates_before"), [("sync", 0), ("updates", 1)])
+def test_a_pass_that_is_given_up_is_no_wrong_share(groups, mode, updates_before):
+    job = Job(groups, mode)
+    first = job.groups[0]
+    first.steps_done.clear()
+    first.attempt.is_recalled = lambda: len(first.steps_done) == updates_before
+    assert "ready to take its share" in job.attempt().cause
+    first.attempt.is_recalled = lambda: False
+    assert job.step() == 1 and not job.verdicts()
+    job.assert_unharmed()
+
+
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("error", [math.nan, HUGE])
 @pytest.mark.parametrize(("count", "wrong", "steps"), [(1, 0, 0), (2, 0, 1), (2, 1, 0), (4, 2, 1)])
