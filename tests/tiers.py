@@ -110,6 +110,7 @@ EXTENDED = {
     # Real trainers.
     "test_full_strength.py": 200,
     "test_cheap_recovery.py": 100,
+    "test_admitted_spares.py": 90,
     "test_expert_parallelism.py": 280,
     "test_lone_trainers.py": 70,
     "test_lora_trainers.py": 260,
