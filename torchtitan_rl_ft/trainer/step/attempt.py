@@ -178,7 +178,7 @@ class Attempt:
             self.model.seed_step(work.update.index)
         shares = self._shares(work, work.rank)
         samples, loss, logprobs = self._compute(work, shares, self._gives_up)
-        if self._gave_up:
+        if self._gave_up or (not work.update.last and self._gives_up()):
             samples = NO_SAMPLES  # so the coverage proof fails in every group
         # The coverage proof needs an owner for the skipped samples too.
         shard = work.rank * self.dp.degree + self.dp.rank
@@ -312,7 +312,7 @@ class Attempt:
         total = 0.0
         logprobs = np.zeros(batch.n_tokens) if self.loss.config.record else None
         for done, rows in enumerate(self.batcher.split(batch, views, self.dp.rank)):
-            if (done or update.index) and stop():
+            if done and stop():
                 break
             update.relabel(rows)
             total += float(self.model.forward_backward(rows).detach())
