@@ -449,6 +449,7 @@ def test_another_job_on_an_empty_machine_is_refused(scene):
     said = scene.command("run", *words, "--recovery.no-auto_continue_train", code=2)
     assert "holds a run at step 4" in said
     assert "needs another checkpoint.mirror" in scene.command("run", *words, code=2)
+    scene.uploader("new").update(Ending("a role refuses it", 2))
     assert content(scene.files) == before
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from torchtitan_rl_ft.config.derived.mirror import KEY
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.log import first_line
+from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.job.mirror.capture import Capture, Source, captured, position
 from torchtitan_rl_ft.job.mirror.lineage import Lineage, is_ahead
 from torchtitan_rl_ft.job.mirror.manifest import (
@@ -69,7 +70,8 @@ class Uploader:
         if target and held is None and not (target.base.step or (ending and target.tip)):
             return
         now = target and (target.base.token, own.rollbacks)
-        if held and not ending and (held.history_id, held.rollbacks) == now:
+        has_news = ending and ending.exit_code != ExitCode.CONFIG  # a role may refuse the job
+        if held and not has_news and (held.history_id, held.rollbacks) == now:
             return
         self._claim()
         stored = self._sizes([BLOCKS])
