@@ -178,8 +178,8 @@ class Attempt:
             self.model.seed_step(work.update.index)
         shares = self._shares(work, work.rank)
         samples, loss, logprobs = self._compute(work, shares, self._gives_up)
-        if self._gave_up or (not work.update.last and self._gives_up()):
-            samples = NO_SAMPLES  # so the coverage proof fails in every group
+        if not work.update.last:
+            self._gives_up()
         # The coverage proof needs an owner for the skipped samples too.
         shard = work.rank * self.dp.degree + self.dp.rank
         skipped = work.skipped[shard :: work.quorum.participants * self.dp.degree]
@@ -219,6 +219,8 @@ class Attempt:
             logprobs=local.logprobs,
             row=self.table_row(work, own, local.reruns),
         )
+        if self._gave_up:
+            vector = coverage.abstain(len(vector), leader=self.dp.is_leader)
         return self.sum_over_ranks(vector)
 
     def table_row(
