@@ -93,6 +93,13 @@ def test_what_needs_the_native_decoder_is_refused(tmp_path, flag):
     assert flag.partition("=")[0] in problem and "through transformers" in problem
 
 
+def test_context_parallelism_is_refused_only_for_recurrent_layers(tmp_path):
+    key = "parallelism.context_parallel_degree"
+    assert not problems(make_wrapped(tmp_path / "gemma", "gemma3"), f"--{key}=2")
+    (problem,) = problems(make_wrapped(tmp_path / "qwen", "qwen3_5"), f"--{key}=2")
+    assert key in problem and "recurrent layers" in problem
+
+
 def test_compiling_is_accepted(tmp_path):
     assert not problems(make_wrapped(tmp_path / "model", "mistral"), "--compile.enable")
 

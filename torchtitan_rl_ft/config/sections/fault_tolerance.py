@@ -6,6 +6,7 @@ expose torchft settings that TorchTitan does not.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from typing import Annotated
 
@@ -17,6 +18,7 @@ from torchtitan_rl_ft.config.markers import (
     SHAPES_SAMPLES,
     Automatic,
     Case,
+    Computed,
     Condition,
     Default,
     NoEffect,
@@ -47,6 +49,20 @@ _GRADIENTS_ON_GPUS = Condition(
     "job.use_gpus",
     "fault tolerance on GPUs and no CPU offload",
     lambda job: job.get(_ENABLE) and not job.get("training.enable_cpu_offload") and job.on_gpus,
+)
+_CONTEXT = "parallelism.context_parallel_degree"
+_DEGREES = ("context_parallel", "tensor_parallel", "data_parallel_shard", "data_parallel_replicate")
+_ROOM_FOR_CONTEXT = Automatic(
+    Computed(
+        "the product of the parallel degrees",
+        lambda job: math.prod(max(1, job.get(f"parallelism.{name}_degree")) for name in _DEGREES),
+    ),
+    Condition(
+        _CONTEXT,
+        "context parallelism and a manual layout",
+        lambda job: job.get(_CONTEXT) > 1 and job.get("job.layout") == "manual",
+    ),
+    _CONTEXT,
 )
 
 
@@ -117,7 +133,7 @@ class FaultToleranceSection:
     replica_groups: Annotated[PositiveInt, MUTABLE, SETS_PACE, Automatic(1, _OFF)] = 2
     """Number of replica groups that `torchtitan run` starts."""
 
-    ranks_per_group: Annotated[PositiveInt, MUTABLE, SETS_PACE] = 1
+    ranks_per_group: Annotated[PositiveInt, MUTABLE, SETS_PACE, _ROOM_FOR_CONTEXT] = 1
     """Number of ranks (processes) in each replica group."""
 
     heartbeat_interval_ms: Annotated[PositiveInt, MUTABLE] = 100
