@@ -73,6 +73,7 @@ SECTIONS: dict[str, Callable[[Result], list[str]]] = {
         training.packed_rows,
         semi_sync.semi_sync,
         training.loss_memory,
+        training.context_memory,
         training.memory_estimate,
         weights.publish_latency,
         weights.heal_speed,

@@ -63,6 +63,25 @@ def loss_memory(r: Result) -> list[str]:
     ]
 
 
+def context_memory(r: Result) -> list[str]:
+    head = ("heads", "checkpointing", "one rank, MiB", "each of two, MiB", "%")
+    rows = [
+        (
+            x["heads"],
+            x["checkpointing"],
+            *map(round, (x["one_mib"], x["two_mib"], 100 * x["ratio"])),
+        )
+        for x in r.figures["rows"]
+    ]
+    return [
+        f"""[Context parallelism](docs/context-parallelism.md) gives one rank's gradient within
+        {r.value("gradient_error"):.0e} on a row of 4,096 tokens. The table has the peak of all
+        tensors but parameters and gradients, for models of four layers. One has 8 query and 4
+        key-value heads. The other has SmolLM2's 9 and 3, of which each rank computes 6 and 2.""",
+        "\n".join(markdown_table(head, rows)),
+    ]
+
+
 def memory_estimate(r: Result) -> list[str]:
     rows = r.figures["rows"]
     ratios = span((row["estimated"] / row["measured"] for row in rows), ".2f")
