@@ -14,6 +14,8 @@ Aims: a trainer kill costs at most 0.1 step more than its floor, which is the lo
 (benchmarks/live/floor.py), and a twentieth of the restart. Handing the weights to the engines and
 summing the gradients take at most 10 % of a step together.
 
+The arm for one replica group runs by itself: `python -m benchmarks.fault_cost.lone_group`.
+
 --quick kills a trainer in three phases, and judges only whether the jobs were sound.
 """
 

@@ -84,7 +84,7 @@ def loads(
 def _optional_copies(job: Resolved, nbytes: int, host: Host, others: list[Load]) -> list[Load]:
     """The copies of the state that trainers add where the memory is free."""
     uses = CopyUses.of(job)
-    count = uses.wanted
+    count = min(1, uses.wanted)
     if host.memory_bytes:
         free = host.memory_bytes - sum(load.host_bytes + load.shared_bytes for load in others)
         count = uses.count(nbytes, free + uses.required * nbytes)
@@ -93,8 +93,10 @@ def _optional_copies(job: Resolved, nbytes: int, host: Host, others: list[Load])
         return [Load("second state copy", added)] if added.host_bytes else []
     note = ("does not fit: a restart loads the checkpoint", "1 copy", "2 copies")[count]
     if uses.required:
-        note += ", with the one in the trainer's row"
-    return [Load("memory snapshot", added, note=note if host.memory_bytes else f"up to {note}")]
+        note += " (the trainer's row includes one)"
+    if not host.memory_bytes:
+        note += "; 2 where they fit"
+    return [Load("memory snapshot", added, note=note)]
 
 
 def shared_bytes(job: Resolved, model: ModelSize, on_gpu: bool) -> int:
