@@ -308,6 +308,7 @@ SLOW = {
     "test_cluster_placement.py::test_no_assignment_on_a_small_cluster_is_better",
     "test_cluster_survey.py",
     "test_colocated_places.py",
+    "test_context_plans.py",
     "test_config_toml.py::test_no_document_breaks_the_reader",
     "test_console_and_summary.py",
     "test_data_hub.py",
