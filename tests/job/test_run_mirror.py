@@ -442,14 +442,32 @@ def test_an_unreadable_mirror_is_not_an_empty_one(scene, monkeypatch, case, code
     assert message in said and "made-up" not in said and not Path("new").exists()
 
 
+def test_a_second_experiment_does_not_continue_the_first(scene):
+    def change(keys):
+        scene.job = scene.job.with_overrides([Override(*item) for item in keys.items()])
+
+    change({"rl.reward": "/home/a/task.py:score"})
+    scene.upload()
+    change({"rl.reward": "/b/task.py:score", "training.steps": 99, "rl.reward_timeout_s": 7.0})
+    assert tip(scene.start("same")) == 5
+    change({"rl.reward": "/b/task.py:other", "optimizer.lr": 0.5})
+    with pytest.raises(ConfigError, match="which differs in optimizer.lr, rl.reward: name another"):
+        scene.start("second")
+    shutil.rmtree(scene.run)
+    assert tip(scene.start("run")) == 5
+
+
 def test_another_job_on_an_empty_machine_is_refused(scene):
     scene.upload()
     before = content(scene.files)
     words = "rl_ft_debug.toml", "--job.dump_folder", "new", "--checkpoint.mirror", scene.url
     said = scene.command("run", *words, "--recovery.no-auto_continue_train", code=2)
     assert "holds a run at step 4" in said
-    assert "needs another checkpoint.mirror" in scene.command("run", *words, code=2)
-    scene.uploader("new").update(Ending("a role refuses it", 2))
+    assert "which differs in" in scene.command("run", *words, code=2) and not Path("new").exists()
+    shutil.rmtree(scene.run)
+    said = scene.command("run", *("run" if word == "new" else word for word in words), code=2)
+    assert "needs another checkpoint.mirror" in said
+    scene.uploader().update(Ending("a role refuses it", 2))
     assert content(scene.files) == before
 
 

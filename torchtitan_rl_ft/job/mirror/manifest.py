@@ -17,6 +17,7 @@ from typing import Annotated
 import msgspec
 from xxhash import xxh3_128_hexdigest
 
+from torchtitan_rl_ft.job.mirror.recipe import Recipe
 from torchtitan_rl_ft.job.mirror.store import MirrorError, MirrorRefused, Store
 
 FORMAT = 1
@@ -70,6 +71,7 @@ class Manifest(msgspec.Struct, kw_only=True):
 
     host: str
     folder: str
+    recipe: Recipe
     ending: Ending | None = None
     """How the job has ended. Its last event follows its last upload."""
 

@@ -38,6 +38,7 @@ from torchtitan_rl_ft.job.mirror.manifest import (
     damaged,
     digest,
 )
+from torchtitan_rl_ft.job.mirror.recipe import Recipe
 from torchtitan_rl_ft.job.mirror.store import MirrorError, MirrorRefused, Store
 from torchtitan_rl_ft.job.rollback import applying
 from torchtitan_rl_ft.job.rollback.copying import logs_of
@@ -73,7 +74,15 @@ def continues_from(job: Resolved, held: Manifest) -> bool:
             f"the mirror {url} holds a run at step {held.step}: to continue it, change "
             f"{job.where('recovery.auto_continue_train')}, or else name another {KEY}"
         )
-    if (first := RunFolder(held.folder)).path != run.path and _is_of(first, held):
+    if (first := RunFolder(held.folder)).path == run.path:
+        return True
+    if not _is_of(run, held) and (keys := held.recipe.differences(Recipe.of(job))):
+        raise ConfigError(
+            f"the mirror {url} holds another run ({held.folder} on {held.host}, at step "
+            f"{held.step}), which differs in {', '.join(keys)}: name another {KEY}. To continue "
+            "that run with these changes, use its job.dump_folder, or first resume it unchanged"
+        )
+    if _is_of(first, held):
         try:
             setup.require_unlocked(first)
         except ConfigError:

@@ -27,6 +27,7 @@ from torchtitan_rl_ft.job.mirror.manifest import (
     block_name,
     digest,
 )
+from torchtitan_rl_ft.job.mirror.recipe import Recipe
 from torchtitan_rl_ft.job.mirror.store import MirrorError, MirrorRefused, Store
 from torchtitan_rl_ft.journal.stored_run import StoredRun
 from torchtitan_rl_ft.reports.redaction import Redactor
@@ -86,6 +87,7 @@ class Uploader:
                 tip=capture.target.tip,
                 host=socket.gethostname(),
                 folder=str(folder.path),
+                recipe=Recipe.of(self._job),
                 ending=ending,
                 files=self._send(capture, stored),
             )

@@ -1,0 +1,52 @@
+"""Tells another experiment from the same one in another folder, before anything is downloaded."""
+
+from __future__ import annotations
+
+import json
+import re
+
+import msgspec
+from xxhash import xxh32_hexdigest
+
+from torchtitan_rl_ft.config.markers import FIXED, FOR_EVALUATION, INITIAL_LOAD, SHAPES_SAMPLES
+from torchtitan_rl_ft.config.origins import Source
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.config.schema.keys import Key, load_schema
+
+_LEARNING = re.compile(
+    r"(model|lora|data|rl|optimizer|lr_scheduler)\.|training\.max_norm"
+    r"|fault_tolerance\.(semi_sync_method|sync_steps|outer_)"
+)
+_OPERATION = re.compile(r"eval_|epochs|workers|concurren|implementation|_s$")
+_FOLDER = re.compile(r'/[^":,]*/(?!")')
+
+
+class Recipe(msgspec.Struct):
+    """The keys that shape what a run learns."""
+
+    hashes: dict[str, str] = {}
+    """Of their values, without the folders of files, which may differ on another machine."""
+
+    chosen: list[str] = []
+    """Those that the user has set. The others may follow from the machine or the release."""
+
+    @classmethod
+    def of(cls, job: Resolved) -> Recipe:
+        recipe = cls()
+        for key in filter(_shapes_learning, load_schema().all_keys()):
+            value = job.origins[key.path].lowered_from or job.get(key.path)
+            text = _FOLDER.sub("", json.dumps(value, sort_keys=True))
+            recipe.hashes[key.path] = xxh32_hexdigest(text.encode())
+            if job.given(key.path) or job.origins[key.path].source is Source.REGISTRY:
+                recipe.chosen.append(key.path)
+        return recipe
+
+    def differences(self, other: Recipe) -> list[str]:
+        keys = {*self.chosen, *other.chosen} & self.hashes.keys() & other.hashes.keys()
+        return sorted(key for key in keys if self.hashes[key] != other.hashes[key])
+
+
+def _shapes_learning(key: Key) -> bool:
+    if FOR_EVALUATION in key.markers or _OPERATION.search(key.name):
+        return False
+    return bool(_LEARNING.match(key.path) or {FIXED, INITIAL_LOAD, SHAPES_SAMPLES} & {*key.markers})
