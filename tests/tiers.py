@@ -33,6 +33,7 @@ EXTENDED = {
     "test_lost_save_job.py": 45,
     "test_released_job.py::TestEpisodeJob": 85,
     "test_full_strength_job.py": 150,
+    "test_share_taken_back.py": 190,
     "test_evaluation_job.py": 150,
     "test_lora_job.py": 310,
     "test_fine_tune_job.py": 90,
