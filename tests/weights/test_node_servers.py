@@ -267,6 +267,9 @@ async def test_a_server_outlives_its_process_and_leaves_a_drained_node_last(tmp_
         await place.draining.wait()
         cluster.signal("t", signal.SIGKILL)
         assert (await cluster.announce(body))["installed"] == [0], "it waits for one more version"
+        await cluster.publish(2, "t")  # a lone group stays
+        await cluster.publish(3, "t")
+        await cluster.publish(4, "a")
         await cluster.until(lambda: "t" not in cluster.servers)
         exits = [(e["phase"], e["cause"]) for e in pool.seen("exit")]
         assert exits == [("fault", "killed by SIGKILL"), ("stop", "node t is being drained")]

@@ -111,9 +111,11 @@ class NodeServers(ServerSet):
         self._by_node: dict[str, WeightServer] = {}
         self._numbers: dict[str, int] = {}  # a node keeps its number when it rejoins
         self._membership = Changes()
+        self._writing: list[str] = []  # the nodes of the group that published last
 
     def of_ranks(self, request: ReserveRequest) -> list[WeightServer]:
-        return [self._on(node) for node in request.hosts or [self._head] * len(request.nodes)]
+        self._writing = request.hosts or [self._head] * len(request.nodes)
+        return [self._on(node) for node in self._writing]
 
     def of_engine(self, slot: int) -> list[WeightServer]:
         engines = (engine for engine in self._shared.engines() if engine.slot == slot)
@@ -167,17 +169,22 @@ class NodeServers(ServerSet):
             await _cancel(tasks.values())
 
     async def _until_unneeded(self, server: WeightServer, transfers: Transfers) -> None:
-        """A trainer leaves a drained node at a step boundary, and may publish that step first. So
-        the server waits for one more version."""
+        """A trainer leaves a drained node at a step boundary, and may publish that step first. A
+        lone group does not leave at all. So the server waits for a version from another node."""
         while not any(place.draining.is_set() for place in server.places):
             if server.process is None and any(place.lost for place in server.places):
                 return  # it is parked, or backs off
             await asyncio.sleep(RECHECK_S)
-        version = self._shared.version
-        await self._changes.wait_until(lambda: self._shared.version > version, LAST_VERSION_S)
+        while await self._next_version() and server.node in self._writing:
+            pass
         while server.has_engines or transfers.relies_on(server):
             await asyncio.sleep(RECHECK_S)
         server.stop_cause = f"node {server.node} is being drained"
+
+    async def _next_version(self) -> bool:
+        """False if none comes in time."""
+        last = self._shared.version
+        return await self._changes.wait_until(lambda: self._shared.version > last, LAST_VERSION_S)
 
     def _follow_engines(self) -> None:
         nodes = _nodes_of(e for e in self._shared.engines() if e.plan.takes_versions)
