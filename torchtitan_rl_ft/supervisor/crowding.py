@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.events.log import warn
+from torchtitan_rl_ft.supervisor.launchers.colocated import ColocatedTrainers
 from torchtitan_rl_ft.supervisor.role import Job
 
 INTERVAL_S = 1.0
@@ -15,6 +16,9 @@ INTERVAL_S = 1.0
 async def warn_of_crowding(job: Job, planned: Mapping[str, Sequence[str]]) -> None:
     """Runs until it is cancelled. The start has already warned about the `planned` nodes."""
     known = _common(nodes for role, nodes in planned.items() if role.startswith("trainer-"))
+    remedy = "remove a group and add it again with `torchtitan scale`"
+    if job.cluster and isinstance(job.cluster.launcher, ColocatedTrainers):
+        remedy = "stop the job and its engines with `torchtitan stop`, and resume it"
     while True:
         await asyncio.sleep(INTERVAL_S)
         groups = [w for w in job.workers if w.wanted and not w.policy.parked]
@@ -26,7 +30,7 @@ async def warn_of_crowding(job: Job, planned: Mapping[str, Sequence[str]]) -> No
                 job.events,
                 f"all {len(groups)} replica groups run on node {listed(sorted(common))}, whose "
                 "loss would send the job back to its last checkpoint; once another node has room, "
-                "remove a group and add it again with `torchtitan scale`",
+                f"{remedy}",
             )
         known = common
 
