@@ -125,6 +125,9 @@ class RLCheckpointManager(CheckpointManager):
 
     @dataclass(kw_only=True, slots=True)
     class Config(CheckpointManager.Config):
+        mirror: str = ""
+        """For a registry function to set. Only the supervisor uses it."""
+
         @override
         def __post_init__(self) -> None:
             # TorchTitan demands last_save_model_only with last_save_in_hf; we do not.
