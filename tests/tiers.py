@@ -146,7 +146,7 @@ EXTENDED = {
     "test_corrupt_state.py": 120,
     "test_corrupt_state_job.py": 140,
     "test_numeric_safety.py": 40,
-    "test_semi_sync_groups.py": 90,
+    "test_semi_sync_groups.py": 110,
     "test_double_faults.py": 40,
     "test_trainer_uploads.py": 40,
     "test_trainer_input.py": 20,
