@@ -84,3 +84,26 @@ def test_a_host_that_is_lost_in_mid_upload_leaves_no_trace(tmp_path, server):
         assert job.events(Kind.RESTORE)[-1].step == 3 and "resuming with" not in job.err()
     assert exported(server.files) == expected[-1]
     assert len(list(server.files.glob("manifest-*"))) == 1
+
+
+def test_a_preempted_and_a_complete_lora_run_with_episodes_come_back(tmp_path, server):
+    keys = f"""{MIRRORED} --lora.rank 4 --environment.factory gated_task:Sums --training.steps 5
+        --environment.workers 2 --rollout.max_response_tokens 20 --rollout.stop_token_ids [4,5,6,7]
+        --recovery.exit_signal_handler --checkpoint.async_mode async
+    """
+    with GatedJob(host := tmp_path / "host", keys) as job:
+        start(job, until_step=3).wait_step(2)
+        job.processes["supervisor"].terminate()
+        assert job.end() == 75, job.story()
+    shutil.rmtree(host)
+
+    with GatedJob(host, keys) as job:
+        rewards, _, weights = result(start(job))
+        assert list(rewards) == [1, 2, 3, 4, 5] and len(weights) == 2
+        assert job.events(Kind.RESTORE)[-1].step == 2
+        assert "0; no restarts" in job.command("status", str(job.folder.path)).stdout
+    shutil.rmtree(host)
+
+    with GatedJob(host, keys) as job:
+        assert start(job).end() == 0 and "this job trains nothing" in job.err(), job.story()
+        assert exported(job.folder.path) == exported(server.files) == weights
