@@ -12,6 +12,8 @@ ROWS = {name: (name,) for name in ENDS} | {
     "publish, load and sum": MOVING,
     "the same with the proof": FIXED,
 }
+BEFORE = """`before` is earlier code on the same machine. The intervals leave out changes in that
+machine's speed: on our shared Xeon, SHA-256 alone varies between 130 and 300 MB/s."""
 
 
 def parts_table(runs: Mapping[str, Parts]) -> str:
@@ -28,15 +30,14 @@ def parts_table(runs: Mapping[str, Parts]) -> str:
 def step_profile(r: Result) -> list[str]:
     runs = r.figures["seconds"]
     steps_s = total(runs["now"], ENDS)
-    before = "`before` is earlier code on the same machine." if "before" in runs else ""
     return [
         f"""The job of [fault_cost](#fault_cost) runs without kills. Over {len(steps_s)} steps of
         {mean_of(steps_s, ".1f")} s, publishing, loading, the weight proof and the gradient sum take
         {r.value("fixed_costs_percent"):.1f} % ({r.verdict("fixed_costs_percent", " %")}).
-        {before}""",
+        {BEFORE if "before" in runs else ""}""",
         parts_table(runs),
         """On a CPU, the proof is SGLang's SHA-256 of all weights, computed by each engine and by
-        the weight server. Its share is several times larger on a processor without SHA
+        the weight server. Its share is larger on a processor without SHA
         instructions. An engine on a GPU uses another hash, on the device;
         [publish_latency](#publish_latency) has the weight server's time for that one.""",
     ]
