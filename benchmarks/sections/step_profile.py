@@ -38,6 +38,6 @@ def step_profile(r: Result) -> list[str]:
         parts_table(runs),
         """On a CPU, the proof is SGLang's SHA-256 of all weights, computed by each engine and by
         the weight server. Its share is larger on a processor without SHA
-        instructions. An engine on a GPU uses another hash, on the device;
-        [publish_latency](#publish_latency) has the weight server's time for that one.""",
+        instructions. An engine on a GPU uses another hash, on the device, which the weight
+        server repeats on the host.""",
     ]
