@@ -135,6 +135,7 @@ EXTENDED = {
     "test_exactly_once.py::test_without_a_checkpoint_the_journal_is_replayed_from_the_initial_weights": 30,
     "test_exactly_once.py::test_everything_resumes_from_one_step_whatever_else_is_there": 20,
     "test_exactly_once.py::test_two_groups_of_two_ranks_go_on_as_three_of_one": 20,
+    "test_split_rows.py": 80,
     "test_context_trainers.py": 90,
     "test_context_job.py": 60,
     "test_packed_trainers.py": 95,

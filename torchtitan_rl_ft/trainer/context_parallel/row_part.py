@@ -33,6 +33,6 @@ class RowPart:
         return [total.view_as(t).to(t.dtype) for total, t in zip(sums, tensors, strict=True)]
 
 
-def part_of(model: torch.nn.Module) -> RowPart:
+def part_of(model: object) -> RowPart:
     """The whole row, unless the model is context-parallel (layout.py)."""
     return getattr(model, "row_part", RowPart())
