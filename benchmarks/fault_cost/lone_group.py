@@ -11,7 +11,7 @@ The second job takes no snapshots. After those steps it loses its trainer once, 
 Aims: no kill costs more than one step, and a snapshot takes at most 3 % of a step. The latter is
 the time of the whole phase, although the engines do not wait for it.
 
---quick kills once in each phase instead of twice, and so ends in the middle of the interval.
+--quick kills once in each phase that loses work, and ends after step 8.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ from sample_digests import DUMPS, sample_digests
 from torchtitan_rl_ft.events.log import Event, Kind, read_events
 
 SNAPSHOT = "memory_snapshot"
-PHASES = ("waiting_for_batch", "forward_backward", "publish", SNAPSHOT)
-"""A kill in the last two is the worst case: the step is committed, and has no snapshot yet."""
+PHASES = ("publish", SNAPSHOT, "forward_backward", "waiting_for_batch")
+"""A kill in the first two is the worst case: the step is committed, and has no snapshot yet."""
 
 KEYS = (
     *Arm("role_isolated", "trainers", "pretrained", 1000, seed=0, checkpoint_every_steps=20).keys,
@@ -141,12 +141,12 @@ def measure(folder: Path, steps: int) -> dict[str, Any]:
 
 
 def main() -> int:
-    parser = options(__doc__, "four kills instead of eight")
+    parser = options(__doc__, "three kills instead of eight")
     parser.add_argument("--folder", type=Path, help="a new folder in which run folders are kept")
     args = parser.parse_args()
     if args.folder and args.folder.exists():
         parser.error(f"--folder {args.folder} exists: name a new folder")
-    kills = {FIRST_KILL + 2 * i: p for i, p in enumerate(PHASES * (1 if args.quick else 2))}
+    kills = {FIRST_KILL + 2 * i: p for i, p in enumerate(PHASES[:3] if args.quick else PHASES * 2)}
     steps = max(kills) + 1
     with tempfile.TemporaryDirectory() as temp:
         folder = Path(args.folder or temp).resolve()

@@ -146,8 +146,8 @@ class MemorySnapshots:
         nbytes, host = size_of(live), socket.gethostname()
         private = sum(nbytes for b in self._buffers if b.tensors and b.file is None)
         by_rank = self._link.gather((host, (nbytes, private, _freed_since_peak(live))))
-        here = (sizes for node, sizes in by_rank if node == host)
-        nbytes, private, freed = map(sum, zip(*here, strict=True))
+        here = [sizes for node, sizes in by_rank if node == host]
+        nbytes, private, freed = (sum(column) for column in zip(*here, strict=True))
         held = self._held_bytes() + private
         room = available_bytes() + held - freed
         kept = min(held // nbytes, uses.count(nbytes, int(HYSTERESIS * room)))
