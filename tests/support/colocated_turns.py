@@ -9,7 +9,8 @@ def assert_turns(job: Job) -> int:
     """No engine starts or installs while a group has its state on the device, and no group takes
     its device from engines that have not released theirs since. Returns the groups' turns."""
     groups: set[str] = set()
-    engines, turns = False, 0
+    engines: set[str] = set()
+    turns = 0
     for event in sorted(job.events(), key=lambda e: e.mono_s):
         subject = event.data.get("subject", "")
         if event.kind is Kind.MEMORY and event.role == "trainer":
@@ -21,9 +22,10 @@ def assert_turns(job: Job) -> int:
                 groups.discard(event.name)
         elif event.kind is Kind.EXIT:
             groups.discard(subject)
+            engines.discard(subject)
         elif event.kind is Kind.MEMORY and event.phase == "release":
-            engines = False
+            engines.clear()
         elif event.kind in (Kind.SPAWN, Kind.INSTALL) and subject.startswith("engine-"):
             assert not groups, event
-            engines = True
+            engines.add(subject)
     return turns
