@@ -35,6 +35,7 @@ EXTENDED = {
     "test_full_strength_job.py": 150,
     "test_share_taken_back.py": 190,
     "test_evaluation_job.py": 150,
+    "test_lone_group_job.py": 100,
     "test_lora_job.py": 310,
     "test_fine_tune_job.py": 90,
     "test_moe_job.py": 60,

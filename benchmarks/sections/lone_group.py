@@ -25,8 +25,8 @@ def lone_group(r: Result) -> list[str]:
         "\n".join(markdown_table(head, rows)),
         f"""Each row compares two steps with those of the job without snapshots, and includes their
         noise. A step counts from the commit before it, so it begins with that commit's publish and
-        snapshot. A snapshot takes {r.value("snapshot_percent"):.1f} % of a step
-        ({r.verdict("snapshot_percent", " %")}), during which the engines load and generate. That
-        leaves out the job's first two, which allocate the memory and take up to
+        snapshot. The phase of a snapshot lasts {r.value("snapshot_percent"):.1f} % of a step
+        ({r.verdict("snapshot_percent", " %")}), during which the engines load and generate on the
+        same cores. That leaves out the job's first two, which allocate the memory and take up to
         {max(f["allocating_percent"]):.1f} %.""",
     ]
