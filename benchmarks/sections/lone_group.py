@@ -24,7 +24,9 @@ def lone_group(r: Result) -> list[str]:
         of the interval costs {replay["steps"]:.1f}.""",
         "\n".join(markdown_table(head, rows)),
         f"""Each row compares two steps with those of the job without snapshots, and includes their
-        noise. A step counts from the commit before it, so it begins with that commit's publish and
+        noise. Nothing corrects for a drift in speed between the jobs, and a tenth shifts a row by
+        up to 0.3 steps.
+        A step counts from the commit before it, so it begins with that commit's publish and
         snapshot. The phase of a snapshot lasts {r.value("snapshot_percent"):.1f} % of a step
         ({r.verdict("snapshot_percent", " %")}), during which the engines load and generate on the
         same cores. That leaves out the job's first two, which allocate the memory and take up to
