@@ -1,4 +1,4 @@
-# Prometheus alert rules for torchtitan_rl_ft (docs/alerts.md).
+# Prometheus alert rules for torchtitan_rl_ft (docs/reference/alerts.md).
 # A step's metrics stay until the next commit. The durations suit steps of up to about 10 minutes.
 groups:
   - name: torchtitan_rl_ft

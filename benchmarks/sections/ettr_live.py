@@ -138,7 +138,7 @@ def _arms(r: Result) -> list[str]:
         "\n".join(markdown_table(HEAD, [_cells(row) for row in rows.values()])),
         """Throughput per device is relative to the fault-free job of the same seed, without the
         first start-up. Two jobs can differ by a tenth without any fault, so this table shows only
-        large differences. The job's [own estimate](docs/ettr.md#throughput) comes from its
-        undisturbed steps, and charges neither checkpoints nor standbys. Recovery lasts from the
+        large differences. The job's [own estimate](docs/internals/ettr.md#throughput) comes from
+        its undisturbed steps, and charges neither checkpoints nor standbys. Recovery lasts from the
         kill to the first commit of the new process. A standby counts as a device, also in ETTR.""",
     ]

@@ -39,7 +39,7 @@ def fault_cost(r: Result) -> list[str]:
         is the replacement's CPU time until it is ready, divided among the cores. Sharing them
         can cost twice that, because a step waits for its slowest engine.
         The rows add up to {sum(k["steps"] for k in f["kills"]):.1f}
-        steps, and the job's [own estimate](docs/ettr.md#throughput) is
+        steps, and the job's [own estimate](docs/internals/ettr.md#throughput) is
         {f["reported_steps"]:.1f}.""",
         f"""An undisturbed step consists of: {parts}. Publishing, loading with its proof, and the
         sum take

@@ -19,9 +19,9 @@ def lone_group(r: Result) -> list[str]:
     return [
         f"""SmolLM2-135M trains in sync mode with one group and two engines, at {f["step_s"]:.1f} s
         per step and with a checkpoint every 20 steps. With
-        [memory snapshots](docs/memory-snapshots.md), a kill costs {r.value("steps_per_kill"):.2f}
-        steps ({r.verdict("steps_per_kill")}). Without them, one kill after {replay["after"]} steps
-        of the interval costs {replay["steps"]:.1f}.""",
+        [memory snapshots](docs/reference/memory-snapshots.md), a kill costs
+        {r.value("steps_per_kill"):.2f} steps ({r.verdict("steps_per_kill")}). Without them, one
+        kill after {replay["after"]} steps of the interval costs {replay["steps"]:.1f}.""",
         "\n".join(markdown_table(head, rows)),
         f"""Each row compares two steps with those of the job without snapshots, and includes their
         noise. Nothing corrects for a drift in speed between the jobs, and a tenth shifts a row by

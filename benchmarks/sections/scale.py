@@ -55,12 +55,12 @@ def simulator(r: Result) -> list[str]:
     }
     met = sum(target["verdict"] == "met" for target in f["targets"])
     return [
-        f"""[Simulated](docs/simulator.md), with {f["seeds"]} seeds: at {gpus:,} GPUs and 3.8
-        failures per 1,000 machine-days, [paper ETTR](docs/ettr.md#two-definitions) is
-        {ettr["full_restart"]} with job restarts,
-        {ettr["role_isolated"]} with role restarts and {ettr["role_isolated, groups"]} with replica
-        groups too. The simulator matches {met} of {len(f["targets"])} published figures, partly by
-        fitting, and predicts the ETTR of `ettr_live` within {r.value("live runs"):.1f} points."""
+        f"""[Simulated](docs/internals/simulator.md), with {f["seeds"]} seeds: at {gpus:,} GPUs and
+        3.8 failures per 1,000 machine-days, [paper ETTR](docs/internals/ettr.md#two-definitions) is
+        {ettr["full_restart"]} with job restarts, {ettr["role_isolated"]} with role restarts and
+        {ettr["role_isolated, groups"]} with replica groups too. The simulator matches {met} of
+        {len(f["targets"])} published figures, partly by fitting, and predicts the ETTR of
+        `ettr_live` within {r.value("live runs"):.1f} points."""
     ]
 
 

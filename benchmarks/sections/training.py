@@ -74,9 +74,9 @@ def context_memory(r: Result) -> list[str]:
         for x in r.figures["rows"]
     ]
     return [
-        f"""[Context parallelism](docs/context-parallelism.md) gives one rank's gradient within
-        {r.value("gradient_error"):.0e} on a row of 4,096 tokens. The table has the peak of all
-        tensors but parameters and gradients, for models of four layers. One has 8 query and 4
+        f"""[Context parallelism](docs/reference/context-parallelism.md) gives one rank's gradient
+        within {r.value("gradient_error"):.0e} on a row of 4,096 tokens. The table has the peak of
+        all tensors but parameters and gradients, for models of four layers. One has 8 query and 4
         key-value heads. The other has SmolLM2's 9 and 3, of which each rank computes 6 and 2.""",
         "\n".join(markdown_table(head, rows)),
     ]
@@ -86,7 +86,7 @@ def memory_estimate(r: Result) -> list[str]:
     rows = r.figures["rows"]
     ratios = span((row["estimated"] / row["measured"] for row in rows), ".2f")
     return [
-        f"""The [estimates](docs/gpus.md#memory) of `torchtitan check` are {ratios} times the
-        measured peaks of each role, in {count(len({row["case"] for row in rows}), "job")} with
+        f"""The [estimates](docs/reference/gpus.md#memory) of `torchtitan check` are {ratios} times
+        the measured peaks of each role, in {count(len({row["case"] for row in rows}), "job")} with
         {r.figures["model"]} on the CPU."""
     ]

@@ -73,7 +73,7 @@ def print_verdict(console: Console, targets: Sequence[Target], missed: Sequence[
 FITTED = (
     "fitted to the published figures: the step times, the failure rate at 100K GPUs, and which "
     "seconds count as effective. Restart times are inputs, so their ratio is not a prediction "
-    "(docs/simulator.md)"
+    "(docs/internals/simulator.md)"
 )
 
 

@@ -1,4 +1,4 @@
-"""A loss and an advantage function. docs/algorithms.md describes their arguments."""
+"""A loss and an advantage function. docs/reference/algorithms.md describes their arguments."""
 
 from typing import Any
 

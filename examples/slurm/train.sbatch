@@ -5,7 +5,7 @@
 #
 # It asks for a whole node of eight GPUs. Options of sbatch win: --gres=gpu:4, --time=24:00:00.
 #
-# Before the time limit, and on preemption (docs/schedulers.md), Slurm signals this shell, which
+# Before the time limit, and on preemption (docs/reference/schedulers.md), Slurm signals this shell, which
 # forwards the signal. The job saves at the next step boundary and exits with 75. Only that code is
 # requeued; an invalid configuration (2) or a stop on NaN (3) is not.
 #SBATCH --job-name=torchtitan-rl-ft

@@ -161,7 +161,7 @@ def test_a_bad_line_is_explained_with_an_example(line: str, message: str) -> Non
     with pytest.raises(FaultInvalid) as invalid:
         parse(line)
     assert message in str(invalid.value)
-    assert "example: 'kill engine-1 at step 2' (docs/faults.md)" in str(invalid.value)
+    assert "example: 'kill engine-1 at step 2' (docs/reference/faults.md)" in str(invalid.value)
 
 
 @pytest.mark.parametrize(

@@ -180,7 +180,7 @@ def test_external_engines_are_not_colocated(tmp_path: Path) -> None:
     assert any("external engines do not free memory" in p for p in problems), problems
 
 
-DOCS = Path(__file__).parents[2] / "docs" / "configuration.md"
+DOCS = Path(__file__).parents[2] / "docs/reference/configuration.md"
 
 
 def test_the_examples_of_the_page_are_jobs(tmp_path: Path) -> None:

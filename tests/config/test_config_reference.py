@@ -1,4 +1,4 @@
-"""docs/configuration.md says what the code does."""
+"""docs/reference/configuration.md says what the code does."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from start_state_table import TABLE
 from torchtitan_rl_ft.config.loading.toml_file import shipped
 from torchtitan_rl_ft.config.reference import with_tables
 
-PAGE = Path(__file__).parents[2] / "docs" / "configuration.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/configuration.md"
 
 
 def test_the_tables_of_keys_are_current() -> None:
     page = PAGE.read_text()
     assert page == with_tables(page), (
-        "regenerate them: python -m torchtitan_rl_ft.config.reference docs/configuration.md"
+        "run python -m torchtitan_rl_ft.config.reference docs/reference/configuration.md"
     )
 
 

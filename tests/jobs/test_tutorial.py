@@ -8,7 +8,7 @@ from installed_wheel import build_wheel, install_wheel
 from job_run import Job
 from pretrained import require_smollm2
 
-PAGE = (Path(__file__).parents[2] / "docs/tutorial.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/guide/tutorial.md").read_text()
 
 
 def blocks(language):

@@ -11,8 +11,8 @@ from torchtitan_rl_ft.config.schema.keys import load_schema
 
 ROOT = Path(__file__).parents[2]
 PAGES = [
-    *(ROOT / name for name in ("README.md", "BENCHMARKS.md", "CONTRIBUTING.md")),
-    *sorted((ROOT / "docs").glob("*.md")),
+    *(ROOT / name for name in ("README.md", "BENCHMARKS.md", "CONTRIBUTING.md", "CHANGELOG.md")),
+    *sorted((ROOT / "docs").rglob("*.md")),
 ]
 SOURCES = [
     f"/{path.relative_to(ROOT)}"
@@ -77,7 +77,7 @@ def test_troubleshooting_quotes_real_messages():
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.Constant) and isinstance(node.value, str)
     )
-    symptoms = " ".join(row[0] for row in table_rows("troubleshooting.md"))
+    symptoms = " ".join(row[0] for row in table_rows("guide/troubleshooting.md"))
     parts = [p.strip() for quote in re.findall("`(.+?)`", symptoms) for p in quote.split("...")]
     assert len(parts) > 20
     assert [part for part in parts if part not in texts] == []
@@ -87,7 +87,7 @@ def test_the_table_of_time_limits_has_every_timeout_and_its_defaults(tmp_path, m
     monkeypatch.chdir(tmp_path)
     jobs = resolve([]), resolve(["--data.path", "rows.jsonl"])
     listed = set()
-    for _, keys, defaults, _ in table_rows("timeouts.md"):
+    for _, keys, defaults, _ in table_rows("reference/timeouts.md"):
         listed.update(re.findall("`(.+?)`", keys))
         if match := re.match("`(.+?)`", keys):
             key = match[1]

@@ -31,7 +31,7 @@ def test_a_job_file(file, tmp_path):
 
 @pytest.mark.parametrize("name", ["GSPO", "CISPO", "DAPO"])
 def test_a_recipe_of_the_manual(name, tmp_path):
-    page = (ROOT / "docs/algorithms.md").read_text()
+    page = (ROOT / "docs/reference/algorithms.md").read_text()
     (recipe,) = re.findall(rf"### {name}\n+```toml\n(.*?)```", page, re.DOTALL)
     (tmp_path / "job.toml").write_text(recipe + "[training]\nseq_len = 4096\n")
     assert_follows_the_advice(tmp_path / "job.toml", tmp_path)

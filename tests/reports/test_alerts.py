@@ -130,7 +130,7 @@ class TestCalls:
         with self.running() as log:
             log.emit(Kind.COMMIT, step=41)
             log.emit(Kind.EXIT, subject="trainer-1", **CRASH)
-        manual = (ROOT / "docs/alerts.md").read_text()
+        manual = (ROOT / "docs/reference/alerts.md").read_text()
         shown = json.loads(manual.split("```json")[1].split("```")[0])
         (fault,) = (event for event in read_jsonl(self.path / "told") if event["event"] == "fault")
         assert fault == shown | {key: fault[key] for key in ("folder", "host", "wall_s")}

@@ -1,9 +1,9 @@
 """A plain trainer that repeats the batches of a real job: transformers, AdamW and padded rows.
 
-It imports nothing of the package and follows docs/algorithms.md, updates.md and semi_sync.md.
-From a rollout dump it takes tokens, prompt lengths, prompt groups and the engines' log-probs. It
-computes rewards, advantages, masks, loss weights and learning rates itself. Each rule is one
-method, so a subclass can add a feature or make a deliberate mistake.
+It imports nothing of the package and follows docs/reference/algorithms.md, updates.md and
+semi_sync.md. From a rollout dump it takes tokens, prompt lengths, prompt groups and the engines'
+log-probs. It computes rewards, advantages, masks, loss weights and learning rates itself. Each rule
+is one method, so a subclass can add a feature or make a deliberate mistake.
 
 Shapes: N samples, L predicted tokens of the longest one.
 """

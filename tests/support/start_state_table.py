@@ -13,7 +13,7 @@ FRESH, RESUME, REATTACH, REFUSE = (
     JobStart.REFUSE,
 )
 # (checkpoint, journal, session alive) -> without and with auto_continue_train; the same table is
-# in docs/configuration.md.
+# in docs/reference/configuration.md.
 TABLE = {
     (False, False, False): (FRESH, FRESH),
     (False, False, True): (REFUSE, REATTACH),

@@ -395,7 +395,7 @@ class _Parser:
         return float(word)
 
     def _error(self, message: str) -> FaultInvalid:
-        return FaultInvalid(f"{message}; example: {self._example!r} (docs/faults.md)")
+        return FaultInvalid(f"{message}; example: {self._example!r} (docs/reference/faults.md)")
 
 
 def kind_of(target: str) -> str:

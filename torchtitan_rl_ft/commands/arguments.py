@@ -250,7 +250,8 @@ def _run_commands(commands: Any) -> None:
         commands,
         "chaos",
         "inject faults into a running job, or record a run's faults",
-        "Inject each LINE into the job in RUN, now or at the time that it names (docs/faults.md). "
+        "Inject each LINE into the job in RUN, now or at the time that it names "
+        "(docs/reference/faults.md). "
         "Prints the process that each fault hit, and waits until the last fault ends. Ctrl-C "
         "lifts the faults that are still active.\n\n"
         'Example: torchtitan chaos RUN "kill trainer-1" "stop rollout for 3 s"',

@@ -1,6 +1,6 @@
-"""Generates the tables of keys in docs/configuration.md. A test keeps them current.
+"""Generates the tables of keys in docs/reference/configuration.md. A test keeps them current.
 
-python -m torchtitan_rl_ft.config.reference docs/configuration.md
+python -m torchtitan_rl_ft.config.reference docs/reference/configuration.md
 """
 
 from __future__ import annotations

@@ -75,13 +75,13 @@ class ChatFormat:
             self._warn_once(
                 f"{style.template.defect}, so the system message lists the tools and asks for JSON "
                 "in <tool_call> tags; a model that was not trained on this needs worked examples "
-                "(docs/environments.md)"
+                "(docs/reference/environments.md)"
             )
         if tools and style.template.form == "loose mistral":
             self._warn_once(
                 "the model's chat template writes [CALL_ID], or no space between [TOOL_CALLS] and "
                 "its list. Such calls run here, but SGLang's mistral parser does not read them; "
-                "see docs/environments.md before you deploy this model with SGLang"
+                "see docs/reference/environments.md before you deploy this model with SGLang"
             )
         # In OpenAI's API, a reply follows an assistant's message. Only the data can start one.
         new_turn = self._limits.adapter in ("agent", "verifiers") and any(

@@ -1,4 +1,5 @@
-"""Environments: what answers the model between the turns of an episode (docs/environments.md).
+"""Environments: what answers the model between the turns of an episode
+(docs/reference/environments.md).
 
     pool.py -> processes.py -> template.py --fork--> worker.py -> hosting.py -> adapters/
 

@@ -1,4 +1,5 @@
-"""Add up the slots' time to the effective training time ratio. docs/ettr.md defines it."""
+"""Add up the slots' time to the effective training time ratio. docs/internals/ettr.md defines
+it."""
 
 from __future__ import annotations
 

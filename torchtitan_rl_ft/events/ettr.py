@@ -1,4 +1,4 @@
-"""The effective training time ratio of a list of events. docs/ettr.md defines it."""
+"""The effective training time ratio of a list of events. docs/internals/ettr.md defines it."""
 
 from __future__ import annotations
 

@@ -92,7 +92,8 @@ def mount_warnings(folder: Path, auto_continue: bool) -> Iterator[str]:
     if mount.keeps_lost_locks and auto_continue:
         yield (
             f"{folder} is on NFSv3, so if this host is lost, its lock prevents a resume until it "
-            "reboots: mount it with vers=4, or see docs/schedulers.md#the-lock-of-a-lost-head"
+            "reboots: mount it with vers=4, or see "
+            "docs/reference/schedulers.md#the-lock-of-a-lost-head"
         )
 
 

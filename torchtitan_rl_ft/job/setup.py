@@ -118,7 +118,7 @@ def _held(folder: RunFolder, host: str) -> ConfigError:
     if host:
         problem += (
             f". It runs on {host}; if that host is lost, wait until its lock expires, or see "
-            "docs/schedulers.md#the-lock-of-a-lost-head"
+            "docs/reference/schedulers.md#the-lock-of-a-lost-head"
         )
     return ConfigError(problem)
 

@@ -135,7 +135,8 @@ class Reward(Protocol):
     is called at the end.
 
     This holds for a reward named `module:name`. Named `file.py:name`, or with rl.isolate_rewards,
-    it runs in worker processes, where an exception leaves the response unjudged (docs/rewards.md).
+    it runs in worker processes, where an exception leaves the response unjudged
+    (docs/reference/rewards.md).
     """
 
     def __call__(self, prompt: Prompt, response: Response) -> Any: ...

@@ -21,7 +21,7 @@ _ONE_ATTEMPT = {
     "RAY_gcs_server_port_wait_time_s": "1",
     "RAY_py_gcs_connect_timeout_s": str(CONNECT_TIMEOUT_S),
 }
-_START = "start Ray with `ray start` first (docs/cluster.md)"
+_START = "start Ray with `ray start` first (docs/reference/cluster.md)"
 
 
 def connect(address: str) -> Any:

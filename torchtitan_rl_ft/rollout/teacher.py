@@ -1,4 +1,5 @@
-"""Gets a teacher's log-probs for the sampled tokens of a prompt group (docs/distillation.md)."""
+"""Gets a teacher's log-probs for the sampled tokens of a prompt group
+(docs/reference/distillation.md)."""
 
 from __future__ import annotations
 

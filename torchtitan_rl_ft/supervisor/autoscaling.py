@@ -76,6 +76,6 @@ def withdrawing(ray: Ray) -> Generator[None]:
         except ConnectionError as e:
             print(
                 f"torchtitan: warning: Ray's autoscaler may keep the job's nodes ({e}): withdraw "
-                "the request by hand (docs/cluster.md)",
+                "the request by hand (docs/reference/cluster.md)",
                 file=sys.stderr,
             )

@@ -145,7 +145,7 @@ class Combination:
 
     @property
     def has_twin(self) -> bool:
-        """Whether docs/reproducibility.md promises the result of the job without faults."""
+        """Whether docs/internals/reproducibility.md promises the fault-free result."""
         return self.has("sync") and not self.has("streamed semi-sync")
 
 

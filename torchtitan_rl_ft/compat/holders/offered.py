@@ -1,5 +1,5 @@
-"""Turns a publish of the holder API (docs/weights.md), which names only a layout, into one with a
-manifest. The holders' pieces become the manifest's chunks."""
+"""Turns a publish of the holder API (docs/internals/weights.md), which names only a layout, into
+one with a manifest. The holders' pieces become the manifest's chunks."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ def normalized(value: str, origin: object) -> str:
     if re.match(r"[^/]*:.*@", rest) or "?" in rest:
         raise wrong(
             "must not have a password or a query, because it is stored and printed: put "
-            "credentials and options in the environment (docs/mirror.md)"
+            "credentials and options in the environment (docs/reference/mirror.md)"
         )
     if scheme in ("http", "https", "memory"):
         raise wrong(

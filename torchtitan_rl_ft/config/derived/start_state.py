@@ -1,5 +1,5 @@
 """Whether a job starts fresh, resumes or is refused, given what its run folder holds.
-docs/configuration.md shows the decision as a table."""
+docs/reference/configuration.md shows the decision as a table."""
 
 from __future__ import annotations
 

@@ -27,7 +27,8 @@ _TEXTS = {
     "optimizer.weight_decay": "Weight decay.",
     "checkpoint.mirror": (
         "An fsspec URL, such as s3://bucket/run, or a path. The run is uploaded there after each "
-        "checkpoint, and a job with an empty run folder continues from it (docs/mirror.md)."
+        "checkpoint, and a job with an empty run folder continues from it "
+        "(docs/reference/mirror.md)."
     ),
     "activation_checkpoint.mode": "Which activations are recomputed in the backward pass.",
 }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 _QUANTIZE = (
     "quantized training is untested; remove it, or give a registry function a model_spec that "
-    "keeps the model's parameters and architecture (docs/configuration.md)"
+    "keeps the model's parameters and architecture (docs/reference/configuration.md)"
 )
 _REMOVED = "TorchTitan 0.3 has no equivalent; remove it"
 _MODULE = "select your own module with job.module and job.config"

@@ -17,7 +17,7 @@ _OFF = when("chaos.enable", False)
 @dataclass(kw_only=True, slots=True)
 class ChaosSection:
     enable: bool = False
-    """Inject the faults below, to test or measure recovery (docs/faults.md). Without any,
+    """Inject the faults below, to test or measure recovery (docs/reference/faults.md). Without any,
     prepare the job for those of `torchtitan chaos`."""
 
     faults: Annotated[list[str], Unused(_OFF)] = field(default_factory=list)

@@ -13,7 +13,7 @@ from torchtitan_rl_ft.config.ranges import NonNegativeFloat, NonNegativeInt, Pos
 class ClusterSection:
     launcher: Literal["local", "ray"] = "local"
     """With "local", every process runs on this host. With "ray", trainers and engines run on the
-    nodes of a Ray cluster (docs/cluster.md)."""
+    nodes of a Ray cluster (docs/reference/cluster.md)."""
 
     # job/session.py checks that another address leads to the session's cluster.
     address: Annotated[str, MUTABLE] = "auto"
@@ -25,7 +25,8 @@ class ClusterSection:
 
     autoscale: Annotated[bool, MUTABLE] = False
     """Ask Ray's autoscaler for the devices of all roles, so that it adds and replaces nodes. Ray
-    keeps one such request per cluster, so set this in one job at a time (docs/cluster.md)."""
+    keeps one such request per cluster, so set this in one job at a time
+    (docs/reference/cluster.md)."""
 
     spare_nodes: Annotated[NonNegativeInt, MUTABLE] = 0
     """The number of idle nodes to ask for as well, with autoscale."""
@@ -48,7 +49,7 @@ class ClusterSection:
 
     health_command: Annotated[str | list[str], MUTABLE, COMMAND] = ""
     """Command to run on a node before each start of a trainer or an engine there. If it fails, the
-    role starts elsewhere (docs/cluster.md). Empty: none."""
+    role starts elsewhere (docs/reference/cluster.md). Empty: none."""
 
     health_timeout_s: Annotated[
         PositiveFloat, MUTABLE, Unused(when("cluster.health_command", ""))

@@ -61,14 +61,14 @@ class EvalSet:
 class DataSection:
     path: Annotated[str | list[str], DATA_PATH] = ""
     """Training prompts: a file, a folder, a glob, a Hugging Face data set, or a list of these
-    (docs/data.md). Empty: prompts come from rl.data_source."""
+    (docs/reference/data.md). Empty: prompts come from rl.data_source."""
 
     eval_path: Annotated[str | list[str], DATA_PATH] = ""
     """Evaluation prompts, in the same forms. Empty: rows are held out of data.path."""
 
     eval_sets: Annotated[list[EvalSet], FOR_EVALUATION] = field(default_factory=list)
     """Named evaluation sets, as [[data.eval_sets]] tables, instead of eval_path and eval_split
-    (docs/evaluation.md)."""
+    (docs/reference/evaluation.md)."""
 
     eval_fraction: Annotated[float, BELOW_ONE] = 0.1
     """Fraction of data.path to hold out for evaluation, up to rl.eval_prompts rows. Applies when
@@ -79,8 +79,8 @@ class DataSection:
     "none": environment.factory or agent writes the whole prompt."""
 
     prompt_template: str = ""
-    """Builds the prompt from several columns, as in "{passage} {question}" (docs/data.md).
-    Replaces data.prompt_key."""
+    """Builds the prompt from several columns, as in "{passage} {question}"
+    (docs/reference/data.md). Replaces data.prompt_key."""
 
     answer_key: str = ""
     """Column with the reference answer; "a.b" names a nested field. Empty: detect it.

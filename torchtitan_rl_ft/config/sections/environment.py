@@ -22,7 +22,7 @@ from torchtitan_rl_ft.config.ranges import NonNegativeInt, PositiveFloat, Positi
 class EnvironmentSection:
     tools: Annotated[str | list[str], PLUGIN, SHAPES_SAMPLES] = ""
     """Functions that the model can call, as file.py:name or module:name, or a list of these
-    (docs/environments.md)."""
+    (docs/reference/environments.md)."""
 
     factory: Annotated[str, PLUGIN, NO_CREDENTIALS, SHAPES_SAMPLES, SELECTS_PROMPTS] = ""
     """An environment with state: a class as file.py:name or module:name, textarena:ID, skyrl:ID,

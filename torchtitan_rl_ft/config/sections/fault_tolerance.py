@@ -104,7 +104,8 @@ class FaultToleranceSection:
 
     semi_sync_method: Annotated[str | None, SELECTS_OUTER_OPTIMIZER] = None
     """With "local_sgd" or "diloco", groups train independently and synchronize parameters once per
-    window of sync_steps steps (docs/semi_sync.md). None: average gradients at every step."""
+    window of sync_steps steps (docs/reference/semi_sync.md). None: average gradients at every
+    step."""
 
     sync_steps: Annotated[int, SHAPES_SAMPLES, _SEMI_SYNC_ONLY] = 5
     """Inner steps per window. training.steps and the LR schedule then count windows."""
@@ -196,4 +197,4 @@ class FaultToleranceSection:
 
     quantize_bits: Annotated[int, _EIGHT_OR_FOUR, _QUANTIZED_ONLY] = 8
     """Bits per value of a quantized pseudo-gradient. 8 sends about a quarter of the bytes of
-    float32, and 4 about an eighth, with a larger rounding error (docs/semi_sync.md)."""
+    float32, and 4 about an eighth, with a larger rounding error (docs/reference/semi_sync.md)."""

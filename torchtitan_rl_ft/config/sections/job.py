@@ -39,7 +39,8 @@ class JobSection:
 
     layout: Literal["manual", "auto"] = "manual"
     """auto: choose colocation, engines, replica groups, their ranks and the micro-batch from the
-    GPUs, where you have not set them (docs/gpus.md). manual: such keys have their defaults."""
+    GPUs, where you have not set them (docs/reference/gpus.md). manual: such keys have their
+    defaults."""
 
     description: str = ""
     """Free text, stored in config.resolved.json."""
@@ -59,7 +60,7 @@ class ModelSection:
 
     hf_assets_path: Annotated[str, NODE_FOLDER, REAL_PATH, SETS_PACE] = ""
     """The initial model: a Hugging Face folder with config.json, tokenizer and safetensors, or a
-    hub name (docs/models.md). Empty: use the tiny model."""
+    hub name (docs/reference/models.md). Empty: use the tiny model."""
 
     revision: str = ""
     """Branch, tag or commit of a hub model. Empty: main. A run records the commit that it

@@ -17,7 +17,8 @@ _OFF = Condition(
 @dataclass(kw_only=True, slots=True)
 class LoraSection:
     rank: NonNegativeInt = 0
-    """Rank of the adapter (docs/lora.md). 0: train all weights, unless adapter_path is set."""
+    """Rank of the adapter (docs/reference/lora.md). 0: train all weights, unless adapter_path is
+    set."""
 
     alpha: Annotated[float | None, POSITIVE_OR_NONE, Unused(_OFF)] = None
     """The adapter's output is scaled by alpha / rank. None: twice the rank."""

@@ -25,21 +25,22 @@ from torchtitan_rl_ft.config.ranges import (
 class ObservabilitySection:
     ettr_window_s: PositiveFloat = 3600.0
     """Length in seconds of the sliding window for the effective training time ratio, ETTR
-    (docs/ettr.md)."""
+    (docs/internals/ettr.md)."""
 
     ettr_sample_s: PositiveFloat = 300.0
     """Seconds between ETTR samples."""
 
     status_page: bool = True
     """Serve the status page, /metrics and /health on loopback while the job runs
-    (docs/monitoring.md)."""
+    (docs/reference/monitoring.md)."""
 
     status_port: Port = 0
     """Port of the status page. 0: any free port, printed at startup and by `torchtitan status`."""
 
     on_event: Annotated[str | list[str], COMMAND] = ""
     """Command to run for faults, parking, stalls, checkpoints, falling evaluations and the end of
-    the job. It reads the event as JSON on standard input (docs/alerts.md). Empty: none."""
+    the job. It reads the event as JSON on standard input (docs/reference/alerts.md). Empty:
+    none."""
 
     on_event_timeout_s: Annotated[PositiveFloat, Unused(when("observability.on_event", ""))] = 30.0
     """Seconds after which a call of on_event is killed."""
@@ -49,7 +50,8 @@ class ObservabilitySection:
 
     event_detail_mb: NonNegativeFloat = 256.0
     """Keep every event of the first and of the last this many MB of the event log. Between them,
-    events of single prompt groups and phases are removed (docs/monitoring.md). 0: keep all."""
+    events of single prompt groups and phases are removed (docs/reference/monitoring.md). 0: keep
+    all."""
 
     log_mb: NonNegativeFloat = 8.0
     """Shorten a process's log when it exceeds this many MB. Its first lines stay, and this much of

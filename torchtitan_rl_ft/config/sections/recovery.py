@@ -94,17 +94,17 @@ class RecoverySection:
 
     memory_snapshot: Annotated[bool, Unused(unless("fault_tolerance.replica_groups", 1))] = True
     """Keep the state of the last step in host memory if it fits, so that a lone replica group
-    restarts from there (docs/memory-snapshots.md). False: from the last checkpoint."""
+    restarts from there (docs/reference/memory-snapshots.md). False: from the last checkpoint."""
 
     fork_server: bool = True
     """Start trainers, and engines on a CPU, as forks of a process that has imported their
-    libraries. False: each imports them itself (docs/faults.md)."""
+    libraries. False: each imports them itself (docs/reference/faults.md)."""
 
     # Standby trainers -------------------------------------------------------------------
     standby: Literal["none", "spare", "from_rollout"] = "none"
     """How a failed replica group is replaced. none: by a new process. spare: by a standby group
     that waits on its own devices with the model built. from_rollout: by a standby process that
-    borrows an engine's devices (docs/faults.md)."""
+    borrows an engine's devices (docs/reference/faults.md)."""
 
     standby_groups: Annotated[PositiveInt, Refused(unless("recovery.standby", "spare"))] = 1
     """Number of standby groups, with standby = "spare"."""
@@ -112,7 +112,7 @@ class RecoverySection:
     # Early exit (names and defaults of the Primus training framework) -------------------
     exit_signal_handler: bool = False
     """On SIGTERM, save at the next step boundary and exit with code 75, which asks the scheduler to
-    requeue the job (docs/schedulers.md). False: SIGTERM stops the job immediately."""
+    requeue the job (docs/reference/schedulers.md). False: SIGTERM stops the job immediately."""
 
     exit_duration_in_mins: Annotated[float | None, POSITIVE_OR_NONE] = None
     """After this many minutes, save at the next step boundary and exit with code 75. None: no
@@ -166,7 +166,7 @@ class RecoverySection:
 
     run_workload_inspector_server: bool = False
     """Serve every rank's phase and stack traces, and the latest events, over HTTP. Requests need
-    the run's secret (docs/operations.md)."""
+    the run's secret (docs/reference/operations.md)."""
 
     workload_inspector_port: Port = 0
     """Loopback port of that server. 0: any free port; `torchtitan status` shows it."""
@@ -182,9 +182,9 @@ class RecoverySection:
     # Numeric guards (names and defaults of the Primus training framework) ---------------
     logprob_tolerance: NonNegativeFloat = 0.0
     """Refuse a model whose log-probs on the first batch differ by more than this on average,
-    between trainer and engines or between packed and separate samples (docs/models.md). 0: a limit
-    that depends on the dtype. A later step beyond the limit gets a warning, and an engine that
-    alone exceeds it is replaced (docs/silent-faults.md)."""
+    between trainer and engines or between packed and separate samples (docs/reference/models.md).
+    0: a limit that depends on the dtype. A later step beyond the limit gets a warning, and an
+    engine that alone exceeds it is replaced (docs/reference/silent-faults.md)."""
 
     check_for_nan_in_loss_and_grad: bool = True
     """Refuse a step if the loss or the gradients are NaN or infinite on any rank."""
@@ -198,7 +198,8 @@ class RecoverySection:
 
     suspect_gradient_factor: Annotated[float, _ZERO_OR_FROM_TWO] = 20.0
     """All groups compute a group's gradient again if its norm exceeds this multiple of the recent
-    maximum. It counts if they agree (docs/silent-faults.md). 0: only if it is not finite."""
+    maximum. It counts if they agree (docs/reference/silent-faults.md). 0: only if it is not
+    finite."""
 
     check_for_spiky_loss: bool = False
     """Report a loss spike (see anomaly_factor). The step still counts."""

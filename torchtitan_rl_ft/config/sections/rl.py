@@ -66,7 +66,7 @@ NUMBERED_ROWS = "torchtitan_rl_ft.rollout.tasks.numbered:NumberedRows"
 class RLSection:
     mode: Literal["sync", "semi_async", "async"] = "sync"
     """How much of each batch must come from the newest policy. sync: all of it, so generation waits
-    for training. semi_async: start_fraction of it. async: none (docs/rollout.md)."""
+    for training. semi_async: start_fraction of it. async: none (docs/internals/rollout.md)."""
 
     start_fraction: Annotated[float, ZERO_TO_ONE, Refused(unless("rl.mode", "semi_async"))] = 0.5
     """Fraction of a batch's prompt groups that must come from the newest policy."""
@@ -78,7 +78,7 @@ class RLSection:
 
     epochs: Annotated[NonNegativeFloat, MUTABLE] = 0.0
     """Length of the run in passes over data.path. It sets training.steps; if you set both, the
-    shorter applies (docs/data.md). 0: training.steps alone."""
+    shorter applies (docs/reference/data.md). 0: training.steps alone."""
 
     groups_per_step: Annotated[PositiveInt, SHAPES_SAMPLES, SETS_PACE] = 16
     """Prompts per training step. In semi-sync training, prompts per inner step."""
@@ -87,17 +87,18 @@ class RLSection:
     """Responses sampled for each prompt. Together they form a prompt group."""
 
     updates_per_batch: PositiveInt = 1
-    """Optimizer updates per step, each on its own part of the prompt groups (docs/updates.md). The
-    clip acts from the second update on."""
+    """Optimizer updates per step, each on its own part of the prompt groups
+    (docs/reference/updates.md). The clip acts from the second update on."""
 
     loss: Annotated[Literal["grpo", "tis", "gspo", "cispo"], Unused(_OWN_LOSS)] = "grpo"
-    """The policy loss (docs/algorithms.md). grpo: clipped importance ratio, as in PPO. gspo: the
-    same with one ratio per response. tis, cispo: policy gradient with a truncated or a clipped
-    importance weight."""
+    """The policy loss (docs/reference/algorithms.md). grpo: clipped importance ratio, as in PPO.
+    gspo: the same with one ratio per response. tis, cispo: policy gradient with a truncated or a
+    clipped importance weight."""
 
     loss_function: Annotated[str, PLUGIN] = ""
-    """Your own per-token loss, as file.py:name or module:name (docs/algorithms.md). It replaces the
-    formula of `loss`. With gspo, it receives one ratio per response. Empty: use `loss`."""
+    """Your own per-token loss, as file.py:name or module:name (docs/reference/algorithms.md). It
+    replaces the formula of `loss`. With gspo, it receives one ratio per response. Empty: use
+    `loss`."""
 
     clip_ratio_low: Annotated[float, _LOWER_CLIP, Unused(_NO_CLIP)] = 0.2
     """grpo, gspo and cispo clip the importance ratio from below at 1 - clip_ratio_low. Only cispo
@@ -123,7 +124,8 @@ class RLSection:
 
     teacher: Annotated[str, SETS_PACE] = ""
     """Name of a frozen engine group whose model the policy learns to imitate, by on-policy
-    distillation (docs/distillation.md). It needs the policy's tokenizer. Empty: no teacher."""
+    distillation (docs/reference/distillation.md). It needs the policy's tokenizer. Empty: no
+    teacher."""
 
     teacher_coef: Annotated[PositiveFloat, Unused(when("rl.teacher", ""))] = 1.0
     """Weight of the reverse KL divergence to the teacher in each token's advantage."""
@@ -146,7 +148,7 @@ class RLSection:
 
     advantage_function: Annotated[str, PLUGIN, SHAPES_SAMPLES, _NO_ADVANTAGES] = ""
     """Your own function from the rewards of a prompt group to its advantages, as file.py:name or
-    module:name (docs/algorithms.md). Empty: use advantage_norm."""
+    module:name (docs/reference/algorithms.md). Empty: use advantage_norm."""
 
     loss_norm: Annotated[Literal["token", "sample"], SHAPES_SAMPLES] = "token"
     """How the loss is averaged. token: over all trained tokens of the batch. sample: over each
@@ -160,8 +162,8 @@ class RLSection:
     data_source: Annotated[
         str, PLUGIN, SELECTS_PROMPTS, Default(NUMBERED_ROWS, Case.ENVIRONMENT_TASK)
     ] = "torchtitan_rl_ft.rollout.tasks.sorting:SortDigits"
-    """Plug-in that supplies prompts, as module:name or file.py:name (docs/rollout.md). Ignored when
-    data.path is set."""
+    """Plug-in that supplies prompts, as module:name or file.py:name (docs/internals/rollout.md).
+    Ignored when data.path is set."""
 
     reward: Annotated[
         str | list[str],
@@ -172,7 +174,7 @@ class RLSection:
         Automatic([], _TEACHER, replaces=_DEFAULTS),
     ] = "torchtitan_rl_ft.rollout.tasks.sorting:reward"
     """The reward function: file.py:name, module:name, "exact_match" or "math", or a list of these.
-    Functions written for verl, TRL and slime work (docs/rewards.md)."""
+    Functions written for verl, TRL and slime work (docs/reference/rewards.md)."""
 
     reward_weights: Annotated[list[float], SHAPES_SAMPLES, SHAPES_SCORES] = field(
         default_factory=list
@@ -200,7 +202,7 @@ class RLSection:
 
     filter: Annotated[str, PLUGIN, SHAPES_SAMPLES] = ""
     """Function that decides which rewarded prompt groups to drop, as module:name or file.py:name
-    (docs/rollout.md). Empty: keep all."""
+    (docs/internals/rollout.md). Empty: keep all."""
 
     dynamic_sampling: Annotated[bool, SHAPES_SAMPLES] = False
     """Drop each prompt group whose rewards are all equal, and sample another prompt instead (DAPO).
@@ -220,7 +222,7 @@ class RLSection:
     """Seed for the order of prompts and for sampling."""
 
     eval_prompts: Annotated[NonNegativeInt, SELECTS_PROMPTS] = 100
-    """Maximum number of held-out prompts in each evaluation set (docs/evaluation.md).
+    """Maximum number of held-out prompts in each evaluation set (docs/reference/evaluation.md).
     0: no evaluation."""
 
     eval_interval: Annotated[NonNegativeInt, MUTABLE, Default(10, Case.OWN_TASK)] = 0

@@ -132,7 +132,7 @@ class RolloutSection:
     session_id: Annotated[str, MUTABLE] = ""
     """Name of the serving session, which lets a restarted job reuse running engines. Empty: derived
     from data_dir, else save_debug_rollout_data, else the checkpoint folder, else a hash of the
-    configuration (docs/operations.md)."""
+    configuration (docs/reference/operations.md)."""
 
     data_dir: Annotated[str, REAL_PATH] = ""
     """Path that identifies the serving session when session_id is empty. Nothing is stored
@@ -215,11 +215,11 @@ class RolloutSection:
 
     groups: list[EngineGroup] = field(default_factory=list)
     """Engine groups with their own role, model or arguments, as `[[rollout.groups]]` tables
-    (docs/configuration.md). Empty: one regular group of `engines` engines."""
+    (docs/reference/configuration.md). Empty: one regular group of `engines` engines."""
 
     placement: Literal["separate", "colocated"] = "separate"
     """separate: trainers and engines have their own devices. colocated: they take turns on the
-    same devices, and each side frees its memory for the other (docs/colocation.md)."""
+    same devices, and each side frees its memory for the other (docs/reference/colocation.md)."""
 
     router: Literal["own", "smg"] = "own"
     """What routes requests to engines. own: the built-in router. smg: the SGLang gateway, from the
@@ -279,12 +279,12 @@ class RolloutSection:
 
     stop: Annotated[str | list[str], SHAPES_SAMPLES, SHAPES_SCORES] = ""
     """A string, or a list of strings, that ends a reply outside its thinking, such as
-    `</answer>`. The reply keeps the string (docs/rollout.md)."""
+    `</answer>`. The reply keeps the string (docs/internals/rollout.md)."""
 
     # Weights ----------------------------------------------------------------------------
     weight_transport: Annotated[Literal["auto", "disk", "nixl"], MUTABLE] = "auto"
     """How new weights reach the engines. nixl: in memory, through weight servers. disk: through
-    files. auto: nixl where it works, else disk (docs/weights.md)."""
+    files. auto: nixl where it works, else disk (docs/internals/weights.md)."""
 
     pause_mode: Literal["retract", "in_place", "abort"] = "retract"
     """What happens to running requests when an engine loads new weights. retract: their KV cache is
@@ -301,7 +301,7 @@ class RolloutSection:
     # Journal ----------------------------------------------------------------------------
     journal: bool = True
     """Store every accepted sample on disk before it is trained on, so that faults lose no samples
-    (docs/journal.md)."""
+    (docs/internals/journal.md)."""
 
     @property
     def stop_strings(self) -> list[str]:

@@ -1,4 +1,4 @@
-"""Puts other libraries' environments on our protocol (docs/environment-adapters.md).
+"""Puts other libraries' environments on our protocol (docs/reference/environment-adapters.md).
 
 An adapter has `load(name, options)`. It imports the library, raises ConfigError, and returns a
 function that makes an instance in a worker.

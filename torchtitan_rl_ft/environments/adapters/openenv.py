@@ -1,5 +1,5 @@
-"""An OpenEnv server by its URL (docs/environment-adapters.md). Each episode has a WebSocket,
-because the server's HTTP routes keep no state."""
+"""An OpenEnv server by its URL (docs/reference/environment-adapters.md). Each episode has a
+WebSocket, because the server's HTTP routes keep no state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`skyrl:ID`: a SkyRL-gym environment (docs/environment-adapters.md)."""
+"""`skyrl:ID`: a SkyRL-gym environment (docs/reference/environment-adapters.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`textarena:ID`: a TextArena game for one player (docs/environment-adapters.md)."""
+"""`textarena:ID`: a TextArena game for one player (docs/reference/environment-adapters.md)."""
 
 from __future__ import annotations
 

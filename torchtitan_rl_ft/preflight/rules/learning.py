@@ -78,7 +78,7 @@ def _teacher(job: CheckedJob) -> Iterator[str]:
         frozen = ", ".join(group.name for group in rollout.groups if group.role == "frozen")
         yield job.broken(
             'the teacher must be the name of a [[rollout.groups]] table with role = "frozen" '
-            f"(this job has {frozen or 'none'}; see docs/distillation.md)",
+            f"(this job has {frozen or 'none'}; see docs/reference/distillation.md)",
             "rl.teacher",
         )
     if rl.kl_coef:

@@ -77,7 +77,7 @@ def _loss(job: CheckedJob) -> Iterator[str]:
     if not rl.clips and (rl.loss_function or rl.loss in ("gspo", "cispo")):
         yield job.broken(
             "with one update per batch, the loss gets a ratio of 1 and clips nothing "
-            "(docs/updates.md)",
+            "(docs/reference/updates.md)",
             "rl.loss_function" if rl.loss_function else "rl.loss",
             "rl.updates_per_batch",
         )

@@ -1,4 +1,5 @@
-"""Tells a person what happens to a job, through `observability.on_event` (docs/alerts.md).
+"""Tells a person what happens to a job, through `observability.on_event`
+(docs/reference/alerts.md).
 
 event log, and the supervisor's own events
     -> watch.py      follows them in a thread

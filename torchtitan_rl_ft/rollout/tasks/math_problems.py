@@ -39,7 +39,8 @@ class _Problem(NamedTuple):
 
 
 class MathProblems:
-    """DataSource over rows {"problem": text, "answer": text}, or any layout of docs/data.md.
+    """DataSource over rows {"problem": text, "answer": text}, or any layout of
+    docs/reference/data.md.
 
     Options: `path` (required); `held_out`, how many problems are kept for evaluation (100, at
     most a tenth): those with the smallest hash, so that the choice survives appended lines better

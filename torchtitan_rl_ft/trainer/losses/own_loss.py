@@ -23,7 +23,7 @@ def load_loss(spec: str) -> TokenLoss:
     except Exception as e:  # the user's code
         problem = f"fails on made-up tokens: {loading.describe_error(e)}"
     if problem:
-        raise ConfigError(f"{KEY} = {spec!r} {problem} (see docs/algorithms.md)")
+        raise ConfigError(f"{KEY} = {spec!r} {problem} (see docs/reference/algorithms.md)")
     return function
 
 
