@@ -1,4 +1,4 @@
-"""Run each benchmark from the repository's root, with `python -m benchmarks.NAME`."""
+"""`python -m benchmarks` lists the benchmarks, and says how to run them."""
 
 import sys
 from pathlib import Path

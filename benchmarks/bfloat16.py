@@ -24,8 +24,8 @@ from pathlib import Path
 from statistics import fmean
 
 from benchmarks import report
-from benchmarks.learning import example_job, series
-from benchmarks.learning.record import Run
+from benchmarks.common.learning import example_job, series
+from benchmarks.common.learning.record import Run
 from benchmarks.report import Aim
 from benchmarks.sync_vs_async import CONFIG, by_seed
 
@@ -45,7 +45,7 @@ FILES = "--export.final false --rollout.weight_transport disk --rollout.retain_t
 
 
 def measure(folder: Path, arguments: Sequence[str], side: str) -> Run:
-    from benchmarks.learning.sorting_scores import scores  # imports transformers
+    from benchmarks.common.learning.sorting_scores import scores  # imports transformers
 
     package = _release(folder / "release") if side == "before" else None
     steps = example_job.resolved(arguments, CONFIG).get("training.steps")

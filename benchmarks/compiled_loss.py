@@ -1,4 +1,4 @@
-"""What `compile.enable` saves in the loss, as far as a CPU can show it.
+"""The memory traffic that `compile.enable` saves in the loss.
 
     python -m benchmarks.compiled_loss [--quick] [--verify] [--out FILE]
 

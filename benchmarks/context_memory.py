@@ -1,4 +1,4 @@
-"""The activation memory and the gradient of two context-parallel ranks, against one rank.
+"""Activation memory and gradient of two context-parallel ranks, against one.
 
     python -m benchmarks.context_memory [--quick] [--verify] [--out FILE]
 
@@ -14,7 +14,6 @@ other has SmolLM2-135M's layers, whose 9 and 3 heads are padded to 12 and 4.
 
 from __future__ import annotations
 
-import argparse
 import json
 import sys
 import tempfile
@@ -27,9 +26,9 @@ import torch
 import torch.distributed as dist
 from torchtitan.distributed.activation_checkpoint import FullAC, SelectiveAC
 
-from benchmarks.context_ranks import build, config_of, on_ranks
+from benchmarks.common.context_ranks import build, config_of, on_ranks
 from benchmarks.loss_memory import random_batch
-from benchmarks.report import Aim, also_written_to, finish
+from benchmarks.report import Aim, also_written_to, finish, options
 
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
 from torchtitan_rl_ft.trainer.losses.packing import Branch, pack
@@ -101,11 +100,7 @@ def measure(mode: str) -> dict[str, Any]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--quick", action="store_true", help="only full checkpointing")
-    parser.add_argument("--verify", action="store_true", help="fail if an aim is missed")
-    parser.add_argument("--out", type=Path, help="also write the results to this text file")
-    args = parser.parse_args()
+    args = options(__doc__, quick="only full checkpointing").parse_args()
     modes = ["full"] if args.quick else MODES
     rows = [row for rank in on_ranks(2, lambda: list(map(measure, modes))) for row in rank]
     aims = {

@@ -1,4 +1,4 @@
-"""The CPU time that the head's roles need for a step, at 8, 64 and 256 scripted engines.
+"""The head's CPU time per step, at 8, 64 and 256 scripted engines.
 
     python -m benchmarks.control_plane [--quick] [--engines N ...] [--out FILE] [--verify]
 
@@ -13,7 +13,6 @@ Aim: from each size to the next, the CPU time of a step grows no faster than the
 
 from __future__ import annotations
 
-import argparse
 import itertools
 import sys
 import tempfile
@@ -23,10 +22,10 @@ from typing import Any
 
 import psutil
 
-from benchmarks.live.driver import Job
+from benchmarks.common.live.driver import Job
 from benchmarks.real_size.job import ROLES, release, started
 from benchmarks.real_size.load import Load
-from benchmarks.report import Aim, finish
+from benchmarks.report import Aim, finish, options
 
 from torchtitan_rl_ft.events.log import Kind
 
@@ -75,11 +74,8 @@ def measure(engines: int, steps: int, folder: Path) -> dict[str, Any]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--quick", action="store_true", help="3 steps instead of 8")
+    parser = options(__doc__, quick="3 steps instead of 8")
     parser.add_argument("--engines", type=int, nargs="+", default=[8, 64, 256])
-    parser.add_argument("--out", type=Path)
-    parser.add_argument("--verify", action="store_true")
     args = parser.parse_args()
     if min(args.engines) < 1:
         parser.error("--engines: each size needs at least one engine")

@@ -9,7 +9,6 @@ sampled every 10 ms.
 
 from __future__ import annotations
 
-import argparse
 import json
 import multiprocessing
 import os
@@ -25,7 +24,7 @@ import pyarrow.csv
 import pyarrow.json
 import pyarrow.parquet
 
-from benchmarks.report import Aim, finish
+from benchmarks.report import Aim, finish, options
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections.data import DataSection
@@ -117,11 +116,7 @@ def aims_of(small: list[dict], large: list[dict]) -> dict[str, Aim]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--quick", action="store_true", help="a tenth of the sizes")
-    parser.add_argument("--verify", action="store_true", help="fail when an aim is missed")
-    parser.add_argument("--out", type=Path, help="write the results as JSON")
-    args = parser.parse_args()
+    args = options(__doc__, quick="a tenth of the sizes").parse_args()
     base, huge_mb = (10_000, 20) if args.quick else (100_000, 200)
     results = []
     with tempfile.TemporaryDirectory(prefix="data-loading-") as name:

@@ -1,21 +1,20 @@
-"""How well dead engines are told from living ones, and wedged ranks from waiting ones; how fast.
+"""How reliably and how fast dead or hung engines and trainers are detected.
 
     python -m benchmarks.detection [--part roles] [--quick] [--verify] [--out FILE]
 
-Two real SGLang engines (tiny model, a context of 32,768 tokens) under the detector of the serving
-role: first wait 0, interval 1 s, timeout 2 s. Labelled faults and innocents, a trial each; what no
-real engine can be made to do is done by fake ones. A retirement of an engine in which nothing was
-broken is a false alarm, whenever it comes; not of one that ended by itself (its port was taken).
-Aims: precision and recall 1, exits in less than 2 s and hangs in less than interval + timeout
-(means). 12 minutes, with --quick 4.
+Serving's detector probes two real SGLang engines (tiny model, a context of 32,768 tokens) every
+second, with a timeout of 2 s and no first wait. Each trial is either a fault or a harmless case.
+Fake engines play the cases that a real one cannot be made to show. Retiring a healthy engine counts
+as a false alarm at any time, unless the engine exited by itself because its port was taken.
+Aims: precision and recall are 1, an exit is found in under 2 s on average, and a hang in less than
+the interval plus the timeout. The run takes 12 minutes, or 4 with --quick.
 
-`--part roles`: two real trainer groups and a process that beats as the rollout role does, under the
-watcher of the supervisor (detection_roles.py). Aim: hangs in less than the limit (4 s) and 3 s.
+`--part roles` tests the supervisor's watcher instead, on two real trainer groups and a process that
+sends rollout's heartbeats. Aim: a hang is found at most 3 s after the limit of 4 s.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
 import statistics
@@ -31,8 +30,9 @@ from typing import Any
 
 import aiohttp
 
-from benchmarks import ROOT, detection_roles
-from benchmarks.detection_cases import (
+from benchmarks import ROOT
+from benchmarks.common import detection_roles
+from benchmarks.common.detection_cases import (
     FAKE_FAULTS,
     FAKE_INNOCENTS,
     INTERVAL_S,
@@ -44,7 +44,7 @@ from benchmarks.detection_cases import (
     Fault,
     Innocent,
 )
-from benchmarks.report import Aim, aims_json, finish
+from benchmarks.report import Aim, aims_json, finish, options
 
 from serving_pool import open_pool
 from torchtitan_rl_ft.config.sections import RolloutSection
@@ -293,13 +293,10 @@ def aims_of(found: dict[str, Any], *, engines: bool) -> dict[str, Aim]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser()
+    parser = options(__doc__, quick="one of each")
     parser.add_argument("--part", choices=("engines", "roles"), default="engines")
     parser.add_argument("--repeats", type=int, help="trials of each fault (6; roles: 2)")
     parser.add_argument("--rounds", type=int, default=2, help="trials of each innocent and engine")
-    parser.add_argument("--quick", action="store_true", help="one of each")
-    parser.add_argument("--out", type=Path)
-    parser.add_argument("--verify", action="store_true")
     args = parser.parse_args()
     engines = args.part == "engines"
     name = "detection" if engines else "detection_roles"

@@ -1,4 +1,4 @@
-"""How soon a slot serves the current version again when its engine is killed.
+"""The time to replace a killed engine, with and without a standby.
 
     python -m benchmarks.engine_recovery [--repeats 5] [--quick] [--job] [--verify] [--out FILE]
 
@@ -13,7 +13,6 @@ within 1.5 times.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import os
 import signal
@@ -28,7 +27,7 @@ from typing import Any
 
 import aiohttp
 
-from benchmarks.report import Aim, finish, transport_of
+from benchmarks.report import Aim, finish, options, transport_of
 
 from job_run import Job
 from policies import token_of, write_policy
@@ -220,12 +219,9 @@ def aims_of(figures: dict[str, Any]) -> dict[str, Aim]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser()
+    parser = options(__doc__)
     parser.add_argument("--repeats", type=int, default=5)
-    parser.add_argument("--quick", action="store_true")
     parser.add_argument("--job", action="store_true")
-    parser.add_argument("--verify", action="store_true")
-    parser.add_argument("--out", type=Path)
     args = parser.parse_args()
     figures, aims = measure(2 if args.quick else args.repeats, args.job)
     return finish("engine_recovery", figures, aims, verify=args.verify, out=args.out)

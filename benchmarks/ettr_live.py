@@ -1,10 +1,10 @@
-"""Measures how much throughput a real job keeps under faults, with each way to recover.
+"""The throughput that a real job keeps under faults, with each way to recover.
 
     python -m benchmarks.ettr_live [--quick] [--kills N] [--seeds N ...] [--steps N] [--spare]
         [--loads NAME ...] [--only TEXT] [--out FILE] [--keep FOLDER] [--verify]
 
 Aims: with one trainer kill in ten steps, the default recovery keeps 96 % of the throughput and
-loses no sample. A kill costs at most 0.1 step more than its floor, the lost share (live/floor.py).
+loses no sample. A kill costs at most 0.1 step more than its floor, the lost share.
 
 A series of kills in one job on SmolLM2-135M decides the timed aims. All its steps have the same
 work. Each kill is charged the extra time of its steps, against the undisturbed step before and
@@ -51,7 +51,6 @@ commit is the same and the tree is clean. Otherwise the run replaces the file.
 
 from __future__ import annotations
 
-import argparse
 import itertools
 import os
 import platform
@@ -65,13 +64,13 @@ from typing import Any
 
 import psutil
 
-from benchmarks.live import kill_series, plots, tables
-from benchmarks.live.accounts import account, key_of
-from benchmarks.live.arms import ENGINES, GROUPS, LOADS, Arm, config_hash, plan
-from benchmarks.live.driver import ArmFailed, Disturbed, run
-from benchmarks.live.results import Results, commit_of
-from benchmarks.live.trace import WINDOW_STEPS, TraceFault, draw
-from benchmarks.report import Aim, aims_json, finish
+from benchmarks.common.live import kill_series, plots, tables
+from benchmarks.common.live.accounts import account, key_of
+from benchmarks.common.live.arms import ENGINES, GROUPS, LOADS, Arm, config_hash, plan
+from benchmarks.common.live.driver import ArmFailed, Disturbed, run
+from benchmarks.common.live.results import Results, commit_of
+from benchmarks.common.live.trace import WINDOW_STEPS, TraceFault, draw
+from benchmarks.report import Aim, aims_json, finish, options
 
 ROOT = Path(__file__).parents[1]
 FULL = ROOT / "benchmarks" / "results" / "ettr_live.json"
@@ -197,8 +196,7 @@ def table(found: list[tables.Row]) -> list[str]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--quick", action="store_true")
+    parser = options(__doc__)
     parser.add_argument("--kills", type=int, help="in the series; 0 leaves it out")
     parser.add_argument("--seeds", type=int, nargs="+")
     parser.add_argument("--steps", type=int, help="per arm; the default depends on the load")
@@ -210,8 +208,6 @@ def main() -> int:
         help="run the arms whose key (load/seed/strategy/faults/...) contains this text",
     )
     parser.add_argument("--keep", type=Path, help="keep the run folders in this folder")
-    parser.add_argument("--out", type=Path)
-    parser.add_argument("--verify", action="store_true")
     args = parser.parse_args()
     if args.steps is not None and args.steps < WINDOW_STEPS:
         parser.error(f"--steps {args.steps}: a fault needs a window of {WINDOW_STEPS} steps")

@@ -1,4 +1,4 @@
-"""How fast a group heals: this package's state transport against torchft's HTTP transport.
+"""How fast a replacement copies a trainer's state, against torchft's transport.
 
     python -m benchmarks.heal_speed [--quick] [--verify] [--out FILE]
 
@@ -10,7 +10,6 @@ Aims: ours is no slower, and needs little memory besides the state.
 
 from __future__ import annotations
 
-import argparse
 import multiprocessing
 import resource
 import statistics
@@ -19,13 +18,12 @@ import time
 from datetime import timedelta
 from http.server import ThreadingHTTPServer
 from multiprocessing.connection import Connection
-from pathlib import Path
 from typing import Any
 
 import torch
 from torchft.checkpointing import http_transport
 
-from benchmarks.report import Aim, finish
+from benchmarks.report import Aim, finish, options
 
 from torchtitan_rl_ft.host.ports import HOST
 from torchtitan_rl_ft.trainer.replica.state_transport import StateTransport
@@ -107,11 +105,7 @@ def heal_once(name: str, layers: int) -> dict[str, float]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--quick", action="store_true", help="0.6 GB instead of 1.4 GB")
-    parser.add_argument("--verify", action="store_true")
-    parser.add_argument("--out", type=Path)
-    args = parser.parse_args()
+    args = options(__doc__, quick="0.6 GB instead of 1.4 GB").parse_args()
     layers, repeats = (2, 3) if args.quick else (5, 5)
     torch.set_num_threads(1)
     heals: dict[str, list[dict[str, float]]] = {"ours": [], "torchft": []}

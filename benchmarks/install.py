@@ -1,4 +1,4 @@
-"""The time from a fresh clone to the first training step: `make run` against plain pip.
+"""The time from a fresh clone to the first step: `make run` against pip.
 
     python -m benchmarks.install [--quick] [--verify] [--out FILE] [--pairs N] [--only ARM]
 

@@ -1,4 +1,4 @@
-"""Peak memory of the loss and padding of micro-batches, at the sizes of a Qwen3 job on GPUs.
+"""Peak memory of the loss and padding of micro-batches, at a Qwen3 job's sizes.
 
     python -m benchmarks.loss_memory [--quick] [--verify] [--out FILE]
 
@@ -19,7 +19,6 @@ sample its own prompt; `shared` gives 8 samples the same one, which can bring th
 
 from __future__ import annotations
 
-import argparse
 import itertools
 import json
 import sys
@@ -29,7 +28,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from benchmarks.report import Aim, also_written_to, finish
+from benchmarks.report import Aim, also_written_to, finish, options
 
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.views import prefix_views
@@ -113,11 +112,7 @@ def padding(mean: int, seeds: int) -> dict[str, float]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--quick", action="store_true", help="1 seed instead of 5")
-    parser.add_argument("--verify", action="store_true", help="fail if an aim is missed")
-    parser.add_argument("--out", type=Path, help="also write the results to this text file")
-    args = parser.parse_args()
+    args = options(__doc__, quick="1 seed instead of 5").parse_args()
     torch.set_num_threads(1)
     tokens = {mean: padding(mean, 1 if args.quick else 5) for mean in MEANS}
     peak = peak_bytes()

@@ -1,4 +1,4 @@
-"""The memory that `torchtitan check` estimates, against the peaks of real jobs on the CPU.
+"""The memory that `torchtitan check` estimates, against real jobs on the CPU.
 
     python -m benchmarks.memory_estimate [--quick] [--verify] [--out FILE] [--model NAME]
 
@@ -9,7 +9,6 @@ files. `shared` is the greatest size of the weight server's folder.
 
 from __future__ import annotations
 
-import argparse
 import collections
 import contextlib
 import json
@@ -24,7 +23,7 @@ from pathlib import Path
 
 import psutil
 
-from benchmarks.report import Aim, also_written_to, finish
+from benchmarks.report import Aim, also_written_to, finish, options
 
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -126,12 +125,9 @@ def run_case(case: str, model: str) -> list[dict[str, object]]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--quick", action="store_true", help="only the first case")
+    parser = options(__doc__, quick="only the first case")
     parser.add_argument("--case", action="append", choices=CASES, help="default: all")
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
-    parser.add_argument("--verify", action="store_true", help="exit with 1 if an aim is missed")
-    parser.add_argument("--out", type=Path)
     args = parser.parse_args()
     cases = args.case or list(CASES)[: 1 if args.quick else None]
     rows = [row for case in cases for row in run_case(case, args.model)]

@@ -1,4 +1,4 @@
-"""Forward and backward on packed rows with chunked logits, against one sample per row.
+"""Forward and backward on packed rows, against one sample per row.
 
     python -m benchmarks.packed_rows [--quick] [--verify] [--out FILE]
 
@@ -10,7 +10,6 @@ parameters and gradients.
 
 from __future__ import annotations
 
-import argparse
 import json
 import sys
 import tempfile
@@ -22,7 +21,7 @@ from statistics import fmean
 import numpy as np
 import torch
 
-from benchmarks.report import Aim, also_written_to, finish
+from benchmarks.report import Aim, also_written_to, finish, options
 
 from padded_rows import micro_batches, row_length
 from torchtitan_rl_ft.journal.records import SealedBatch
@@ -82,11 +81,7 @@ def measure(
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--quick", action="store_true", help="4 layers instead of 30")
-    parser.add_argument("--verify", action="store_true", help="fail if an aim is missed")
-    parser.add_argument("--out", type=Path, help="also write the results to this text file")
-    args = parser.parse_args()
+    args = options(__doc__, quick="4 layers instead of 30").parse_args()
     torch.set_num_threads(1)
     torch.manual_seed(0)
     model, batch = random_model(4 if args.quick else 30), random_batch(4)

@@ -1,6 +1,6 @@
 """The same as `python -m benchmarks.overhead --part partials`."""
 
-from benchmarks.overhead_parts.partials import main
+from benchmarks.overhead.partials import main
 
 if __name__ == "__main__":
     raise SystemExit(main())

@@ -1,4 +1,4 @@
-"""From a commit to a serving engine, against a bare safetensors write plus SGLang's reload.
+"""The time from a commit until an engine serves the new weights.
 
     python -m benchmarks.publish_latency [--quick] [--verify] [--out FILE]
 
@@ -18,7 +18,6 @@ run takes about three minutes and 10 GB of memory.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import os
@@ -37,7 +36,7 @@ import aiohttp
 import torch
 from safetensors.torch import load_file, save_file
 
-from benchmarks.report import Aim, also_written_to, finish, margin, run_part
+from benchmarks.report import Aim, also_written_to, finish, margin, options, run_part
 
 from torchtitan_rl_ft.config.derived.published import ITEM_BYTES, Precision
 from torchtitan_rl_ft.config.sections import RolloutSection
@@ -177,11 +176,8 @@ def hash_gb_per_s(hash: EngineHash, threads: int) -> float:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--verify", action="store_true")
-    parser.add_argument("--out", type=Path)
-    run_part(parser, ["weight_handover"])
+    parser = options(__doc__)
+    run_part(parser, {"weight_handover": "common.weight_paths.handover"})
     args = parser.parse_args()
     torch.set_num_threads(1)  # as in a trainer rank
     dtypes, repeats = (["bfloat16"], 5) if args.quick else (["bfloat16", "float32"], 9)

@@ -13,7 +13,6 @@ are killed in turn), or `semi`, two groups under DiLoCo.
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import json
 import os
@@ -26,7 +25,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from benchmarks.report import Aim, aims_json, finish
+from benchmarks.report import Aim, aims_json, finish, options
 
 from job_run import COMMAND, SUPERVISOR, Job
 from phase_strike import POINTS, EventTail, strike
@@ -139,13 +138,10 @@ def write(path: Path, rows: list[list[Any]], aims: dict[str, Aim]) -> None:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser()
+    parser = options(__doc__, quick="two groups, three points")
     parser.add_argument("--layouts", nargs="+")
     parser.add_argument("--points", nargs="+", choices=POINTS)
     parser.add_argument("--repeats", type=int, default=1)
-    parser.add_argument("--quick", action="store_true", help="two groups, three points")
-    parser.add_argument("--verify", action="store_true")
-    parser.add_argument("--out", type=Path)
     args = parser.parse_args()
     os.environ["TORCHTITAN_RL_FT_TOKEN"] = TOKEN
     rows: list[list[Any]] = []

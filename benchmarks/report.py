@@ -9,7 +9,7 @@ import io
 import json
 import math
 import sys
-from collections.abc import Generator, Iterable, Sequence
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean, stdev
@@ -92,15 +92,15 @@ def options(description: str | None, quick: str = "a short run") -> argparse.Arg
     return parser
 
 
-def run_part(parser: argparse.ArgumentParser, parts: Sequence[str]) -> None:
-    """Add --part. If it is given, run that module with the other arguments, and exit."""
+def run_part(parser: argparse.ArgumentParser, parts: Mapping[str, str]) -> None:
+    """Add --part. If it is given, run that part's module with the other arguments, and exit."""
     selector = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     for each in (parser, selector):
         each.add_argument("--part", choices=parts, help="run this instead; it has its own --help")
     args, rest = selector.parse_known_args()
     if args.part:
         sys.argv[1:] = rest
-        sys.exit(importlib.import_module(f"benchmarks.{args.part}").main())
+        sys.exit(importlib.import_module(f"benchmarks.{parts[args.part]}").main())
 
 
 def transport_of(events: Iterable[Event]) -> str:

@@ -1,6 +1,6 @@
 """The same as `python -m benchmarks.overhead --part run_trace`."""
 
-from benchmarks.overhead_parts.run_trace import main
+from benchmarks.overhead.run_trace import main
 
 if __name__ == "__main__":
     raise SystemExit(main())

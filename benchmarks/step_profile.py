@@ -1,4 +1,4 @@
-"""Where the time of an undisturbed step goes: fault_cost's job and profile, without the kills.
+"""Where the time of a step goes in fault_cost's job, without the kills.
 
     python -m benchmarks.step_profile [--steps N] [--before RUN] [--folder DIR] [--out FILE]
 

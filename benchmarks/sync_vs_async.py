@@ -1,4 +1,4 @@
-"""How much less does a step learn from samples that are up to two steps old?
+"""How much async mode learns per step, against sync mode.
 
     python -m benchmarks.sync_vs_async [--out FILE] [--seeds 0 1 2] [--section.key value]
 
@@ -19,8 +19,8 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from benchmarks import report
-from benchmarks.learning import example_job, series
-from benchmarks.learning.record import Run
+from benchmarks.common.learning import example_job, series
+from benchmarks.common.learning.record import Run
 from benchmarks.report import Aim
 
 CONFIG = "rl_ft.toml"

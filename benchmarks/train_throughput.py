@@ -26,8 +26,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import ROOT
+from benchmarks.common.served import tree_cpu_s
 from benchmarks.report import Aim, also_written_to, finish, options
-from benchmarks.served import tree_cpu_s
 
 from torchtitan_rl_ft.host.ports import free_port
 from trainer_run import TOKEN, TrainerRun
@@ -87,7 +87,7 @@ def plain(folder: Path, steps: int, size: tuple[int, int, int]) -> list[float]:
     out = folder / "seconds.json"
     env = {**os.environ, **run.env, **only_rank()}
     env.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # as in the RL trainer
-    command = [sys.executable, str(ROOT / "benchmarks" / "plain_torchtitan.py"), str(folder)]
+    command = [sys.executable, str(ROOT / "benchmarks/common/plain_torchtitan.py"), str(folder)]
     command += [str(steps), str(out), *(str(v) for v in size)]
     done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=300)
     if done.returncode:

@@ -1,4 +1,4 @@
-"""How soon a lost trainer group commits again, by how it is replaced.
+"""The time until a killed trainer group commits again, for each recovery.
 
     python -m benchmarks.trainer_recovery [--repeats N] [--quick] [--arms ARM ...] [--verify]
                                           [--out FILE]
@@ -27,7 +27,6 @@ job, and in less than half of the time of a cold start.
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import re
@@ -43,7 +42,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import ROOT
-from benchmarks.report import Aim, finish, transport_of
+from benchmarks.report import Aim, finish, options, transport_of
 
 from job_run import SUPERVISOR, Job
 from torchtitan_rl_ft.events.log import Event, Kind, read_events
@@ -305,12 +304,9 @@ DEFAULT_KILLS = {"spare": 11, "forked": 11, "cold": 3, "job": 3}
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser()
+    parser = options(__doc__)
     parser.add_argument("--repeats", type=int, help="kills in every arm")
-    parser.add_argument("--quick", action="store_true")
     parser.add_argument("--arms", nargs="+", choices=ARMS, default=list(DEFAULT_KILLS))
-    parser.add_argument("--verify", action="store_true")
-    parser.add_argument("--out", type=Path)
     args = parser.parse_args()
     repeats = 1 if args.quick else args.repeats
     figures, aims = measure({arm: repeats or DEFAULT_KILLS.get(arm, 1) for arm in args.arms})

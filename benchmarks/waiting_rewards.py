@@ -1,4 +1,4 @@
-"""The time of 256 calls of an `async` reward that waits 3 s, against the time of one.
+"""The time of 256 calls of an `async` reward that waits 3 s, against one call.
 
     python -m benchmarks.waiting_rewards [--quick] [--verify] [--out FILE]
 

@@ -1,4 +1,4 @@
-"""How fast weights move between weight servers over UCX, compared with other ways, on one host.
+"""How fast weights move between the weight servers of one host, over UCX.
 
     python -m benchmarks.weight_sync [--megabytes 1 16 64 256 1024] [--receivers 1 2 4 8]
         [--repeats 7] [--memory-folder /dev/shm] [--huge-folder DIR] [--quick] [--verify]
@@ -21,7 +21,6 @@ times as long as one, and the trainer stalls for at most half as long as with th
 
 from __future__ import annotations
 
-import argparse
 import itertools
 import json
 import math
@@ -37,9 +36,9 @@ from typing import Any
 import psutil
 import torch
 
-from benchmarks.report import Aim, aims_json, finish
-from benchmarks.weight_paths import bare, crew, plot, references, servers
-from benchmarks.weight_paths.crew import Sample
+from benchmarks.common.weight_paths import bare, crew, plot, references, servers
+from benchmarks.common.weight_paths.crew import Sample
+from benchmarks.report import Aim, aims_json, finish, options
 
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.models.tiny import make_tiny_model
@@ -227,15 +226,12 @@ def table(rows: Rows) -> dict[str, Any]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser()
+    parser = options(__doc__)
     parser.add_argument("--megabytes", type=int, nargs="+", default=[1, 16, 64, 256, 1024])
     parser.add_argument("--receivers", type=int, nargs="+", default=[1, 2, 4, 8])
     parser.add_argument("--repeats", type=int, default=7)
     parser.add_argument("--memory-folder", default=WeightsSection().memory_folder)
     parser.add_argument("--huge-folder")
-    parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--verify", action="store_true")
-    parser.add_argument("--out", type=Path)
     args = parser.parse_args()
     sizes, receivers, repeats = args.megabytes, args.receivers, args.repeats
     if args.quick:

@@ -1,4 +1,4 @@
-"""Do faults leave a trace in the samples or the weights?
+"""Whether killing every role changes the samples or the weights.
 
     python -m benchmarks.accuracy_under_faults [--out FILE] [--seeds 0 1 2] [--section.key value]
 
@@ -28,8 +28,8 @@ from pathlib import Path
 from benchmarks import report
 from benchmarks.accuracy_under_faults import comparison, kills, pair, plot
 from benchmarks.accuracy_under_faults.comparison import CALM, KILLED
-from benchmarks.learning import example_job, series
-from benchmarks.learning.record import stored_runs
+from benchmarks.common.learning import example_job, series
+from benchmarks.common.learning.record import stored_runs
 
 FULL = "--training.steps 10 --rl.eval_interval 5 --recovery.fork_server false"
 QUICK = (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from benchmarks.accuracy_under_faults.kills import ROLES
-from benchmarks.learning.record import Run
+from benchmarks.common.learning.record import Run
 from benchmarks.report import Aim
 
 CALM, KILLED = "no_faults", "kills"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from benchmarks.live.trace import TraceFault
+from benchmarks.common.live.trace import TraceFault
 
 ROLES = ("any trainer", "any engine", "rollout", "serving", "lighthouse", "relay-0", "supervisor")
 

@@ -6,9 +6,9 @@ import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.learning import example_job
-from benchmarks.learning.record import Difference, Run
-from benchmarks.live.trace import TraceFault
+from benchmarks.common.learning import example_job
+from benchmarks.common.learning.record import Difference, Run
+from benchmarks.common.live.trace import TraceFault
 
 from sample_digests import DUMPS, sample_digests
 from torchtitan_rl_ft.config.derived.model_folder import model_folder

@@ -10,7 +10,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import PercentFormatter
 
 from benchmarks.accuracy_under_faults.comparison import CALM, KILLED, arm
-from benchmarks.learning.record import Run
+from benchmarks.common.learning.record import Run
 
 LINES = {CALM: ("without faults", "#7f8c99"), KILLED: ("every role killed once", "#1f5f8b")}
 KILL_COLOUR = "#d1342b"

@@ -1,4 +1,4 @@
-"""Multi-turn episodes: the work that a kill repeats, speed against TRL, and learning under kills.
+"""Multi-turn episodes: repeated work, speed against TRL, learning under kills.
 
     python -m benchmarks.episodes [--out FILE] [--parts repeats speed learning] [--resume]
 
@@ -33,9 +33,9 @@ import sys
 from functools import partial
 
 from benchmarks import report
+from benchmarks.common.learning import example_job, series
 from benchmarks.episodes import figures, lookup_runs, repeats
 from benchmarks.episodes.work import ROLES, ROLLOUT, WORKER
-from benchmarks.learning import example_job, series
 from benchmarks.sections import episodes as section
 from benchmarks.versus_trl import install, trl_side
 from benchmarks.versus_trl.figures import OURS, TRL

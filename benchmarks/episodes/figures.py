@@ -6,8 +6,8 @@ from __future__ import annotations
 import statistics
 from collections.abc import Mapping, Sequence
 
+from benchmarks.common.learning.record import Repeat, Run
 from benchmarks.episodes.work import ROLES
-from benchmarks.learning.record import Repeat, Run
 from benchmarks.report import Aim
 from benchmarks.versus_trl.figures import SIDES
 

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.accuracy_under_faults import kills
+from benchmarks.common.learning import example_job
+from benchmarks.common.learning.record import Run
 from benchmarks.episodes.figures import VICTIMS
-from benchmarks.learning import example_job
-from benchmarks.learning.record import Run
 from benchmarks.versus_trl import trl_side
 
 from examples.lookup.lookup import lookup

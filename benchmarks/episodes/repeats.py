@@ -9,11 +9,11 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from benchmarks.common.learning.example_job import resolved
+from benchmarks.common.learning.record import Kill, Run
+from benchmarks.common.live.driver import Job, TimedJob
 from benchmarks.episodes import probes
 from benchmarks.episodes.work import ENGINE, TRAINER, WORKER, Work
-from benchmarks.learning.example_job import resolved
-from benchmarks.learning.record import Kill, Run
-from benchmarks.live.driver import Job, TimedJob
 from benchmarks.soak.verdicts import judged
 from benchmarks.soak.watch import Failed, Watch
 

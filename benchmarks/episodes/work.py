@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from benchmarks.learning.record import Loss, Repeat
+from benchmarks.common.learning.record import Loss, Repeat
 
 from torchtitan_rl_ft.rollout.serving_client import sample_seed
 

@@ -1,4 +1,4 @@
-"""The steps that one kill costs a job on SmolLM2-135M, and the fixed costs of a step.
+"""The steps that one kill costs a job with two replica groups, on SmolLM2-135M.
 
     python -m benchmarks.fault_cost [--rounds N] [--quick] [--verify] [--out FILE] [--folder DIR]
 
@@ -11,8 +11,8 @@ A third job is restarted as a whole, 1.5 steps after a checkpoint. It pays nothi
 or for scheduling.
 
 Aims: a trainer kill costs at most 0.1 step more than its floor, which is the lost share
-(benchmarks/live/floor.py), and a twentieth of the restart. Handing the weights to the engines and
-summing the gradients take at most 10 % of a step together.
+(benchmarks/common/live/floor.py), and a twentieth of the restart. Handing the weights to the
+engines and summing the gradients take at most 10 % of a step together.
 
 The arm for one replica group runs by itself: `python -m benchmarks.fault_cost.lone_group`.
 
@@ -21,7 +21,6 @@ The arm for one replica group runs by itself: `python -m benchmarks.fault_cost.l
 
 from __future__ import annotations
 
-import argparse
 import os
 import sys
 import tempfile
@@ -29,19 +28,14 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks.fault_cost import figures, jobs
-from benchmarks.report import finish
+from benchmarks.report import finish, options
 
 QUICK = ("waiting_for_batch", "forward_backward", "publish")
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = options(__doc__)
     parser.add_argument("--rounds", type=int, default=1, help="trainer kills in each phase")
-    parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--verify", action="store_true")
-    parser.add_argument("--out", type=Path)
     parser.add_argument("--folder", type=Path, help="a new folder in which run folders are kept")
     args = parser.parse_args()
     if args.rounds < 1:

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from statistics import fmean, median
 from typing import Any
 
+from benchmarks.common.live.floor import ABOVE_FLOOR_STEPS, floor_steps
 from benchmarks.fault_cost import step_parts
-from benchmarks.live.floor import ABOVE_FLOOR_STEPS, floor_steps
 from benchmarks.report import Aim
 
 from torchtitan_rl_ft.events.ettr import measure

@@ -10,11 +10,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from benchmarks.common.live import driver
+from benchmarks.common.live.arms import PRETRAINED, Arm
+from benchmarks.common.live.trace import TraceFault
+from benchmarks.common.served import tree_cpu_s
 from benchmarks.fault_cost.figures import Kill, Ran, step_times
-from benchmarks.live import driver
-from benchmarks.live.arms import PRETRAINED, Arm
-from benchmarks.live.trace import TraceFault
-from benchmarks.served import tree_cpu_s
 from benchmarks.soak.watch import HANG_S, Failed, Watch
 
 from phase_strike import POINTS

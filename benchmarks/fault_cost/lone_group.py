@@ -27,9 +27,9 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+from benchmarks.common.live import driver
+from benchmarks.common.live.arms import PRETRAINED, Arm
 from benchmarks.fault_cost.figures import step_times
-from benchmarks.live import driver
-from benchmarks.live.arms import PRETRAINED, Arm
 from benchmarks.report import Aim, finish, options
 from benchmarks.soak.watch import Failed, Watch
 

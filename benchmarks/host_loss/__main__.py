@@ -1,4 +1,4 @@
-"""What the loss of a host costs: one trace against role recovery and against job restarts.
+"""How long a lost host stalls training, against restarting the job.
 
     python -m benchmarks.host_loss [--quick] [--timeout-s S] [--keep FOLDER] [--out FILE] [--verify]
 
@@ -24,7 +24,6 @@ Aims: at each loss, recovery stalls at most a fifth as long as a restart; no sam
 
 from __future__ import annotations
 
-import argparse
 import signal
 import sys
 import tempfile
@@ -33,7 +32,7 @@ from typing import Any
 
 from benchmarks.host_loss import arms, figures
 from benchmarks.host_loss.arms import Loss, Trace
-from benchmarks.report import Aim, finish
+from benchmarks.report import Aim, finish, options
 
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections.cluster import ClusterSection
@@ -77,12 +76,9 @@ def measure(
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--quick", action="store_true")
+    parser = options(__doc__)
     parser.add_argument("--timeout-s", type=float, help="instead of the default timeouts")
     parser.add_argument("--keep", type=Path, help="a folder for the run folders to stay in")
-    parser.add_argument("--out", type=Path)
-    parser.add_argument("--verify", action="store_true")
     args = parser.parse_args()
     if args.timeout_s is not None and not args.timeout_s >= 1:
         parser.error("--timeout-s must be at least 1")

@@ -8,7 +8,7 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from benchmarks.live.driver import lost_groups
+from benchmarks.common.live.driver import lost_groups
 
 from torchtitan_rl_ft.events.log import Kind, read_events
 from torchtitan_rl_ft.journal.audit import audit_rows, snapshot

@@ -18,8 +18,8 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from benchmarks.learning import series
-from benchmarks.live.results import DIRTY, commit_of
+from benchmarks.common.learning import series
+from benchmarks.common.live.results import DIRTY, commit_of
 from benchmarks.lora import learning, state
 from benchmarks.report import Aim, finish
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import msgspec
 
-from benchmarks.learning import example_job
-from benchmarks.live.trace import TraceFault
+from benchmarks.common.learning import example_job
+from benchmarks.common.live.trace import TraceFault
 from benchmarks.report import Aim
 from benchmarks.versus_trl.install import peft_folder
 

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.learning import example_job
-from benchmarks.live.trace import TraceFault
+from benchmarks.common.learning import example_job
+from benchmarks.common.live.trace import TraceFault
 from benchmarks.report import Aim
 
 from torchtitan_rl_ft.events.log import Kind, read_events

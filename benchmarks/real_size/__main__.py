@@ -1,4 +1,4 @@
-"""The head's roles at the size of a real job: stalls, false deaths, CPU time and memory.
+"""Stalls, CPU time and memory of the head's roles at the size of a large job.
 
     python -m benchmarks.real_size [--rounds 1] [--quick] [--out FILE] [--verify]
 
@@ -13,7 +13,6 @@ Ray is replaced by calls over a Unix socket, so its CPU time is missing.
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import sys
 import tempfile
@@ -24,12 +23,12 @@ from typing import Any
 
 import msgspec
 
-from benchmarks.live.driver import Job
+from benchmarks.common.live.driver import Job
 from benchmarks.real_size.job import ROLES, release, started
 from benchmarks.real_size.load import Load
 from benchmarks.real_size.trainer import DONE
 from benchmarks.real_size.watch import RoleWatch
-from benchmarks.report import Aim, finish
+from benchmarks.report import Aim, finish, options
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.host import process
@@ -118,10 +117,7 @@ def aims_of(rows: list[dict[str, Any]]) -> dict[str, Aim]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--quick", action="store_true", help="only 512 x 8k tokens")
-    parser.add_argument("--out", type=Path)
-    parser.add_argument("--verify", action="store_true")
+    parser = options(__doc__, quick="only 512 x 8k tokens")
     parser.add_argument("--rounds", type=int, default=1, help="runs per size; intervals need two")
     args = parser.parse_args()
     if args.rounds < 1:

@@ -11,7 +11,7 @@ from unittest.mock import patch
 import msgspec
 from tokenizers.decoders import ByteLevel
 
-from benchmarks.live.driver import SUPERVISOR, Job, TimedJob
+from benchmarks.common.live.driver import SUPERVISOR, Job, TimedJob
 from benchmarks.real_size import long_journal
 from benchmarks.real_size.load import LOAD_ENV, SAMPLES_PER_PROMPT, VOCABULARY, Load
 from benchmarks.real_size.stand_in_ray import SOCKET_ENV

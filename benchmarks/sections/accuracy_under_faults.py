@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from benchmarks.accuracy_under_faults.comparison import CALM, KILLED, arm
-from benchmarks.learning.record import Run, stored_runs
+from benchmarks.common.learning.record import Run, stored_runs
 from benchmarks.sections.result import Result
 from benchmarks.sections.text import count, markdown_table, span
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean
 
+from benchmarks.common.learning.record import Run, stored_runs
 from benchmarks.episodes import figures
 from benchmarks.episodes.figures import CORRECT, KINDS, UNTRAINED, part
 from benchmarks.episodes.probes import CALL_S, PASS_S, REPLY_TOKENS, TURNS
-from benchmarks.learning.record import Run, stored_runs
 from benchmarks.sections.result import Result
 from benchmarks.sections.text import count, markdown_table, span
 from benchmarks.sections.versus_trl import NAMES, SETTING

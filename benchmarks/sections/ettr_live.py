@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from benchmarks.live import tables as live
-from benchmarks.live.arms import LOADS, PRETRAINED
+from benchmarks.common.live import tables as live
+from benchmarks.common.live.arms import LOADS, PRETRAINED
 from benchmarks.report import aims_json
 from benchmarks.sections.result import Result
 from benchmarks.sections.text import count, markdown_table, mean_of, span, with_error

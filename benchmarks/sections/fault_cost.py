@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from statistics import fmean
 
+from benchmarks.common.live.floor import floor_steps
 from benchmarks.fault_cost.figures import above_floor
-from benchmarks.live.floor import floor_steps
 from benchmarks.report import aims_json
 from benchmarks.sections.ettr_live import FLOOR
 from benchmarks.sections.result import Result

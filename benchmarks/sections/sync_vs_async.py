@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from statistics import mean
 
-from benchmarks.learning.record import stored_runs
+from benchmarks.common.learning.record import stored_runs
 from benchmarks.sections.result import Result
 from benchmarks.sections.text import markdown_table
 from benchmarks.sync_vs_async import (

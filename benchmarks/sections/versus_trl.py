@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from statistics import fmean
 
-from benchmarks.learning.record import Run, stored_runs
+from benchmarks.common.learning.record import Run, stored_runs
 from benchmarks.sections.result import Result
 from benchmarks.sections.step_profile import parts_table
 from benchmarks.sections.text import count, markdown_table, mean_of, with_error

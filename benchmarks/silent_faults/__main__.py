@@ -1,4 +1,4 @@
-"""Which wrong or slow parts a job finds, whether it accuses healthy ones, and what that costs.
+"""Which wrong or slow parts a job finds, its false alarms, and the cost.
 
     python -m benchmarks.silent_faults [--only PART...] [--quick] [--verify] [--out FILE]
                                        [--folder DIR]
@@ -29,7 +29,7 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks import ROOT, report
-from benchmarks.live.results import commit_of
+from benchmarks.common.live.results import commit_of
 from benchmarks.silent_faults import cases, faulty, figures, healthy
 
 PARTS = {

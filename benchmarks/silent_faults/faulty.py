@@ -13,7 +13,7 @@ from collections.abc import Generator, Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.live.driver import TimedJob
+from benchmarks.common.live.driver import TimedJob
 from benchmarks.silent_faults import cases
 from benchmarks.silent_faults.cases import Case, Ladder
 from benchmarks.soak.combinations.running import LOADING

@@ -7,7 +7,7 @@ from statistics import fmean
 from typing import Any
 
 from benchmarks import ROOT
-from benchmarks.live.driver import CONFIG, PRETRAINED, TimedJob
+from benchmarks.common.live.driver import CONFIG, PRETRAINED, TimedJob
 from benchmarks.silent_faults import cases, timing
 from benchmarks.silent_faults.faulty import ENDLESS, PATIENT, open_gate, problems_of
 from benchmarks.soak.verdicts import judged

@@ -1,4 +1,4 @@
-"""Simulates the cost of faults at large scale, using this project's own recovery logic.
+"""The simulated cost of faults on 128 to 100,000 GPUs.
 
     python -m benchmarks.simulator [--quick] [--verify] [--out DIR] [--seeds 12] [--live FILE]
 
@@ -38,8 +38,11 @@ SCALE_STEP_S = p.HOURS_STEP_S
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.simulator", description=__doc__)
-    parser.formatter_class = argparse.RawDescriptionHelpFormatter
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.simulator",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument("--verify", action="store_true", help="exit 1 when a target is missed")
     parser.add_argument("--out", type=Path)
     parser.add_argument("--quick", action="store_true", help="2 seeds; writes to outputs/")

@@ -1,6 +1,6 @@
 """Validates the simulator: predicted against measured ETTR on the fault traces of saved live runs.
 
-`ettr_live.json` has `arms` (benchmarks/live/accounts.py). These fields are read:
+`ettr_live.json` has `arms` (benchmarks/common/live/accounts.py). These fields are read:
 `strategy`, `load`,
 `trace` (`[{"at_s"} or {"step", "phase_offset_s"}, "subject"]`), `steps`, `step_s`, `recovery`
 (`{role: {phase: seconds}}`; role `job` for a full restart), `startup_s`, `ettr`
@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks.live.arms import ENGINES, GROUPS
+from benchmarks.common.live.arms import ENGINES, GROUPS
 from benchmarks.simulator.cluster import Cluster, Workload
 from benchmarks.simulator.experiments import Make, simulate
 from benchmarks.simulator.failures import Fault, Role

@@ -1,4 +1,4 @@
-"""Hundreds of seeded faults in real jobs, features in combination, and growth over 5,000 steps.
+"""Hundreds of seeded faults, features in combination, and a run of 5,000 steps.
 
     python -m benchmarks.soak [--quick] [--verify] [--seed N] [--only PART ...] [--out FILE]
 
@@ -107,13 +107,10 @@ def chosen(only: list[str] | None, seed: int, *, quick: bool) -> list[str]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--quick", action="store_true", help="one short part of each kind")
-    parser.add_argument("--verify", action="store_true", help="fail when an aim is missed")
+    parser = report.options(__doc__, quick="one short part of each kind")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--only", nargs="+", choices=(*PARTS, COMBINATIONS), help="run these parts")
     parser.add_argument("--keep", action="store_true", help="keep the folders of passed parts too")
-    parser.add_argument("--out", type=Path, help="merge the results into this JSON file")
     args = parser.parse_args()
     try:
         names = chosen(args.only, args.seed, quick=args.quick)

@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from benchmarks.live.driver import SUPERVISOR, Job
+from benchmarks.common.live.driver import SUPERVISOR, Job
 from benchmarks.report import margin
 from benchmarks.soak import usage
 from benchmarks.soak.verdicts import judged

@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from benchmarks.live.driver import SUPERVISOR, Job
+from benchmarks.common.live.driver import SUPERVISOR, Job
 from benchmarks.soak.jobs import ENGINES, Spec, Wave, waves
 from benchmarks.soak.strikes import Striker, overlapping
 from benchmarks.soak.verdicts import judged

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import psutil
 
-from benchmarks.live.driver import SUPERVISOR
+from benchmarks.common.live.driver import SUPERVISOR
 
 from torchtitan_rl_ft.reports import upkeep
 from torchtitan_rl_ft.run_folder import ProcessId

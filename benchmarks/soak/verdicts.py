@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from benchmarks.live.driver import Job, lost_groups
+from benchmarks.common.live.driver import Job, lost_groups
 from benchmarks.soak.watch import Failed
 
 from lost_groups import without_discarded

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from benchmarks.live.driver import SUPERVISOR, Job
+from benchmarks.common.live.driver import SUPERVISOR, Job
 
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import Kind, read_event

@@ -1,4 +1,4 @@
-"""The example job against TRL's GRPOTrainer, on the same cores.
+"""The speed of the example job against TRL's GRPOTrainer, on the same cores.
 
     python -m benchmarks.versus_trl [--out FILE] [--parts short long] [--section.key value]
 
@@ -55,10 +55,10 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import ROOT, report
+from benchmarks.common.learning import example_job, series
+from benchmarks.common.learning.record import Run
+from benchmarks.common.live.trace import TraceFault
 from benchmarks.fault_cost import step_parts
-from benchmarks.learning import example_job, series
-from benchmarks.learning.record import Run
-from benchmarks.live.trace import TraceFault
 from benchmarks.sections import versus_trl as section
 from benchmarks.versus_trl import figures, import_floor, install, loads, stock_kernels, trl_side
 from benchmarks.versus_trl.figures import CALM, KILLED, LEARNING, OURS, SIDES, SPEEDUPS, STOCK, TRL

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from benchmarks.learning.record import Run
+from benchmarks.common.learning.record import Run
 from benchmarks.report import Aim
 
 SIDES = OURS, TRL = "ours", "trl"

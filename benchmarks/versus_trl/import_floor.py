@@ -9,7 +9,7 @@ import sys
 import time
 from pathlib import Path
 
-from benchmarks.learning.example_job import STALL_S
+from benchmarks.common.learning.example_job import STALL_S
 
 from torchtitan_rl_ft.config.derived.model_folder import preview_folder
 from torchtitan_rl_ft.config.resolve import Resolved

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from benchmarks.learning import equal_steps
+from benchmarks.common.learning import equal_steps
 
 from examples.make_destinations import CITIES
 

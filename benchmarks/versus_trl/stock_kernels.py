@@ -13,8 +13,8 @@ from pathlib import Path
 from unittest import mock
 
 from benchmarks import ROOT
-from benchmarks.learning import example_job
-from benchmarks.learning.record import Run
+from benchmarks.common.learning import example_job
+from benchmarks.common.learning.record import Run
 
 from torchtitan_rl_ft.platform import sglang_cpu
 

@@ -14,11 +14,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from benchmarks.learning.equal_steps import IGNORE_EOS
-from benchmarks.learning.example_job import MEMORY_INTERVAL_S, STALL_S, resolved
-from benchmarks.learning.record import Evaluation, Kill, Run, Step
-from benchmarks.live.driver import PRETRAINED, Job, TimedJob
-from benchmarks.live.trace import TraceFault
+from benchmarks.common.learning.equal_steps import IGNORE_EOS
+from benchmarks.common.learning.example_job import MEMORY_INTERVAL_S, STALL_S, resolved
+from benchmarks.common.learning.record import Evaluation, Kill, Run, Step
+from benchmarks.common.live.driver import PRETRAINED, Job, TimedJob
+from benchmarks.common.live.trace import TraceFault
 from benchmarks.soak.watch import POLL_S
 from benchmarks.versus_trl import install
 

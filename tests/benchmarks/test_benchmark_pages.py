@@ -1,13 +1,11 @@
 """BENCHMARKS.md and the README's figures say what the saved results say."""
 
-import os
 import shutil
-import subprocess
-import sys
 
 import pytest
 
-from benchmarks import overhead, pages
+from benchmarks import pages
+from benchmarks.overhead import __main__ as overhead
 from benchmarks.report import Aim, finish, transport_of
 from benchmarks.sections.contents import SECTIONS
 from benchmarks.sections.text import markdown_table
@@ -91,12 +89,6 @@ def test_an_interval_that_includes_the_aim_decides_nothing():
     assert kept.error == pytest.approx(24.0, abs=0.1) and kept.undecided
     assert Aim.mean([1.0], 100).undecided and not Aim(0, 0).undecided
     assert Aim.ratio([6, 6, 6], [1, 2, 3], 1).error == pytest.approx(3.72, abs=0.01)
-
-
-def test_a_benchmark_also_runs_as_a_script(tmp_path):
-    env = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"}
-    command = [sys.executable, pages.ROOT / "benchmarks" / "routing.py", "--help"]
-    assert b"--rounds" in subprocess.check_output(command, cwd=tmp_path, env=env)
 
 
 def test_a_table_escapes_its_separator():

@@ -13,7 +13,7 @@ import pytest
 from journal_cases import issue, record, seal
 
 from benchmarks import pages
-from benchmarks.live.driver import SUPERVISOR, Job
+from benchmarks.common.live.driver import SUPERVISOR, Job
 from benchmarks.soak import growth, summary
 from benchmarks.soak.__main__ import load, save
 from benchmarks.soak.jobs import SPECS, waves

@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from benchmarks.bfloat16 import aims_of
-from benchmarks.learning.record import Run, Step
-from benchmarks.learning.sorting_scores import expected_reward
+from benchmarks.common.learning.record import Run, Step
+from benchmarks.common.learning.sorting_scores import expected_reward
 from torchtitan_rl_ft.models.tiny import ALPHABET
 
 

@@ -4,10 +4,10 @@ import msgspec
 import pytest
 
 from benchmarks import pages, report
+from benchmarks.common.learning import example_job
+from benchmarks.common.learning.record import Kill, Loss, Repeat, Run, Step
 from benchmarks.episodes import figures, lookup_runs, repeats
 from benchmarks.episodes.work import Work
-from benchmarks.learning import example_job
-from benchmarks.learning.record import Kill, Loss, Repeat, Run, Step
 from benchmarks.sections.episodes import episodes_headline
 from benchmarks.sections.result import Result
 from benchmarks.versus_trl.trl_side import Setup

@@ -8,8 +8,8 @@ import pytest
 
 from benchmarks import pages, report
 from benchmarks.accuracy_under_faults import comparison, kills, plot
-from benchmarks.learning import example_job, series
-from benchmarks.learning.record import Difference, Evaluation, Kill, Run, Step, stored_runs
+from benchmarks.common.learning import example_job, series
+from benchmarks.common.learning.record import Difference, Evaluation, Kill, Run, Step, stored_runs
 from benchmarks.versus_trl import figures, install, loads, trl_side
 from torchtitan_rl_ft.chaos import plan
 

@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 from benchmarks import ettr_live, pages
-from benchmarks.live import kill_series, plots, tables
-from benchmarks.live.accounts import key_of
-from benchmarks.live.arms import LOADS, Arm, config_hash, plan
-from benchmarks.live.driver import Disturbed, Exits, Job, _first_exit
-from benchmarks.live.results import Results, commit_of
-from benchmarks.live.trace import TraceFault, draw
+from benchmarks.common.live import kill_series, plots, tables
+from benchmarks.common.live.accounts import key_of
+from benchmarks.common.live.arms import LOADS, Arm, config_hash, plan
+from benchmarks.common.live.driver import Disturbed, Exits, Job, _first_exit
+from benchmarks.common.live.results import Results, commit_of
+from benchmarks.common.live.trace import TraceFault, draw
 from benchmarks.sections.ettr_live import ettr_live_headline
 from benchmarks.sections.result import Result
 from torchtitan_rl_ft.chaos.plan import FaultKind, When, parse
@@ -148,7 +148,7 @@ def test_the_folder_of_an_arm_that_was_cut_off_stays(tmp_path):
 A_BENCHMARK = """
 import sys, time
 from pathlib import Path
-from benchmarks.live.driver import Job
+from benchmarks.common.live.driver import Job
 with Job(Path(sys.argv[1]) / "run") as job:
     job.spawn("supervisor", "sleep", "600")
     print(job.processes["supervisor"].pid, flush=True)

@@ -1,4 +1,4 @@
-"""The figures that benchmarks/overhead.py computes from its jobs."""
+"""The figures that benchmarks/overhead computes from its jobs."""
 
 import json
 import sys
@@ -6,8 +6,9 @@ import sys
 import httpx
 import pytest
 
-from benchmarks import overhead, pages, train_throughput
-from benchmarks.overhead import figures, receiving
+from benchmarks import pages, train_throughput
+from benchmarks.overhead import __main__ as overhead
+from benchmarks.overhead.__main__ import figures, receiving
 
 STEP = {"step": 2.0, "seal": 0.03, "report": 0.01, "monitoring": 0.04, "rollout": 0.2}
 

@@ -1,4 +1,4 @@
-"""The figures of benchmarks/semi_sync.py."""
+"""The figures of benchmarks/semi_sync."""
 
 from types import SimpleNamespace
 
@@ -7,7 +7,7 @@ import pytest
 from benchmarks.report import aims_json
 from benchmarks.sections.result import Result
 from benchmarks.sections.semi_sync import semi_sync
-from benchmarks.slow_link import figures
+from benchmarks.semi_sync import figures
 from torchtitan_rl_ft.events.log import Kind
 
 

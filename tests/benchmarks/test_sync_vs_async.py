@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.learning.record import Run, Step
+from benchmarks.common.learning.record import Run, Step
 from benchmarks.sync_vs_async import aims_of
 
 

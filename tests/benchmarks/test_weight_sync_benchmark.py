@@ -3,8 +3,8 @@
 import pytest
 
 from benchmarks import weight_sync
-from benchmarks.weight_paths import plot
-from benchmarks.weight_paths.crew import Sample, median
+from benchmarks.common.weight_paths import plot
+from benchmarks.common.weight_paths.crew import Sample, median
 from benchmarks.weight_sync import BARE, HOP, TCP_BARE, TCP_HOP, aims_of, ratios, table
 
 

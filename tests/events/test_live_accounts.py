@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.live.accounts import outage_phases, restart_phases, rewound
-from benchmarks.live.driver import Restart
+from benchmarks.common.live.accounts import outage_phases, restart_phases, rewound
+from benchmarks.common.live.driver import Restart
 from torchtitan_rl_ft.events.ettr import measure
 from torchtitan_rl_ft.events.log import Event, Kind
 from torchtitan_rl_ft.events.outage import Outage

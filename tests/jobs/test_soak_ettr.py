@@ -3,10 +3,10 @@ same trace. `make soak`; benchmarks/ettr_live.py has all arms."""
 
 import pytest
 
+from benchmarks.common.live import tables
+from benchmarks.common.live.arms import plan
+from benchmarks.common.live.results import Results
 from benchmarks.ettr_live import machine, measure
-from benchmarks.live import tables
-from benchmarks.live.arms import plan
-from benchmarks.live.results import Results
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(3600)]
 

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from benchmarks.live.driver import Job
+from benchmarks.common.live.driver import Job
 from benchmarks.soak.combinations.plan import STEPS, STRUCK_AFTER, Combination
 
 from sample_digests import sample_digests

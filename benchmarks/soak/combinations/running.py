@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import ROOT
-from benchmarks.live.driver import Job
+from benchmarks.common.live.driver import Job
 from benchmarks.soak.combinations import outcome
 from benchmarks.soak.combinations.plan import STEPS, STRUCK_AFTER, Combination
 from benchmarks.soak.verdicts import judged

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Any
 
-from benchmarks.live.arms import LOADS, Arm, config_hash
-from benchmarks.live.driver import DISCARDED, Ran, Restart, lost_groups
-from benchmarks.live.trace import WINDOW_STEPS, TraceFault
+from benchmarks.common.live.arms import LOADS, Arm, config_hash
+from benchmarks.common.live.driver import DISCARDED, Ran, Restart, lost_groups
+from benchmarks.common.live.trace import WINDOW_STEPS, TraceFault
 from benchmarks.report import transport_of
 
 from torchtitan_rl_ft.events.accounts import Ettr

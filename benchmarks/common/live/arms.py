@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, fields
 from typing import Any, Literal
 
-from benchmarks.live.trace import Faults, TraceFault
+from benchmarks.common.live.trace import Faults, TraceFault
 
 Strategy = Literal["no_fault", "role_isolated", "full_restart"]
 

@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from benchmarks.live.arms import Arm
-from benchmarks.live.floor import ABOVE_FLOOR_STEPS, floor_steps
-from benchmarks.live.trace import WINDOW_STEPS
+from benchmarks.common.live.arms import Arm
+from benchmarks.common.live.floor import ABOVE_FLOOR_STEPS, floor_steps
+from benchmarks.common.live.trace import WINDOW_STEPS
 from benchmarks.report import Aim, margin
 
 OURS, SPARE = "role_isolated/trainers/default", "role_isolated/trainers/spare"

@@ -1,6 +1,6 @@
 """Plain TorchTitan on the same model, rows and loss as the RL trainer: the yardstick.
 
-    python benchmarks/plain_torchtitan.py RUN_FOLDER STEPS OUT GROUPS SAMPLES LONGEST
+    python benchmarks/common/plain_torchtitan.py RUN_FOLDER STEPS OUT GROUPS SAMPLES LONGEST
 
 TorchTitan's own base trainer, optimizer and clipping, fed with the micro-batches that the RL
 trainer makes of the same batches; writes the seconds of each step to OUT as JSON.
@@ -23,7 +23,7 @@ from torchtitan.components.checkpointer import CheckpointManager  # noqa: E402
 from torchtitan.components.dataloader import BaseDataLoader  # noqa: E402
 from torchtitan.trainer import Trainer  # noqa: E402
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "fakes"))
+sys.path.insert(0, str(Path(__file__).parents[2] / "tests" / "fakes"))
 from run_host import made_up_batch  # noqa: E402
 from torchtitan_rl_ft.config.resolve import Resolved  # noqa: E402
 from torchtitan_rl_ft.config_registry import base, finished  # noqa: E402

@@ -36,8 +36,8 @@ import tempfile
 from pathlib import Path
 
 from benchmarks.report import Aim, also_written_to, finish, options, run_part
-from benchmarks.slow_link import exchange, jobs
-from benchmarks.slow_link.figures import BITS, INNER_STEPS, MBIT_PER_S, soundness, speed, summary
+from benchmarks.semi_sync import exchange, jobs
+from benchmarks.semi_sync.figures import BITS, INNER_STEPS, MBIT_PER_S, soundness, speed, summary
 
 from job_run import COMMAND, SUPERVISOR, Job
 from namespace_host import why_impossible
@@ -169,7 +169,7 @@ def main() -> int:
     parser.add_argument("--skip-plain", action="store_true", help="run only the DiLoCo job")
     parser.add_argument("--arms", nargs="+", choices=ARMS)
     parser.add_argument("--seeds", nargs="+", type=int)
-    run_part(parser, ["slow_link.rounding"])
+    run_part(parser, {"rounding": "semi_sync.rounding"})
     args = parser.parse_args()
     if args.arms or args.seeds:
         if args.pairs is not None or args.folder or args.skip_plain:

@@ -34,14 +34,14 @@ from typing import Any
 import httpx
 import psutil
 
-from benchmarks.live.arms import GROUPS, LOADS
-from benchmarks.live.driver import CONFIG, PRETRAINED, SUPERVISOR, Job, TimedJob
+from benchmarks import ROOT
+from benchmarks.common.live.arms import GROUPS, LOADS
+from benchmarks.common.live.driver import CONFIG, PRETRAINED, SUPERVISOR, Job, TimedJob
 from benchmarks.report import Aim, finish, options, run_part, transport_of
 from benchmarks.soak.watch import Watch
 
 from torchtitan_rl_ft.events.log import Event, Kind
 
-ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "benchmarks" / "results" / "overhead.json"
 QUICK = ROOT / "outputs" / "overhead_quick.json"
 
@@ -222,7 +222,7 @@ def main() -> int:
     parser = options(__doc__)
     parser.add_argument("--rounds", type=int, default=1, help="jobs per load")
     parser.add_argument("--steps", type=int, help="measured steps per job (toy: 12, pretrained: 7)")
-    run_part(parser, PARTS)
+    run_part(parser, {name: f"overhead.{name}" for name in PARTS})
     args = parser.parse_args()
     out = args.out or (QUICK if args.quick else RESULTS)
     if args.rounds < 1 or (args.steps is not None and args.steps < 1):

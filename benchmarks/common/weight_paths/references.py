@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 from torchft.checkpointing.http_transport import HTTPTransport
 
-from benchmarks.weight_paths.crew import LIMIT_S, Sample
+from benchmarks.common.weight_paths.crew import LIMIT_S, Sample
 
 TIMEOUT = timedelta(seconds=LIMIT_S)
 

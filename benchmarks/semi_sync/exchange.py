@@ -16,7 +16,7 @@ import psutil
 import torch
 
 from benchmarks import ROOT
-from benchmarks.slow_link.figures import MBIT_PER_S
+from benchmarks.semi_sync.figures import MBIT_PER_S
 
 from namespace_host import Host
 from namespace_network import INTERFACE, Network

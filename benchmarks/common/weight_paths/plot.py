@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from benchmarks.weight_paths.crew import Sample
+from benchmarks.common.weight_paths.crew import Sample
 
 
 def save(rows: Mapping[tuple[str, int, int], Sample], path: Path) -> None:

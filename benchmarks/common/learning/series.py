@@ -14,13 +14,12 @@ from typing import Any
 
 import msgspec
 
-from benchmarks.learning.example_job import PRETRAINED, resolved
-from benchmarks.learning.record import Run, stored_runs
-from benchmarks.live.results import commit_of
+from benchmarks import ROOT
+from benchmarks.common.learning.example_job import PRETRAINED, resolved
+from benchmarks.common.learning.record import Run, stored_runs
+from benchmarks.common.live.results import commit_of
 
 from torchtitan_rl_ft.config.errors import ConfigError
-
-ROOT = Path(__file__).parents[2]
 
 SELECTORS = {"verify", "out", "resume", "folder", "parts", "sides", "seeds", "redraw"}
 """The options that change no run."""

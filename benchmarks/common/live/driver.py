@@ -17,9 +17,9 @@ from pathlib import Path
 
 import psutil
 
-from benchmarks.live.arms import ENGINES, GROUPS, LOADS, Arm
-from benchmarks.live.arms import PRETRAINED as PRETRAINED
-from benchmarks.live.trace import TraceFault
+from benchmarks.common.live.arms import ENGINES, GROUPS, LOADS, Arm
+from benchmarks.common.live.arms import PRETRAINED as PRETRAINED
+from benchmarks.common.live.trace import TraceFault
 
 from job_run import COMMAND, CONFIG, SUPERVISOR
 from job_run import Job as TestJob

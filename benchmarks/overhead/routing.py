@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 
-from benchmarks.overhead_parts.turns import Turns
-from benchmarks.served import served
+from benchmarks.common.served import served
+from benchmarks.overhead.turns import Turns
 
 from serving_role import ServingRole
 

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.learning.record import Evaluation, Kill, Run, Step
-from benchmarks.live.driver import PRETRAINED, SUPERVISOR, Job, TimedJob, injecting
-from benchmarks.live.trace import TraceFault
+from benchmarks.common.learning.record import Evaluation, Kill, Run, Step
+from benchmarks.common.live.driver import PRETRAINED, SUPERVISOR, Job, TimedJob, injecting
+from benchmarks.common.live.trace import TraceFault
 from benchmarks.soak.verdicts import judged
 from benchmarks.soak.watch import Failed, Watch
 

@@ -6,9 +6,9 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.learning.example_job import resolved
-from benchmarks.live.arms import PRETRAINED, TOY
-from benchmarks.slow_link.figures import BITS, INNER_STEPS, MBIT_PER_S, Window, window
+from benchmarks.common.learning.example_job import resolved
+from benchmarks.common.live.arms import PRETRAINED, TOY
+from benchmarks.semi_sync.figures import BITS, INNER_STEPS, MBIT_PER_S, Window, window
 
 from cluster_job import ON_RAY, ClusterJob
 from job_run import COMMAND, SUPERVISOR

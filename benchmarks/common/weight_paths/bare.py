@@ -1,6 +1,6 @@
 """NIXL alone: one agent writes into another's memory, and nothing is verified.
 
-    python -m benchmarks.weight_paths.bare NBYTES TLS FOLDER REPEATS
+    python -m benchmarks.common.weight_paths.bare NBYTES TLS FOLDER REPEATS
 
 prints the seconds of each repeat, as JSON. It needs its own processes because UCX reads its
 settings when it is loaded. The files are in FOLDER.
@@ -18,7 +18,7 @@ import time
 from multiprocessing.connection import Connection
 from pathlib import Path
 
-from benchmarks.weight_paths.crew import LIMIT_S, Sample
+from benchmarks.common.weight_paths.crew import LIMIT_S, Sample
 
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.weights.server.agent import Agent, load
@@ -29,7 +29,7 @@ POLL_S = 0.0001
 
 def bare(nbytes: int, weights: WeightsSection, repeats: int) -> list[Sample]:
     """The first one, which finds new memory, is left out."""
-    command = [sys.executable, "-m", "benchmarks.weight_paths.bare", str(nbytes), weights.ucx_tls]
+    command = [sys.executable, "-m", __name__, str(nbytes), weights.ucx_tls]
     command += [weights.memory_folder, str(repeats + 1)]
     told = subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=LIMIT_S)
     took = json.loads(told.stdout.splitlines()[-1])

@@ -1,6 +1,6 @@
 """Whether rounding the exchange to four bits harms learning, in seconds per seed.
 
-    python -m benchmarks.semi_sync --part slow_link.rounding [--seeds N ...] [--groups N]
+    python -m benchmarks.semi_sync --part rounding [--seeds N ...] [--groups N]
 
 One process trains the model and task of rl_ft_semi_sync.toml with its sizes and rates: a plain GRPO
 loop on transformers, without SGLang or TorchTitan. Only the sum over groups is the trainer's code.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.live.tables import KEPT_PERCENT, Row
+from benchmarks.common.live.tables import KEPT_PERCENT, Row
 
 OURS_COLOR, OTHER_COLOR = "#1f5f8b", "#8a8a8a"
 

@@ -11,8 +11,8 @@ from __future__ import annotations
 import random
 from concurrent.futures import ThreadPoolExecutor
 
-from benchmarks.overhead_parts.turns import Turns
-from benchmarks.served import cpu_s, served
+from benchmarks.common.served import cpu_s, served
+from benchmarks.overhead.turns import Turns
 
 from serving_role import ServingRole
 

@@ -15,7 +15,7 @@ from typing import Any, cast
 import aiohttp
 import torch
 
-from benchmarks.weight_paths.crew import LIMIT_S, Sample
+from benchmarks.common.weight_paths.crew import LIMIT_S, Sample
 
 from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.config.sections.weights import WeightsSection

@@ -17,8 +17,8 @@ import time
 import aiohttp
 import numpy as np
 
-from benchmarks.overhead_parts.turns import Turns
-from benchmarks.served import cpu_s, served
+from benchmarks.common.served import cpu_s, served
+from benchmarks.overhead.turns import Turns
 
 from serving_role import TOKEN, ServingRole
 from torchtitan_rl_ft.events.log import EventList

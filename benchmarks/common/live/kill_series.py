@@ -12,9 +12,9 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from benchmarks.learning import equal_steps
-from benchmarks.live.arms import GROUPS, PRETRAINED, Arm
-from benchmarks.live.driver import SUPERVISOR, Job, TimedJob
+from benchmarks.common.learning import equal_steps
+from benchmarks.common.live.arms import GROUPS, PRETRAINED, Arm
+from benchmarks.common.live.driver import SUPERVISOR, Job, TimedJob
 from benchmarks.soak.verdicts import judged
 from benchmarks.soak.watch import Watch
 

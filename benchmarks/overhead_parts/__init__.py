@@ -1,1 +1,0 @@
-"""The costs of single features, run by `python -m benchmarks.overhead --part NAME`."""

@@ -1,0 +1,75 @@
+"""The list of benchmarks, their common options, and the commands that releases documented."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from benchmarks import ROOT
+from benchmarks.common.catalog import FOLDER, summaries
+
+ALIASES = {"partials", "routing", "run_trace", "streaming", "weight_handover"}
+RELEASED_SCRIPTS = ALIASES | {
+    *("detection", "engine_recovery", "heal_speed", "loss_memory", "memory_estimate"),
+    *("packed_rows", "publish_latency", "replica_loss", "train_throughput", "trainer_recovery"),
+    "weight_sync",
+}
+RELEASED_MODULES = {
+    *("accuracy_under_faults", "control_plane", "data_loading", "episodes", "ettr_live"),
+    *("fault_cost", "host_loss", "lora", "overhead", "real_size", "semi_sync", "simulator"),
+    *("soak", "sync_vs_async", "versus_trl"),
+}
+PARTS = [
+    *(f"overhead --part {part}" for part in sorted(ALIASES - {"weight_handover"})),
+    "publish_latency --part weight_handover",
+    "semi_sync --part rounding",
+]
+
+
+def listing(*words):
+    command = [sys.executable, "-S", "-m", "benchmarks", *words]  # -S hides installed packages
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+
+
+def test_the_list_has_every_benchmark_and_needs_no_installed_package():
+    lines = listing().stdout.partition("\n\n")[0].splitlines()
+    assert all(line.endswith(".") and len(line) <= 100 for line in lines)
+    modules = {p.stem for p in FOLDER.glob("[a-z]*.py")} - {"benchmarks", "pages", "report"}
+    modules |= {p.parent.name for p in FOLDER.glob("*/__init__.py")} - {"common", "sections"}
+    assert {line.split()[0] for line in lines} == modules - ALIASES | {"fault_cost.lone_group"}
+
+
+def test_a_name_as_an_argument_is_refused_with_the_right_command():
+    done = listing("soak", "--quick")
+    assert done.returncode == 2 and "python -m benchmarks.NAME" in done.stderr
+
+
+def test_released_commands_remain():
+    assert summaries().keys() >= RELEASED_MODULES
+    assert {path.stem for path in FOLDER.glob("*.py")} >= RELEASED_SCRIPTS
+
+
+def test_a_benchmark_also_runs_as_a_script(tmp_path):
+    env = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"}
+    command = [sys.executable, FOLDER / "routing.py", "--help"]
+    assert b"--rounds" in subprocess.check_output(command, cwd=tmp_path, env=env)
+
+
+HELP_OF_EACH = """
+import contextlib, runpy, sys
+for command in sys.argv[1:]:
+    sys.argv[:] = *command.split(), "--help"
+    with contextlib.suppress(SystemExit):
+        runpy.run_module(f"benchmarks.{sys.argv[0]}", run_name="__main__", alter_sys=True)
+"""
+
+
+@pytest.mark.timeout(300)
+def test_every_benchmark_takes_the_common_options():
+    """In another process, because some benchmarks patch libraries when they are imported."""
+    commands = [*summaries(), *ALIASES, *PARTS]
+    program = [sys.executable, "-c", HELP_OF_EACH, *commands]
+    helps = subprocess.check_output(program, cwd=ROOT, text=True).split("usage: ")[1:]
+    for command, text in zip(commands, helps, strict=True):
+        assert all(f"\n  {option}" in text for option in ("--quick", "--verify", "--out")), command
