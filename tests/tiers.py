@@ -47,7 +47,7 @@ EXTENDED = {
     "test_smoke.py::test_every_check_passes_and_leaves_no_files": 130,
     "test_distillation_jobs.py": 600,
     "test_example_jobs.py": 400,
-    "test_tutorial.py": 330,
+    "test_guide_commands.py": 900,
     "test_against_reference.py": 470,
     "test_changed_resume.py": 180,
     "test_combined_faults.py": 160,

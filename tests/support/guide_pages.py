@@ -1,0 +1,63 @@
+"""The commands of the guide's pages, and the output that they show.
+
+A page's `sh` blocks run in order, in one shell. A `text` block shows the output of the `sh` block
+before it: `...` stands for anything, lines may be left out, and numbers may differ. A block that
+begins with `# Needs` takes GPUs or a cluster, and is not run.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from pathlib import Path
+
+GUIDE = Path(__file__).parents[2] / "docs" / "guide"
+END = "--- end of block ---"
+NUMBER = r"-?\d[\d.,]*"
+EXACT = re.compile(r"exit code \d|^reward {11}\d")
+"""Exit codes and the rewards of `preview` are the same in every run."""
+
+
+@dataclass
+class Block:
+    commands: str
+    shown: str = ""
+
+    @property
+    def runs(self) -> bool:
+        return not self.commands.startswith("# Needs ")
+
+
+def blocks(page: Path) -> list[Block]:
+    found = []
+    for language, text in re.findall(r"^```(\w*)\n(.*?)^```", page.read_text(), re.S | re.M):
+        if language == "sh":
+            found.append(Block(text))
+        else:
+            assert language == "text" and found[-1].runs, f"nothing tests this block:\n{text}"
+            found[-1].shown += text
+    return found
+
+
+def script(page: Path) -> str:
+    return "".join(f"{block.commands}echo '{END}'\n" for block in blocks(page) if block.runs)
+
+
+def not_printed(page: Path, printed: str) -> list[str]:
+    """What the page shows, but the same block of its `script` has not printed."""
+    ran = [block for block in blocks(page) if block.runs]
+    return [
+        part
+        for block, output in zip(ran, printed.split(END)[:-1], strict=True)
+        for part in re.split(r"\n|\.\.\.", block.shown)
+        if not re.search(_pattern(part), output)
+    ]
+
+
+def _pattern(part: str) -> str:
+    words = " ".join(part.split())
+    if EXACT.search(part):
+        pattern = re.escape(words) + r"(?![\d.])"
+    else:
+        pattern = NUMBER.join(map(re.escape, re.split(NUMBER, words)))
+    return pattern.replace(r"\ ", r"\s+")
