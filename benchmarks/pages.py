@@ -10,7 +10,6 @@ if a page is out of date.
 from __future__ import annotations
 
 import argparse
-import ast
 import hashlib
 import json
 import os
@@ -18,17 +17,18 @@ import re
 import subprocess
 import sys
 import textwrap
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
-from benchmarks.sections.contents import HEADLINES, IN_README, SECTIONS
+from benchmarks import ROOT
+from benchmarks.sections.contents import COMMANDS, HEADLINES, IN_README, SECTIONS
 from benchmarks.sections.result import Result
-from benchmarks.sections.text import number, span
+from benchmarks.sections.text import markdown_table, number, span
 
 T = TypeVar("T")
 
-ROOT = Path(__file__).parents[1]
+
 RESULTS = ROOT / "benchmarks" / "results"
 PAGE = ROOT / "BENCHMARKS.md"
 README = ROOT / "README.md"
@@ -37,52 +37,84 @@ README_BLOCK = re.compile(r"(?<=<!-- benchmarks\.pages -->\n).*?(?=<!-- end -->)
 
 HEAD = """# Benchmarks
 
-Nothing here ran on a GPU or on several machines. Jobs use real TorchTitan, torchft and SGLang. They
-train a tiny model unless their section names another, so ratios say more than seconds do.
+All figures come from two CPU cores: nothing here ran on a GPU or on several machines. Times and
+ratios depend on the processor, so do not compare the rows of different processors.
 """
 
 USAGE = """\
-Every benchmark takes `--quick`, `--verify` and `--out`, and its docstring has the full method. To
-record a result, pass its file as `--out` (the simulator needs none). Then run
-`python -m benchmarks.pages`, which generates this page. A section ends with the commit that was
-measured or that stored the result, and that commit's date.
+## Reading the results
 
-Intervals and ± are 95 % confidence intervals over repeated trials (Student's t). A timed aim is met
-or missed if its whole interval is on one side. Otherwise it is undecided, as it is after a single
-trial. Counts, sizes and the worst of several trials are judged as observed. `--verify` fails if a
-value is on the wrong side, even an undecided one. Steps of one job share the machine's state, so an
-interval over them leaves out the variation between runs.
+Jobs use real TorchTitan, torchft and SGLang, and train a tiny model unless their section names
+another. The [glossary](docs/internals/architecture.md#glossary) explains the terms. Each section
+ends with its command, the commit that was measured or that stored the result, and the hardware.
+
+Intervals and ± are 95 % confidence intervals over repeated trials (Student's t). Where the trials
+are the steps of one job, the interval leaves out the variation between runs.
+
+An *aim* is a target that we set for a figure. A timed aim is *met* or *missed* if its whole
+interval is on one side of the target. Otherwise it is *undecided*, as it is after a single trial.
+Counts, sizes and worst cases have no interval, and are judged as observed unless their section says
+otherwise. Each section lists its missed and undecided aims, with the names and targets that its
+result file has.
+
+## Running a benchmark
+
+In a clone, with its environment activated:
+
+```sh
+python -m benchmarks                       # list the benchmarks
+python -m benchmarks.heal_speed --help     # the full method and the options
+python -m benchmarks.heal_speed --out benchmarks/results/heal_speed.json
+python -m benchmarks.pages                 # regenerate this page from benchmarks/results/
+```
+
+Every benchmark takes `--quick` for a short run, and `--out` for its result file (a folder for the
+simulator). With `--verify`, it exits with 1 if a value is on the wrong side of its aim, even an
+undecided one. Run `benchmarks.pages` on the machine and commit that you measured, because it
+records both for each changed result.
 """
 
 
 def page(results: Path = RESULTS) -> str:
     """BENCHMARKS.md. Raises ValueError if a result file cannot be read."""
-    files, provenance = _files(results), _provenance(results)
-    sections = [_section(files[n], provenance.get(files[n].name)) for n in SECTIONS if n in files]
+    files = _files(results)
+    sections = [_section(files[name]) for name in SECTIONS if name in files]
     others = [_link(path.name, path) for name, path in files.items() if name not in SECTIONS]
     if others:
         sections.append(f"## Other results\n\n{', '.join(others)}\n")
-    return "\n".join([HEAD, headlines(results, "", HEADLINES), USAGE, *sections])
+    return "\n".join([HEAD, _overview(files), USAGE, *sections])
 
 
 def readme(results: Path = RESULTS) -> str:
     """README.md with the current headline figures."""
-    return README_BLOCK.sub(lambda _: headlines(results, PAGE.name, IN_README), README.read_text())
+    files, items = _files(results), []
+    for names in IN_README:
+        if paths := [files[name] for name in names if name in files]:
+            title = f"[{HEADLINES[paths[0].stem][0]}]({PAGE.name}#{paths[0].stem})"
+            texts = (f"On {_processor(path)}, {_headline(path)}" for path in paths)
+            items.append(_wrap(f"* {title}. {' '.join(texts)}", "  ") + "\n")
+    return README_BLOCK.sub(lambda _: "".join(items), README.read_text())
 
 
-def headlines(results: Path, page_name: str, names: Iterable[str]) -> str:
-    """A list whose items link to their sections in `page_name`."""
-    files = _files(results)
-    items = [
-        f"* [{HEADLINES[name][0]}]({page_name}#{name}): {_filled(HEADLINES[name][1], files[name])}"
-        for name in names
-        if name in files
-    ]
-    return "".join(_wrap(item, "  ") + "\n" for item in items)
+def _overview(files: dict[str, Path]) -> str:
+    """The table of the main results, and links to the sections that it leaves out."""
+    rows = []
+    for name, (title, _) in HEADLINES.items():
+        if name in files and (text := _headline(files[name])):
+            sentence = text[0].upper() + text[1:]
+            rows.append((title, sentence, _processor(files[name]), f"[{name}](#{name})"))
+    lines = markdown_table(("what", "result", "processor", "details"), rows)
+    if more := [f"[{n}](#{n})" for n in SECTIONS if n in files and n not in HEADLINES]:
+        lines += ["", _wrap(f"Further sections: {', '.join(more)}.")]
+    return "\n".join(lines) + "\n"
 
 
-def _section(path: Path, origin: dict[str, str] | None) -> str:
-    result = _read(path)
+def _headline(path: Path) -> str:
+    return " ".join(_filled(HEADLINES[path.stem][1], path).split())
+
+
+def _section(path: Path) -> str:
+    result, origin = _read(path), _origin(path)
     blocks = [b if b.startswith("|") else _wrap(b) for b in _filled(SECTIONS[path.stem], path)]
     decided = {name: aim for name, aim in result.aims.items() if "undecided" not in aim}
     if missed := [_against_aim(name, aim) for name, aim in decided.items() if not aim["met"]]:
@@ -91,14 +123,14 @@ def _section(path: Path, origin: dict[str, str] | None) -> str:
         _against_aim(name, aim) for name, aim in result.aims.items() if "undecided" in aim
     ]:
         blocks.append(_wrap(f"**Undecided:** {'; '.join(close)}."))
-    notes = [f"`{_command(path.stem)}`"]
-    if origin is None or origin["sha256"] != _digest(path):
+    notes = [f"`python -m benchmarks.{COMMANDS.get(path.stem, path.stem)}`"]
+    if origin is None:
         notes.append("commit and hardware not recorded")
     else:
         commits = result.commits() or origin["commit"]
-        notes += [f"commit {commits} ({origin['date']})", origin["hardware"]]
+        notes += [f"commit {commits} ({origin['date']})", _hardware(origin)]
     if used := result.transports():
-        notes.append(f"weights by {used}")
+        notes.append(f"weight transport: {used}")
     notes.append(_link("results", path))
     if (plot := path.with_suffix(".png")).exists():
         notes.append(_link("plot", plot))
@@ -121,18 +153,20 @@ def _against_aim(name: str, aim: dict[str, Any]) -> str:
     return f"`{name}` {aim['value']:.3g} ({spread}aim {wanted})"
 
 
-def _command(name: str) -> str:
-    """The command in the benchmark's docstring, without its options."""
-    name = name.removesuffix("_xeon")  # a second result, from another processor
-    script = ROOT / "benchmarks" / f"{name}.py"
-    if not script.exists():
-        script = script.with_suffix("") / "__main__.py"
-    if not script.exists():  # an arm of fault_cost
-        script = ROOT / "benchmarks" / "fault_cost" / f"{name}.py"
-    text = ast.get_docstring(ast.parse(script.read_text())) or ""
-    if not (found := re.search(r"^ {4}(python (?:-m )?\S+)", text, re.MULTILINE)):
-        raise ValueError(f"the docstring of {script} has no command")
-    return found[1]
+def _origin(path: Path) -> dict[str, str] | None:
+    """The provenance of a result file, unless the file has changed since it was recorded."""
+    origin = _provenance(path.parent).get(path.name)
+    return origin if origin and origin["sha256"] == _digest(path) else None
+
+
+def _hardware(origin: dict[str, str]) -> str:
+    """Such as "2 Intel Xeon 2.00 GHz cores"."""
+    return re.sub(r"\((R|TM)\)| Processor| @", "", origin["hardware"]).replace("GHz", " GHz")
+
+
+def _processor(path: Path) -> str:
+    origin = _origin(path)
+    return re.sub(r"^\d+ | cores$", "", _hardware(origin)) if origin else "an unknown processor"
 
 
 def _link(text: str, path: Path) -> str:

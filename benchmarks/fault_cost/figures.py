@@ -13,6 +13,9 @@ from benchmarks.report import Aim
 from torchtitan_rl_ft.events.ettr import measure
 from torchtitan_rl_ft.events.log import Event, Kind
 
+DRIFT_STEPS = 0.3
+"""How far the cost of a lone group's kill shifts if its two jobs differ in speed by a tenth."""
+
 
 @dataclass(frozen=True)
 class Kill:

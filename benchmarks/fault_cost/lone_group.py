@@ -16,6 +16,7 @@ the time of the whole phase, although the engines do not wait for it.
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import sys
@@ -29,7 +30,7 @@ from typing import Any
 
 from benchmarks.common.live import driver
 from benchmarks.common.live.arms import PRETRAINED, Arm
-from benchmarks.fault_cost.figures import step_times
+from benchmarks.fault_cost.figures import DRIFT_STEPS, step_times
 from benchmarks.report import Aim, finish, options
 from benchmarks.soak.watch import Failed, Watch
 
@@ -124,11 +125,12 @@ def compare(killed: list[Event], replayed: list[Event], steps: int) -> dict[str,
 
 def aims(figures: dict[str, Any]) -> dict[str, Aim]:
     costs = [kill["steps"] for kill in figures["kills"]]
+    within_drift = abs(max(costs) - 1) < DRIFT_STEPS
     return {
         "different_batches": Aim(figures["different_batches"], 0),
         "fallbacks": Aim(sum(kill["restored"] is None for kill in figures["kills"]), 0),
         "steps_per_kill": Aim.mean(costs, 1),
-        "worst_kill": Aim(max(costs), 1),
+        "worst_kill": Aim(max(costs), 1, error=math.inf if within_drift else 0),
         "snapshot_percent": Aim.mean(figures["snapshot_percent"], 3),
     }
 

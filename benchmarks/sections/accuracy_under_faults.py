@@ -15,10 +15,10 @@ def accuracy_under_faults_headline(r: Result) -> str:
     )
     apart = r.aims["weight_difference"]["value"]
     weights = f"differ by up to {apart:.1e} of the update" if apart else "are bitwise equal"
-    return f"""with every role killed once, {r.value("different_samples")} of SmolLM2-135M's
-        {sum(run.difference.samples for run in killed):,} samples differ from those without faults,
-        and the weights {weights} ({count(len(killed), "seed")}). Held-out accuracy rises from
-        {first} % to {last} %."""
+    return f"""killing every role once changes {r.value("different_samples")} of SmolLM2-135M's
+        {sum(run.difference.samples for run in killed):,} samples, and the weights with and without
+        kills {weights} ({count(len(killed), "seed")}). Held-out accuracy rises from {first} % to
+        {last} %."""
 
 
 def accuracy_under_faults(r: Result) -> list[str]:
@@ -37,16 +37,18 @@ def accuracy_under_faults(r: Result) -> list[str]:
         if (d := run.difference)
     ]
     return [
-        f"""`smollm2_135m.toml` runs with `{" ".join(f["arguments"])}`, twice for each seed. In the
-        second run, a trainer group, an engine, rollout, serving, the lighthouse, the weight server
-        and the supervisor get one SIGKILL each, in random order. The job is resumed at once after
-        its supervisor is killed. Trainers start without the fork server,
-        so that a survivor has to train alone. The weight
-        difference is the distance between the two exports, over the distance that training moved
-        the weights. Accuracy is that of the last step, on {f["prompts"]} held-out prompts.""",
+        f"""This benchmark checks whether faults change what a job learns. `smollm2_135m.toml` runs
+        with `{" ".join(f["arguments"])}`, twice for each seed. In the second run, a trainer group,
+        an engine, rollout, serving, the lighthouse, the weight server and the supervisor get one
+        SIGKILL each, in random order. The job is resumed at once after its supervisor is killed.
+        Trainers start without the fork server, which makes a restart so slow that the surviving
+        group has to train alone. The weight difference is the distance between the two exports,
+        divided by the distance that training moved the weights. Accuracy is that of the last step,
+        on {f["prompts"]} held-out prompts.""",
         "\n".join(markdown_table(head, rows)),
-        f"""{count(sum(len(run.kills) for run in runs.values()), "kill")} struck. Early ends, hangs,
-        lost samples, findings of the ledger's audit and leftovers: {r.value("problems")}.""",
+        f"""The jobs had {count(sum(len(run.kills) for run in runs.values()), "kill")}. Each job was
+        checked for an early end, hangs, lost samples, errors in its ledger and leftover processes,
+        which found {count(int(r.value("problems")), "problem")}.""",
     ]
 
 

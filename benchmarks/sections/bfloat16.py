@@ -21,23 +21,28 @@ def bfloat16(r: Result) -> list[str]:
             *(", ".join(f"{gain(run, of):.3g}" for run in runs) for of in ("trainer", "engine")),
         )
         for part in PARTS
-        for side, version in (("before", "0.2.0"), ("after", "now"))
+        for side, version in (("before", "0.2.0"), ("after", "current"))
         if (runs := by_seed(every, f"{part}_{side}").values())
     ]
     head = "job", "`ratio/clipped`", "update that the engine got", "trainer's gain", "engine's gain"
     differences = [
-        f"* `{name}`: {aim['value']:+.3g} points ({r.verdict(name)})"
+        f"""In the {name.split("/")[0]} job, the {"engine" if "engine" in name else "trainer"}'s
+        gain differs from the baseline's by {aim["value"]:+.3g} points ({r.verdict(name)})."""
         for name, aim in r.aims.items()
         if name.endswith("over_release") and "undecided" not in aim
     ]
     return [
-        f"""The tiny model of `rl_ft.toml` trains with one bfloat16 engine and a trainer that
-        computes in float32. Release 0.2.0 clips against the engine in the gspo job
-        (`{PARTS["gspo"]}`), and rounds merged weights to nearest in the lora job
-        (`{PARTS["lora"]}`). A gain is the rise of the exact expected reward, in percentage points
-        and by seed, of the trainer's last weights or of those that the engine got. The lora job
-        covers only the first steps at a real recipe's rate, so its gains are small. Answers have
-        two tokens; longer ones average out more of the engine's noise.""",
+        """An engine in bfloat16 rounds weights and log-probs, which can slow down learning. This
+        benchmark measures two remedies, with release 0.2.0 as the baseline that lacks them. The
+        tiny model of `rl_ft.toml` trains with one bfloat16 engine and a trainer that computes in
+        float32.""",
+        f"""In the gspo job (`{PARTS["gspo"]}`), the baseline clips against the engine's log-probs,
+        so rounding alone can clip a sample. In the lora job (`{PARTS["lora"]}`), the baseline
+        rounds the merged weights to the nearest value, which loses small updates.""",
+        """A gain is the rise of the exact expected reward, in percentage points, for each seed. It
+        is computed for the trainer's last weights and for those that the engine received. The lora
+        job covers only the first steps at a real recipe's learning rate, so its gains are small.
+        Answers have two tokens; longer ones average out more of the engine's noise.""",
         "\n".join(markdown_table(head, rows)),
         *differences,
     ]

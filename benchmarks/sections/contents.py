@@ -28,23 +28,42 @@ from benchmarks.sections import (
 from benchmarks.sections.result import Result
 
 HEADLINES: dict[str, tuple[str, Callable[[Result], str]]] = {
-    "versus_trl": ("Speed against TRL", versus_trl.versus_trl_headline),
     "accuracy_under_faults": (
-        "Faults leave no trace",
+        "Results under faults",
         accuracy_under_faults.accuracy_under_faults_headline,
     ),
-    "episodes": ("Episodes with tools", episodes.episodes_headline),
+    "ettr_live": ("Throughput under faults", ettr_live.ettr_live_headline),
+    "ettr_kills": ("Throughput under faults", ettr_live.ettr_live_headline),
     "replica_loss": ("A killed trainer group", faults.replica_loss_headline),
+    "lone_group": ("A kill of the only group", lone_group.lone_group_headline),
     "host_loss": ("A lost host", faults.host_loss_headline),
     "soak": ("Random faults", faults.soak_headline),
     "silent_faults": ("Wrong and slow parts", silent_faults.silent_faults_headline),
-    "ettr_live": ("Throughput under faults", ettr_live.ettr_live_headline),
+    "episodes": ("Episodes with tools", episodes.episodes_headline),
+    "versus_trl": ("Speed against TRL without vLLM", versus_trl.versus_trl_headline),
+    "versus_trl_xeon": ("Speed against TRL without vLLM", versus_trl.versus_trl_headline),
     "train_throughput": ("Cost of fault tolerance", training.train_throughput_headline),
-    "overhead": ("Cost of recording", overhead.overhead_headline),
+    "overhead": ("Cost of the journal and monitoring", overhead.overhead_headline),
+    "semi_sync": ("A slow link between hosts", semi_sync.semi_sync_headline),
 }
-"""By result file: the title and the text of a headline figure."""
+"""By result file: the title and the text of a row in the opening table. The text has no aim or
+verdict, and can follow "On PROCESSOR, "."""
 
-IN_README = "versus_trl", "accuracy_under_faults", "ettr_live", "host_loss"
+IN_README = (
+    ("accuracy_under_faults",),
+    ("ettr_live", "ettr_kills"),
+    ("host_loss",),
+    ("versus_trl", "versus_trl_xeon"),
+)
+"""The headlines of each item in the README's list."""
+
+COMMANDS = {
+    "ettr_kills": "ettr_live --only kills",
+    "lone_group": "fault_cost.lone_group",
+    "semi_sync_8bit": "semi_sync",
+    "versus_trl_xeon": "versus_trl --parts long",
+}
+"""What follows `python -m benchmarks.` for the result files that are not named after it."""
 
 SECTIONS: dict[str, Callable[[Result], list[str]]] = {
     section.__name__: section
@@ -65,6 +84,7 @@ SECTIONS: dict[str, Callable[[Result], list[str]]] = {
         faults.engine_recovery,
         faults.detection,
         ettr_live.ettr_live,
+        ettr_live.ettr_kills,
         faults.soak,
         silent_faults.silent_faults,
         training.train_throughput,
@@ -72,6 +92,7 @@ SECTIONS: dict[str, Callable[[Result], list[str]]] = {
         weights.weight_sync,
         training.packed_rows,
         semi_sync.semi_sync,
+        semi_sync.semi_sync_8bit,
         training.loss_memory,
         training.context_memory,
         training.memory_estimate,

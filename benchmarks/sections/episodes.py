@@ -76,62 +76,73 @@ def _learning(runs: Mapping[str, Run]) -> Iterator[Row]:
         }
 
 
-def episodes_headline(r: Result) -> str:
-    runs, found = stored_runs(r.figures), []
+def _findings(r: Result) -> dict[str, tuple[str, str]]:
+    """The main figure of each measured part in words, and its verdict."""
+    runs, found = stored_runs(r.figures), {}
     if shares := [name for name in r.aims if "_repeats_" in name]:
         verdicts = {r.word(name) for name in shares}
         worst = next(word for word in ("**missed**", "undecided", "met") if word in verdicts)
-        found.append(
-            f"""a killed role repeats a mean of up to {max(map(r.value, shares)):.1f} % of the
-            tokens or tool time in flight with the recovery `resume`
-            (aim: {r.aims[shares[0]]["aim"]:g} %, {worst})"""
+        found["repeats"] = (
+            f"""With the recovery `resume`, a kill repeats on average up to
+            {max(map(r.value, shares)):.1f} % of the tokens or tool time of the running episodes""",
+            f"aim: {r.aims[shares[0]]['aim']:g} %, {worst}",
         )
     if "speedup" in r.aims:
-        found.append(
-            f"""{SETTING}, the lookup example runs {r.value("speedup"):.1f} times as fast
-            ({r.verdict("speedup")})"""
+        found["speed"] = (
+            f"""The lookup example, whose episodes share most of their tokens, trains
+            {r.value("speedup"):.1f} times as fast as in TRL without vLLM""",
+            r.verdict("speedup"),
         )
     if "accuracy_percent" in r.aims and runs[UNTRAINED].scores:
-        found.append(
-            f"""under kills, its held-out accuracy goes from {runs[UNTRAINED].scores[CORRECT]:.0f} %
-            to {r.value("accuracy_percent"):.0f} % in the worst of
-            {count(len(part(runs, "learning")), "seed")} ({r.verdict("accuracy_percent", " %")})"""
+        found["learning"] = (
+            f"""Under kills, held-out accuracy goes from {runs[UNTRAINED].scores[CORRECT]:.0f} % to
+            {r.value("accuracy_percent"):.0f} % in the worst of
+            {count(len(part(runs, "learning")), "seed")}""",
+            r.verdict("accuracy_percent", " %"),
         )
-    return f"{'; '.join(found) or 'not measured'}."
+    return found
+
+
+def episodes_headline(r: Result) -> str:
+    return " ".join(f"{text}." for name, (text, _) in _findings(r).items() if name != "learning")
 
 
 def episodes(r: Result) -> list[str]:
     f = r.figures
     example = "`examples/lookup`" + (f" with `{' '.join(f['overrides'])}`" * bool(f["overrides"]))
     before = {
-        "repeats": f"""A step has 32 episodes of {TURNS} turns. A call takes {span(CALL_S, "g")} s,
-        and a token at least {1000 * PASS_S:g} ms. A reply has up to {REPLY_TOKENS} tokens.
-        One role is killed when half of the calls have
-        ended. Tokens are counted in the engines, and calls in the environment. Shares are of what
-        all running episodes had done by then, as mean and range. The last column is computed: the
-        tokens and tool time that restarting the affected episodes would repeat.""",
-        "speed": f"""{example} trains SmolLM2-135M {SETTING}.
+        "repeats": f"""The first part measures how much work a kill makes a job repeat. A step has
+        32 episodes of {TURNS} turns. A tool call takes {span(CALL_S, "g")} s, and a token at least
+        {1000 * PASS_S:g} ms. A reply has up to {REPLY_TOKENS} tokens. One role is killed when half
+        of the calls have ended. Tokens are counted in the engines, and calls in the environment.
+        The percentages (mean and range) refer to the work that all running episodes had done before
+        the kill. The last column is computed: the tokens and tool time that restarting the affected
+        episodes would repeat.""",
+        "speed": f"""The second part measures speed. {example} trains SmolLM2-135M {SETTING}.
         GRPOTrainer of TRL {f["trl"]} has
         {count(f["trl_ranks"], "rank")} and the fastest CPU settings that we found. Both have the
         same prompt tokens, tool, reward, batch, limits, optimizer, precision and cores. Tokens,
         calls and reward are means per episode.""",
-        "learning": f"""{example} learns while a trainer group, an engine, an environment worker
-        and rollout get one SIGKILL each. Its `score.py` plays the held-out rows greedily, with
-        transformers alone. The learning rate and the number of steps were chosen on these rows
-        with seed 1, so the scores are optimistic.""",
+        "learning": f"""In the third part, {example} learns while a trainer group, an engine, an
+        environment worker and rollout get one SIGKILL each. Its `score.py` plays the held-out rows
+        greedily, with transformers alone. The learning rate and the number of steps were chosen on
+        these rows with seed 1, so the scores are optimistic.""",
     }
     after = {
-        "repeats": """A kill loses open replies, so the share of tokens grows with faster tools and
-        earlier kills. A kill of an engine, serving or a worker touches few episodes, so each of
-        them repeats a larger share than the table shows. Prefill is not counted.
-        `replay`, the default for classes, runs an episode's
-        calls again by design: it saves the tokens but no tool time, and has no aim.""",
+        "repeats": """A kill loses the replies that are being generated, so the share of tokens
+        grows with faster tools and earlier kills. A kill of an engine, serving or a worker touches
+        few episodes, so each of them repeats a larger share than the table shows. Prefill is not
+        counted. `replay`, the default for classes, runs an episode's calls again by design: it
+        saves the tokens but no tool time, and has no aim.""",
         "speed": """The task favours us: most of an episode is a prompt that all episodes share.
         Our trainer computes shared tokens once per packed row, and TRL once per episode. TRL also
         generates a second reply in full before it cuts it to the episode's limit. The
         limits of [versus_trl](#versus_trl) apply too, so this ratio does not predict a GPU's.""",
-        "learning": f"""Early ends, hangs, lost samples, findings of the ledger's audit and
-        leftovers, in all parts: {r.value("problems")}.""",
+        "learning": f"""The jobs of all parts were checked for an early end, hangs, lost samples,
+        errors in the ledger and leftover processes, which found
+        {count(int(r.value("problems")), "problem")}.""",
     }
+    for name, (text, verdict) in _findings(r).items():
+        after[name] = f"{text} ({verdict}). {after[name]}"
     found = tables(stored_runs(f))
     return [block for name, table in found.items() for block in (before[name], table, after[name])]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from benchmarks.common.live import tables as live
 from benchmarks.common.live.arms import LOADS, PRETRAINED
-from benchmarks.report import aims_json
 from benchmarks.sections.result import Result
 from benchmarks.sections.text import count, markdown_table, mean_of, span, with_error
 
@@ -17,8 +16,16 @@ PARTS = {
     "in quorums": ("quorum",),
     "training": ("forward_backward", "reduce", "commit", "optimizer"),
 }
-FLOOR = """The floor of a kill is the usual time of one pass if the group held a share of the batch,
-    which another must then compute. Otherwise it is 0, even if the replacement misses a step."""
+FLOOR = """The *floor* of a kill is the work that is lost with the group. If the group was computing
+    its share of the batch, another group must compute that share again, and the floor is the usual
+    time of one forward and backward pass. Otherwise the floor is 0, even if the replacement misses
+    a step."""
+SERIES = """This benchmark measures how much throughput a job keeps while trainers are killed. One
+    sync job on SmolLM2-135M, with two groups and two engines, loses a trainer group about every
+    four steps. Its answers have a fixed length, and it saves no checkpoints. The cost of a kill is
+    the extra time of all steps from the kill until one step after the replacement's first commit.
+    The reference is the mean of the undisturbed steps before and after them. This cancels a drift
+    in the machine's speed, but would also hide a slowdown that outlasts the recovery."""
 
 
 def _rows(r: Result) -> dict[str, live.Row]:
@@ -36,9 +43,8 @@ def ettr_live_headline(r: Result) -> str:
         model, basis = "SmolLM2-135M", f"computed from the cost of {count(len(kills), 'kill')}"
     else:
         model, basis = _model(rows[live.OURS]), f"over {count(len(rows[live.OURS].seeds), 'seed')}"
-    text = f"""with a trainer killed every ten steps, a job on {model} keeps
-        {with_error(aims[name].value, aims[name].error, ".1f")} % of its throughput, {basis}.
-        {Result({"aims": aims_json(aims) | r.aims}).judged(name, " %")}"""
+    text = f"""a job on {model} keeps {with_error(aims[name].value, aims[name].error, ".1f")} % of
+        its throughput if one of two trainer groups is killed every ten steps ({basis})."""
     if restarts := live.restarts(rows.values()):
         best = max(restarts, key=lambda row: row.kept_per_slot)
         text += f""" Restarting the whole job keeps {live.percent(best.kept_per_slot)} %
@@ -67,10 +73,17 @@ def _cells(row: live.Row) -> tuple[str, ...]:
     )
 
 
+def ettr_kills(r: Result) -> list[str]:
+    return [
+        """This is the series of kills of [ettr_live](#ettr_live), with the same method, on another
+        processor. The commit differs too, so the two sections do not show the effect of either.""",
+        *_series(r),
+    ]
+
+
 def ettr_live(r: Result) -> list[str]:
     return [
-        *(_series(r.data["kills"]) if r.data.get("kills") else []),
-        *(_floors(r) if "steps_above_floor" in r.aims else []),
+        *([SERIES, *_series(r)] if r.data.get("kills") else []),
         *(_arms(r) if live.OURS in _rows(r) else []),
         """With the default recovery, the survivor keeps its gradients and also computes the lost
         group's samples. The replacement heals while the engines generate, if it is ready by then.
@@ -78,7 +91,9 @@ def ettr_live(r: Result) -> list[str]:
     ]
 
 
-def _series(kills: list[live.Saved]) -> list[str]:
+def _series(r: Result) -> list[str]:
+    kills, kept = r.data["kills"], "throughput_kept_percent"
+    verdict = f" ({r.verdict(kept, ' %')})" if kept in r.aims else ""
     head = ("killed in this quarter of a step", "kills", "steps lost", "range", "recovery, s")
     quarters = {
         str(q + 1): [k for k in kills if min(int(4 * k["share"]), 3) == q] for q in range(4)
@@ -92,15 +107,11 @@ def _series(kills: list[live.Saved]) -> list[str]:
         if (lost := list(map(live.steps_lost, these)))
     ]
     return [
-        f"""One sync job on SmolLM2-135M, with two groups and two engines, loses a trainer group
-        {count(len(kills), "time")}. Its answers have a fixed length, it saves no checkpoints, and
-        undisturbed steps take {span(map(live.usual_step_s, kills), ".1f")} s. A kill is charged
-        the extra time of all steps until one after the replacement's first commit. The reference
-        is the undisturbed step on each side, so a drift in the machine's speed cancels. So would a
-        slowdown that outlasts the recovery.""",
         "\n".join(markdown_table(head, rows)),
-        """With a mean loss of c steps, one kill in ten steps keeps 10 / (10 + c) of the throughput.
-        The kills here are about four steps apart.""",
+        f"""Undisturbed steps take {span(map(live.usual_step_s, kills), ".1f")} s. If a kill costs c
+        steps, a job with one kill in ten steps keeps 10 / (10 + c) of its throughput, here
+        {live.kept_percent(kills).value:.1f} %{verdict}.""",
+        *(_floors(r) if "steps_above_floor" in r.aims else []),
     ]
 
 
@@ -129,16 +140,17 @@ def _arms(r: Result) -> list[str]:
     rows = _rows(r)
     ours, calm = rows[live.OURS], rows["no_fault"]
     return [
-        f"""Separate jobs on {_model(ours)} compare the strategies. They run {calm.steps} steps of
-        {calm.step_s:.1f} s in {LOADS[ours.load].mode} mode. A trainer is killed once in every ten
-        steps: {count(ours.faults, "kill")} over {count(len(ours.seeds), "seed")}, the same for
-        each strategy. The default recovery holds no standby{_memory(r, ours.load)}. A job
-        restart pays for its own checkpoints and loses the work since the last one, but pays nothing
-        for scheduling.""",
+        f"""Separate jobs on {_model(ours)} compare the default recovery with restarting the whole
+        job. They run {calm.steps} steps of {calm.step_s:.1f} s in {LOADS[ours.load].mode} mode. A
+        trainer is killed once in every ten steps: {count(ours.faults, "kill")} over
+        {count(len(ours.seeds), "seed")}, the same for each strategy. The default recovery holds no
+        standby{_memory(r, ours.load)}. The time of the restarted job includes saving checkpoints
+        and repeating the work since the last one, but no wait for a scheduler.""",
         "\n".join(markdown_table(HEAD, [_cells(row) for row in rows.values()])),
         """Throughput per device is relative to the fault-free job of the same seed, without the
         first start-up. Two jobs can differ by a tenth without any fault, so this table shows only
         large differences. The job's [own estimate](docs/internals/ettr.md#throughput) comes from
-        its undisturbed steps, and charges neither checkpoints nor standbys. Recovery lasts from the
-        kill to the first commit of the new process. A standby counts as a device, also in ETTR.""",
+        its undisturbed steps, and counts neither checkpoints nor standbys as a loss. Recovery lasts
+        from the kill to the first commit of the new process. A standby counts as a device, also in
+        the two [effective training time ratios](docs/internals/ettr.md#two-definitions) (ETTR).""",
     ]

@@ -30,18 +30,18 @@ def fault_cost(r: Result) -> list[str]:
         f"""SmolLM2-135M trains in sync mode with two groups and two engines, at {f["step_s"]:.1f} s
         per step. Against a job without faults on the same samples, a killed trainer group costs
         {mean_of(costs, ".2f")} steps, which is {above.value("floor"):.2f} above its floor
-        ({above.verdict("floor")}). {FLOOR}
-        One restart of the whole job, 1.5 steps after a checkpoint, costs {f["restart_steps"]:.1f}.
-        The ratio is {r.value("share_of_restart"):.3f} ({r.verdict("share_of_restart")}).""",
+        ({above.verdict("floor")}). One restart of the whole job, 1.5 steps after a checkpoint,
+        costs {f["restart_steps"]:.1f} steps. A kill thus costs {r.value("share_of_restart"):.3f} of
+        a restart ({r.verdict("share_of_restart")}).""",
+        FLOOR,
         "\n".join(markdown_table(head, rows)),
-        f"""Each row is one kill, without restart back-off, and includes the noise of three or
-        more steps. The last column
-        is the replacement's CPU time until it is ready, divided among the cores. Sharing them
-        can cost twice that, because a step waits for its slowest engine.
-        The rows add up to {sum(k["steps"] for k in f["kills"]):.1f}
-        steps, and the job's [own estimate](docs/internals/ettr.md#throughput) is
-        {f["reported_steps"]:.1f}.""",
-        f"""An undisturbed step consists of: {parts}. Publishing, loading with its proof, and the
-        sum take
-        {r.value("fixed_costs_percent"):.1f} % ({r.verdict("fixed_costs_percent", " %")}).""",
+        f"""Each row is one kill, without restart back-off, and includes the noise of three or more
+        steps. The last column is the replacement's CPU time until it is ready, divided among the
+        cores. The replacement takes that time from the engines, which can delay a step by twice as
+        much, because the step waits for its slowest engine. The rows add up to
+        {sum(k["steps"] for k in f["kills"]):.1f} steps, and the job's [own
+        estimate](docs/internals/ettr.md#throughput) is {f["reported_steps"]:.1f}.""",
+        f"""An undisturbed step consists of: {parts}. Publishing, loading and verifying the weights,
+        and summing the gradients, together take {r.value("fixed_costs_percent"):.1f} %
+        ({r.verdict("fixed_costs_percent", " %")}).""",
     ]

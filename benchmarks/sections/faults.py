@@ -8,13 +8,16 @@ from typing import Any
 from benchmarks.sections.result import Result
 from benchmarks.sections.text import count, markdown_table, mean_of, span
 
+WAITS = """`wait_ratio` comes from a whole job with a standby engine. It is the longest wait for a
+    batch around a kill, divided by the median wait."""
+
 
 def _added_s(r: Result) -> list[float]:
     return [float(row["added s"]) for row in r.records(0)]
 
 
 def replica_loss_headline(r: Result) -> str:
-    return f"""on the tiny model, the other groups lose {mean_of(_added_s(r), ".2f")} s per kill,
+    return f"""the other groups of a tiny model lose {mean_of(_added_s(r), ".2f")} s per kill,
         and at most {max(_added_s(r)):.2f} s in {count(len(_added_s(r)), "kill")}."""
 
 
@@ -22,17 +25,18 @@ def replica_loss(r: Result) -> list[str]:
     added, layouts = _added_s(r), {row["layout"] for row in r.records(0)}
     return [
         f"""A trainer group gets SIGKILL as it enters a phase of its step, with default timeouts.
-        The cost is the survivors' longest interval between commits, less the median before the
-        kill. Over {len(added)} kills in {len(layouts)} layouts of groups and ranks, the median
-        cost is {statistics.median(added):.2f} s."""
+        The cost is the survivors' longest interval between commits, minus the median interval
+        before the kill. Over {len(added)} kills in {len(layouts)} layouts of groups and ranks, the
+        median cost is {statistics.median(added):.2f} s."""
     ]
 
 
 def host_loss_headline(r: Result) -> str:
     f = r.figures
     ours, theirs = ((x["stall_s"] for x in f[arm]["losses"]) for arm in ("recovery", "restart"))
-    return f"""training stalls for {span(ours, ".0f")} s, against {span(theirs, ".0f")} s with a
-        job restart ({len(f["ratios"])} losses)."""
+    return f"""training of a tiny model stalls for {span(ours, ".0f")} s, against
+        {span(theirs, ".0f")} s with a job restart ({len(f["ratios"])} hosts lost, each a Linux
+        namespace)."""
 
 
 def host_loss(r: Result) -> list[str]:
@@ -47,9 +51,9 @@ def host_loss(r: Result) -> list[str]:
     return [
         f"""Hosts of a Ray cluster, which are namespaces of one machine, lose power one after the
         other. The job is `rl_ft.toml` with {settings}. It either replaces the lost roles, or ends
-        and resumes on a new cluster. A restart is charged {f["detection_s"]:g} s for the detection
-        (`cluster.node_timeout_s`), and nothing for a queue or for starting Ray. The stall is the
-        longest gap between commits, less the usual step of {recovery["step_s"]:.1f} s.""",
+        and resumes on a new cluster. The time of a restart includes {f["detection_s"]:g} s for the
+        detection (`cluster.node_timeout_s`), and nothing for a queue or for starting Ray. The stall
+        is the longest gap between commits, minus the usual step of {recovery["step_s"]:.1f} s.""",
         "\n".join(markdown_table(head, rows)),
         f"""The mean ratio is {r.value("mean_stall_ratio"):.2f} ({r.verdict("mean_stall_ratio")}).
         Recovery lost {recovery["samples"]["lost"]:,} of {recovery["samples"]["accepted"]:,}
@@ -64,8 +68,9 @@ def engine_recovery(r: Result) -> list[str]:
     return [
         f"""An engine is killed under load. Its replacement serves the current weights after
         {mean_of(f["promoted_s"], ".1f")} s with a standby engine and
-        {mean_of(f["replaced_s"], ".1f")} s without (means of
-        {len(f["replaced_s"])} kills). New engines start without a fork server, as on GPUs."""
+        {mean_of(f["replaced_s"], ".1f")} s without (means of {len(f["replaced_s"])} kills). New
+        engines start without a fork server, as on GPUs.
+        {WAITS if "wait_ratio" in r.aims else ""}"""
     ]
 
 
@@ -86,21 +91,21 @@ def soak_headline(r: Result) -> str:
         "no sample was" if findings == 0 else f"**{findings} audit findings** say samples were"
     )
     late = sum(part.get("groups_too_old", 0) for part in r.data["parts"].values())
-    but = f", apart from {count(late, 'prompt group')} dropped for age" if late else ""
+    but = f", apart from {count(late, 'prompt group')} dropped as too old" if late else ""
     return f"""under {r.value("faults that hit")} kills, freezes and network faults, {samples} lost
         or trained twice{but}."""
 
 
 def _combinations(jobs: list[dict[str, Any]]) -> str:
     passed = sum(not any(job["problems"].values()) for job in jobs)
-    text = f"""`--only combinations` draws short jobs from a
-        [pairwise plan](benchmarks/soak/combinations/plan.py) of {len(jobs[0]["levels"])} factors,
-        such as mode, model, placement, stretched phases and overlapping faults. {passed} of
-        {count(len(jobs), "job")} ended at full strength, with a clean audit, no dropped prompt and
-        an export that matches the last checkpoint."""
+    text = f"""`--only combinations` draws short jobs from a [pairwise
+        plan](benchmarks/soak/combinations/plan.py) of {len(jobs[0]["levels"])} factors, such as
+        mode, model, placement, artificially long phases and overlapping faults. {passed} of
+        {count(len(jobs), "job")} ended with every role running, no error in the ledger, no dropped
+        prompt and an export that matches the last checkpoint."""
     if twins := [job["from_twin"] for job in jobs if job.get("from_twin") is not None]:
         how = f"within {max(twins):.2g} of the update from" if any(twins) else "bitwise equal to"
-        text += f""" The weights of {count(len(twins), "sync job")} are {how} those of their twins
+        text += f""" The weights of {count(len(twins), "sync job")} are {how} those of the same jobs
             without faults."""
     return text
 
@@ -110,12 +115,12 @@ def soak(r: Result) -> list[str]:
     blocks = []
     if jobs:
         blocks.append(
-            f"""Seeded faults hit every role of {count(len(jobs), "job")} in sync, async and
-            semi-sync mode; {sum(job["overlapping"] for job in jobs)} faults struck while the job
-            was still recovering from an earlier one.
-            A job whose supervisor is killed is resubmitted. Jobs that ended
-            early: {r.value("jobs that ended early")}. Hangs: {r.value("hangs")}. Leftover
-            processes, ports and shared memory: {r.value("processes, ports")}. The longest stall was
+            f"""Random faults, drawn from a seed, hit every role of {count(len(jobs), "job")} in
+            sync, async and semi-sync mode; {sum(job["overlapping"] for job in jobs)} faults struck
+            while the job was still recovering from an earlier one. A job whose supervisor is killed
+            is resubmitted. Jobs that ended early: {r.value("jobs that ended early")}. Hangs:
+            {r.value("hangs")}. Leftover processes, ports and shared memory:
+            {r.value("processes, ports")}. The longest stall was
             {max(job["longest_stall_s"] for job in jobs):.0f} s."""
         )
     if combined := [part for part in r.data["parts"].values() if "levels" in part]:
@@ -129,7 +134,7 @@ def soak(r: Result) -> list[str]:
             changes by {100 * (r.value("step time ratio") - 1):+.0f} %, a role's memory by at most
             {100 * (r.value("largest memory ratio") - 1):+.0f} %, and the job's files by
             {disk_mb:+.0f} MB. The roles' CPU time per step changes by {min(cpu):+.0f} to
-            {max(cpu):+.0f} %. Each end covers only 100 steps, so a change of the machine's
-            speed counts as growth, in all roles alike."""
+            {max(cpu):+.0f} %. Each of the two measurements covers only 100 steps, so a change in
+            the machine's speed would also appear as growth, in all roles alike."""
         )
     return blocks

@@ -22,7 +22,7 @@ def install(r: Result) -> list[str]:
         {r.value("make_over_pip"):.2f} of the time that plain pip and the same job need
         ({count(len(trials["make"]), "pair")} of trials; {r.verdict("make_over_pip")}). Both use the
         package sources in pip's configuration{local}. pip resolves the versions and compiles every
-        module. After uv, the job compiles those that it imports, which is part of its time. A
-        slower network adds to both times, and moves the ratio towards 1.""",
+        module. uv compiles nothing, so the job compiles the modules that it imports, and that time
+        is included. A slower network adds to both times, and moves the ratio towards 1.""",
         "\n".join(markdown_table(head, rows)),
     ]

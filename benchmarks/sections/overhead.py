@@ -19,13 +19,14 @@ COLUMNS = {
 def overhead_headline(r: Result) -> str:
     real = r.figures["pretrained"]
     return f"""waits for the journal and all monitoring take {mean_of(real["percents"], ".1f")} % of
-        a step of SmolLM2-135M. {r.judged("pretrained_added_percent", " %")} With all of rollout's
-        CPU time, which includes the journal's other writes, they take
+        a step of SmolLM2-135M. With all of rollout's CPU time, they take
         {mean_of(real["percents_with_rollout"], ".1f")} %."""
 
 
 def overhead(r: Result) -> list[str]:
     loads = {"SmolLM2-135M": r.figures["pretrained"], "toy model, 1,024 samples": r.figures}
+    aim = "pretrained_added_percent"
+    verdict = f" ({r.verdict(aim, ' %')})" if aim in r.aims else ""
     head = ["load", "steps", *COLUMNS.values(), "% of a step", "with rollout"]
     rows = [
         [
@@ -36,14 +37,16 @@ def overhead(r: Result) -> list[str]:
         for name, f in loads.items()
     ]
     return [
-        f"""Sync jobs run with the journal, sample traces, inspector, OpenTelemetry, TensorBoard and
-        a scrape every second. A step waits for the journal twice: to seal its batch, and to report
-        its commit. It is charged these waits and all CPU time of the supervisor and the inspector,
-        divided among the {r.figures["cores"]} cores.""",
+        f"""This benchmark measures what the journal and monitoring add to a step. Sync jobs run
+        with the journal, sample traces, inspector, OpenTelemetry, TensorBoard and a Prometheus
+        scrape every second. A step waits for the journal twice: to seal its batch, and to report
+        its commit. The cost is these two waits, plus all CPU time of the supervisor and the
+        inspector divided among the {r.figures["cores"]} cores.""",
         "\n".join(markdown_table(head, rows)),
-        """The waits include work that a job without a journal does too: building the batch, and
-        probing the engines before the seal, which is most of that wait on SmolLM2.
-        No timer separates the journal's writes during generation from rollout's other work, so the
+        f"""On SmolLM2-135M, the cost is {fmean(r.figures["pretrained"]["percents"]):.1f} % of a
+        step{verdict}. The waits include work that a job without a journal does too: building the
+        batch, and probing the engines before the seal, which is most of that wait on SmolLM2. No
+        timer separates the journal's writes during generation from rollout's other work, so the
         last column adds all of rollout's CPU time. Neither figure includes the disk's latency for
         those writes, the events and traces that other roles write, or effects on CPU caches.""",
     ]

@@ -32,12 +32,6 @@ class Result:
         spread = "95 % interval {:.3g} to {:.3g}; ".format(*interval) if interval else ""
         return f"{spread}aim: {number(found['aim'])}{unit}, {self.word(aim)}"
 
-    def judged(self, aim: str, unit: str = "") -> str:
-        """The verdict as a sentence, or nothing if the run had no such aim."""
-        if aim not in self.aims:
-            return ""
-        return f"The aim of {number(self.aims[aim]['aim'])}{unit} is {self.word(aim)}."
-
     def word(self, aim: str) -> str:
         found = self.aims[aim]
         return "undecided" if "undecided" in found else "met" if found["met"] else "**missed**"

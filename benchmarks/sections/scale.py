@@ -8,7 +8,14 @@ from benchmarks.sections.text import markdown_table, mean_of, span
 
 def real_size(r: Result) -> list[str]:
     load = r.figures["rows"][0]
-    head = ["batch", "role", "longest stall, s", "CPU, µs per token", "bytes per token", "idle, MB"]
+    head = [
+        "samples x tokens",
+        "role",
+        "longest stall, s",
+        "CPU, µs per token",
+        "bytes per token",
+        "idle, MB",
+    ]
     keys = "stall_s", "cpu_us", "bytes", "idle_mb"
     rows = [
         [f"{row['samples']:,} x {row['length']:,}", role, *(f"{row[k][role]:g}" for k in keys)]
@@ -16,15 +23,17 @@ def real_size(r: Result) -> list[str]:
         for role in row["stall_s"]
     ]
     return [
-        f"""A job with {load["engines"]} engines and {load["replica_groups"]} replica groups of
+        f"""This benchmark puts the load of a large job on the roles of the head. A job with
+        {load["engines"]} engines and {load["replica_groups"]} replica groups of
         {load["ranks_per_group"]} ranks resumes a journal of {load["finished_steps"]:,} steps of 8
-        prompt groups, and trains one batch. The engines offer {load["tokens_per_s"]:,.0f} tokens
-        per second. All samples are in flight together, and rollout is killed after three quarters
-        of the tokens. """,
+        prompt groups, and trains one batch. The engines can generate {load["tokens_per_s"]:,.0f}
+        tokens per second. All samples are in flight together, and rollout is killed after three
+        quarters of the tokens.""",
         "\n".join(markdown_table(head, rows)),
-        f"""A stall is the slowest answer to a request that is sent ten times a second. Bytes are
-        the peak memory above that of the idle role, and their aim applies to the sum of the roles.
-        Roles falsely declared dead: {r.value("false_deaths")}. Problems in the ledger:
+        f"""A stall is the slowest answer to a request that is sent ten times a second. Bytes per
+        token count the peak memory above that of the idle role; the aim applies to their sum over
+        the roles. An aim on growth compares the large batch with the small one. Roles falsely
+        declared dead: {r.value("false_deaths")}. Problems in the ledger:
         {r.value("ledger_problems")}.""",
         """The head's roles are real. Engines, weight servers and ranks are scripted and share its
         cores. CPU times differ between runs by a tenth or more, so the timed aims need `--rounds 3`
@@ -55,12 +64,14 @@ def simulator(r: Result) -> list[str]:
     }
     met = sum(target["verdict"] == "met" for target in f["targets"])
     return [
-        f"""[Simulated](docs/internals/simulator.md), with {f["seeds"]} seeds: at {gpus:,} GPUs and
-        3.8 failures per 1,000 machine-days, [paper ETTR](docs/internals/ettr.md#two-definitions) is
-        {ettr["full_restart"]} with job restarts, {ettr["role_isolated"]} with role restarts and
+        f"""The [simulator](docs/internals/simulator.md) estimates what faults cost on clusters that
+        we cannot run. Over {f["seeds"]} seeds, at {gpus:,} GPUs and 3.8 failures per 1,000
+        machine-days, [paper ETTR](docs/internals/ettr.md#two-definitions) is {ettr["full_restart"]}
+        with job restarts, {ettr["role_isolated"]} with role restarts and
         {ettr["role_isolated, groups"]} with replica groups too. The simulator matches {met} of
-        {len(f["targets"])} published figures, partly by fitting, and predicts the ETTR of
-        `ettr_live` within {r.value("live runs"):.1f} points."""
+        {len(f["targets"])} published figures, partly because its parameters were fitted to them. It
+        predicts the ETTR of `ettr_live` within {r.value("live runs"):.1f} percentage points. Any
+        aims below are published figures that it does not match."""
     ]
 
 

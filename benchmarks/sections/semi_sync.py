@@ -10,7 +10,33 @@ from benchmarks.sections.result import Result
 from benchmarks.sections.text import markdown_table
 
 
+def semi_sync_headline(r: Result) -> str:
+    f = r.figures
+    interval = r.aims["kept"].get("interval")
+    spread = f" ± {50 * (interval[1] - interval[0]):.0f}" if interval else ""
+    return f"""at {f["mbit_per_s"]} Mbit/s, semi-sync training of {f["model"]} keeps
+        {100 * r.value("kept"):.0f}{spread} % of its throughput on an unlimited link."""
+
+
 def semi_sync(r: Result) -> list[str]:
+    return [
+        *_jobs(r),
+        """The hosts are namespaces that share the cores and the run folder, and the link adds no
+        latency. Faster devices need a faster link, or more inner steps, for the same ratios.""",
+        *_exchange(r.figures),
+    ]
+
+
+def semi_sync_8bit(r: Result) -> list[str]:
+    return [
+        """This run of [semi_sync](#semi_sync) exchanges 8-bit values, as the benchmark does at the
+        commit below, and includes plain training. It is from another processor, so the two sections
+        do not show what 4 bits gain over 8.""",
+        *_jobs(r),
+    ]
+
+
+def _jobs(r: Result) -> list[str]:
     f, arms = r.figures, r.figures["arms"].values()
     rows = [
         ("commits measured", *(len(arm["windows"]) for arm in arms)),
@@ -32,13 +58,11 @@ def semi_sync(r: Result) -> list[str]:
         {r.value("kept"):.2f} of its throughput on an unlimited link ({r.verdict("kept")}).
         {versus_plain}""",
         "\n".join(markdown_table(("", *f["arms"]), rows)),
-        f"""The windows of a pair have different samples. If both are charged the same time for
-        generating and training, DiLoCo keeps {r.value("kept_at_equal_compute"):.2f}
-        ({r.verdict("kept_at_equal_compute")}). The bytes are all that crossed the link after the
-        first commit; {r.value("weight_bytes_on_link") / 1e6:,.0f} MB were published weights. The
-        hosts are namespaces that share the cores and the run folder, and the link adds no latency.
-        Faster devices need a faster link, or longer windows, for the same ratios.""",
-        *_exchange(f),
+        f"""One DiLoCo job alternates between the two link speeds, so the commits at each speed have
+        different samples. If generating and training are counted as equally long at both speeds,
+        DiLoCo keeps {r.value("kept_at_equal_compute"):.2f} ({r.verdict("kept_at_equal_compute")}).
+        The table counts all bytes that crossed the link after the first commit, of which
+        {r.value("weight_bytes_on_link") / 1e6:,.0f} MB were weights for the engines.""",
     ]
 
 
@@ -49,6 +73,6 @@ def _exchange(figures: dict[str, Any]) -> list[str]:
         took = f"{fmean(seconds):.2f} ± {margin(seconds):.2f}"
         floor_s = 8 * megabytes / 2 / figures["mbit_per_s"]
         rows.append((bits, f"{megabytes:,.0f}", took, f"{floor_s:.2f}"))
-    head = ("bits", "MB, both directions", "seconds", "seconds that the bytes need")
+    head = ("bits", "MB, both directions", "seconds", "seconds at the link's full rate")
     text = "The exchange alone, with random values of the model's sizes on the slow link:"
     return [text, "\n".join(markdown_table(head, rows))] if rows else []

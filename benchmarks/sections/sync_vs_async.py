@@ -45,9 +45,11 @@ def sync_vs_async(r: Result) -> list[str]:
     )
     start = mean(run.steps[0].reward for run in every.values() if run.steps)
     return [
-        f"""The tiny model of `rl_ft.toml` trains with `{" ".join(r.figures["arguments"])}`, from a
-        reward of {start:.2f}. The final reward is the mean over the last quarter of the steps. An
-        async run is compared with the sync run of the same seed and number of updates. Its rewards
-        come from weights that are up to two steps older, which counts against it.""",
+        f"""This benchmark measures how much less a step learns from the older samples of async
+        mode. The tiny model of `rl_ft.toml` trains with `{" ".join(r.figures["arguments"])}`, from
+        a reward of {start:.2f}. The final reward is the mean over the last quarter of the steps,
+        and a gain is the rise over the first step's reward. An async run is compared with the sync
+        run of the same seed and number of updates. Its rewards come from weights that are up to two
+        steps older, which understates what it has learned.""",
         "\n".join(markdown_table(head, rows)),
     ]

@@ -24,6 +24,8 @@ def trainer_recovery(r: Result) -> list[str]:
     ]
     return [
         """One of two groups is killed. The time runs until its replacement's first commit, without
-        restart back-off. A restarted job is timed until any group commits.""",
+        restart back-off. A restarted job is timed until any group commits. The aims are ratios of
+        these times: `spare` is the warm standby, `cold` the new process, and `job` the full
+        restart.""",
         "\n".join(markdown_table(("recovery", "faults", "seconds"), rows)),
     ]

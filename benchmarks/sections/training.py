@@ -8,9 +8,8 @@ from benchmarks.sections.text import count, markdown_table, mean_of, span
 
 def train_throughput_headline(r: Result) -> str:
     f = r.figures
-    return f"""torchft and the ledger add {mean_of(f["large/percents"], ".1f")} % to a training
-        step of {f["large/plain_ms"] / 1000:.1f} s, with one replica group.
-        {r.judged("large/added_percent", " %")}"""
+    return f"""the calls to torchft and the ledger add {mean_of(f["large/percents"], ".1f")} % to a
+        training step of {f["large/plain_ms"] / 1000:.1f} s, with one replica group."""
 
 
 def train_throughput(r: Result) -> list[str]:
@@ -26,21 +25,23 @@ def train_throughput(r: Result) -> list[str]:
         for size in ("small", "large")
     ]
     return [
-        f"""One replica group trains on a small and on a large batch. The table has its phase timers
-        in ms, as means of {len(f["large/percents"])} steps. Plain TorchTitan does the work of the
-        first column too. The others are the cost, with the lighthouse's CPU time divided among the
-        cores. Publishing and waiting for batches are excluded.""",
+        f"""This benchmark measures what torchft and the ledger add to a training step. One replica
+        group trains on a small and on a large batch. The table has its phase timers in ms, as means
+        of {len(f["large/percents"])} steps. Plain TorchTitan does the work of the first column too.
+        The other columns are the cost of fault tolerance, with the lighthouse's CPU time divided
+        among the cores. The coverage sum is the collective that checks that the groups covered the
+        whole batch. Publishing and waiting for batches are excluded.""",
         "\n".join(markdown_table((*head, "lighthouse, CPU", "added, %"), rows)),
         """The cost includes clipping, which TorchTitan does too. It omits what runs inside the
         passes' timer: one norm of the gradients for the numeric guard, and the heartbeat threads.
-        One group exchanges no gradients; `python -m benchmarks.fault_cost` times that.""",
+        A single group exchanges no gradients; [fault_cost](#fault_cost) times that exchange.""",
     ]
 
 
 def packed_rows(r: Result) -> list[str]:
     packed, padded = r.figures["packed"], r.figures["padded"]
     return [
-        f"""Forward and backward of a random model of SmolLM2-135M's width, on one thread, with 8
+        f"""A random model of SmolLM2-135M's width runs forward and backward on one thread, with 8
         short answers per prompt. Packed rows take {packed["cpu_s"]:.1f} s and
         {packed["peak_mb"]:,.0f} MB; one sample per row takes {padded["cpu_s"]:.1f} s and
         {padded["peak_mb"]:,.0f} MB. The speed ratio is {r.value("speedup"):.1f}
@@ -56,15 +57,15 @@ def loss_memory(r: Result) -> list[str]:
         f"""At a vocabulary of 151,936, the loss of a row of 9,216 tokens peaks at
         {r.figures["peak_gib"]:.1f} GiB: {r.value("bytes_per_row_logit"):.1f} bytes per logit of the
         row, or {r.value("bytes_per_answer_logit"):.1f} per logit of its 8,192 answer tokens. This
-        excludes the head's gradient and the layers' activations. On 512 samples of log-normal
-        lengths, 16 ranks in lockstep compute at most {r.value("computed_per_real_token"):.2f}
-        times the batch's tokens, padding included. With one sample per row, that would be up to
-        {padded:.1f} times."""
+        excludes the output layer's gradient and the layers' activations. On 512 samples of
+        log-normal lengths, 16 ranks in lockstep compute at most
+        {r.value("computed_per_real_token"):.2f} times the batch's tokens, padding included. With
+        one sample per row, that would be up to {padded:.1f} times."""
     ]
 
 
 def context_memory(r: Result) -> list[str]:
-    head = ("heads", "checkpointing", "one rank, MiB", "each of two, MiB", "%")
+    head = ("heads", "checkpointing", "one rank, MiB", "each of two, MiB", "% of one rank")
     rows = [
         (
             x["heads"],
@@ -74,10 +75,12 @@ def context_memory(r: Result) -> list[str]:
         for x in r.figures["rows"]
     ]
     return [
-        f"""[Context parallelism](docs/reference/context-parallelism.md) gives one rank's gradient
-        within {r.value("gradient_error"):.0e} on a row of 4,096 tokens. The table has the peak of
-        all tensors but parameters and gradients, for models of four layers. One has 8 query and 4
-        key-value heads. The other has SmolLM2's 9 and 3, of which each rank computes 6 and 2.""",
+        f"""Two ranks split a row of 4,096 tokens with [context
+        parallelism](docs/reference/context-parallelism.md). Their gradient differs from that of a
+        single rank by at most {r.value("gradient_error"):.0e}. The table has the peak memory of all
+        tensors except parameters and gradients, for two models of four layers. One has 8 query
+        heads and 4 key-value heads. The other has SmolLM2's 9 and 3, which two ranks cannot divide.
+        They are padded to 12 and 4, so that model saves less.""",
         "\n".join(markdown_table(head, rows)),
     ]
 

@@ -64,14 +64,14 @@ def versus_trl_headline(r: Result) -> str:
         return "not measured."
     load, stock = next(iter(both)), figures.stock_speedup(runs)
     ratio = figures.speedup(*both[load])
-    text = f"""{SETTING}, SmolLM2-135M trains {with_error(ratio.value, ratio.error, ".2f")} times
+    text = f"""SmolLM2-135M trains {with_error(ratio.value, ratio.error, ".2f")} times
         as fast {ANSWERS[load]}"""
     if stock:
         text += f", or {with_error(stock.value, stock.error, '.2f')} times without our CPU kernels"
     sides = list(zip(*both.values(), strict=True))
     start = [fmean(map(figures.start_s, side)) for side in sides]
     memory = [fmean(run.peak_gb for run in side) for side in sides]
-    return f"""{text}. {r.judged(f"{load}_speedup")} A job starts in {start[0]:.0f} s and needs
+    return f"""{text}. A job starts in {start[0]:.0f} s and needs
         {memory[0]:.0f} GB; TRL takes {start[1]:.0f} s and {memory[1]:.0f} GB."""
 
 
@@ -94,10 +94,10 @@ def _profiles(r: Result, runs: Mapping[str, Run]) -> list[str]:
     blocks, starts_s = [], [figures.start_s(ours) for ours, _ in figures.pairs(runs).values()]
     if starts_s and (imports_s := r.figures.get("import_s")):
         blocks.append(
-            f"""Our start of {fmean(starts_s):.0f} s is {fmean(starts_s) / fmean(imports_s):.1f}
-            times its floor, SGLang's import, which takes {fmean(imports_s):.0f} s alone. In a job,
-            that import shares the cores with the checks and the other roles. The engines then load
-            the model and prove the first version."""
+            f"""Our start takes {fmean(starts_s):.0f} s, or {fmean(starts_s) / fmean(imports_s):.1f}
+            times as long as importing SGLang alone ({fmean(imports_s):.0f} s). In a job, that
+            import shares the cores with the start checks and the other roles. The engines then load
+            the model and verify its weights."""
         )
     if parts := r.figures.get("long_parts_s"):
         blocks.append(parts_table({"long": parts}))
@@ -108,9 +108,9 @@ def versus_trl_xeon(r: Result) -> list[str]:
     runs = stored_runs(r.figures)
     options = " ".join(["--parts", *figures.pairs(runs), *r.figures["overrides"]])
     return [
-        f"""The same comparison with `{options}`, on an older Xeon without SHA instructions. The
-        two sections differ in processor and commit, so their ratios do not show the effect of a
-        change.""",
+        f"""This is [versus_trl](#versus_trl) with `{options}`, on an older Xeon without SHA
+        instructions. The two sections differ in processor and commit, so their ratios do not show
+        the effect of either.""",
         _ratio_table(r, runs),
         speed_table(runs),
         *_profiles(r, runs),
@@ -120,7 +120,7 @@ def versus_trl_xeon(r: Result) -> list[str]:
 def versus_trl(r: Result) -> list[str]:
     f, runs = r.figures, stored_runs(r.figures)
     overrides = f" with `{' '.join(f['overrides'])}`" if f["overrides"] else ""
-    lengths = "All answers of a load have the same length, on both sides."
+    lengths = "A load fixes the batch size and the length of all answers, on both sides."
     if unequal := figures.unequal_loads(runs):
         lengths = f"Answer lengths or skipped samples differ in `{'`, `'.join(unequal)}`."
     blocks = [
@@ -129,22 +129,23 @@ def versus_trl(r: Result) -> list[str]:
         {count(f["trl_ranks"], "rank")}; its memory grows with the ranks. Both have the same
         model, prompts, reward, batch, optimizer, precision and cores. {lengths}""",
         _ratio_table(r, runs),
-        """A start lasts from the launch to the end of the first step, less a usual step. The
+        """A start lasts from the launch to the end of the first step, minus a usual step. The
         intervals of start time and memory are over the loads. Those of speed are over the steps of
         one run per side, and a ratio varies by about 0.1 between runs. Tokens are means per
         sample. A sample is skipped if its advantage is 0.""",
         speed_table(runs),
         *_profiles(r, runs),
-        """A step has 48 answers, 16 in `long_small` and 8 in `long_tiny`. Forward and backward
-        take 55 % of our `long` step and generation 41 %, mostly in matrix products. Each
-        step also sums the gradients, and then publishes and verifies the weights. These fixed costs
-        weigh most in a small batch. We compute a prompt once per group and TRL once per sample,
-        which matters most with short answers.""",
+        """A step has 48 answers, 16 in `long_small` and 8 in `long_tiny`. Forward and backward take
+        55 % of our `long` step and generation 41 %, mostly in matrix products. Each step also sums
+        the gradients, and then publishes and verifies the weights. These fixed costs weigh most in
+        a small batch. We compute a prompt once per group and TRL once per sample, which matters
+        most with short answers. The time to a held-out accuracy is measured only with `--parts
+        no_faults kills`.""",
         """These ratios do not predict a GPU's. On a CPU, TRL applies the output layer to prompt
-        positions too, which its Triton path on GPUs avoids. It keeps torch's default kernels, while
-        our engines have their own for attention, sampling and matrix products, and prefill a shared
-        prompt once. `long_stock` runs without these changes to SGLang, and starts each engine
-        as a new process.""",
+        positions too, which its Triton path on GPUs avoids. TRL also uses torch's default kernels,
+        while our engines have their own for attention, sampling and matrix products, and prefill a
+        shared prompt once. `long_stock` runs without these changes to SGLang, and starts each
+        engine as a new process.""",
     ]
     if any(name.startswith(LEARNING) for name in runs):
         blocks += [

@@ -28,11 +28,11 @@ def fault_table(parts: Parts) -> str:
         share = f"{sum(map(named, gross))} of {len(gross)}"
         table.append((ladder.name, share, *cells, span(steps, "d") if steps else ""))
     head = (
-        "gross cases named",
-        "gross",
-        "smallest found, once",
-        "permanently",
-        "commits until named",
+        "gross cases found",
+        "gross strength",
+        "weakest found, one-time",
+        "weakest found, permanent",
+        "commits until found",
     )
     return "\n".join(markdown_table(("fault", *head), table))
 

@@ -1,10 +1,12 @@
 """BENCHMARKS.md and the README's figures say what the saved results say."""
 
+import re
 import shutil
 
 import pytest
 
 from benchmarks import pages
+from benchmarks.common.catalog import summaries
 from benchmarks.overhead import __main__ as overhead
 from benchmarks.report import Aim, finish, transport_of
 from benchmarks.sections.contents import SECTIONS
@@ -39,14 +41,13 @@ def test_the_pages_are_up_to_date():
 
 def test_figures_and_verdicts_follow_the_results(results):
     rerun_overhead(results, 12.34)
-    assert "12.3 ± 0.0 % of a step of SmolLM2-135M. The aim of 2 % is **missed**" in words(
-        pages.page(results)
-    )
+    assert "12.3 ± 0.0 % of a step of SmolLM2-135M." in words(pages.page(results))
+    assert "12.3 % of a step (aim: 2 %, **missed**)" in words(pages.page(results))
     assert "**Missed:** `added_percent` 12.3 (aim ≤2)" in pages.page(results)
-    assert "weights by nixl" in pages.page(results)
+    assert "weight transport: nixl" in pages.page(results)
 
     rerun_overhead(results, 1.5)
-    assert "The aim of 2 % is met" in words(pages.page(results))
+    assert "1.5 % of a step (aim: 2 %, met)" in words(pages.page(results))
     assert "`added_percent`" not in pages.page(results)
 
 
@@ -58,6 +59,23 @@ def test_only_a_changed_result_gets_the_new_commit(results):
     pages.record_provenance(results, "new", "8 cores")
     assert "overhead`, commit new (unknown), 8 cores" in pages.page(results)
     assert "packed_rows`, commit old (unknown), 2 cores" in pages.page(results)
+
+
+def test_each_row_of_the_table_names_the_processor_of_its_own_result(results):
+    shutil.copy(pages.RESULTS / "host_loss.json", results)
+    pages.record_provenance(results, "old", "2 AMD EPYC cores")
+    rerun_overhead(results, 1.5)
+    assert "| an unknown processor | [overhead](#overhead) |" in pages.page(results)
+
+    pages.record_provenance(results, "new", "2 Intel(R) Xeon(R) Processor @ 2.00GHz cores")
+    assert "| Intel Xeon 2.00 GHz | [overhead](#overhead) |" in pages.page(results)
+    assert "| AMD EPYC | [host_loss](#host_loss) |" in pages.page(results)
+    assert "#host_loss). On AMD EPYC, training" in words(pages.readme(results))
+
+
+def test_headline_figures_have_no_aims():
+    for text in (pages.README_BLOCK.search(pages.readme())[0], pages.page().partition("##")[0]):
+        assert not re.search(r"\b(aim|met|missed|undecided)\b", text)
 
 
 def test_a_result_without_a_section_is_linked(results):
@@ -77,6 +95,7 @@ def test_a_damaged_file_is_named(tmp_path, text, problem):
 def test_every_benchmark_with_results_has_a_section_with_its_command():
     commands = [line.split("`")[1] for line in pages.page().splitlines() if "[results]" in line]
     assert "python -m benchmarks.overhead" in commands
+    assert {c.split()[2].removeprefix("benchmarks.") for c in commands} <= summaries().keys()
     for path in pages.RESULTS.iterdir():
         scripts = (f"{path.stem}.py", f"{path.stem}/__main__.py")
         if any((pages.ROOT / "benchmarks" / script).exists() for script in scripts):

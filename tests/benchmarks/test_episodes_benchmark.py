@@ -8,7 +8,7 @@ from benchmarks.common.learning import example_job
 from benchmarks.common.learning.record import Kill, Loss, Repeat, Run, Step
 from benchmarks.episodes import figures, lookup_runs, repeats
 from benchmarks.episodes.work import Work
-from benchmarks.sections.episodes import episodes_headline
+from benchmarks.sections.episodes import _findings, episodes_headline
 from benchmarks.sections.result import Result
 from benchmarks.versus_trl.trl_side import Setup
 from torchtitan_rl_ft.rollout.serving_client import sample_seed
@@ -111,11 +111,11 @@ def test_trl_gets_the_limits_of_the_job(tmp_path):
     assert config["max_completion_length"] == job.get("rollout.max_response_tokens")
 
 
-def test_the_headline_has_the_largest_share_and_the_worst_verdict():
+def test_the_largest_share_and_the_worst_verdict_are_reported():
     aims = {
         "rollout_repeats_tokens_percent": report.Aim(3.4, 5, error=0.5),
         "serving_repeats_tokens_percent": report.Aim(1.5, 5, error=4.5),
     }
     result = Result({"figures": {"runs": {}}, "aims": report.aims_json(aims)})
     headline = " ".join(episodes_headline(result).split())
-    assert "up to 3.4 %" in headline and "(aim: 5 %, undecided)" in headline
+    assert "up to 3.4 %" in headline and _findings(result)["repeats"][1] == "aim: 5 %, undecided"

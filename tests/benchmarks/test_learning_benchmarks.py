@@ -75,7 +75,7 @@ def test_the_accuracy_section_and_plot_follow_from_the_file(tmp_path):
     runs = pairs(Difference(48, 0, 0.0), Difference(48, 5, 0.25))
     found = {"arguments": ["--training.steps", "3"], "prompts": 100}
     text = page(tmp_path, "accuracy_under_faults", found, runs, comparison.aims(runs))
-    assert "5 of SmolLM2-135M's 96 samples differ" in text and "from 9 % to 90 to 91 %" in text
+    assert "changes 5 of SmolLM2-135M's 96 samples" in text and "from 9 % to 90 to 91 %" in text
     assert "differ by up to 2.5e-01 of the update" in text and "**Missed:**" in text
     assert "| 1 | 5 of 48 | 0.25 | 0 | 99 % after 70 s | 91 % after 70 s |" in text
 
@@ -112,7 +112,8 @@ def test_the_trl_section_reports_a_miss_and_a_target_that_was_not_reached(tmp_pa
     runs |= {"kills/ours": learned(9, 70, 90, killed=2), "kills/trl": learned(9, 40, killed=2)}
     found = {"trl": "1.20.0", "trl_ranks": 2, "target": 0.6, "overrides": []}
     text = page(tmp_path, "versus_trl", found, runs, figures.aims(runs, 0.6))
-    assert "1.50 ± 0.00 times as fast on short answers. The aim of 2 is **missed**" in text
+    assert "1.50 ± 0.00 times as fast on short answers." in text
+    assert "| samples/s on short answers | 1.50 (aim: 2, **missed**) |" in text
     assert "| this project | 2 | 70 | 3 | 70 % |" in text
     assert "| TRL | 2 | not reached in 70 | 3 | 40 % |" in text
 

@@ -332,7 +332,7 @@ def test_throughput_is_a_share_of_the_same_seed_per_held_slot(tmp_path):
     kept = tables.aims(rows)["throughput_kept_percent"]
     assert kept.value == pytest.approx(90.0) and not kept.met
     headline = " ".join(ettr_live_headline(Result({"arms": arms})).split())
-    assert "keeps 90.0 ±" in headline and "undecided" in headline and "keeps 50.0 %" in headline
+    assert "keeps 90.0 ±" in headline and kept.undecided and "keeps 50.0 %" in headline
     assert all(len(tables.cells(row)) == len(tables.HEAD) for row in rows)
     plots.save(rows, tmp_path / "live.png")
     assert (tmp_path / "live.png").stat().st_size > 10_000
@@ -365,7 +365,7 @@ def test_each_kill_is_one_trial_whatever_the_drift(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["ettr_live", "--verify", "--out", str(out)])
     assert ettr_live.main() == 0 and len(json.loads(out.read_text())["arms"]) == 3
     text = " ".join(pages.page(tmp_path).split())
-    assert "keeps 97.6 ± 0.3 %" in text and "16 kills. The aim of 96 % is met" in text
+    assert "keeps 97.6 ± 0.3 %" in text and "16 kills)" in text and "aim: 96 %, met" in text
     assert "| any | 16 | 0.25 ± 0.03 |" in text
     assert "costs 0.05 steps above its floor" in text
     assert "| optimizer | 0.20 | 0.00 | 0.20 |" in text and "| reduce | 0.30 | 0.40 |" in text

@@ -40,4 +40,10 @@ def test_a_kill_is_charged_against_the_job_that_replays_later():
     assert (kill["steps"], kill["restart_s"]) == pytest.approx((0.4, 4))
     assert found["snapshot_percent"] == pytest.approx([2])
     text = " ".join(lone_group(Result({"figures": found, "aims": aims_json(aims(found))})))
-    assert "costs 0.40" in text and "costs 2.5" in text
+    assert all(cost in " ".join(text.split()) for cost in ("costs 0.40", "costs 2.5"))
+
+
+@pytest.mark.parametrize(("extra_s", "undecided"), [(4, False), (8, True), (12, True), (20, False)])
+def test_a_worst_kill_within_the_drift_of_its_aim_decides_nothing(extra_s, undecided):
+    found = compare(events_of(4, 3, extra_s), events_of(5, 5, 25.0), 4) | {"different_batches": 0}
+    assert aims(found)["worst_kill"].undecided == undecided
