@@ -1,22 +1,71 @@
-"""docs/reference/configuration.md says what the code does."""
+"""docs/reference/configuration.md and the tables of keys say what the code does."""
 
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
 from pathlib import Path
 
+import pytest
 from start_state_table import TABLE
 
+from torchtitan_rl_ft.cli import main
+from torchtitan_rl_ft.commands.key_help import explain_section
+from torchtitan_rl_ft.config.listing import shown
 from torchtitan_rl_ft.config.loading.toml_file import shipped
-from torchtitan_rl_ft.config.reference import with_tables
+from torchtitan_rl_ft.config.markdown import from_help
+from torchtitan_rl_ft.config.origins import Source
+from torchtitan_rl_ft.config.reference import tables
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.config.schema.keys import load_schema
 
 PAGE = Path(__file__).parents[2] / "docs/reference/configuration.md"
 
 
-def test_the_tables_of_keys_are_current() -> None:
-    page = PAGE.read_text()
-    assert page == with_tables(page), (
-        "run python -m torchtitan_rl_ft.config.reference docs/reference/configuration.md"
+def test_the_command_rewrites_only_the_tables_of_a_file(tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    page.write_text("Before\n<!-- keys: begin -->stale<!-- keys: end -->\nAfter\n")
+    subprocess.run([sys.executable, "-m", "torchtitan_rl_ft.config.reference", page], check=True)
+    expected = f"Before\n<!-- keys: begin -->\n\n{tables()}\n\n<!-- keys: end -->\nAfter\n"
+    assert page.read_text() == expected
+
+
+def test_every_key_is_listed_with_the_default_that_a_job_gets(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    job, page = resolve(["--fault_tolerance.enable", "--job.no-use_gpus"]), tables()
+    for key in load_schema().all_keys():
+        section = page.partition(f"### [{key.section}]")[2].partition("\n#")[0]
+        [default] = re.findall(rf"^\| `{key.name}`.*? \| (?:`(.*?)`)?", section, re.M)
+        if job.origins[key.path].source in (Source.DEFAULT, Source.REGISTRY):
+            assert default == shown(job.get(key.path)), key.path
+
+
+def test_help_says_where_our_default_differs_from_torchtitans(capsys) -> None:
+    explain_section("optimizer")
+    said = capsys.readouterr().out
+    assert "Learning rate.\n    Default in this package: 1e-06." in said
+    assert said.count("Default in this package") == 1
+
+
+@pytest.mark.parametrize(
+    "argv",
+    [
+        ["--parallelism.pipeline_parallel_schedule=GPipe"],
+        ["--checkpoint.initial_load_path=/x", "--checkpoint.no-enable", "--rollout.no-journal"],
+    ],
+)
+def test_an_ignored_key_of_torchtitan_causes_a_warning(argv, tmp_path, capsys) -> None:
+    assert main(["check", "--quick", "rl_ft.toml", f"--job.dump_folder={tmp_path}", *argv]) == 0
+    key = argv[0][2:].partition("=")[0]
+    assert re.search(f"warning: {key} = .* has no effect", capsys.readouterr().err)
+
+
+def test_help_becomes_markdown() -> None:
+    text = "See rl.seed, `a --b` or --to-step <N> in RUN/x.json (docs/internals/ettr.md)."
+    assert from_help(text) == (
+        r"See `rl.seed`, `a --b` or `--to-step` \<N> in `RUN/x.json` "
+        "([ettr](../internals/ettr.md))."
     )
 
 

@@ -19,6 +19,7 @@ from torchtitan_rl_ft.config.schema import keys as schema_module
 from torchtitan_rl_ft.config.schema.help_texts import help_texts
 from torchtitan_rl_ft.config.schema.keys import TITAN_SNAPSHOT, load_schema
 from torchtitan_rl_ft.config.schema.retired import RETIRED
+from torchtitan_rl_ft.config.schema.titan_help import TITAN_HELP
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
 
 
@@ -67,17 +68,14 @@ def test_the_trainer_config_has_a_field_for_each_of_our_keys() -> None:
         assert schema_module.default_of(theirs[field.name]) == schema_module.default_of(field)
 
 
-def test_every_key_of_ours_has_a_help_text() -> None:
+def test_every_key_has_a_help_text() -> None:
     for section in load_schema().sections.values():
-        if section.dataclass is not None:
-            assert set(help_texts(section)) == set(section.keys), section.name
+        assert set(help_texts(section)) == set(section.keys), section.name
 
 
-def test_torchtitans_keys_are_explained_by_its_source() -> None:
-    sections = load_schema().sections
-    for name in ("training", "checkpoint", "optimizer", "activation_checkpoint", "profiling"):
-        explained = help_texts(sections[name])
-        assert len(explained) == len(sections[name].keys), name
+def test_no_help_text_outlives_its_key_in_torchtitan() -> None:
+    for name, texts in TITAN_HELP.items():
+        assert set(texts) == set(load_schema().sections[name].keys), name
 
 
 def test_nothing_is_both_known_and_retired() -> None:

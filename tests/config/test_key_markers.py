@@ -167,7 +167,7 @@ def test_help_and_the_reference_show_the_properties(capsys, judge):
     assert f"Hints per prompt.\n    {m.MUTABLE.note}\n" in said
     assert "Default with data.path: twice rl.hints." in said
     assert f"Every key of [judge]:\n    {m.MUTABLE.note}\n" in said
-    assert 'Hints per prompt. Alias: clues. No effect with rl.loss_norm = "sample".' in page
+    assert 'Hints per prompt. Alias: clues. No effect with `rl.loss_norm` = "sample".' in page
     assert "| `rl.hints` | data.path | `4` |" in page
     assert "| A resume refuses a change. | `[rl]` `hint_file` |" in page
 

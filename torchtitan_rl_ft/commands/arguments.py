@@ -49,7 +49,7 @@ keys of a section.
 def parse(arguments: list[str]) -> tuple[argparse.Namespace, list[Override]]:
     """The command with its options, and the `--section.key` values. Raises ConfigError."""
     overrides, rest = split_overrides(load_schema(), _with_response_attached(arguments))
-    return _parser().parse_args(rest), overrides
+    return build_parser().parse_args(rest), overrides
 
 
 def _with_response_attached(arguments: list[str]) -> list[str]:
@@ -74,7 +74,7 @@ class _PrintVersions(argparse.Action):
         parser.exit()
 
 
-def _parser() -> argparse.ArgumentParser:
+def build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="torchtitan",
         description=DESCRIPTION,
@@ -163,7 +163,7 @@ def _setup_commands(commands: Any) -> None:
         "--quick", action="store_true", help="do not build the model or open the data"
     )
     check.add_argument(
-        "--all-keys", action="store_true", help="list every key on a terminal too, as in a pipe"
+        "--all-keys", action="store_true", help="also list the keys that have their defaults"
     )
     check.add_argument("--gpus", type=int, metavar="N", help="plan for another host with N GPUs")
     check.add_argument(
@@ -193,11 +193,20 @@ def _setup_commands(commands: Any) -> None:
         "--smoke-model",
         action="append",
         choices=(*KINDS, "all"),
-        help="run that job with this kind of model (default: dense); can be repeated",
+        help="run the smoke test with this kind of model (default: dense); can be repeated",
     )
 
-    keys = commands.add_parser("help", help="explain the configuration keys of a section")
-    keys.add_argument("section", nargs="?", metavar="SECTION", help="default: list all keys")
+    keys = commands.add_parser(
+        "help",
+        help="explain the configuration keys of a section",
+        description="Print each key of SECTION with its default, type and meaning.",
+    )
+    keys.add_argument(
+        "section",
+        nargs="?",
+        metavar="SECTION",
+        help="such as rl; default: list the names of all keys",
+    )
 
 
 def _run_commands(commands: Any) -> None:
@@ -216,8 +225,8 @@ def _run_commands(commands: Any) -> None:
         commands,
         "status",
         "show the state of a job and its serving session",
-        "Show the state of a job and its serving session. If there is no TARGET and no default "
-        "run folder, list your sessions on this machine.",
+        "Show the state of a job and of its serving session: the engines, which can outlive the "
+        "job. If there is no TARGET and no default run folder, list your sessions on this machine.",
     )
     status.add_argument("target", nargs="?", metavar="TARGET", type=local_path, help=target)
     _add_json(status)
@@ -226,8 +235,9 @@ def _run_commands(commands: Any) -> None:
         commands,
         "scale",
         "grow or shrink a running job, and retry its parked processes",
-        "Change the size of the job in RUN, and retry its parked roles and engines now. Replica "
-        "groups leave at a step boundary. The batch size stays the same.",
+        "Change the number of replica groups or engines of the job in RUN. Replica groups leave at "
+        "a step boundary, and the batch size stays the same. Roles and engines that are parked, "
+        "because they ran out of restarts, are retried at once.",
         keys=False,
     )
     scale.add_argument("run", metavar="RUN", type=local_path, help="a run folder")
@@ -238,12 +248,16 @@ def _run_commands(commands: Any) -> None:
         commands,
         "nodes",
         "show which nodes a run avoids, and why",
-        "Show the nodes that the run in RUN avoids for their faults. The job may be running.",
+        "Show the cluster nodes that the run in RUN avoids because of earlier faults there. The "
+        "job may be running.",
         keys=False,
     )
     nodes.add_argument("run", metavar="RUN", type=local_path, help="a run folder")
     nodes.add_argument(
-        "--clear", nargs="*", metavar="NODE", help="forget the faults of these nodes, or of all"
+        "--clear",
+        nargs="*",
+        metavar="NODE",
+        help="forget the faults of these nodes, so that the job uses them again (default: all)",
     )
 
     chaos = _command(
@@ -254,13 +268,18 @@ def _run_commands(commands: Any) -> None:
         "(docs/reference/faults.md). "
         "Prints the process that each fault hit, and waits until the last fault ends. Ctrl-C "
         "lifts the faults that are still active.\n\n"
-        'Example: torchtitan chaos RUN "kill trainer-1" "stop rollout for 3 s"',
+        'Example: `torchtitan chaos RUN "kill trainer-1" "stop rollout for 3 s"`',
         keys=False,
     )
     chaos.add_argument(
-        "run", metavar="RUN", type=local_path, help="a run folder; with --record also events.jsonl"
+        "run",
+        metavar="RUN",
+        type=local_path,
+        help="a run folder; with --record, it may also be an events.jsonl",
     )
-    chaos.add_argument("lines", nargs="+", metavar="LINE", help="a fault; with --record, a file")
+    chaos.add_argument(
+        "lines", nargs="+", metavar="LINE", help="a fault; with --record, the file to write"
+    )
     chaos.add_argument(
         "--record", action="store_true", help="write the faults of RUN to a file, for chaos.replay"
     )
@@ -287,8 +306,10 @@ def _run_commands(commands: Any) -> None:
     rollback.add_argument("--to-step", type=int, metavar="N", required=True, help=text)
     text = "write the result to this new run folder, and leave RUN as it is"
     rollback.add_argument("--into", metavar="NEW", type=local_path, help=text)
-    rollback.add_argument("--dry-run", action="store_true", help="only check the step and list")
-    rollback.add_argument("-y", "--yes", action="store_true", help="do not ask")
+    rollback.add_argument(
+        "--dry-run", action="store_true", help="list what would be discarded, and change nothing"
+    )
+    rollback.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
 
 
 def _result_commands(commands: Any) -> None:
@@ -328,13 +349,20 @@ def _result_commands(commands: Any) -> None:
     )
     export.add_argument("run", metavar="RUN", type=_path, help="a run folder")
     export.add_argument("out", metavar="OUT", type=_path, help="the model folder to write")
-    export.add_argument("--step", type=int, metavar="N", help="default: the newest checkpoint")
+    export.add_argument(
+        "--step", type=int, metavar="N", help="the step to export; default: the newest checkpoint"
+    )
     export.add_argument(
         "--dtype",
         choices=("float32", "bfloat16", "float16"),
         help="default: checkpoint.export_dtype if it is set, else the training dtype",
     )
-    export.add_argument("--model", type=_path, metavar="DIR", help="the initial model, if it moved")
+    export.add_argument(
+        "--model",
+        type=_path,
+        metavar="DIR",
+        help="the folder of the run's initial model, if it has moved",
+    )
     export.add_argument(
         "--adapter",
         action="store_true",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import textwrap
 
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
+from torchtitan_rl_ft.config.registry import base_default
 from torchtitan_rl_ft.config.schema.help_texts import help_texts, own_markers
 from torchtitan_rl_ft.config.schema.keys import load_schema
 
@@ -58,6 +59,8 @@ def explain_section(name: str) -> None:
     for key in section.keys.values():
         print(f"{key.path} = {key.default!r}  ({key.type})")
         _indented(texts.get(key.name, ""))
+        if (default := base_default(key)) != key.default:
+            _indented(f"Default in this package: {default!r}. The value above is TorchTitan's.")
         for marker in own_markers(section, key):
             _indented(marker.note)
     if section.markers:

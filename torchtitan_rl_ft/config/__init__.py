@@ -8,4 +8,6 @@ origins.py   where a value comes from
 resolve.py   command line, file, registry function and defaults, merged into a `Resolved`
 overlay.py   applies a `Resolved` to TorchTitan's trainer config
 derived/     what follows from it: engine groups, model folder, session, fresh start or resume
+
+reference.py writes the manual's tables of keys, with markdown.py.
 """

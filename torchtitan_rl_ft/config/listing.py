@@ -8,10 +8,9 @@ from typing import Any
 from rich.console import Console
 from rich.text import Text
 
-from torchtitan_rl_ft.config.loading.file_values import Values
 from torchtitan_rl_ft.config.markers import Supplied
 from torchtitan_rl_ft.config.origins import Source
-from torchtitan_rl_ft.config.registry import BASE, OWN_MODULE, registry_values
+from torchtitan_rl_ft.config.registry import base_default
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
 
@@ -28,24 +27,23 @@ def show(resolved: Resolved, console: Console | None = None, *, all_keys: bool =
         for row in rows:
             print("\t".join(row), file=console.file)
         return
-    base = registry_values(OWN_MODULE, BASE)
-    kept = [row for row in rows if all_keys or _differs(resolved, row[0], base)]
+    kept = [row for row in rows if all_keys or _differs(resolved, row[0])]
     for path, value, origin in kept:
         setting = f"{path} = {value}".ljust(ORIGIN_COLUMN - 2)
-        style = "" if _differs(resolved, path, base) else "dim"
+        style = "" if _differs(resolved, path) else "dim"
         console.print(Text.assemble((setting, style), "  ", (origin, "dim")), soft_wrap=True)
     if hidden := len(rows) - len(kept):
         console.print(Text(f"{hidden} more keys have their defaults; --all-keys lists them", "dim"))
 
 
-def _differs(job: Resolved, path: str, base: Values) -> bool:
-    """Whether a value is not the key's default in this job. `base` overrides the key's own."""
+def _differs(job: Resolved, path: str) -> bool:
+    """Whether a value is not the key's default in this job."""
     origin, key = job.origins[path], load_schema().find(path)
     if origin.is_conditional_default or origin.source is Source.AUTOMATIC:
         return origin.lowered_from is not None
     if job.given(path) and any(isinstance(marker, Supplied) for marker in key.markers):
         return True  # it may override a conditional default
-    return job.get(path) != base.get(key.section, {}).get(key.name, key.default)
+    return job.get(path) != base_default(key)
 
 
 def _encodable(text: str, encoding: str) -> str:

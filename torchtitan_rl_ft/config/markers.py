@@ -59,7 +59,7 @@ class Flag(Marker):
 # A change between two jobs --------------------------------------------------------------------
 
 MUTABLE = Flag("A job that takes over a kept session may change it.")
-READ_ONCE_BY_SERVING = Flag("A kept serving role goes on with the earlier value.")
+READ_ONCE_BY_SERVING = Flag("The serving role of a kept session keeps using the earlier value.")
 REAL_PATH = Flag("A kept session accepts another spelling of the same path.")
 
 FIXED = Flag("A resume refuses a change.")

@@ -20,6 +20,7 @@ from torchtitan_rl_ft.config.errors import ConfigError, near_miss
 from torchtitan_rl_ft.config.loading.file_paths import anchor_paths, folder_of
 from torchtitan_rl_ft.config.loading.file_values import Values, file_values
 from torchtitan_rl_ft.config.loading.toml_file import read_toml, shipped
+from torchtitan_rl_ft.config.schema.keys import Key
 from torchtitan_rl_ft.exit_codes import ExitCode
 
 OWN_MODULE = "torchtitan_rl_ft"
@@ -52,6 +53,11 @@ def registry_values(module: str, function: str) -> Values:
         if section != "job":
             values.setdefault(section, {}).update(keys)
     return values
+
+
+def base_default(key: Key) -> Any:
+    """The key's default in a job that names no registry function."""
+    return registry_values(OWN_MODULE, BASE).get(key.section, {}).get(key.name, key.default)
 
 
 def _from_child(module: str, function: str) -> Values:

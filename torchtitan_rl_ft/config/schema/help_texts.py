@@ -1,14 +1,9 @@
-"""The help of each key: the string below its field, parsed from the source of its class.
-
-Parsing instead of importing lets `torchtitan help` show the installed TorchTitan's own texts
-without importing torch.
-"""
+"""The help of each key: the string below its field, or its entry in `titan_help.py`."""
 
 from __future__ import annotations
 
 import ast
 import dataclasses
-import importlib.util
 import inspect
 from collections.abc import Iterator
 from functools import cache
@@ -16,32 +11,17 @@ from pathlib import Path
 
 from torchtitan_rl_ft.config.markers import Marker, NoEffect
 from torchtitan_rl_ft.config.schema.keys import Key, Section
-
-# Keys in TorchTitan's sections that have no field in TorchTitan 0.3.
-_TEXTS = {
-    "optimizer.name": "Optimizer: AdamW, Adam, DistMuon or SGD.",
-    "optimizer.lr": "Learning rate.",
-    "optimizer.beta1": "First momentum coefficient of Adam and AdamW.",
-    "optimizer.beta2": "Second momentum coefficient of Adam and AdamW.",
-    "optimizer.eps": "Term added to the denominator of Adam and AdamW.",
-    "optimizer.weight_decay": "Weight decay.",
-    "checkpoint.mirror": (
-        "An fsspec URL, such as s3://bucket/run, or a path. The run is uploaded there after each "
-        "checkpoint, and a job with an empty run folder continues from it "
-        "(docs/reference/mirror.md)."
-    ),
-    "activation_checkpoint.mode": "Which activations are recomputed in the backward pass.",
-}
+from torchtitan_rl_ft.config.schema.titan_help import TITAN_HELP
 
 
 def help_texts(section: Section) -> dict[str, str]:
     """Each key's help, on one line. Keys without help are left out."""
-    docs: dict[str, str] = {}
+    docs = dict(TITAN_HELP.get(section.name, {}))
     for path, name in _sources(section):
         docs |= _field_docs(path, name)
     for key in section.keys.values():
         no_effect = (marker.note for marker in key.markers if isinstance(marker, NoEffect))
-        if text := next(no_effect, _TEXTS.get(key.path)):
+        if text := next(no_effect, None):
             docs[key.name] = text
     return {key: docs[key] for key in section.keys if docs.get(key)}
 
@@ -57,15 +37,6 @@ def _sources(section: Section) -> Iterator[tuple[Path, str]]:
         for base in reversed(section.dataclass.__mro__):
             if dataclasses.is_dataclass(base) and (file := inspect.getsourcefile(base)):
                 yield Path(file), base.__qualname__
-    for module, name in section.sources:
-        package, _, rest = module.partition(".")
-        spec = importlib.util.find_spec(package)  # imports nothing for a top-level package
-        if spec is None or not spec.submodule_search_locations:
-            return
-        for folder in spec.submodule_search_locations:
-            file = Path(folder, *rest.split(".")).with_suffix(".py")
-            if file.is_file():
-                yield file, name
 
 
 @cache

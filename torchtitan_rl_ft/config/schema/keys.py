@@ -79,9 +79,6 @@ class Section:
     dataclass: type | None
     """None for TorchTitan's sections, which are overlaid on its own config instead."""
 
-    sources: tuple[tuple[str, str], ...] = ()
-    """(module, class) of TorchTitan's config classes, bases first."""
-
     markers: tuple[Marker, ...] = ()
     """Those that all its keys have."""
 
@@ -186,8 +183,7 @@ def _titan_sections() -> dict[str, Section]:
             )
             for key, data in section["keys"].items()
         }
-        sources = tuple((module, cls) for module, cls in section["sources"])
-        sections[name] = Section(name, keys, None, sources, shared)
+        sections[name] = Section(name, keys, None, shared)
     return sections
 
 

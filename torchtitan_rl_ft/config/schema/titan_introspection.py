@@ -51,7 +51,6 @@ def introspect() -> dict[str, Any]:
 def _section(*classes: type) -> dict[str, Any]:
     """The keys of config classes, without fields that TOML cannot express, such as callables."""
     keys: dict[str, Any] = {}
-    sources: list[list[str]] = []
     for cls in classes:
         hints = typing.get_type_hints(cls)
         for f in dataclasses.fields(cls):
@@ -59,11 +58,7 @@ def _section(*classes: type) -> dict[str, Any]:
                 keys[f.name] = _key(ValueType.of(hints[f.name]), default_of(f))
             except TypeError:
                 continue
-        for base in reversed(cls.__mro__):
-            source = [base.__module__, base.__qualname__]
-            if dataclasses.is_dataclass(base) and source not in sources:
-                sources.append(source)
-    return {"sources": sources, "keys": keys}
+    return {"keys": keys}
 
 
 def _key(kind: ValueType, default: Any) -> dict[str, Any]:
@@ -80,7 +75,7 @@ def _optimizer() -> dict[str, Any]:
     flat = {"name": group.optimizer_name, "beta1": beta1, "beta2": beta2, **kwargs}
     section = _section(OptimizersContainer.Config)
     keys = {name: _key(ValueType.of(type(value)), value) for name, value in flat.items()}
-    return {**section, "keys": {**keys, **section["keys"]}}
+    return {"keys": {**keys, **section["keys"]}}
 
 
 def _activation_checkpoint() -> dict[str, Any]:
@@ -89,7 +84,7 @@ def _activation_checkpoint() -> dict[str, Any]:
 
     section = _section(FullAC.Config, SelectiveAC.Config, MemoryBudgetAC.Config)
     mode = _key(ValueType("str", choices=AC_MODES), "selective")
-    return {**section, "keys": {"mode": mode, **section["keys"]}}
+    return {"keys": {"mode": mode, **section["keys"]}}
 
 
 def to_text(snapshot: dict[str, Any]) -> str:

@@ -43,6 +43,7 @@ _CONTEXT = "parallelism.context_parallel_degree"
 _ALREADY_BALANCED = Unused(
     Condition(_CONTEXT, "any degree, because ranks divide attention by heads", lambda job: True)
 )
+_NO_PIPELINE = Unused(when("parallelism.pipeline_parallel_degree", 1))
 
 
 def _in_modes(*modes: str) -> Refused:
@@ -69,13 +70,24 @@ TITAN_MARKERS: dict[str, list[Marker]] = {
     "optimizer.param_groups": [SELECTS_OPTIMIZER],
     "parallelism": [MUTABLE],
     "parallelism.tensor_parallel_degree": [SETS_PACE],
+    "parallelism.module_fqns_per_model_part": [_NO_PIPELINE],
+    "parallelism.pipeline_parallel_first_stage_less_layers": [_NO_PIPELINE],
+    "parallelism.pipeline_parallel_last_stage_less_layers": [_NO_PIPELINE],
+    "parallelism.pipeline_parallel_layers_per_stage": [_NO_PIPELINE],
+    "parallelism.pipeline_parallel_schedule": [_NO_PIPELINE],
+    "parallelism.pipeline_parallel_schedule_csv": [_NO_PIPELINE],
+    "parallelism.pipeline_parallel_microbatch_size": [_NO_PIPELINE],
     _CONTEXT: [SETS_PACE],
     "parallelism.context_parallel_load_balancer": [_ALREADY_BALANCED],
     "parallelism.context_parallel_ptrr_mask_key": [_ALREADY_BALANCED],
     "checkpoint.enable": [MUTABLE],
     "checkpoint.folder": [MUTABLE, OUTPUT_PATH],
     "checkpoint.interval": [MUTABLE],
-    "checkpoint.initial_load_path": [INITIAL_LOAD, NODE_FOLDER],
+    "checkpoint.initial_load_path": [
+        INITIAL_LOAD,
+        NODE_FOLDER,
+        Unused(when("checkpoint.enable", False)),
+    ],
     "checkpoint.initial_load_model_only": [INITIAL_LOAD],
     "checkpoint.initial_load_in_hf": [INITIAL_LOAD],
     "checkpoint.initial_load_in_hf_quantized": [INITIAL_LOAD],

@@ -17,8 +17,8 @@ _OFF = when("chaos.enable", False)
 @dataclass(kw_only=True, slots=True)
 class ChaosSection:
     enable: bool = False
-    """Inject the faults below, to test or measure recovery (docs/reference/faults.md). Without any,
-    prepare the job for those of `torchtitan chaos`."""
+    """Inject the faults of this section, to test or measure recovery (docs/reference/faults.md). If
+    it lists none, the job is only prepared for faults from `torchtitan chaos`."""
 
     faults: Annotated[list[str], Unused(_OFF)] = field(default_factory=list)
     """Faults to inject once each, such as "kill engine-1 at step 2"."""

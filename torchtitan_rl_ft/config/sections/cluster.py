@@ -29,14 +29,15 @@ class ClusterSection:
     (docs/reference/cluster.md)."""
 
     spare_nodes: Annotated[NonNegativeInt, MUTABLE] = 0
-    """The number of idle nodes to ask for as well, with autoscale."""
+    """Number of idle nodes that autoscale requests in addition, to replace lost nodes quickly."""
 
     expected_nodes: Annotated[NonNegativeInt, MUTABLE] = 0
-    """The number of nodes, with the head, for which a start waits even if the job fits on fewer."""
+    """At startup, wait for this many nodes, including the head, even if the job fits on fewer."""
 
     join_timeout_s: Annotated[NonNegativeFloat, MUTABLE] = 60.0
-    """How long a start waits for missing nodes or devices. If devices are still missing, a new run
-    fails, and one that resumes goes on if its minimums fit."""
+    """Seconds to wait at startup for missing nodes or devices. If devices are still missing, a new
+    run fails. A resumed run continues if fault_tolerance.min_replica_size groups and
+    rollout.min_engines engines fit."""
 
     node_timeout_s: PositiveFloat = 10.0
     """A node that does not answer for this long is lost, and its roles start elsewhere."""
@@ -54,7 +55,7 @@ class ClusterSection:
     health_timeout_s: Annotated[
         PositiveFloat, MUTABLE, Unused(when("cluster.health_command", ""))
     ] = 120.0
-    """Seconds after which the health command is killed, and has failed."""
+    """Seconds after which the health command is killed and counts as failed."""
 
     @property
     def on_ray(self) -> bool:

@@ -41,10 +41,10 @@ class EvalSet:
     """Subset of path. Empty: data.subset if both come from the same path."""
 
     prompt_key: str = ""
-    """Replaces data.prompt_key and data.prompt_template for this set."""
+    """Column with this set's prompts. It overrides data.prompt_key and data.prompt_template."""
 
     prompt_template: str = ""
-    """Replaces data.prompt_key and data.prompt_template for this set."""
+    """Template for this set's prompts. It overrides data.prompt_key and data.prompt_template."""
 
     answer_key: str = ""
     """Replaces data.answer_key for this set."""
@@ -89,7 +89,8 @@ class DataSection:
     ignore_columns: Annotated[list[str], SHAPES_SAMPLES, SHAPES_SCORES] = field(
         default_factory=list
     )
-    """Columns that the model should not see. They cause no warning, and rewards still get them."""
+    """Columns that you leave out of the prompt on purpose, so that they cause no warning. Rewards
+    still get them."""
 
     system_prompt: Annotated[str, SHAPES_SAMPLES, SHAPES_SCORES] = ""
     """System message for prompts that have none."""

@@ -49,7 +49,7 @@ class EnvironmentSection:
     replies and observations of an episode."""
 
     max_observation_tokens: Annotated[PositiveInt, SHAPES_SAMPLES, SHAPES_SCORES] = 2048
-    """Maximum length of one message from the environment. A longer one loses its middle."""
+    """Maximum length of one message from the environment. The middle of a longer one is cut out."""
 
     max_calls: Annotated[PositiveInt, SHAPES_SAMPLES, SHAPES_SCORES] = 16
     """Maximum number of tool calls in one reply. Further calls are answered with an error."""
@@ -59,20 +59,20 @@ class EnvironmentSection:
 
     outage_timeout_s: Annotated[PositiveFloat, MUTABLE] = 300.0
     """Seconds for which episodes wait while the environment is unavailable. Then the job ends, and
-    keeps their prompts."""
+    a resume retries their prompts."""
 
     error_reward: Annotated[float | None, SHAPES_SAMPLES, SHAPES_SCORES] = None
-    """The reward of an episode that the model has made fail, or that reached a limit without a
-    reward. Unset: the lowest reward of its group, and at most 0."""
+    """The reward of an episode that failed because of the model's action, or that reached a limit
+    without a reward. None: the lowest reward of its prompt group, and at most 0."""
 
     timeout_reward: Annotated[float | None, SHAPES_SAMPLES, SHAPES_SCORES] = None
-    """The reward of an episode in which a step timed out. Unset: it is scored as it stands, or gets
-    error_reward if a reward needs the environment."""
+    """The reward of an episode in which a call of the environment timed out. None: the turns so far
+    are scored, or the episode gets error_reward if scoring needs the killed environment."""
 
     recovery: Annotated[Literal["auto", "replay", "resume", "abandon"], MUTABLE] = "auto"
     """What happens to an episode that loses its worker. replay: repeat its actions on a new
-    instance. resume: continue from the journaled results. abandon: leave it unjudged. auto: resume
-    for functions, otherwise replay."""
+    instance. resume: continue from the journaled results. abandon: give it no reward, and do not
+    train on it. auto: resume for functions, otherwise replay."""
 
     replay_ignore: Annotated[str | list[str], MUTABLE, SHAPES_SAMPLES] = ""
     """A regular expression, or a list of them, for text that may differ when an episode is

@@ -111,7 +111,8 @@ class FaultToleranceSection:
     """Inner steps per window. training.steps and the LR schedule then count windows."""
 
     should_quantize: Annotated[bool, _SEMI_SYNC_ONLY] = False
-    """Send pseudo-gradients as integers of quantize_bits bits."""
+    """Send pseudo-gradients, the changes of the parameters over a window, as integers of
+    quantize_bits bits."""
 
     fragment_sync_delay: Annotated[int, _SEMI_SYNC_ONLY] = 0
     """Inner steps between sending a fragment and merging the result. Above 0, fragments are also
@@ -128,7 +129,8 @@ class FaultToleranceSection:
     num_fragments."""
 
     num_fragments: Annotated[int, _SEMI_SYNC_ONLY] = 1
-    """Number of fragments of about equal size into which the model is split."""
+    """Number of fragments of about equal size into which semi-sync training splits the model. Each
+    is synchronized separately."""
 
     # This package's keys ----------------------------------------------------------------
     replica_groups: Annotated[PositiveInt, MUTABLE, SETS_PACE, Automatic(1, _OFF)] = 2
@@ -161,7 +163,8 @@ class FaultToleranceSection:
     ] = 0
 
     quorum_timeout_s: Annotated[PositiveInt, MUTABLE] = 300
-    """Seconds without a quorum, and without another group at work, after which a group fails."""
+    """Seconds that a group waits for a quorum before it fails. It keeps waiting while another group
+    makes progress."""
 
     quorum_retries: Annotated[NonNegativeInt, MUTABLE] = 299
     """Retries of a quorum request within quorum_timeout_s, for example while the lighthouse
@@ -181,8 +184,8 @@ class FaultToleranceSection:
     address that it listens on (loopback, or TORCHTITAN_RL_FT_HOST). It is printed at startup."""
 
     heal_port: Port = 0
-    """Port on which the job's first rank serves its state for healing. Each further rank adds one,
-    also to a port in heal_address. 0: any free port."""
+    """Port on which the job's first rank serves its state for healing. Further ranks use the
+    following ports, and a port in heal_address counts up in the same way. 0: any free port."""
 
     # With a real model, the transfer is most of any heal.
     heal_warn_share: Annotated[float, UP_TO_ONE, Default(1.0, Case.REAL_SIZE)] = 0.5

@@ -49,9 +49,9 @@ class ObservabilitySection:
     """Record each sample's timings in the event log, for `torchtitan report --trace`."""
 
     event_detail_mb: NonNegativeFloat = 256.0
-    """Keep every event of the first and of the last this many MB of the event log. Between them,
-    events of single prompt groups and phases are removed (docs/reference/monitoring.md). 0: keep
-    all."""
+    """Limits the growth of the event log. This many MB at its start and at its end stay complete.
+    In between, events of single prompt groups and phases are removed
+    (docs/reference/monitoring.md). 0: keep all."""
 
     log_mb: NonNegativeFloat = 8.0
     """Shorten a process's log when it exceeds this many MB. Its first lines stay, and this much of

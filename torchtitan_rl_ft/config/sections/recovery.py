@@ -1,4 +1,7 @@
-"""`[recovery]`: restarts, early exits, hang detection and numeric guards."""
+"""`[recovery]`: restarts, early exits, hang detection and numeric guards.
+
+Many keys of the last three have the names and defaults of Primus, AMD's training framework.
+"""
 
 from __future__ import annotations
 
@@ -55,9 +58,9 @@ class RecoverySection:
     """With auto_continue_train, refuse to start when there is no checkpoint."""
 
     regenerate_batches: Annotated[bool, PER_START] = False
-    """If a resumed job cannot train the sealed batches after its checkpoint, because its
-    temperature or teacher differs or its seq_len is too short, generate them again from the same
-    prompts. False: refuse."""
+    """A resume trains again on the batches that were stored after the checkpoint. They are unusable
+    if the temperature or teacher has changed, or if training.seq_len is too short for them. True:
+    generate such batches again from the same prompts. False: refuse to resume."""
 
     role_max_restarts: NonNegativeInt = 3
     """Restarts of one role allowed within role_restart_window_s. After that the role is parked: the
@@ -72,8 +75,9 @@ class RecoverySection:
     this."""
 
     below_minimum_timeout_s: NonNegativeFloat = 300.0
-    """Seconds that parked processes may keep the job below fault_tolerance.min_replica_size or
-    rollout.min_engines, or without a required role. Then the job saves and exits."""
+    """Seconds that the job waits while it has fewer groups than fault_tolerance.min_replica_size,
+    fewer engines than rollout.min_engines, or lacks a required role, because the others ran out of
+    restarts or nodes. Then it saves and exits."""
 
     storage_timeout_s: NonNegativeFloat = 1800.0
     """Seconds that the job pauses while its storage fails or is full. Then it exits with code 75,
@@ -109,7 +113,7 @@ class RecoverySection:
     standby_groups: Annotated[PositiveInt, Refused(unless("recovery.standby", "spare"))] = 1
     """Number of standby groups, with standby = "spare"."""
 
-    # Early exit (names and defaults of the Primus training framework) -------------------
+    # Early exit -------------------------------------------------------------------------
     exit_signal_handler: bool = False
     """On SIGTERM, save at the next step boundary and exit with code 75, which asks the scheduler to
     requeue the job (docs/reference/schedulers.md). False: SIGTERM stops the job immediately."""
@@ -135,12 +139,13 @@ class RecoverySection:
 
     keep_every_nth_checkpoint: Annotated[NonNegativeInt, Needs("checkpoint.enable")] = 0
     """Keep one checkpoint in every N x checkpoint.interval steps for `torchtitan rollback`, besides
-    the newest checkpoint.keep_latest_k. They stay until you remove them. 0: keep no more."""
+    the newest checkpoint.keep_latest_k. They stay until you remove them. 0: keep only the
+    newest."""
 
     disable_last_saving: bool = False
     """Skip the checkpoint after the final step. An early exit still saves."""
 
-    # Hang detection (names and defaults of the Primus training framework) ---------------
+    # Hang detection ---------------------------------------------------------------------
     enable_ft_package: bool = False
     """Turn on per-phase timeouts: phase_timeouts and calc_ft_timeouts. phase_timeout_s and
     rank_silence_timeout_s apply either way."""
@@ -152,8 +157,8 @@ class RecoverySection:
     phase_timeouts: Annotated[list[str], Needs("recovery.enable_ft_package")] = field(
         default_factory=list
     )
-    """Timeouts of single phases as PHASE=SECONDS, such as reduce=20. A name like
-    first_forward_backward applies until the process has committed a step."""
+    """Timeouts of single phases as PHASE=SECONDS, such as reduce=20. With the prefix first_, as in
+    first_forward_backward, a timeout applies only until the process has committed a step."""
 
     phase_timeout_s: PositiveFloat = 600.0
     """Seconds without progress in a phase after which a rank is killed. A rank that waits for a
@@ -162,14 +167,15 @@ class RecoverySection:
     rank_silence_timeout_s: PositiveFloat = 60.0
     """Seconds without a heartbeat after which a rank or role is killed, in any phase. This catches
     a process that is stopped, or blocked in a native call that holds the GIL. If you do not set it,
-    it is lowered to 0.8 of a shorter wait for a quorum or a batch, but not below 30."""
+    a shorter timeout for a quorum or a batch lowers it to 0.8 of that timeout, but not below 30."""
 
     run_workload_inspector_server: bool = False
     """Serve every rank's phase and stack traces, and the latest events, over HTTP. Requests need
     the run's secret (docs/reference/operations.md)."""
 
     workload_inspector_port: Port = 0
-    """Loopback port of that server. 0: any free port; `torchtitan status` shows it."""
+    """Loopback port of the workload inspector server. 0: any free port; `torchtitan status` shows
+    it."""
 
     inprocess_restart: bool = False
     """After a failed step or the death of another rank, restart the trainer inside its running
@@ -179,7 +185,7 @@ class RecoverySection:
     """In-process restarts of a rank allowed within role_restart_window_s. After that its process
     exits and is restarted."""
 
-    # Numeric guards (names and defaults of the Primus training framework) ---------------
+    # Numeric guards ---------------------------------------------------------------------
     logprob_tolerance: NonNegativeFloat = 0.0
     """Refuse a model whose log-probs on the first batch differ by more than this on average,
     between trainer and engines or between packed and separate samples (docs/reference/models.md).
@@ -190,23 +196,25 @@ class RecoverySection:
     """Refuse a step if the loss or the gradients are NaN or infinite on any rank."""
 
     max_numeric_refusals: PositiveInt = 3
-    """Times that one batch may be refused for bad numbers before the job stops with exit code 3."""
+    """Times that one batch may be refused for NaN or infinite values before the job stops with exit
+    code 3."""
 
     drop_non_finite_batches: bool = False
     """After max_numeric_refusals, drop the batch with its prompts and continue. The job still stops
     at the fourth such batch in a row."""
 
     suspect_gradient_factor: Annotated[float, _ZERO_OR_FROM_TWO] = 20.0
-    """All groups compute a group's gradient again if its norm exceeds this multiple of the recent
-    maximum. It counts if they agree (docs/reference/silent-faults.md). 0: only if it is not
+    """If the norm of one group's gradient exceeds this multiple of the recent maximum, all groups
+    recompute that gradient, to tell faulty hardware from an unusual batch. It is applied if their
+    results agree (docs/reference/silent-faults.md). 0: recompute only gradients that are not
     finite."""
 
     check_for_spiky_loss: bool = False
-    """Report a loss spike (see anomaly_factor). The step still counts."""
+    """Report a loss spike (see anomaly_factor). The update is still applied."""
 
     check_for_large_grads: bool = False
-    """Report a spike in the gradient norm, with the parameter that contributes most. The step still
-    counts."""
+    """Report a spike in the gradient norm, with the parameter that contributes most. The update is
+    still applied."""
 
     anomaly_factor: Annotated[float, _ABOVE_ONE] = 10.0
     """A value is a spike when it exceeds this multiple of the largest in the last 100 steps."""
@@ -228,8 +236,10 @@ class RecoverySection:
 
     check_replica_state: bool = True
     """Compare the groups' weights by checksum after each update, and verify them before they are
-    used. A corrupt state is healed or replayed."""
+    used. A group with corrupt weights copies another group's, or the job repeats the steps since
+    its checkpoint."""
 
     replica_hash_interval: NonNegativeInt = 0
-    """Steps between comparisons of a large optimizer state in host memory. 0: only before a save.
-    Any other value also turns check_replica_state on."""
+    """check_replica_state compares an optimizer state of more than 64 MiB per rank in host memory
+    only before a save. Set this to compare it every N steps as well, which also turns
+    check_replica_state on."""

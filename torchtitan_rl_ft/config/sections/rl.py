@@ -69,7 +69,8 @@ class RLSection:
     for training. semi_async: start_fraction of it. async: none (docs/internals/rollout.md)."""
 
     start_fraction: Annotated[float, ZERO_TO_ONE, Refused(unless("rl.mode", "semi_async"))] = 0.5
-    """Fraction of a batch's prompt groups that must come from the newest policy."""
+    """In semi_async mode, the fraction of a batch's prompt groups that must come from the newest
+    policy."""
 
     max_policy_age: NonNegativeInt = 0
     """Maximum number of steps between the policy that generates a sample and the one that trains on
@@ -102,19 +103,21 @@ class RLSection:
 
     clip_ratio_low: Annotated[float, _LOWER_CLIP, Unused(_NO_CLIP)] = 0.2
     """grpo, gspo and cispo clip the importance ratio from below at 1 - clip_ratio_low. Only cispo
-    allows 1, which is no bound."""
+    accepts 1, which removes the lower bound."""
 
     clip_ratio_high: Annotated[NonNegativeFloat, Unused(_NO_CLIP)] = 0.2
     """grpo, gspo and cispo clip the importance ratio from above at 1 + clip_ratio_high."""
 
     clip_against: Annotated[Literal["trainer", "engine"], MUTABLE] = "trainer"
-    """Whose log-probs are the denominator of the clipped ratio. trainer: its own, from before the
-    batch's first update. engine: those of sampling, so that the clip also acts on a sample's age
-    and on rounding noise. If this is not set, a resumed run keeps the value that it had."""
+    """The old log-probs in the clipped ratio. trainer: those that the trainer computes before the
+    batch's first update. engine: those that the engine reported while sampling, so that older
+    policy versions and rounding differences also cause clipping. If you do not set it, a resumed
+    run keeps its earlier value."""
 
     ratio_cap: Annotated[PositiveFloat, Unused(_CISPO_AGAINST_ENGINE)] = 2.0
-    """grpo, gspo and tis first truncate the importance ratio at this value. Every loss is also
-    weighted by the ratio of the trainer's probability to the engine's, truncated at it."""
+    """Upper limit of importance ratios. grpo, gspo and tis truncate their ratio at this value
+    before any clipping. With clip_against = "trainer", it also limits the weight that corrects each
+    token's loss for the difference between the trainer's probability and the engine's."""
 
     kl_coef: NonNegativeFloat = 0.0
     """Weight of the KL penalty against the reference model. 0: no reference model is loaded."""
@@ -189,8 +192,8 @@ class RLSection:
     """Worker processes for each reward. 0: one per core, from 2 to 8."""
 
     reward_concurrency: Annotated[NonNegativeInt, MUTABLE] = 0
-    """Most calls of each reward that run at once. Only calls of an async function can share a
-    worker. 0: 256, or reward_workers if that is more."""
+    """Maximum number of calls of each reward that run at once. Only calls of an async function can
+    share a worker. 0: 256, or reward_workers if that is more."""
 
     isolate_rewards: Annotated[bool, MUTABLE] = False
     """Run every reward and the filter in worker processes, so that a crash does not restart the
@@ -255,13 +258,12 @@ class RLSection:
 
     warn_silent_s: PositiveFloat = 60.0
     """Warn, with the reason, when prompts are in flight but no prompt group is accepted for this
-    many seconds. The warning repeats at growing intervals.
-    Time in which samples grow and no attempt fails does not count."""
+    many seconds. The warning repeats at growing intervals. The clock stops while engines generate
+    tokens and no attempt fails."""
 
     max_silent_s: NonNegativeFloat = 0.0
     """Fail the rollout role when prompts are in flight but no prompt group is accepted for this
-    many seconds. 0: never.
-    Time in which samples grow and no attempt fails does not count."""
+    many seconds. 0: never. The clock stops as for warn_silent_s."""
 
     max_dropped_batches: PositiveInt = 10
     """Stop the job when this many batches' worth of prompt groups are dropped in a row. If

@@ -155,7 +155,7 @@ class RolloutSection:
     save_debug_rollout_data: Annotated[
         str, Unused(when(_MODE, "train_only")), _dumps_in("rollout_only"), OUTPUT_PATH
     ] = ""
-    """Write each sealed batch to this file. The path must contain {rollout_id}, the step, and may
+    """Write each step's batch to this file. The path must contain {rollout_id}, the step, and may
     be relative to the run folder. Empty: no dumps."""
 
     load_debug_rollout_data: Annotated[str, _dumps_in("train_only")] = ""
@@ -215,7 +215,8 @@ class RolloutSection:
 
     groups: list[EngineGroup] = field(default_factory=list)
     """Engine groups with their own role, model or arguments, as `[[rollout.groups]]` tables
-    (docs/reference/configuration.md). Empty: one regular group of `engines` engines."""
+    (docs/reference/configuration.md#groups-of-engines). Empty: one regular group of `engines`
+    engines."""
 
     placement: Literal["separate", "colocated"] = "separate"
     """separate: trainers and engines have their own devices. colocated: they take turns on the
@@ -230,8 +231,8 @@ class RolloutSection:
     when the engine dies. Requests for at most this many tokens are not streamed."""
 
     request_timeout_s: Annotated[PositiveFloat, Default(1800.0, Case.REAL_SIZE)] = 120.0
-    """Seconds that one prompt's generation may go without a token, not counting the wait behind
-    requests that advance. Also the timeout of a reward call in the rollout process."""
+    """Seconds that one prompt's generation may go without a token, not counting time in a queue
+    while other requests make progress. Also the timeout of a reward call in the rollout process."""
 
     max_concurrent_groups: PositiveInt = 64
     """Maximum number of prompt groups that are generated at the same time."""
@@ -278,8 +279,8 @@ class RolloutSection:
     closes an assistant's turn in its chat template."""
 
     stop: Annotated[str | list[str], SHAPES_SAMPLES, SHAPES_SCORES] = ""
-    """A string, or a list of strings, that ends a reply outside its thinking, such as
-    `</answer>`. The reply keeps the string (docs/internals/rollout.md)."""
+    """A string, or a list of strings, that ends a reply, such as `</answer>`. The string stays in
+    the reply, and is ignored inside the model's thinking block (docs/internals/rollout.md)."""
 
     # Weights ----------------------------------------------------------------------------
     weight_transport: Annotated[Literal["auto", "disk", "nixl"], MUTABLE] = "auto"

@@ -37,8 +37,9 @@ class WeightsSection:
     `torchtitan doctor`."""
 
     piece_mb: int = 32
-    """Largest single write between weight servers. On a slow link, writes shrink to one
-    checksummed chunk of up to 4 MB. Chunks that arrived intact are kept when a transfer fails."""
+    """Size in MB of the largest single write between weight servers. On a slow link, writes shrink
+    to one checksummed chunk of up to 4 MB. Chunks that arrived intact are kept when a transfer
+    fails."""
 
     stall_timeout_s: float = 5.0
     """A transfer fails if no piece arrives for this long. Another weight server is then asked."""

@@ -1,0 +1,299 @@
+"""The help of TorchTitan's keys. Its own texts describe pre-training, where many keys act
+differently. These say what a key does in our jobs, and when it is refused or ignored."""
+
+TITAN_HELP: dict[str, dict[str, str]] = {
+    "training": {
+        "local_batch_size": (
+            "Rows of up to seq_len tokens in one rank's micro-batch. Lower it to save memory; the "
+            "batch of a step stays the same."
+        ),
+        "global_batch_size": (
+            "Leave it out. A batch has rl.groups_per_step x rl.samples_per_prompt samples, and any "
+            "other number except -1 is refused."
+        ),
+        "seq_len": (
+            "Maximum tokens in a row, into which the trainer packs samples. It must be at least "
+            "rollout.max_prompt_tokens + rollout.max_response_tokens."
+        ),
+        "max_norm": (
+            "Clip the whole gradient to this norm. To turn clipping off, use a large value, not 0."
+        ),
+        "steps": "Number of steps in the run. Each step trains on one batch. See also rl.epochs.",
+        "enable_cpu_offload": (
+            "Keep parameters, gradients and optimizer state in host memory, to save GPU memory. "
+            'Refused with fault_tolerance.process_group = "nccl".'
+        ),
+        "disable_cuda_graphs": (
+            "False is ignored with a warning: trainers use no CUDA graphs, because the shapes of "
+            "micro-batches vary."
+        ),
+        "dtype": (
+            "The dtype in which parameters, gradients and optimizer state are stored. bfloat16 "
+            "halves their memory, but can round small updates away."
+        ),
+        "mixed_precision_param": (
+            "The dtype of the forward and backward passes. On a CPU it is float32 unless you set "
+            "it."
+        ),
+        "mixed_precision_reduce": "The dtype in which the ranks of a group sum their gradients.",
+        "gc_freq": "Steps between runs of Python's garbage collector in a trainer.",
+        "gc_debug": (
+            "Collect garbage at every step, and warn of reference cycles that hold GPU tensors."
+        ),
+    },
+    "optimizer": {
+        "name": "Optimizer: AdamW, Adam, DistMuon or SGD.",
+        "beta1": "First momentum coefficient of Adam and AdamW.",
+        "beta2": "Second momentum coefficient of Adam and AdamW.",
+        "lr": "Learning rate.",
+        "eps": "Term added to the denominator of Adam and AdamW.",
+        "weight_decay": "Weight decay.",
+        "param_groups": (
+            "Separate settings for parts of the model, as [[optimizer.param_groups]] tables with "
+            "pattern, optimizer_name and optimizer_kwargs. A parameter belongs to the first table "
+            "whose pattern, a regular expression, matches its name."
+        ),
+        "implementation": (
+            "Which of PyTorch's implementations runs the update. fused_opt_states_bf16 also stores "
+            "Adam's moments in bfloat16. SGD is never fused."
+        ),
+        "optimizer_factory_kwargs_by_name": (
+            "Extra arguments for an optimizer's constructor, as one table for each optimizer name."
+        ),
+    },
+    "lr_scheduler": {
+        "warmup_steps": "Steps over which the learning rate rises linearly to optimizer.lr.",
+        "total_steps": "Length of the schedule, in steps. None: training.steps.",
+        "decay_ratio": (
+            "The last fraction of the schedule, over which the learning rate decays. 0: no decay. "
+            "None: all steps after the warm-up."
+        ),
+        "decay_type": "Shape of the decay.",
+        "min_lr_factor": (
+            "The learning rate at the end of the decay, as a fraction of optimizer.lr."
+        ),
+    },
+    "parallelism": {
+        "data_parallel_replicate_degree": (
+            "Copies of the model within one replica group. With fault tolerance, more than 1 is "
+            "refused: use fault_tolerance.replica_groups."
+        ),
+        "data_parallel_shard_degree": (
+            "Ranks over which FSDP shards the model. -1: fault_tolerance.ranks_per_group divided "
+            "by the other degrees."
+        ),
+        "fsdp_reshard_after_forward": (
+            "Whether FSDP frees a layer's gathered parameters between the forward and backward "
+            "passes. never: less communication, but more memory."
+        ),
+        "enable_fsdp_symm_mem": (
+            "Run FSDP's collectives through symmetric memory. Refused on a CPU, and on NVIDIA GPUs "
+            "before compute capability 9.0."
+        ),
+        "tensor_parallel_degree": (
+            "Ranks that split each layer's matrices. More than 1 is refused for models that train "
+            "through transformers (docs/reference/models.md)."
+        ),
+        "enable_sequence_parallel": (
+            "With tensor parallelism, also split the activations between layers by position. "
+            "training.seq_len must then be a multiple of the degree."
+        ),
+        "spmd_backend": (
+            "How TorchTitan represents sharded tensors. LoRA needs spmd_types, and models that "
+            "train through transformers refuse full_dtensor."
+        ),
+        "pipeline_parallel_degree": (
+            "More than 1 is refused: pipeline parallelism is not supported."
+        ),
+        "module_fqns_per_model_part": "The modules of each pipeline stage.",
+        "pipeline_parallel_first_stage_less_layers": "Layers taken off the first pipeline stage.",
+        "pipeline_parallel_last_stage_less_layers": "Layers taken off the last pipeline stage.",
+        "pipeline_parallel_layers_per_stage": "Layers in each pipeline stage.",
+        "pipeline_parallel_schedule": "Name of the pipeline's schedule.",
+        "pipeline_parallel_schedule_csv": "File with a custom pipeline schedule.",
+        "pipeline_parallel_microbatch_size": "Rows in a micro-batch of the pipeline.",
+        "context_parallel_degree": (
+            "Ranks that split the tokens of each row, so that long samples fit in memory "
+            "(docs/reference/context-parallelism.md)."
+        ),
+        "context_parallel_load_balancer": "How TorchTitan would spread a row over the ranks.",
+        "context_parallel_ptrr_mask_key": "The attention mask for TorchTitan's ptrr balancer.",
+        "expert_parallel_degree": (
+            "Ranks over which the experts are spread (docs/reference/moe.md). It must divide both "
+            "the number of experts and the ranks that share a model. More than 1 is refused for a "
+            "dense model."
+        ),
+    },
+    "checkpoint": {
+        "enable": "Save checkpoints. False is refused with rollout.journal.",
+        "folder": "Where checkpoints are saved. A relative path starts at the run folder.",
+        "interval": "Steps between checkpoints.",
+        "initial_load_path": (
+            "Absolute path of a checkpoint whose weights a new run starts from. The step count and "
+            "the optimizer start afresh. Refused with LoRA."
+        ),
+        "initial_load_model_only": (
+            "Read only the weights from initial_load_path. Even with false, the step count and the "
+            "optimizer start afresh."
+        ),
+        "initial_load_in_hf": (
+            "initial_load_path holds Hugging Face safetensors. You do not need this for "
+            "model.hf_assets_path."
+        ),
+        "initial_load_in_hf_quantized": "Those safetensors are quantized.",
+        "last_save_model_only": (
+            "Save only the weights after the final step. Refused with rollout.journal, because the "
+            "run could not be resumed. With last_save_in_hf it is accepted and ignored."
+        ),
+        "last_save_in_hf": (
+            "Write a Hugging Face model, hf-step-N, beside the final checkpoint. export.final "
+            "already writes one to RUN/export."
+        ),
+        "export_dtype": (
+            "The dtype of exported models. If you do not set it, export.final, export.best and "
+            "`torchtitan export` use the training dtype."
+        ),
+        "keep_latest_k": "How many of the newest checkpoints to keep. 0: all. 1 is refused.",
+        "load_step": (
+            "Ignored with a warning: a run resumes from its newest checkpoint. To return to an "
+            "earlier step, use `torchtitan rollback`."
+        ),
+        "exclude_from_loading": (
+            "Parts of a checkpoint that a resume skips: optimizer, lr_scheduler, train_state or "
+            "rng. Refused with rollout.journal, except for an optimizer without state."
+        ),
+        "enable_first_step_checkpoint": (
+            "Also save after step 1, to find problems with saving early."
+        ),
+        "create_seed_checkpoint": (
+            "Make a single trainer rank save step 0 and exit. Refused with rollout.journal."
+        ),
+        "load_only": "Load checkpoints, but save none. Refused with rollout.journal.",
+        "async_mode": (
+            "disabled: training waits for each save. async: a thread writes a copy from host "
+            "memory. async_with_pinned_mem: a process writes a copy from pinned memory; refused "
+            "without GPUs."
+        ),
+        "mirror": (
+            "An fsspec URL, such as s3://bucket/run, or a path. The run is uploaded there after "
+            "each checkpoint, and a job with an empty run folder continues from it "
+            "(docs/reference/mirror.md)."
+        ),
+    },
+    "activation_checkpoint": {
+        "mode": (
+            "Which activations the backward pass recomputes, to save memory. selective: those of "
+            "cheap operators. full: all within each layer. memory_budget: the compiler chooses, "
+            "which needs compile.enable."
+        ),
+        "preserve_rng_state": "Recompute with the random numbers of the forward pass.",
+        "determinism_check": (
+            "default: check that recomputed tensors have their original shape, dtype and device. "
+            "none: do not check."
+        ),
+        "debug": "If that check fails, list the operators of both passes.",
+        "force_recompute_mm_shapes_by_fqns": (
+            "Names of linear layers. Every matrix product with the shape of one of them is "
+            "recomputed."
+        ),
+        "memory_budget": (
+            "Fraction of the activation memory to keep, from 0 (recompute everything) to 1."
+        ),
+        "visualize_memory_budget_pareto": (
+            "Plot run time against the budget, in RUN/memory_budget_pareto."
+        ),
+    },
+    "compile": {
+        "enable": (
+            "Compile the trainer's components with torch.compile. A mixture of experts compiles "
+            "only in bfloat16."
+        ),
+        "enable_async_tensor_parallel": (
+            "Overlap the communication of tensor parallelism with computation. The model must be "
+            "compiled, and all micro-batches are padded to one shape."
+        ),
+        "components": 'What to compile: "model", "loss" or both.',
+        "backend": "The backend argument of torch.compile.",
+    },
+    "comm": {
+        "init_timeout_seconds": (
+            "Timeout of a collective within a replica group, until its first step has ended "
+            "(docs/reference/timeouts.md)."
+        ),
+        "train_timeout_seconds": "Timeout of a collective within a replica group, in later steps.",
+        "trace_buf_size": (
+            "Number of recent collectives that PyTorch's flight recorder keeps, for debugging a "
+            "hang. 0: none."
+        ),
+        "save_traces_folder": "Folder for the flight recorder's dumps, relative to the run folder.",
+        "save_traces_file_prefix": "Start of a dump's file name. The rank follows it.",
+        "mode": (
+            "Leave it out. fake_backend and local_tensor are TorchTitan's dry runs, which cannot "
+            "train a job. torchcomms has not been tested."
+        ),
+    },
+    "metrics": {
+        "log_freq": (
+            "Steps between entries in TensorBoard, W&B and the trainers' logs. metrics.jsonl has "
+            "every step."
+        ),
+        "enable_tensorboard": (
+            "Write the run's metrics for TensorBoard (docs/reference/monitoring.md)."
+        ),
+        "disable_color_printing": "Leave color codes out of the trainers' logs.",
+        "save_tb_folder": "Folder for TensorBoard's files, relative to the run folder.",
+        "save_for_all_ranks": "Ignored with a warning: metrics are written once for the whole run.",
+        "enable_wandb": "Send the run's metrics to Weights & Biases.",
+    },
+    "profiling": {
+        "enable_profiling": (
+            "Run torch.profiler in the trainers, in cycles. To profile chosen steps, use "
+            "observability.profile_steps instead."
+        ),
+        "save_traces_folder": "Folder for the profiler's traces, relative to the run folder.",
+        "profile_freq": "Steps in a cycle. Each cycle writes one trace.",
+        "profiler_repeat": "Number of cycles. None: until the job ends.",
+        "profiler_skip_first": "Steps before the first cycle.",
+        "profiler_skip_first_wait": "1: the first cycle has no idle steps before its warm-up.",
+        "profiler_active": "Recorded steps at the end of each cycle.",
+        "profiler_warmup": "Steps in which the profiler warms up before it records.",
+        "enable_memory_snapshot": (
+            "Dump the history of GPU allocations, for PyTorch's memory viewer. This is unrelated "
+            "to recovery.memory_snapshot."
+        ),
+        "memory_snapshot_freq": "Steps between those dumps. None: profile_freq.",
+        "save_memory_snapshot_folder": "Folder for those dumps, relative to the run folder.",
+        "memory_snapshot_max_entries": "Number of recent allocations and frees in a dump.",
+    },
+    "debug": {
+        "seed": (
+            "Seed for the trainers' random numbers. rl.seed is the one for prompts and sampling."
+        ),
+        "spmd_typechecking": (
+            "Ignored: TorchTitan's fault-tolerant trainer does not check sharding types. Refused "
+            "with LoRA, and for models that train through transformers."
+        ),
+        "deterministic": "Make trainers use PyTorch's deterministic algorithms.",
+        "deterministic_warn_only": (
+            "With deterministic, an operator that has no such algorithm causes a warning instead "
+            "of an error."
+        ),
+        "moe_force_load_balance": (
+            "Refused for a mixture of experts, because trainers would choose other experts than "
+            "the engines. Dense models ignore it."
+        ),
+        "detect_anomaly": (
+            "Run the trainers in autograd's anomaly mode, which shows the forward operator behind "
+            "a failed backward pass. It is slow."
+        ),
+        "batch_invariant": "Refused: TorchTitan's trainer does not support it.",
+        "print_config": "Write TorchTitan's config to each trainer's log.",
+        "save_config_file": (
+            "Write TorchTitan's config to this JSON file, relative to the run folder."
+        ),
+        "enable_structured_logging": (
+            "Also write TorchTitan's own trace log for each rank. events.jsonl is written either "
+            "way."
+        ),
+    },
+}
