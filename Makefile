@@ -1,13 +1,15 @@
 # make run        create the environment, install, train a tiny model (a few minutes on 2 cores)
 # make demo       train a pretrained model while a trainer group and an engine are killed
 # make test-fast  the quick tests, without real jobs (under 2 minutes)
-# make test       the core tests, with real kills of every role (about 20 minutes)
-# make test-all   the core and the extended tests (about 2.5 hours); see CONTRIBUTING.md
+# make test       the core tests, with real kills of every role (under 15 minutes)
+# make test-all   the core and the extended tests (about 6 hours); see CONTRIBUTING.md
 # make ci-plan    list the extended tests in the order in which .ci/run would take them
 # make soak       long runs with random faults
 # make slurm      jobs on a real Slurm that are preempted or lose their head (needs Slurm's packages)
 # make cluster-test  hosts are lost under real jobs on Ray (45 minutes; needs root)
 # make lint       check style, types and import layers; `make format` fixes the style
+# make docs       build the manual as a searchable site: open build/docs/index.html
+# make docs-update  regenerate the reference pages of the commands, the keys and the Python API
 # make wheel      build the wheel into dist/
 # make lock       update requirements-lock.txt after a change to the requirements in pyproject.toml
 #
@@ -40,7 +42,7 @@ export OMP_NUM_THREADS ?= 1
 export CUDA_VISIBLE_DEVICES =
 
 .PHONY: run demo test-fast test test-all test-extended test-left-out test-host-loss ci-plan
-.PHONY: soak slurm cluster-test lint format wheel lock environment environment-key clean
+.PHONY: soak slurm cluster-test lint format docs docs-update wheel lock environment environment-key clean
 
 # The job imports few of the installed modules. It compiles those itself, and must keep the result,
 # or each of its processes would compile torch again.
@@ -113,6 +115,16 @@ lint: $(INSTALLED)
 format: $(INSTALLED)
 	@$(BIN)/ruff check --fix --quiet .
 	@$(BIN)/ruff format --quiet .
+
+# From scratch, because an incremental build does not repeat the warnings of unchanged pages.
+docs: $(INSTALLED)
+	@rm -rf build/docs build/doctrees
+	@$(BIN)/python -m sphinx --quiet --fail-on-warning --nitpicky --conf-dir manual \
+		--doctree-dir build/doctrees . build/docs $(ARGS)
+	@echo "docs: open build/docs/index.html"
+
+docs-update: $(INSTALLED)
+	@$(BIN)/python -m manual
 
 wheel: $(INSTALLED)
 	@$(BIN)/python -m build --wheel --no-isolation --outdir dist . >$(VENV)/wheel.log || { cat $(VENV)/wheel.log; exit 1; }

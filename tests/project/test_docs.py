@@ -1,25 +1,40 @@
-"""The links, source files, messages and defaults that the docs name exist."""
+"""The links, source files, keys, messages and defaults that the docs name exist, and so do the
+pages that the source names."""
 
 import ast
+import fnmatch
 import re
 from pathlib import Path
 
 import pytest
 
+from manual.pages import is_forwarding
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.config.schema.retired import RETIRED
 
 ROOT = Path(__file__).parents[2]
-PAGES = [
-    *(ROOT / name for name in ("README.md", "BENCHMARKS.md", "CONTRIBUTING.md", "CHANGELOG.md")),
-    *sorted((ROOT / "docs").rglob("*.md")),
-]
-SOURCES = [
-    f"/{path.relative_to(ROOT)}"
-    for folder in ("torchtitan_rl_ft", "tests", "benchmarks", "examples")
-    for path in (ROOT / folder).rglob("*.py")
-]
+TREES = "torchtitan_rl_ft tests benchmarks examples bootstrap manual docs grafana .ci .github"
+FILES = sorted(
+    path
+    for pattern in ("*", *(f"{tree}/**/*" for tree in TREES.split()))
+    for path in ROOT.glob(pattern)
+    # Leave out what runs have written, and the pinned files of releases.
+    if path.is_file()
+    and not re.search(r"(__pycache__|outputs|compat/release\w*)/", str(path.relative_to(ROOT)))
+)
+PAGES = [path for path in FILES if path.suffix == ".md"]
+SOURCES = [f"/{path.relative_to(ROOT)}" for path in FILES if path.suffix == ".py"]
 FOLDERS = {part for source in SOURCES for part in source.split("/")[1:-1]}
+FILE_ENDINGS = (".py", ".toml", ".json", ".jsonl", ".csv", ".yaml", ".md", ".safetensors")
+# Names that only look like our keys.
+NOT_KEYS = {
+    "keys.md": set(RETIRED),
+}
+
+
+def name_of(path):
+    return str(path.relative_to(ROOT))
 
 
 def prose(page):
@@ -36,16 +51,37 @@ def anchors(page):
     return found
 
 
+def resolves(target, anchor):
+    if not target.exists() or (target.suffix == ".md" and is_forwarding(target)):
+        return False
+    return not anchor or anchor in anchors(target)
+
+
 def broken_links(page):
     broken = []
     for link in re.findall(r"\]\(([^)\s]+)\)", prose(page)):
-        if re.match(r"\w+:", link):
-            continue
         path, _, anchor = link.partition("#")
-        target = page.parent / path if path else page
-        if not target.exists() or (anchor and anchor not in anchors(target)):
+        if not re.match(r"\w+:", link) and not resolves(page.parent / (path or page.name), anchor):
             broken.append(link)
     return broken
+
+
+def missing_pages(text):
+    """The paths of pages in a comment or a message start at the checkout."""
+    named = re.finditer(r"(?<![\w/])(docs/[\w/-]+\.md|[A-Z]{6,}\.md)(?:#([\w-]+))?", text)
+    return [match[0] for match in named if not resolves(ROOT / match[1], match[2])]
+
+
+def unknown_keys(text):
+    """The `section.key` and --section.key that no job accepts. A name may contain `*`."""
+    schema = load_schema()
+    known = {*(key.path for key in schema.all_keys()), *schema.aliases}
+    known |= {inner.path for k in schema.all_keys() if k.table for inner in k.table.keys.values()}
+    names = re.findall(rf"`\[*((?:{'|'.join(schema.sections)})\.[\w.*]+)[`\] =]", text)
+    names = [name for name in names if not name.endswith(FILE_ENDINGS)]
+    for flag in re.findall(r"(?<![\w-])--([a-z][\w-]*\.[\w-]+)", text):
+        names.append(flag.replace("-", "_").replace(".no_", "."))
+    return [n for n in names if n != "section.key" and not fnmatch.filter(known, n)]
 
 
 def missing_sources(page):
@@ -65,9 +101,31 @@ def table_rows(name):
     return [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines if line[:2] == "| "]
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_links_and_source_paths_resolve(page):
     assert broken_links(page) + link_remnants(page) + missing_sources(page) == []
+
+
+def test_the_keys_in_the_pages_exist():
+    unknown = [
+        f"{name_of(page)}: {key}"
+        for page in PAGES
+        for key in unknown_keys(page.read_text())
+        if key not in NOT_KEYS.get(page.name, ())
+    ]
+    assert unknown == []
+
+
+def test_the_pages_that_source_recipes_and_messages_name_exist():
+    with_mistakes = ("test_docs.py", "test_manual.py")
+    missing = [
+        f"{name_of(path)}: {page}"
+        for path in FILES
+        if path.suffix in ("", ".py", ".toml", ".yml", ".yaml", ".sh", ".sbatch", ".html")
+        and path.name not in with_mistakes
+        for page in missing_pages(path.read_text(errors="replace"))
+    ]
+    assert missing == []
 
 
 def test_troubleshooting_quotes_real_messages():
@@ -109,3 +167,11 @@ def test_mistakes_are_found(tmp_path):
     assert broken_links(page) == ["page.md#comment", "gone.md"]
     assert link_remnants(page) == ["cluster.md#faults)"]
     assert missing_sources(page) == ["trainer/gone.py"]
+
+
+def test_wrong_pages_and_keys_are_found():
+    wrong = ["docs/gone.md", "docs/faults.md", "docs/index.md#gone", "README.md#gone"]
+    assert missing_pages(f"see docs/index.md#guide ({', '.join(wrong)}).") == wrong
+    right = "`rl.seed = 1` `rl.eval_*` `job.toml` `[[rollout.groups]]` --rollout.no-journal"
+    found = unknown_keys(f"{right} `rl.sead = 1` `rl.evil_*` --trainer.steps=3")
+    assert found == ["rl.sead", "rl.evil_*", "trainer.steps"]
