@@ -40,19 +40,19 @@ class GroupLink:
         if self._alone:
             return call()
         if not self.is_leader:
-            while (answer := self._broadcast(None)) is None:  # rank 0 waits for the storage
+            while (answer := self.broadcast(None)) is None:  # rank 0 waits for the storage
                 pass
             ok, value = answer
             if not ok:
                 raise PeerRankFailed(value)
             return value
         try:
-            with pause.while_waiting(lambda: self._broadcast(None)):
+            with pause.while_waiting(lambda: self.broadcast(None)):
                 value = call()
         except BaseException as e:
-            self._broadcast((False, f"{type(e).__name__}: {e}"))
+            self.broadcast((False, f"{type(e).__name__}: {e}"))
             raise
-        self._broadcast((True, value))
+        self.broadcast((True, value))
         return value
 
     def ask_large(self, call: Callable[[], T]) -> T:
@@ -86,7 +86,10 @@ class GroupLink:
         """Whether `mine` is true on every rank."""
         return all(self.gather(mine))
 
-    def _broadcast(self, value: Any) -> Any:
+    def broadcast(self, value: Any) -> Any:
+        """Return rank 0's `value` on all ranks."""
+        if self._alone:
+            return value
         box = [value]
         dist.broadcast_object_list(box, src=0, group=self.group)
         return box[0]

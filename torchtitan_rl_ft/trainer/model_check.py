@@ -72,12 +72,12 @@ def check_model(trainer: RLFaultTolerantTrainer, batch: SealedBatch) -> None:
     loop.phases.enter("forward_backward")
     check = build(trainer, config.loss.temperature)
     found = check.problem(batch, engines)
-    if engines is not None and link.ask(lambda: found):
+    if engines is not None and link.broadcast(found):
         origins = link.ask(lambda: loop.ledger.client.origins(batch.batch_id))
         if check.may_blame_an_engine(batch, engines, origins):
             found = check.problem(batch, None)
     trainer.discard()
-    if problem := link.ask(lambda: found):  # broadcast rank 0's verdict
+    if problem := link.broadcast(found):
         raise ModelConfigError(
             f"{problem}. Correct that and use a new job.dump_folder, or raise "
             "recovery.logprob_tolerance to train anyway"

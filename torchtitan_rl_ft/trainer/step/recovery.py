@@ -158,7 +158,7 @@ class Recovery:
         if result.comparison.arbitrating and self._free_refusals < FREE_REFUSALS:
             self._free_refusals += 1
             return
-        if self.link.ask(lambda: result.numeric):
+        if self.link.broadcast(result.numeric):
             action = self.ledger.report_non_finite(work.step, work.batch.batch_id, result.cause)
             if action == "stop":
                 raise NumericStop(f"step {work.step}: {result.cause}")
