@@ -1,4 +1,4 @@
-"""Adds the routes of the holder API (docs/internals/weights.md) to a weight server."""
+"""Adds the routes of the holder API (docs/reference/routes.md) to a weight server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The directory of the holder API (docs/internals/weights.md): users' holders, and the leases they
+"""The directory of the holder API (docs/reference/routes.md): users' holders, and the leases they
 take.
 
 A lease only coordinates those holders. The job's own transfers do not wait for its return.

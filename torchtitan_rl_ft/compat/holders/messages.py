@@ -1,4 +1,4 @@
-"""The messages of the holder API (docs/internals/weights.md), which names weights by version and
+"""The messages of the holder API (docs/reference/routes.md), which names weights by version and
 byte range.
 
 A holder is a weight server, or a user's process that serves `/v1/pieces` and `/v1/push`.

@@ -1,4 +1,4 @@
-"""Turns a publish of the holder API (docs/internals/weights.md), which names only a layout, into
+"""Turns a publish of the holder API (docs/reference/routes.md), which names only a layout, into
 one with a manifest. The holders' pieces become the manifest's chunks."""
 
 from __future__ import annotations
