@@ -12,7 +12,7 @@ import json
 import os
 import shlex
 import sys
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.commands import key_help
@@ -25,7 +25,7 @@ from torchtitan_rl_ft.config.resolve import Resolved, resolve_overrides
 from torchtitan_rl_ft.config.sections import JobSection
 from torchtitan_rl_ft.config.urls import local_path, refuse_urls
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host import open_files
+from torchtitan_rl_ft.host import caller, open_files
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.planning.role_types import ROLE_TYPES
 from torchtitan_rl_ft.preflight.devices import hide_unused_gpus, settle_device
@@ -38,11 +38,11 @@ if TYPE_CHECKING:
     from torchtitan_rl_ft.host.forking.early import EarlyStart
     from torchtitan_rl_ft.preflight.start import Start
 
-__all__ = ["ROLES", "main", "role_module"]
+__all__ = ["ROLES", "main", "role_module", "run_job"]
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the command; returns its exit code (see ExitCode)."""
+    """Run the `torchtitan` command in this process, and return its exit code."""
     arguments = list(sys.argv[1:] if argv is None else argv)
     if isinstance(sys.stdout, io.TextIOWrapper):  # an ASCII locale must not end a command
         sys.stdout.reconfigure(errors="backslashreplace")
@@ -60,6 +60,14 @@ def main(argv: Sequence[str] | None = None) -> int:
         return ExitCode.INTERRUPTED
 
 
+def run_job(file: str | None, values: Mapping[str, object]) -> int:
+    """`torchtitan run` with checked values by "section.key", in a process that does nothing else.
+    Raises ConfigError."""
+    args, _ = parse(["run"])
+    args.file, args.own_process = file, True
+    return _run(args, [Override(path, value) for path, value in values.items()])
+
+
 # Commands -----------------------------------------------------------------------------------
 
 
@@ -73,8 +81,11 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
     except (OSError, ConfigError) as e:  # some values come from the run, so no limit is known yet
         if args.role is not None or not storage_failure(e):
             raise
-        _say(f"error: the storage fails ({e}). Repair it, then start the job again")
+        cause = f"the storage fails ({e}). Repair it, then start the job again"
+        _say(f"error: {cause}")
+        caller.report(cause=cause)
         return ExitCode.REQUEUE
+    caller.report(run_folder=str(resolved.run_folder.path))
     _finish_rollback(resolved.run_folder)
     on_ray = resolved.sections.cluster.on_ray
     if on_ray and args.role is not None and not is_supervised():

@@ -74,7 +74,7 @@ class ProcessId:
 
     @classmethod
     def of(cls, pid: int) -> ProcessId:
-        """Raises ProcessLookupError."""
+        """Identify the process that has `pid` now. Raises ProcessLookupError."""
         return cls(pid, _process_stat(pid)[1])
 
     @classmethod

@@ -2,12 +2,12 @@
 
 import re
 
-from torchtitan_rl_ft.rewards.judge import Judge
+from torchtitan_rl_ft import Judge, Prompt, Response
 
 judge = Judge("judge")  # the name of a frozen group in job.toml
 
 
-async def in_order(prompt, response):
+async def in_order(prompt: Prompt, response: Response) -> dict[str, float]:
     """The judge replies 1 if two digits are in ascending order. The accuracy is only logged."""
     verdict = "0"
     if re.fullmatch(r"\d\d", response.text):

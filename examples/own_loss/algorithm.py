@@ -4,8 +4,10 @@ from typing import Any
 
 import numpy as np
 
+from torchtitan_rl_ft import TokenInputs
 
-def soft_clip(t: Any, positive: float = 1.0, negative: float = 1.0) -> Any:
+
+def soft_clip(t: TokenInputs, positive: float = 1.0, negative: float = 1.0) -> Any:
     """A sigmoid in place of PPO's clip, as in SAPO. Its temperature depends on the advantage's
     sign. At a ratio of 1, this has the gradient of GRPO."""
     tau = positive * (t.advantage > 0) + negative * (t.advantage <= 0)

@@ -107,7 +107,8 @@ class TcpProxy:
 
 
 class ProxyThread:
-    """A TcpProxy on its own thread, usable as a context manager. Methods are thread-safe."""
+    """A TCP proxy to `upstream_url` that can cut off its traffic. It runs on its own thread, and is
+    a context manager. Methods are thread-safe."""
 
     proxy_class = TcpProxy
 
@@ -136,9 +137,11 @@ class ProxyThread:
         return self._proxy.accepted
 
     def blackhole(self) -> None:
+        """Stop forwarding data. Connections stay open."""
         self._loop.call_soon_threadsafe(self._proxy.blackhole)
 
     def lift(self) -> None:
+        """Forward data again."""
         self._loop.call_soon_threadsafe(self._proxy.lift)
 
     def close(self) -> None:

@@ -9,7 +9,23 @@ MOST_LISTED = 8
 
 
 class ConfigError(Exception):
-    """The configuration cannot be used. Each problem says what, where and how to fix it."""
+    """A job cannot run with its configuration or input. Starting it again would not help.
+
+    Attributes:
+        problems: One message for each problem, which says what is wrong, where, and how to fix it.
+
+    Example:
+        ```python
+        import torchtitan_rl_ft
+
+        try:
+            torchtitan_rl_ft.run("rl_ft.toml", {"training.steps": "many"})
+        except torchtitan_rl_ft.ConfigError as error:
+            print(error.problems)
+        ```
+    """
+
+    problems: list[str]
 
     def __init__(self, problems: str | Iterable[str]) -> None:
         self.problems = [problems] if isinstance(problems, str) else list(problems)

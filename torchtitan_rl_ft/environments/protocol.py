@@ -6,49 +6,109 @@ from collections import deque
 from typing import Any, Protocol
 
 Message = dict[str, Any]
-"""A chat message with "role" and "content". A reply may also have "reasoning_content" and
+"""A chat message: a dict with `"role"` and `"content"`.
 
-    "tool_calls": [{"id": ..., "type": "function", "function": {"name": ..., "arguments": {...}}}]
+If the model thinks, its reply also has `"reasoning_content"`, and its unparsed text in `"text"`.
+If it calls tools, the reply has `"tool_calls"`. A call's `"id"` is unique, and stays the same if a
+recovery repeats the call. Do not run a call that has an `"error"`: answer it with that text. Give
+an observation that reports an error `"error": True`.
 
-With "reasoning_content", it also has "text", the reply before parsing.
-A call's id is unique, and stays the same if a recovery repeats the call. A call that must not run
-has "error", the text to answer it with. An observation that reports an error has "error": True."""
+Example:
+    ```python
+    function = {"name": "lookup", "arguments": {"name": "Tom"}}
+    call = {"id": "call_1", "type": "function", "function": function}
+    reply = {"role": "assistant", "content": "", "tool_calls": [call]}
+    ```
+"""
 
 Tool = dict[str, Any]
-"""A JSON schema, as `transformers.utils.get_json_schema` returns it."""
+"""The JSON schema of a tool that the model may call, as `transformers.utils.get_json_schema`
+returns it."""
 
 
 class Environment(Protocol):
-    """Plays one episode at a time. Each method may be `async`. An exception means that the instance
-    is lost, and `environment.recovery` applies.
+    """A class that answers the model's replies and rewards them. `environment.factory` names it.
 
-    Optional methods:
-        get_reward(): A last reward or None, once the episode is done or has reached a limit.
-        close(): Ends an episode. The instance may be reset afterwards.
-        state_dict(), load_state_dict(state): A snapshot, for `environment.recovery = "resume"`.
+    The job constructs it with `environment.options` as keyword arguments. An instance plays one
+    episode at a time, and each method may be `async`. After an exception, the job discards the
+    instance, and `environment.recovery` decides how the episode continues.
 
-    Optional attribute:
-        has_reward: False if neither `step` nor `get_reward` ever gives one.
+    These members are optional:
+
+    * `get_reward()` returns a last reward or `None`, when the episode is done or at a limit.
+    * `close()` ends an episode. The job may then reset the instance for another one.
+    * `state_dict()` and `load_state_dict(state)` save and restore an episode, for
+      `environment.recovery = "resume"`.
+    * `has_reward = False` declares that only `rl.reward` scores the episodes.
+
+    Example:
+        ```python
+        from torchtitan_rl_ft import Message
+
+
+        class Guess:
+            def reset(self, row: dict, seed: int):
+                self.number = seed % 10
+                return [*row["prompt"], {"role": "user", "content": "Guess my digit."}], []
+
+            def step(self, message: Message):
+                if message["content"].strip() == str(self.number):
+                    return [], 1.0, True
+                return [{"role": "user", "content": "No."}], 0.0, False
+        ```
     """
 
     def reset(self, row: dict[str, Any], seed: int) -> tuple[list[Message], list[Tool]]:
-        """Start an episode, and return its whole prompt and its tools. `row` has the columns of the
-        data row, and its messages in "prompt"; without data, at most a system message."""
+        """Start an episode.
+
+        Args:
+            row: The columns of the data row, with its messages in `"prompt"`. In a job without
+                data, `"prompt"` has at most a system message.
+            seed: The seed for random choices. The episodes of a prompt group share it.
+
+        Returns:
+            The messages of the whole prompt, and the tools that the model may call.
+
+        Raises:
+            Busy: The episode cannot start yet.
+        """
         ...
 
     def step(self, message: Message) -> tuple[list[Message], float | None, bool]:
-        """Act on the model's reply. Returns the observations, a reward, and whether the episode is
-        done."""
+        """Act on a reply of the model.
+
+        Args:
+            message: The reply, with any tool calls already parsed.
+
+        Returns:
+            The observations that the model sees next, this step's reward or `None`, and whether the
+            episode is done.
+
+        Raises:
+            ConnectionError: A service that the environment needs is down. The job never counts this
+                as the model's failure.
+        """
         ...
 
 
 class Busy(Exception):
-    """`reset` raises this to be called again later, because other episodes hold a resource."""
+    """Raise this in `Environment.reset` to wait for a resource that other episodes hold.
+
+    The job calls `reset` again later. The wait fails once no episode has advanced for
+    `environment.timeout_s`.
+    """
 
 
 unsent_warnings: deque[str] = deque(maxlen=16)
 
 
 def warn(text: str) -> None:
-    """Show a warning on the job's console, once for each text. Any thread may call it."""
+    """Show a warning from an environment, a tool or an agent on the job's console.
+
+    Any thread of an environment's worker may call it. In other processes, such as a reward's
+    worker, it has no effect.
+
+    Args:
+        text: The warning. The job shows each text once.
+    """
     unsent_warnings.append(text)

@@ -39,6 +39,8 @@ class Figure:
 
 @dataclass(frozen=True)
 class Ettr:
+    """The result of `measure`. Its fields `strict` and `paper` are each a `Figure`."""
+
     wall_s: float  # from the start to the last commit, or to the end of a later outage
     startup_s: float
     step_s: float | None  # the median undisturbed step

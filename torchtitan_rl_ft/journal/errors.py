@@ -16,11 +16,12 @@ class JournalFenced(JournalError):
 
 
 class JournalCorrupt(JournalError):
-    """The file is not a journal, or its pages or a payload are damaged."""
+    """The database is damaged or is not a journal, or a batch's file is damaged or missing."""
 
 
 class JournalWriteError(JournalError):
-    """The journal could not be written (full disk, read-only, I/O error); nothing changed."""
+    """The disk is full, read-only, failing or without locks, and the journal is unchanged. Under
+    `torchtitan run`, a full or read-only disk pauses the job instead."""
 
 
 class JournalStateError(JournalError):

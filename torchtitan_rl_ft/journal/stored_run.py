@@ -61,6 +61,11 @@ class StoredRun:
         row = self._row(query, step)
         return StoredBatch(*row) if row else None
 
+    def history_id(self, step: int) -> str | None:
+        """Identifies the weights after `step`. None if that step is not committed."""
+        query = "SELECT token FROM commits WHERE superseded_by IS NULL AND step = ?"
+        return self._value(query, step)
+
     def cursor(self) -> str | None:
         """The position of the prompt source, as JSON."""
         return self._value("SELECT cursor FROM source")

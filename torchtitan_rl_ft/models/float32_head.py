@@ -17,7 +17,9 @@ from typing_extensions import override
 
 
 class Float32Head(Linear):
-    """The weight keeps its dtype, so FSDP and a tied embedding treat it as any other. No bias."""
+    """An output layer without a bias that returns float32 logits.
+
+    The weight keeps its dtype, so FSDP and a tied embedding treat it as any other."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(Linear.Config):

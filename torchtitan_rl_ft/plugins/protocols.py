@@ -17,40 +17,49 @@ _OPTIONAL = ("columns", "raw", "origin")  # stored only when a source sets them
 
 @dataclass(frozen=True)
 class Prompt:
-    """One prompt in one epoch. All fields must be plain JSON, because the journal stores them."""
+    """One prompt in one epoch. A `DataSource` creates it, and rewards and filters receive it.
+
+    The journal stores prompts, so every field must be serializable as JSON.
+
+    Attributes:
+        text: The text that the model continues, with the chat template already applied.
+        answer: What the reward needs to score a response, usually the reference answer.
+        epoch: The number of complete passes over the source before this one.
+        index: The prompt's position in the source. The pair `(epoch, index)` seeds the sampling,
+            and must be unique in a run.
+        columns: Every column of the data row that the prompt came from.
+        raw: The prompt without the chat template, as text or as chat messages.
+        origin: Where the row is, for error messages, such as `"train.jsonl, line 13"`.
+
+    Example:
+        ```python
+        from torchtitan_rl_ft import Prompt
+
+        prompt = Prompt("2+3=", answer="5", index=7, columns={"level": "easy"})
+        ```
+    """
 
     text: str
-    """The text that the model continues, with the chat template applied."""
-
     answer: Any = None
-    """What the reward needs to judge a response."""
-
     epoch: int = 0
-    """The number of complete passes over the source before this one."""
-
     index: int = 0
-    """The position of the prompt in the source. (epoch, index) identifies and seeds a rollout."""
-
     columns: dict[str, Any] = field(default_factory=dict, hash=False)
-    """Every column of the data row that the prompt came from."""
-
     raw: str | list[dict[str, Any]] | None = field(default=None, hash=False)
-    """The prompt before the chat template: text, or chat messages."""
-
     origin: str = ""
-    """Where the row is, for messages: "train.jsonl, line 13"."""
 
     @property
     def question(self) -> str:
-        """The last message, without the chat template where the source kept it."""
+        """The text of `raw` or of its last message. Without `raw`, this is `text`."""
         raw = self.raw or self.text
         return raw if isinstance(raw, str) else str(raw[-1].get("content"))
 
     def to_json(self) -> dict[str, Any]:
+        """Return the fields as a dict, as the journal stores them."""
         return {k: v for k, v in asdict(self).items() if v or k not in _OPTIONAL}
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Prompt:
+        """Rebuild a prompt from the result of `to_json`. Unknown keys are ignored."""
         return cls(**{k: data[k] for k in cls.__dataclass_fields__ if k in data})
 
 
@@ -63,89 +72,197 @@ def describe_prompt(prompt: Prompt) -> str:
 
 @dataclass(frozen=True)
 class Response:
-    """One sampled answer."""
+    """What the model generated for a prompt: one answer, or one episode in an environment.
+
+    Attributes:
+        text: The decoded answer, without start, end, padding and unknown tokens. Other special
+            tokens, such as `</think>`, stay. In an episode, this is the last reply.
+        token_ids: The sampled tokens, including the end token. In an episode, the observations'
+            tokens stand between the replies. An agent's conversations follow one another, without
+            their prompts.
+        finish_reason: `"stop"` if the model ended the answer, or `"length"` if a limit such as
+            `rollout.max_response_tokens` cut it off.
+        messages: In an episode, all chat messages after the prompt. Each reply appears once, even
+            if an agent repeats it in a later prompt.
+        transcript: In an episode, the text of all of `token_ids`.
+
+    Example:
+        ```python
+        from torchtitan_rl_ft import Response
+
+        response = Response("5", token_ids=[20, 2], finish_reason="stop")  # to test a reward
+        ```
+    """
 
     text: str
-    """Decoded without end, padding, start and unknown tokens. Other special tokens, such as tags,
-    stay. In an episode with an environment, this is the last reply."""
-
     token_ids: Sequence[int]
-    """As sampled, the end token included. Observations stand between the replies. The rows of an
-    agent's episode follow one another, without their prompts."""
-
     finish_reason: str
-    """Either "stop" (an end token) or "length" (cut at rollout.max_response_tokens)."""
-
     messages: Sequence[dict[str, Any]] = field(default=(), hash=False)
-    """With an environment, all chat messages after the prompt. Each reply appears once, even if an
-    agent repeats it in the prompt of another row."""
-
     transcript: str = ""
-    """With an environment, the text of all of `token_ids`."""
 
 
 @dataclass(frozen=True)
 class PluginContext:
-    """The only argument to the constructor of a plug-in class."""
+    """What the job passes to the constructor of a `DataSource`, `Reward` or `GroupFilter` class.
+
+    Attributes:
+        seed: The value of `rl.seed`.
+        tokenizer: The model's tokenizer, from the `tokenizers` library.
+        model_path: The Hugging Face folder of the initial model, which has its chat template.
+        options: The options after the name, as in `file.py:Name?key=value&key=value`. The values
+            are strings.
+
+    Example:
+        ```python
+        from torchtitan_rl_ft import PluginContext, Prompt, Response
+
+
+        class Brief:  # rl.reward = "my_task.py:Brief?tokens=20"
+            def __init__(self, context: PluginContext):
+                self.limit = int(context.options["tokens"])
+
+            def __call__(self, prompt: Prompt, response: Response) -> float:
+                return float(len(response.token_ids) <= self.limit)
+        ```
+    """
 
     seed: int
-    """rl.seed."""
-
     tokenizer: Tokenizer
     model_path: Path
-    """HF directory of the initial model (tokenizer_config.json with the chat template)."""
-
     options: dict[str, Any] = field(default_factory=dict)
-    """The query part of `module:name?key=value&key=value`, as text."""
 
 
 @runtime_checkable
 class DataSource(Protocol):
-    """Yields prompts in an order that depends only on the seed and the position."""
+    """A class that generates training prompts, in place of a data file. `rl.data_source` names it.
+
+    The job constructs it with a `PluginContext`. The prompts must depend only on the seed and the
+    position, so that the source continues with the same prompts after a fault.
+
+    Example:
+        ```python
+        from torchtitan_rl_ft import PluginContext, Prompt
+
+
+        class Doubles:
+            def __init__(self, context: PluginContext):
+                self.position = 0
+
+            def next(self, n: int) -> list[Prompt]:
+                numbers = range(self.position, self.position + n)
+                self.position += n
+                return [Prompt(f"{i}+{i}=", answer=str(2 * i), index=i) for i in numbers]
+
+            def state_dict(self) -> dict:
+                return {"position": self.position}
+
+            def load_state_dict(self, state: dict) -> None:
+                self.position = state["position"]
+        ```
+    """
 
     def next(self, n: int) -> Sequence[Prompt]:
-        """The next `n` prompts; fewer only if the source is permanently exhausted."""
+        """Draw prompts, and advance the position.
+
+        Args:
+            n: The number of prompts to draw.
+
+        Returns:
+            The next `n` prompts. Fewer mean that the source has run out for good.
+        """
         ...
 
     def state_dict(self) -> dict[str, Any]:
-        """The position, as JSON. The journal stores it with the prompts drawn so far."""
+        """Return the position, which must be serializable as JSON. The journal stores it together
+        with the prompts drawn so far."""
         ...
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume from a position. Raises ValueError if it belongs to another source."""
+        """Go to a stored position, after a fault or on a resume.
+
+        Args:
+            state: A result of `state_dict`.
+
+        Raises:
+            ValueError: The position belongs to another source.
+        """
         ...
 
 
 @runtime_checkable
 class HeldOutSource(Protocol):
-    """A data source that also has prompts for evaluation."""
+    """A `DataSource` that also has prompts for evaluation. Add this method to your source."""
 
     def held_out(self, n: int) -> Sequence[Prompt]:
-        """At most `n` prompts that `next` never gives, the same ones on every call."""
+        """Return the evaluation prompts.
+
+        Args:
+            n: The most prompts to return.
+
+        Returns:
+            Prompts that `next` never returns, and the same ones on every call.
+        """
         ...
 
 
 class Reward(Protocol):
-    """A function, or a class constructed with a PluginContext. Called in a worker thread with
-    one response at a time; an `async def` is awaited on the event loop instead, all samples of
-    a group at once.
+    """A function that scores one response. `rl.reward` names it.
 
-    Returns a finite number; None (or NaN) when the response cannot be judged: it is then kept
-    out of the loss. An exception counts as a failure of the prompt. `close()`, if there is one,
-    is called at the end.
+    It may be `async`. It may also be a class: the job constructs it with a `PluginContext`, calls
+    the instance, and at the end calls its `close()`, if it has one. Functions with the signatures
+    of verl, TRL and slime work too.
 
-    This holds for a reward named `module:name`. Named `file.py:name`, or with rl.isolate_rewards,
-    it runs in worker processes, where an exception leaves the response unjudged
-    (docs/reference/rewards.md).
+    A reward named `file.py:name` runs in worker processes, where an exception leaves the response
+    unjudged. One named `module:name` runs in the rollout process unless `rl.isolate_rewards` is
+    set, and there an exception counts as a failure of the prompt.
+
+    Example:
+        ```python
+        from torchtitan_rl_ft import Prompt, Response
+
+
+        def reward(prompt: Prompt, response: Response) -> float:
+            return float(response.text.strip() == str(prompt.answer))
+        ```
     """
 
-    def __call__(self, prompt: Prompt, response: Response) -> Any: ...
+    def __call__(self, prompt: Prompt, response: Response) -> Any:
+        """Score a response.
+
+        Args:
+            prompt: The prompt, with its reference answer and the columns of its data row.
+            response: What the model generated.
+
+        Returns:
+            A number, or a dict whose `"score"` is the reward and whose other numbers are logged.
+            `None`, NaN and infinity leave the response unjudged, which keeps it out of the loss.
+        """
+        ...
 
 
 class GroupFilter(Protocol):
-    """A function, or a class constructed with a PluginContext."""
+    """A function that decides whether to train on the samples of a prompt. `rl.filter` names it.
+
+    It may also be a class, which the job constructs with a `PluginContext`.
+
+    Example:
+        ```python
+        from torchtitan_rl_ft import Prompt
+
+
+        def too_easy(prompt: Prompt, rewards: list[float]) -> str | None:
+            return "too easy" if sum(rewards) > 0.8 * len(rewards) else None
+        ```
+    """
 
     def __call__(self, prompt: Prompt, rewards: Sequence[float]) -> str | None:
-        """Why the rolled-out group is not worth training on, or None to keep it. `rewards`
-        holds NaN where there is none."""
+        """Decide on one prompt group.
+
+        Args:
+            prompt: The group's prompt.
+            rewards: The reward of each sample, or NaN for an unjudged one.
+
+        Returns:
+            The reason to drop the group, or `None` to keep it.
+        """
         ...

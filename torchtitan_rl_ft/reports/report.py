@@ -9,6 +9,7 @@ from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.events.follower import RunFollower
 from torchtitan_rl_ft.events.json_text import text_of
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.metric_rows import read_metrics
@@ -28,9 +29,11 @@ from torchtitan_rl_ft.run_folder import RunFolder
 TRACE_FILE = "trace.json.gz"
 
 
-def summary_of(resolved: Resolved, outcome: str | None = None) -> Summary:
+def summary_of(
+    resolved: Resolved, outcome: str | None = None, follower: RunFollower | None = None
+) -> Summary:
     """Summarize the run so far. Without `outcome`, take it from the run's events."""
-    follower, folder = follower_of(resolved, DETAIL_S), resolved.run_folder
+    follower, folder = follower or follower_of(resolved, DETAIL_S), resolved.run_folder
     follower.poll()
     model = follower.model
     exports = [p for m in (folder.export, folder.export_best) for p in (m, beside(m)) if p.is_dir()]

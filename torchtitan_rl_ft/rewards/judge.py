@@ -32,17 +32,32 @@ misplaced = threading.Event()
 
 
 class JudgeError(Exception):
-    """The judge cannot answer this question, for example because it is too long. An outage never
-    raises this."""
+    """The judge cannot answer this question, for example because it is too long. If the judge
+    is down, the question waits instead."""
 
 
 class Judge:
-    """A chat model that reward functions can ask.
+    """A chat model that reward functions can ask. The job serves it beside the policy.
+
+    Creating a `Judge` opens no connection, so you can do it at import time. You can ask it in a
+    reward, and in an environment's `get_reward()`.
 
     Args:
         group: The name of a `[[rollout.groups]]` table with `role = "frozen"`.
         chat_template_kwargs: Arguments for the judge's chat template, such as
             `{"enable_thinking": False}`.
+
+    Example:
+        ```python
+        from torchtitan_rl_ft import Judge, Prompt, Response
+
+        judge = Judge("judge")
+
+
+        async def polite(prompt: Prompt, response: Response) -> float:
+            reply = await judge.ask_async(f"Is this polite? {response.text}", max_tokens=4)
+            return float(reply.strip().lower().startswith("yes"))
+        ```
     """
 
     def __init__(
@@ -51,15 +66,18 @@ class Judge:
         self._settings = {"group": group, "chat_template_kwargs": dict(chat_template_kwargs or {})}
 
     def ask(self, messages: Question, *, max_tokens: int | None = None) -> str:
-        """Return the judge's greedy reply. While the judge is away, this waits.
+        """Ask the judge a question. If the judge is starting or down, wait for it.
 
         Args:
             messages: The text of one user message, or messages with "role" and "content". The
                 judge continues a final assistant message.
             max_tokens: The most tokens of the reply. By default 1024, or as many as fit.
 
+        Returns:
+            The text of the reply, which is decoded greedily.
+
         Raises:
-            JudgeError: The question is too long, or the judge cannot read it.
+            JudgeError: The question is too long or malformed, or is asked outside a reward.
         """
         tickets, blocks = _tickets(), _in_event_loop()
         if blocks and tickets[0].pid == os.getpid():  # this loop may be the one that answers
@@ -73,7 +91,7 @@ class Judge:
                 return _text(reply.readline())
 
     async def ask_async(self, messages: Question, *, max_tokens: int | None = None) -> str:
-        """`ask` for an `async` reward."""
+        """Like `ask`, for an `async` reward. Other calls run while this one waits."""
         tickets, loop, reply = _tickets(), asyncio.get_running_loop(), b""
         with socket.socket(socket.AF_UNIX) as line:
             line.setblocking(False)

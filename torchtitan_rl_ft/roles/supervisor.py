@@ -22,7 +22,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.host import caller, process
 from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.host.forking.early import EarlyStart
 from torchtitan_rl_ft.host.forking.server import runs_module
@@ -154,10 +154,12 @@ def run_job(
         ranks, held = plan.ettr_ranks, plan.standby_ranks
         storage.write_earlier_events()
         ev.emit(events, ev.Run, phase=phase, roles=roles, ranks=ranks, standby_ranks=held)
+        caller.report(started=True)
         with storage.watching(events):
             warnings.record(events)
             outcome = asyncio.run(_supervise(resolved, specs, session, events, notifier, storage))
             notifier.set_outcome(outcome.exit_code, outcome.cause)
+            caller.report(detail=outcome.detail)
             try:
                 ev.emit(
                     events, ev.Run, phase="end", cause=outcome.cause, exit_code=outcome.exit_code

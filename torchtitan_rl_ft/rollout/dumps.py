@@ -96,7 +96,7 @@ class DumpedSample:
 
 @dataclass(frozen=True)
 class RolloutDump:
-    """`prompts` maps each group id to its prompt as JSON."""
+    """One dumped batch. `prompts` maps each group id to its prompt as JSON."""
 
     batch: SealedBatch
     prompts: Mapping[int, dict[str, Any]]
@@ -184,7 +184,8 @@ def save_dump(path: Path, dump: RolloutDump) -> None:
 
 
 def load_dump(path: Path) -> RolloutDump:
-    """Raises DumpInvalid, also if the batch does not match its digest."""
+    """Read a file of `rollout.save_debug_rollout_data` as a `RolloutDump`. Raises DumpInvalid, also
+    if the batch does not match its digest."""
     head, arrays = read_dump(path, KIND)
     try:
         groups = from_json_array(arrays.pop(_GROUPS))

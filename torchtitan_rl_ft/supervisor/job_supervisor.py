@@ -11,7 +11,7 @@ from typing import Any
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.host import caller, process
 from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.liveness import phase_file
 from torchtitan_rl_ft.planning.role_types import RoleKind
@@ -167,6 +167,7 @@ class JobSupervisor:
         job = self.job
         if signum == signal.SIGTERM and job.graceful is not None and not job.outcome.done():
             job.graceful.on_sigterm(self._abandon_graceful_exit)
+            caller.report(saving=True)
             return
         # A second signal ends the grace period.
         self._shutdown.hurry = job.outcome.done() or bool(pause.cause())

@@ -104,6 +104,8 @@ EXIT_DELAY_S = 2.0  # as in TorchTitan: rank 0 serves the store, so the other ra
 
 
 class RLFaultTolerantTrainer(FaultTolerantTrainer):
+    """TorchTitan's trainer for one rank of a replica group. It trains on the journal's batches."""
+
     @dataclass(kw_only=True, slots=True)
     class Config(FaultTolerantTrainer.Config):
         # It has all the fields of TorchTitan's class, without deriving from it.

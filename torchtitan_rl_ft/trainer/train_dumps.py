@@ -60,7 +60,7 @@ class TrainDump:
 
 
 def load_train_dump(path: Path) -> TrainDump:
-    """Raises DumpInvalid."""
+    """Read a file of `rollout.save_debug_train_data`. Raises DumpInvalid."""
     head, arrays = read_dump(path, KIND)
     try:
         return TrainDump(

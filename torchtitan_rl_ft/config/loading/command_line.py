@@ -49,7 +49,7 @@ def split_overrides(schema: Schema, argv: Sequence[str]) -> tuple[list[Override]
             rest.append(token)
             continue
         try:
-            key, negated = _find(schema, name)
+            key, negated = find_key(schema, name)
             value, used = _value(key, negated, text if equals else None, argv[at : at + 1])
         except (ConfigError, WrongValue) as e:
             problems.append(f"command line: {name}: {e}")
@@ -78,7 +78,7 @@ def _normal(name: str) -> str:
     return name[2:].replace("-", "_")
 
 
-def _find(schema: Schema, name: str) -> tuple[Key, bool]:
+def find_key(schema: Schema, name: str) -> tuple[Key, bool]:
     """The key of `--section.key` and whether it was negated. Raises ConfigError."""
     path = _normal(name)
     path = _ALIASES.get(path, path)

@@ -26,7 +26,7 @@ from torchtitan_rl_ft.events.json_text import text_of
 from torchtitan_rl_ft.events.log import EventLog, first_line, warn
 from torchtitan_rl_ft.events.types import Symptom
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.host import caller, process
 from torchtitan_rl_ft.host.bounded_command import STOP_SIGNALS, BoundedCommand
 from torchtitan_rl_ft.reports.alerts.selection import Alert, end
 from torchtitan_rl_ft.reports.alerts.watch import POLL_S, AlertWatch
@@ -122,6 +122,7 @@ class Notifier:
     def set_outcome(self, exit_code: int, cause: str) -> None:
         """The job is over, so further warnings go to the terminal instead of the event log."""
         self._outcome, self._events = (exit_code, cause), None
+        caller.report(cause=cause)
 
     def processes(self) -> set[ProcessId]:
         """Those of the calls, which the job's clean-up must leave alone."""

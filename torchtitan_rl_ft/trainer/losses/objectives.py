@@ -14,15 +14,7 @@ from typing import NamedTuple
 
 import torch
 
-
-class TokenInputs(NamedTuple):
-    """Tensors of shape [B, S]. pi is the policy in training, and mu the same before the batch's
-    first update. With rl.clip_against = "engine", mu is the policy that sampled the token."""
-
-    logprob: torch.Tensor  # log pi
-    advantage: torch.Tensor
-    ratio: torch.Tensor  # min(pi / mu, rl.ratio_cap)
-    clipped_ratio: torch.Tensor  # pi / mu, within 1 - rl.clip_ratio_low and 1 + rl.clip_ratio_high
+from torchtitan_rl_ft.plugins.algorithm import TokenInputs
 
 
 class Objective(NamedTuple):

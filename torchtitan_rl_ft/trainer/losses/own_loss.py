@@ -8,7 +8,7 @@ import torch
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.plugins import loading
-from torchtitan_rl_ft.trainer.losses.objectives import TokenInputs
+from torchtitan_rl_ft.plugins.algorithm import TokenInputs
 
 KEY = "rl.loss_function"
 

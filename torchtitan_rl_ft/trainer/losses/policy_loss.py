@@ -11,8 +11,9 @@ from typing import Any
 import torch
 from typing_extensions import override
 
+from torchtitan_rl_ft.plugins.algorithm import TokenInputs
 from torchtitan_rl_ft.trainer.losses.entropy import logprobs_and_entropy
-from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES, TokenInputs
+from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES
 from torchtitan_rl_ft.trainer.losses.own_loss import load_loss
 from torchtitan_rl_ft.trainer.losses.recorder import Recorder, tempered
 from torchtitan_rl_ft.trainer.losses.rows import (

@@ -1,0 +1,41 @@
+"""Reports a job's state to the program that started it with `torchtitan_rl_ft.run`.
+
+The run folder cannot do this: until the job starts, or if the storage fails, it still describes an
+earlier job.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from typing import TypedDict, Unpack
+
+
+class JobState(TypedDict, total=False):
+    run_folder: str
+    started: bool  # the run folder's last run segment belongs to this job
+    saving: bool  # SIGTERM has asked the job to save and exit
+    cause: str  # why the job ends
+    detail: list[str]  # further lines, such as the end of a log
+    problems: list[str]  # of the ConfigError that refused the job
+    exit_code: int
+
+
+reported = JobState()
+_pipe: int | None = None
+
+
+def connect(pipe: int) -> None:
+    global _pipe
+    _pipe = pipe
+
+
+def report(**state: Unpack[JobState]) -> None:
+    """Send these fields as a JSON line. Does nothing without a caller, or after its death."""
+    if _pipe is not None:
+        reported.update(state)
+        data = json.dumps(state).encode() + b"\n"
+        with contextlib.suppress(BrokenPipeError):
+            while data:
+                data = data[os.write(_pipe, data) :]
