@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable
 from pathlib import Path
 
-from manual import commands
+from manual import commands, python_api
 from torchtitan_rl_ft.config.reference import with_tables
 
 ROOT = Path(__file__).parents[1]
@@ -16,6 +16,7 @@ KEYS = "docs/reference/keys.md"
 
 GENERATED: dict[str, Callable[[], str]] = {
     "docs/reference/commands.md": commands.render,
+    "docs/reference/python-api.md": python_api.render,
     KEYS: lambda: with_tables((ROOT / KEYS).read_text(encoding="utf-8")),
 }
 
