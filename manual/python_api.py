@@ -68,7 +68,8 @@ def _declaration(found: Definition) -> str:
         bases = f"({', '.join(map(ast.unparse, node.bases))})" if node.bases else ""
         members = [member.node for member in found.members.values()]
         body = [_field(m) for m in members if isinstance(m, ast.AnnAssign)]
-        body += [_signature(m) for m in members if isinstance(m, Function) and m.name == "__init__"]
+        if (init := found.members.get("__init__")) and isinstance(init.node, Function):
+            body.append(("\n" if body else "") + _signature(init.node))
         text = "\n" + textwrap.indent("\n".join(body), "    ") if body else " ..."
         text = f"class {node.name}{bases}:{text}"
     else:
