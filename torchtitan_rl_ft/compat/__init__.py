@@ -3,9 +3,10 @@
 The releases are commits 5b6c6ea and 1501a2d (both 0.1.0), and 41bc0ae (0.2.0). `pyproject.toml`
 lists the few modules that may import this package.
 
-    adapter            for                                                       needed by
-    holders/           users' processes that offer or fetch weights over HTTP    5b6c6ea, 41bc0ae
-    released_logs.py   event logs that state some fields only in a sentence      5b6c6ea
+    adapter              for                                                       needed by
+    holders/             users' processes that offer or fetch weights over HTTP    5b6c6ea, 41bc0ae
+    released_logs.py     event logs that state some fields only in a sentence      5b6c6ea
+    released_recipes.py  runs and command lines of the two math recipes            all
 
 A module that has moved leaves a file at its old path, where Python, `python -m` and type checkers
 look for it. If it has one successor, that file puts the successor in its place in `sys.modules`,

@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from torchtitan_rl_ft.compat.released_recipes import released_values
 from torchtitan_rl_ft.config.derived import mirror
 from torchtitan_rl_ft.config.derived.homes import Home, former_homes, on_its_own
 from torchtitan_rl_ft.config.derived.start_state import holds_run
@@ -271,6 +272,8 @@ def resolve_overrides(
             draft.put(f"{section}.{key}", value, Origin(Source.FILE, file.place(section, written)))
     draft.put_overrides(overrides)
     draft.keep_run_folder()
+    for path, value, origin in released_values(draft.job()):
+        draft.put(path, value, origin)
     draft.drop_graceful_exit()
     anchor_paths(draft.values, Path.cwd())
     draft.put_conditional_defaults()

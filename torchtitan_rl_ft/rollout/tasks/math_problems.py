@@ -80,6 +80,8 @@ class MathProblems:
         return self._visits.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        if "content" in state:  # `[data]` can have as many rows, but holds out other ones
+            raise ValueError("the run was started with data.path; restore it, or start a new run")
         self._visits.load_state_dict(state)
 
     def _prompt(self, problem: _Problem, epoch: int, index: int) -> Prompt:

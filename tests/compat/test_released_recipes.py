@@ -1,0 +1,196 @@
+"""The math recipes use `[data]`, and still serve the runs and command lines of the releases."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from torchtitan_rl_ft.config.derived.session_identity import frozen
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.loading.toml_file import SHIPPED
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.events.log import EventList
+from torchtitan_rl_ft.job.resuming import Resume
+from torchtitan_rl_ft.journal.store import Journal, NewGroup
+from torchtitan_rl_ft.models.tiny import make_tiny_model, tiny_tokenizer
+from torchtitan_rl_ft.rewards.weighted import open_rewards
+from torchtitan_rl_ft.rollout.plugins import open_source
+from torchtitan_rl_ft.rollout.protocols import PluginContext, Response
+
+from .releases import RELEASES, THIRD
+
+DENSE, MOE = "qwen3_8b_math.toml", "qwen3_30b_a3b_math.toml"
+RELEASED = [file for release in RELEASES for file in release.configs if file.name in (DENSE, MOE)]
+PLUG_IN = "--rl.data_source=torchtitan_rl_ft.rollout.tasks.math:MathProblems?path=data/math.jsonl"
+ANSWERS = {r"\frac{1}{2}": "0.5", 7: "7", 1e-07: "10^{-7}", "(3, 4)": "(3,4)"}
+OTHER_CHANGES = (  # of these recipes since 0.2.0; they do not concern the data
+    *("rl.max_policy_age", "rl.clip_ratio_high"),
+    *("recovery.exit_signal_handler", "recovery.auto_continue_train"),
+)
+both_recipes = pytest.mark.parametrize("name", [DENSE, MOE])
+
+
+@pytest.fixture(autouse=True)
+def problems(tmp_path, monkeypatch):
+    """Rows written for this test, in the columns of MATH-500."""
+    monkeypatch.chdir(tmp_path)
+    rows = [
+        {
+            "problem": f"Let $S = \\{{{i}, x^{{answer}}\\}}$.\nFind $\\frac{{x}}{{2}}$. ",
+            "solution": "Halving both sides of the equation gives the result.",
+            "answer": answer,
+            "subject": "Algebra",
+            "level": 1 + i % 5,
+            "unique_id": f"train/algebra/{i}.json",
+        }
+        for i, answer in enumerate([*ANSWERS] * 30)
+    ]
+    Path("data").mkdir()
+    Path("data/math.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    make_tiny_model(tmp_path / "model", 0)
+    Path("model/chat_template.jinja").write_text(
+        "{% for m in messages %}<{{ m.role }}>{{ m.content }}{% endfor %}<assistant>"
+    )
+
+
+def job(file, *keys):
+    fixed = "--model.hf_assets_path=./model", "--job.dump_folder=run"
+    return resolve([f"--job.config_file={file}", *fixed, *keys])
+
+
+def released(name, *keys):
+    return job(THIRD.folder / "configs" / name, *keys)
+
+
+def context():
+    return PluginContext(0, tiny_tokenizer(), Path("model"))
+
+
+def source(resolved):
+    return open_source(resolved.sections, context())
+
+
+def every_prompt(resolved):
+    opened = source(resolved)
+    return {prompt.text: prompt for prompt in [*opened.next(120), *opened.held_out(100)]}
+
+
+def differences(one, other):
+    keys = one.origins.keys() - {"job.config_file", *OTHER_CHANGES}
+    return {key for key in keys if one.get(key) != other.get(key)}
+
+
+def begin_run(resolved):
+    """Store the job and a journal that has drawn prompts. Returns the source at that position."""
+    opened = source(resolved)
+    resolved.run_folder.path.mkdir()
+    resolved.write()
+    with Journal.open(resolved.run_folder.journal, events=EventList()) as journal:
+        groups = [NewGroup({"text": prompt.text}) for prompt in opened.next(5)]
+        journal.issue(groups, opened.state_dict())
+    return opened
+
+
+@both_recipes
+def test_data_gives_the_released_prompts_and_as_many_for_evaluation(name):
+    new, old = job(name), released(name)
+    assert source(new).warnings == []
+    assert len(source(new).held_out(100)) == len(source(old).held_out(100)) == 12
+    others = {key for key in differences(new, old) if not key.startswith("data.")}
+    assert others == {"rl.data_source", "rl.reward"}
+    with open("data/math.jsonl", "a") as file:
+        file.write('{"problem": "It has no answer.", "answer": null}\n')
+    assert every_prompt(new).keys() == every_prompt(old).keys()
+    assert len(every_prompt(new)) == 120
+
+
+@pytest.mark.timeout(120)
+async def test_the_reward_scores_as_the_released_one():
+    assert job(MOE).get("rl.reward") == job(DENSE).get("rl.reward")
+    texts = {prompt.answer: text for text, prompt in every_prompt(job(DENSE)).items()}
+    for resolved in job(DENSE), released(DENSE):
+        prompts, rewards = every_prompt(resolved), await open_rewards(resolved, context(), print)
+        try:
+            for answer, right in ANSWERS.items():
+                replies = [Response(rf"\boxed{{{text}}}", [], "stop") for text in (right, "9")]
+                assert (await rewards.judge(prompts[texts[answer]], replies)).rewards == [1, 0]
+        finally:
+            await rewards.close()
+
+
+@both_recipes
+@pytest.mark.parametrize(
+    "keys",
+    [
+        PLUG_IN,
+        "--rl.data_source=my:Source --rl.eval_interval=5",
+        "--rl.reward=my:score",
+        "--environment.agent=my:play",
+        "--data.path=mine.parquet",
+        "--data.path=mine.parquet --data.prompt_key=q --data.answer_key=a",
+    ],
+)
+def test_a_released_command_line_means_the_same_job_and_says_why(name, keys):
+    for file in name, SHIPPED / name:
+        new = job(file, *keys.split())
+        assert differences(new, released(name, *keys.split())) == set()
+        (note,) = (note for note in new.notes if "[data] is not used" in note)
+        assert f"the job sets {keys[2:].partition('=')[0]}" in note
+
+
+def test_a_file_on_top_of_the_registry_function_keeps_its_source():
+    Path("job.toml").write_text('job.config = "qwen3_8b_math"\nrl.data_source = "my:Source"')
+    assert job("job.toml").sections.data == released(DENSE).sections.data
+
+
+@pytest.mark.parametrize("key", ["--rl.epochs=2", "--data.eval_fraction=0.2"])
+def test_keys_that_need_the_data_section_keep_it(key):
+    assert job(DENSE, "--rl.reward=my:score", key).get("data.path") == job(DENSE).get("data.path")
+
+
+def test_a_copy_of_the_recipe_is_an_ordinary_file():
+    shutil.copy(SHIPPED / DENSE, DENSE)
+    assert "{problem}" in job(DENSE, "--data.path=mine.jsonl").get("data.prompt_template")
+
+
+@pytest.mark.parametrize("file", RELEASED, ids=lambda file: f"{file.parents[1].name}-{file.stem}")
+@pytest.mark.parametrize("keys", [[], ["--data.path=data/math.jsonl"]], ids=["plain", "own_data"])
+def test_a_run_of_a_released_recipe_continues_with_its_prompts(file, keys):
+    old = job(file, *keys)
+    began = begin_run(old)
+    for _ in range(2):  # the first resume replaces the stored configuration
+        new = job(file.name, *keys)
+        Resume(new).check(data="always")
+        new.write()
+        continued = source(new)
+        continued.load_state_dict(began.state_dict())
+        assert continued.next(150) == began.next(150)
+        assert continued.held_out(100) == began.held_out(100)
+        assert new.get("rl.reward") == old.get("rl.reward")
+
+
+@both_recipes
+def test_the_kept_session_of_a_released_recipe_accepts_the_job(name):
+    begin_run(old := released(name))
+    keys = [f"--{key}={json.dumps(old.get(key))}" for key in OTHER_CHANGES]
+    assert frozen(job(name, *keys)) == frozen(old)
+
+
+def test_a_new_run_keeps_the_data_section_when_its_file_moves_or_its_reward_changes():
+    begin_run(first := job(DENSE))
+    shutil.copy("data/math.jsonl", "moved.jsonl")
+    for key, value in {"data.path": "moved.jsonl", "rl.reward": "exact_match"}.items():
+        resumed = job(DENSE, f"--{key}={value}")
+        Resume(resumed).check()
+        assert differences(resumed, first) == {key}
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "began_with"),
+    [([], [PLUG_IN], "data.path"), ([PLUG_IN], ["--data.path=data/math.jsonl"], "rl.data_source")],
+)
+def test_a_run_cannot_change_between_the_two_readers(first, second, began_with):
+    begin_run(job(DENSE, *first))
+    with pytest.raises(ConfigError, match=f"the run was started with {began_with}"):
+        Resume(job(DENSE, *second)).check()
