@@ -33,7 +33,7 @@ spec:
       terminationGracePeriodSeconds: 900   # one step, and a checkpoint of 98 GB
       containers:
         - name: job
-          image: registry.example/torchtitan-rl-ft:latest   # with the CUDA toolkit
+          image: registry.example/torchtitan-rl-ft:latest   # from the Dockerfile
           workingDir: /runs                # holds assets/hf/Qwen3-8B and data/math.jsonl
           command: ["torchtitan", "run"]
           args:

@@ -39,7 +39,7 @@ spec:
           terminationGracePeriodSeconds: 960     # a step and a save
           containers:
             - name: ray-head
-              # With torchtitan_rl_ft[torchft,sglang,ray,ucx] and the CUDA toolkit.
+              # Build it from the Dockerfile in the root of the repository.
               image: &image registry.example/torchtitan-rl-ft:latest
               workingDir: /runs    # holds assets/hf/Qwen3-8B and data/math.jsonl
               env: &env
