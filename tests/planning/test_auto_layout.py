@@ -100,6 +100,12 @@ def test_every_machine_is_filled_or_gets_remedies_that_work(model, gb):
             assert choose(model, int(more), int(larger), *LOAD, *flags).fits, way
 
 
+def test_the_cost_of_a_lone_groups_fault_depends_on_memory_snapshots():
+    assert "only if no memory snapshot survives" in choose("0.6B", 1, 80).text
+    without = choose("0.6B", 1, 80, "--recovery.memory_snapshot=false")
+    assert "costs a restart and the training of up to 20 steps" in without.text
+
+
 @pytest.mark.parametrize(
     ("model", "count", "gb", "keys", "wanted"),
     [

@@ -5,6 +5,7 @@ from __future__ import annotations
 from torchtitan_rl_ft.config.derived.windows import in_windows
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.planning.context_degrees import DEGREE as CONTEXT_DEGREE
+from torchtitan_rl_ft.planning.host_copies import CopyUses
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.planning.layout.choices import MICRO_BATCH
 from torchtitan_rl_ft.planning.layout.search import Search
@@ -47,10 +48,13 @@ def _fault_cost(job: Resolved, plan: JobPlan) -> str:
         return f"costs part of a {unit}{pause}"
     if plan.trainers.count > 1:
         return "pauses training until the group is replaced"
-    if not job.get("checkpoint.enable"):
-        return "costs all training so far"
-    steps = _counted(job.get("checkpoint.interval"), "step")
-    return f"costs a restart and the training of up to {steps} (checkpoint.interval)"
+    lost = "all training so far"
+    if job.get("checkpoint.enable"):
+        steps = _counted(job.get("checkpoint.interval"), "step")
+        lost = f"the training of up to {steps} (checkpoint.interval)"
+    if CopyUses.of(job).restarts:
+        return f"costs a restart, and only if no memory snapshot survives, {lost}"
+    return f"costs a restart and {lost}"
 
 
 def _counted(count: int, noun: str) -> str:
