@@ -121,6 +121,13 @@ def test_missing_data_is_a_warning_only_while_the_job_is_not_set_up_here(capsys,
     assert "error: absent.jsonl" in check(capsys, *absent, code=2)
 
 
+def test_the_chat_template_of_an_absent_model_is_not_judged(capsys):
+    keys = ["--data.path=data/math.jsonl", '--data.chat_template_kwargs={"enable_thinking": false}']
+    assert "does not use 'enable_thinking'" in check(capsys, "rl_ft.toml", *keys)
+    said = check(capsys, "qwen3_8b_math.toml", *keys, "--gpus=8")
+    assert "gets reward" in said and "chat template" not in said
+
+
 def test_another_machine_gets_the_defaults_of_gpus(capsys):
     said = check(capsys, "smollm2_135m.toml", "--quick", "--gpus", "4")
     assert "activation_checkpoint.mode = 'full'" in said and re.search(r"trainer-1 +2\n", said)

@@ -46,6 +46,7 @@ class DatasetSource:
         training_rows: Number of rows in one epoch.
         warnings: What the user should know about the data.
         resume_warnings: The same, about the state that was loaded.
+        template_warnings: Those of `warnings` that depend on the model's chat template.
         description: Which columns are the prompt and the answer, in one line.
     """
 
@@ -66,6 +67,7 @@ class DatasetSource:
         self._config, self._environment = data, environment or EnvironmentSection()
         whole_rows, tables = self._environment.sets_task, data.sets if eval_prompts > 0 else []
         self.resume_warnings: list[str] = []
+        self.template_warnings: list[str] = []
         try:
             self._data = _open(data, commits, whole_rows, SplitChoice(data.split))
             self._sets = {
@@ -179,7 +181,9 @@ class DatasetSource:
                     data, config.ignore_columns, bool(self._environment.tools)
                 )
                 yield from label_warnings(data, compared)
-            yield from self._renderer.warnings(data)
+            of_template = self._renderer.warnings(data)
+            self.template_warnings += of_template
+            yield from of_template
             own = [
                 t.name for t in config.sets if t.prompt_template and self._sets.get(t.name) is data
             ]

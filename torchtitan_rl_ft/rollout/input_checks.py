@@ -102,8 +102,9 @@ class Inputs:
     def warnings(self) -> Iterator[str]:
         """All that need no call of the reward."""
         if self.dataset is not None:
-            yield from self.dataset.warnings
-        elif (data := self.resolved.sections.data).chat_template_kwargs:
+            unfounded = self.dataset.template_warnings if self.stand_in else ()
+            yield from (text for text in self.dataset.warnings if text not in unfounded)
+        elif (data := self.resolved.sections.data).chat_template_kwargs and not self.stand_in:
             used = Renderer(data, self.context).chat.variables(data.chat_template_kwargs)
             for name in sorted(data.chat_template_kwargs.keys() - used):
                 yield f"data.chat_template_kwargs: the model's chat template does not use '{name}'"
