@@ -30,6 +30,9 @@ FILE_ENDINGS = (".py", ".toml", ".json", ".jsonl", ".csv", ".yaml", ".md", ".saf
 # Names that only look like our keys.
 NOT_KEYS = {
     "keys.md": set(RETIRED),
+    "CONTRIBUTING.md": {"job.sections.rl.hints"},
+    "lora.md": {"lora.self_attn_q_proj_lora_B"},
+    "models.md": {"model.layers.0.mlp.up_proj.weight"},
 }
 
 
@@ -72,6 +75,19 @@ def missing_pages(text):
     return [match[0] for match in named if not resolves(ROOT / match[1], match[2])]
 
 
+def without_verl(text):
+    """Drops the table columns with verl's keys, some of whose sections are named like ours."""
+    lines, column = [], None
+    for line in text.splitlines():
+        cells = line.split("|")
+        if not line.startswith("|"):
+            column = None
+        elif " verl " in cells:
+            column = cells.index(" verl ")
+        lines.append("|".join(cell for at, cell in enumerate(cells) if at != column))
+    return "\n".join(lines)
+
+
 def unknown_keys(text):
     """The `section.key` and --section.key that no job accepts. A name may contain `*`."""
     schema = load_schema()
@@ -110,7 +126,7 @@ def test_the_keys_in_the_pages_exist():
     unknown = [
         f"{name_of(page)}: {key}"
         for page in PAGES
-        for key in unknown_keys(page.read_text())
+        for key in unknown_keys(without_verl(page.read_text()))
         if key not in NOT_KEYS.get(page.name, ())
     ]
     assert unknown == []
@@ -175,3 +191,5 @@ def test_wrong_pages_and_keys_are_found():
     right = "`rl.seed = 1` `rl.eval_*` `job.toml` `[[rollout.groups]]` --rollout.no-journal"
     found = unknown_keys(f"{right} `rl.sead = 1` `rl.evil_*` --trainer.steps=3")
     assert found == ["rl.sead", "rl.evil_*", "trainer.steps"]
+    table = "| here | verl |\n|---|---|\n| `rl.a` | `data.b` |\n\n| `rl.seed` | `data.c` |"
+    assert unknown_keys(without_verl(table)) == ["rl.a", "data.c"]
