@@ -43,7 +43,7 @@ def _redirect_links(app: Sphinx, tree: nodes.document) -> None:
         if link.get("refdomain") != "doc" and _is_shown(path):
             app.env.metadata[name].setdefault(_LINKED, []).append(path)
             url = app.builder.get_relative_uri(name, _page_name(app, path))
-            text = link.next_node(nodes.Element).children
+            text = link.children[0].children
             link.replace_self(nodes.reference("", "", *text, refuri=url, internal=True))
 
 

@@ -21,8 +21,10 @@ def _register_keys(app: Sphinx, tree: nodes.document) -> None:
         title = section.children[0].astext()
         if not title.startswith("["):
             continue
-        section.next_node(nodes.table)["classes"].append("keys")
-        for row in section.next_node(nodes.tbody).findall(nodes.row):
-            path = f"{title.strip('[]')}.{row.next_node(nodes.literal).astext()}"
+        [table] = section.findall(nodes.table)
+        table["classes"].append("keys")
+        _header, *rows = table.findall(nodes.row)
+        for row in rows:
+            path = f"{title.strip('[]')}.{next(row.findall(nodes.literal)).astext()}"
             row["ids"].append(path)
             app.env.domains.standard_domain.note_object("confval", path, path, row)

@@ -37,7 +37,7 @@ RETIRED: dict[str, str] = {
     "parallelism.disable_loss_parallel": _REMOVED,
     "parallelism.enable_async_tensor_parallel": "use compile.enable_async_tensor_parallel",
     "parallelism.enable_compiled_autograd": _REMOVED,
-    "parallelism.pipeline_parallel_split_points": "use parallelism.module_fqns_per_model_part",
+    "parallelism.pipeline_parallel_split_points": "there is no pipeline parallelism; remove it",
     "parallelism.pipeline_parallel_expert_parallel_overlap": _REMOVED,
     "parallelism.context_parallel_rotate_method": _REMOVED,
     "parallelism.expert_tensor_parallel_degree": _REMOVED,

@@ -98,7 +98,7 @@ class DataSection:
     chat_template_kwargs: Annotated[dict[str, Any], SHAPES_SAMPLES, SHAPES_SCORES] = field(
         default_factory=dict
     )
-    """Arguments for the model's chat template, such as {enable_thinking = false}."""
+    """Arguments for the model's chat template, such as `{enable_thinking = false}`."""
 
     apply_chat_template: Annotated[bool, SHAPES_SAMPLES, SHAPES_SCORES] = True
     """Format prompts with the model's chat template. False: the model continues the raw text."""

@@ -164,7 +164,7 @@ class FaultToleranceSection:
 
     quorum_timeout_s: Annotated[PositiveInt, MUTABLE] = 300
     """Seconds that a group waits for a quorum before it fails. It keeps waiting while another group
-    makes progress."""
+    is working or waiting for a batch."""
 
     quorum_retries: Annotated[NonNegativeInt, MUTABLE] = 299
     """Retries of a quorum request within quorum_timeout_s, for example while the lighthouse

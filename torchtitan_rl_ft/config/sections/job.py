@@ -38,9 +38,9 @@ class JobSection:
     """Use the visible GPUs, if there are any. False: run on the CPU."""
 
     layout: Literal["manual", "auto"] = "manual"
-    """auto: choose colocation, engines, replica groups, their ranks and the micro-batch from the
-    GPUs, where you have not set them (docs/reference/gpus.md). manual: such keys have their
-    defaults."""
+    """auto: fit the job to the GPUs, by choosing colocation, engines, replica groups, their ranks
+    and the micro-batch size. Keys that you set are kept (docs/reference/gpus.md). manual: unset
+    keys have their defaults."""
 
     description: str = ""
     """Free text, stored in config.resolved.json."""

@@ -8,9 +8,7 @@ from typing import Annotated
 from torchtitan_rl_ft.config.markers import NODE_FOLDER, SELECTS_MODEL, Condition, Unused, every_key
 from torchtitan_rl_ft.config.ranges import POSITIVE_OR_NONE, NonNegativeInt
 
-_OFF = Condition(
-    "lora.rank", "neither rank nor adapter_path", lambda job: not job.sections.lora.enabled
-)
+_OFF = Condition("lora.rank", "LoRA off", lambda job: not job.sections.lora.enabled)
 
 
 @every_key(SELECTS_MODEL)

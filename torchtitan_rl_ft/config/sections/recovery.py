@@ -196,8 +196,8 @@ class RecoverySection:
     """Refuse a step if the loss or the gradients are NaN or infinite on any rank."""
 
     max_numeric_refusals: PositiveInt = 3
-    """Times that one batch may be refused for NaN or infinite values before the job stops with exit
-    code 3."""
+    """Times that one batch may be refused by a numeric check, such as that for NaN, before the job
+    stops with exit code 3."""
 
     drop_non_finite_batches: bool = False
     """After max_numeric_refusals, drop the batch with its prompts and continue. The job still stops

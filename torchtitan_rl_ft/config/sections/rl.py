@@ -66,7 +66,7 @@ NUMBERED_ROWS = "torchtitan_rl_ft.rollout.tasks.numbered:NumberedRows"
 class RLSection:
     mode: Literal["sync", "semi_async", "async"] = "sync"
     """How much of each batch must come from the newest policy. sync: all of it, so generation waits
-    for training. semi_async: start_fraction of it. async: none (docs/internals/rollout.md)."""
+    for training. semi_async: start_fraction of it. async: none (docs/guide/choosing-a-mode.md)."""
 
     start_fraction: Annotated[float, ZERO_TO_ONE, Refused(unless("rl.mode", "semi_async"))] = 0.5
     """In semi_async mode, the fraction of a batch's prompt groups that must come from the newest
@@ -165,8 +165,8 @@ class RLSection:
     data_source: Annotated[
         str, PLUGIN, SELECTS_PROMPTS, Default(NUMBERED_ROWS, Case.ENVIRONMENT_TASK)
     ] = "torchtitan_rl_ft.rollout.tasks.sorting:SortDigits"
-    """Plug-in that supplies prompts, as module:name or file.py:name (docs/internals/rollout.md).
-    Ignored when data.path is set."""
+    """Plug-in that supplies prompts, as module:name or file.py:name
+    (docs/reference/sampling.md#plug-ins). Ignored when data.path is set."""
 
     reward: Annotated[
         str | list[str],
@@ -205,7 +205,7 @@ class RLSection:
 
     filter: Annotated[str, PLUGIN, SHAPES_SAMPLES] = ""
     """Function that decides which rewarded prompt groups to drop, as module:name or file.py:name
-    (docs/internals/rollout.md). Empty: keep all."""
+    (docs/reference/sampling.md#plug-ins). Empty: keep all."""
 
     dynamic_sampling: Annotated[bool, SHAPES_SAMPLES] = False
     """Drop each prompt group whose rewards are all equal, and sample another prompt instead (DAPO).

@@ -188,8 +188,9 @@ class RolloutSection:
     """Seconds that an engine may take to start."""
 
     engine_max_restarts: Annotated[NonNegativeInt, _OWN_ENGINES_ONLY] = 3
-    """Restarts of one engine allowed within engine_restart_window_s. After that the engine is
-    parked: the job continues without it and retries it later (recovery.parked_retry_s)."""
+    """Starts of one engine, including the first, allowed within engine_restart_window_s. After that
+    the engine is parked: the job continues without it and retries it later
+    (recovery.parked_retry_s)."""
 
     engine_restart_window_s: Annotated[PositiveFloat, _OWN_ENGINES_ONLY] = 600.0
     """Seconds over which engine_max_restarts is counted."""
@@ -280,12 +281,13 @@ class RolloutSection:
 
     stop: Annotated[str | list[str], SHAPES_SAMPLES, SHAPES_SCORES] = ""
     """A string, or a list of strings, that ends a reply, such as `</answer>`. The string stays in
-    the reply, and is ignored inside the model's thinking block (docs/internals/rollout.md)."""
+    the reply, and is ignored inside the model's thinking block
+    (docs/reference/sampling.md#stop-strings)."""
 
     # Weights ----------------------------------------------------------------------------
     weight_transport: Annotated[Literal["auto", "disk", "nixl"], MUTABLE] = "auto"
     """How new weights reach the engines. nixl: in memory, through weight servers. disk: through
-    files. auto: nixl where it works, else disk (docs/internals/weights.md)."""
+    files. auto: nixl where it works, else disk (docs/reference/engines.md#weight-transport)."""
 
     pause_mode: Literal["retract", "in_place", "abort"] = "retract"
     """What happens to running requests when an engine loads new weights. retract: their KV cache is
