@@ -31,6 +31,7 @@ FILE_ENDINGS = (".py", ".toml", ".json", ".jsonl", ".csv", ".yaml", ".md", ".saf
 NOT_KEYS = {
     "keys.md": set(RETIRED),
     "CONTRIBUTING.md": {"job.sections.rl.hints"},
+    "troubleshooting.md": {"training.stepz"},
     "lora.md": {"lora.self_attn_q_proj_lora_B"},
     "models.md": {"model.layers.0.mlp.up_proj.weight"},
 }
