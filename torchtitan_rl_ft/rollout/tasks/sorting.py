@@ -29,7 +29,7 @@ def is_held_out(first: int, second: int) -> bool:
 
 
 class SortDigits:
-    """The default `DataSource`. The prompt `73>` has the answer `37`."""
+    """DataSource of the task."""
 
     def __init__(self, context: PluginContext) -> None:
         pairs = [(a, b) for a in range(10) for b in range(10)]
