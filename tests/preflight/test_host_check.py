@@ -20,6 +20,7 @@ from torchtitan_rl_ft.host.gpus import ON_GPUS_ENV, Gpu, assume_gpus
 from torchtitan_rl_ft.job.setup import role_env, trainer_spec
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.planning.disk import disk_uses
+from torchtitan_rl_ft.planning.memory import trainer_rank
 from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.preflight import host_check
 from torchtitan_rl_ft.preflight.devices import settle_device
@@ -232,11 +233,23 @@ def test_lasting_checkpoints_are_counted(every, count):
     assert next(uses).most == count * CHECKPOINT
 
 
+@pytest.mark.parametrize(("steps", "count"), [(20, 2), (100, 4)])
+def test_the_checkpoint_of_a_slow_upload_is_counted(steps, count):
+    keys = f"--training.steps={steps}", "--checkpoint.interval=10", "--checkpoint.mirror=mirror"
+    assert next(disk_uses(job(*keys), MODEL)).most == count * CHECKPOINT
+
+
 def test_rare_checkpoints_keep_many_batches():
     keys = """--training.steps=9999 --checkpoint.interval=500 --checkpoint.keep_latest_k=3
         --rl.groups_per_step=128 --rollout.max_response_tokens=8176"""
     sizes = {use.name: use.most for use in disk_uses(job(*keys.split()), MODEL)}
     assert round(sizes["batches"] / 1e9) == 107
+
+
+@pytest.mark.parametrize(("key", "copies"), [("num_fragments=2", 3), ("fragment_sync_delay=1", 4)])
+def test_only_streaming_keeps_another_copy_of_the_parameters(key, copies):
+    made = job("--fault_tolerance.semi_sync_method=local_sgd", f"--fault_tolerance.{key}")
+    assert trainer_rank(made, MODEL, on_gpu=True).device["semi-sync"] == copies * 4 * MIB
 
 
 def limited(soft, hard, code):

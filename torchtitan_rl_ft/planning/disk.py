@@ -71,6 +71,8 @@ def _checkpoints(job: Resolved, model: ModelSize) -> DiskUse:
     if every := recovery.keep_every_nth_checkpoint:
         lasting = max(0, ((steps - 1) // interval - keep) // every)
     count = min(before_last, keep + lasting if keep else before_last) + 1
+    if job.get("checkpoint.mirror"):  # a slow upload keeps one that would have been removed
+        count = min(count, before_last) + 1
 
     trained = model.adapter or model.parameters
     weight = 4 if model.adapter else ITEM_BYTES[job.get("training.dtype")]

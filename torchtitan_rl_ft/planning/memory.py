@@ -93,7 +93,7 @@ def trainer_rank(job: Resolved, model: ModelSize, *, on_gpu: bool) -> Memory:
     if rl.kl_coef > 0 and (rl.kl_reference or not adapter):
         state["reference model"] = weights
     if in_windows(ft):  # the state at the window's start, outer momentum and streamed fragments
-        extra = _has_outer_momentum(job) + (ft.num_fragments > 1)
+        extra = _has_outer_momentum(job) + bool(ft.fragment_sync_delay or ft.fragment_update_alpha)
         state["semi-sync"] = saved + extra * trained
     copies = {}
     if job.get("checkpoint.enable") and job.get("checkpoint.async_mode") == "async_with_pinned_mem":
