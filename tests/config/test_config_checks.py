@@ -154,6 +154,10 @@ BROKEN = [
         ["rl.groups_per_step = 1", f"{FT}.replica_groups = 2"],
     ),
     ("--training.steps 0", ["training.steps = 0"]),
+    ("--training.max_norm 0", ["training.max_norm = 0", "set it to 1e9"]),
+    ("--lr_scheduler.min_lr_factor=-1", ["lr_scheduler.min_lr_factor = -1"]),
+    ("--comm.mode fake_backend", ["comm.mode", "remove the key"]),
+    ("--training.max_norm=-1", ["training.max_norm = -1"]),
     (
         "--rollout.max_response_tokens 17",
         ["rollout.max_prompt_tokens", "rollout.max_response_tokens = 17", "training.seq_len = 32"],

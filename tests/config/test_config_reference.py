@@ -52,6 +52,8 @@ def test_help_says_where_our_default_differs_from_torchtitans(capsys) -> None:
     "argv",
     [
         ["--parallelism.pipeline_parallel_schedule=GPipe"],
+        ["--checkpoint.initial_load_model_only=false", "--checkpoint.initial_load_path=/x"],
+        ["--debug.spmd_typechecking=true"],
         ["--checkpoint.initial_load_path=/x", "--checkpoint.no-enable", "--rollout.no-journal"],
     ],
 )

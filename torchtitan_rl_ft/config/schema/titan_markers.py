@@ -43,6 +43,10 @@ _CONTEXT = "parallelism.context_parallel_degree"
 _ALREADY_BALANCED = Unused(
     Condition(_CONTEXT, "any degree, because ranks divide attention by heads", lambda job: True)
 )
+_FRESH_OPTIMIZER = Unused(
+    Condition("checkpoint.initial_load_path", "any initial_load_path", lambda job: True)
+)
+_NO_TYPE_CHECKS = Unused(Condition("parallelism.spmd_backend", "any back end", lambda job: True))
 _NO_PIPELINE = Unused(when("parallelism.pipeline_parallel_degree", 1))
 
 
@@ -88,7 +92,7 @@ TITAN_MARKERS: dict[str, list[Marker]] = {
         NODE_FOLDER,
         Unused(when("checkpoint.enable", False)),
     ],
-    "checkpoint.initial_load_model_only": [INITIAL_LOAD],
+    "checkpoint.initial_load_model_only": [INITIAL_LOAD, _FRESH_OPTIMIZER],
     "checkpoint.initial_load_in_hf": [INITIAL_LOAD],
     "checkpoint.initial_load_in_hf_quantized": [INITIAL_LOAD],
     "checkpoint.last_save_model_only": [MUTABLE],
@@ -123,7 +127,7 @@ TITAN_MARKERS: dict[str, list[Marker]] = {
     "profiling": [MUTABLE],
     "profiling.save_memory_snapshot_folder": [OUTPUT_PATH],
     "profiling.save_traces_folder": [OUTPUT_PATH],
-    "debug.spmd_typechecking": [MUTABLE],
+    "debug.spmd_typechecking": [MUTABLE, _NO_TYPE_CHECKS],
     "debug.detect_anomaly": [MUTABLE],
     "debug.print_config": [MUTABLE],
     "debug.save_config_file": [OUTPUT_PATH, MUTABLE],

@@ -163,10 +163,14 @@ class RLSection:
     kl_coef, teacher, entropy_coef, loss_function or train dumps."""
 
     data_source: Annotated[
-        str, PLUGIN, SELECTS_PROMPTS, Default(NUMBERED_ROWS, Case.ENVIRONMENT_TASK)
+        str,
+        PLUGIN,
+        SELECTS_PROMPTS,
+        Default(NUMBERED_ROWS, Case.ENVIRONMENT_TASK),
+        Unused(unless("data.path", "")),
     ] = "torchtitan_rl_ft.rollout.tasks.sorting:SortDigits"
     """Plug-in that supplies prompts, as module:name or file.py:name
-    (docs/reference/sampling.md#plug-ins). Ignored when data.path is set."""
+    (docs/reference/sampling.md#plug-ins)."""
 
     reward: Annotated[
         str | list[str],

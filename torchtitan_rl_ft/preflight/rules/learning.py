@@ -126,9 +126,15 @@ def _plug_in(job: CheckedJob, path: str, text: str) -> Iterator[str]:
 
 def optimizer(job: CheckedJob) -> Iterator[str]:
     yield from job.positive("optimizer", "lr", "eps")
+    if not job.resolved.get("training.max_norm") > 0:
+        yield job.broken(
+            "max_norm must be positive, or clipping would erase or reverse every gradient; "
+            "set it to 1e9 to turn clipping off",
+            "training.max_norm",
+        )
     yield from job.within(NOT_NEGATIVE, "optimizer", "weight_decay")
     yield from job.within(BELOW_ONE, "optimizer", "beta1", "beta2")
-    yield from job.within(NOT_NEGATIVE, "lr_scheduler", "warmup_steps")
+    yield from job.within(NOT_NEGATIVE, "lr_scheduler", "warmup_steps", "min_lr_factor")
     given = [f"optimizer.{k}" for k in FLAT_OPTIMIZER if job.resolved.given(f"optimizer.{k}")]
     groups = job.resolved.get("optimizer.param_groups")
     if given and len(groups) > 1:

@@ -69,6 +69,8 @@ def expert_parallelism(job: CheckedJob) -> Iterator[str]:
 def batch(job: CheckedJob) -> Iterator[str]:
     rl, ft = job.resolved.sections.rl, job.resolved.sections.fault_tolerance
     yield from job.positive("training", "local_batch_size", "steps", "seq_len")
+    if job.resolved.get("comm.mode") in ("fake_backend", "local_tensor"):
+        yield job.broken("TorchTitan's dry runs cannot train a job; remove the key", "comm.mode")
     samples = rl.groups_per_step * rl.samples_per_prompt
     degrees = job.resolved.values["parallelism"]
     parts = data_parallel_parts(ft.replica_groups, ft.ranks_per_group, degrees)
