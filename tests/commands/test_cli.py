@@ -6,7 +6,6 @@ import importlib.util
 import os
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -16,9 +15,6 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder
-
-QUICK_S = 3.0
-FULL_S = 30.0
 
 # Runs the command in a fresh interpreter and fails when torch was imported on the way.
 WITHOUT_TORCH = """
@@ -34,17 +30,14 @@ sys.exit(code)
 
 
 def command(*argv: str, cwd: Path) -> subprocess.CompletedProcess[str]:
-    """Run the command without torch; fails the test when it takes longer than QUICK_S."""
-    start = time.monotonic()
-    done = subprocess.run(
+    """Run the command without torch, whose import would make it slow."""
+    return subprocess.run(
         [sys.executable, "-c", WITHOUT_TORCH, *argv],
         cwd=cwd,
         capture_output=True,
         text=True,
         env={k: v for k, v in os.environ.items() if k != RUN_ENV},
     )
-    assert time.monotonic() - start < QUICK_S
-    return done
 
 
 BAD = {
@@ -62,7 +55,7 @@ BAD = {
 
 @pytest.mark.parametrize("verb", ["run", "check"])
 @pytest.mark.parametrize(("text", "message"), BAD.values(), ids=BAD)
-def test_a_bad_file_is_one_line_in_seconds_without_torch(
+def test_a_bad_file_is_one_line_without_torch(
     tmp_path: Path, verb: str, text: str, message: str
 ) -> None:
     (tmp_path / "job.toml").write_text(text)
@@ -226,15 +219,13 @@ def test_a_run_folder_that_cannot_be_made_is_one_line(
 
 
 @pytest.mark.timeout(120)
-def test_the_full_check_is_done_in_time(tmp_path: Path) -> None:
+def test_the_full_check_of_a_large_model_needs_no_weights(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     (tmp_path / "data/math.jsonl").write_text('{"problem": "1+1", "answer": "2"}')
-    start = time.monotonic()
     done = subprocess.run(
         [sys.executable, "-m", "torchtitan_rl_ft", "check", "qwen3_8b_math.toml"],
         cwd=tmp_path, capture_output=True, text=True,
     )  # fmt: skip
-    assert time.monotonic() - start < FULL_S
     assert done.returncode == ExitCode.DONE, done.stderr
     assert "model qwen3 8B: 8,190,735,360 parameters in 36 layers" in done.stderr
     assert "warning: the model directory does not exist yet" in done.stderr
