@@ -1,7 +1,8 @@
 """Puts other libraries' environments on our protocol (docs/reference/environment-adapters.md).
 
 An adapter has `load(name, options)`. It imports the library, raises ConfigError, and returns a
-function that makes an instance in a worker.
+function that makes an instance in a worker. To add one, write `NAME.py` here, and list NAME in
+`config/derived/plugin_spec.py`, so that `environment.factory = "NAME:..."` selects it.
 """
 
 from __future__ import annotations
