@@ -30,7 +30,7 @@ EXTENDED = {
     "test_agent_example.py": 15,
     "test_agent_frameworks.py": 150,
     # Whole jobs.
-    "test_api_job.py": 120,
+    "test_api_job.py": 60,
     "test_released_job.py": 205,
     "test_main_job_faults.py": 270,
     "test_real_size.py": 40,
@@ -315,6 +315,7 @@ ALONE = {
 
 # The other core tests that `make test-fast` leaves out.
 SLOW = {
+    "test_api_names.py",
     "test_api_process.py",
     "test_api_supervisor.py",
     "test_released_recipes.py",
