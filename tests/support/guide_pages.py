@@ -11,6 +11,9 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
+from job_run import Job
+from pretrained import require_smollm2
+
 GUIDE = Path(__file__).parents[2] / "docs" / "guide"
 END = "--- end of block ---"
 NUMBER = r"-?\d[\d.,]*"
@@ -41,6 +44,22 @@ def blocks(page: Path) -> list[Block]:
 
 def script(page: Path) -> str:
     return "".join(f"{block.commands}echo '{END}'\n" for block in blocks(page) if block.runs)
+
+
+def follow(page: Path, programs: Path, run_folder: Path) -> str:
+    """Run the page with the `programs` of a wheel, check its output, and return it. `run_folder`
+    is the page's `outputs/NAME`, below an empty folder."""
+    if "smollm2" in page.read_text().lower():
+        require_smollm2()
+    run_folder.parent.mkdir(parents=True)
+    with Job(run_folder) as job:
+        job.env |= {"PATH": f"{programs}:{job.env['PATH']}", "PYTHONPATH": ""}
+        commands = f"cd ..; exec 2>&1\n{script(page)}"
+        job.spawn("shell", "bash", "-ec", commands, CUDA_VISIBLE_DEVICES="")
+        assert job.end("shell", timeout_s=800) == 0, job.out("shell")
+    printed = job.out("shell")
+    assert not (missing := not_printed(page, printed)), f"{missing} is not in:\n{printed}"
+    return printed
 
 
 def not_printed(page: Path, printed: str) -> list[str]:
