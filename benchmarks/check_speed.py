@@ -1,4 +1,4 @@
-"""How long `torchtitan check` takes, against the import of TorchTitan's trainer.
+"""How long `torchtitan check` takes, against importing TorchTitan.
 
     python -m benchmarks.check_speed [--quick] [--verify] [--out FILE]
 

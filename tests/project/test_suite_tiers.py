@@ -1,6 +1,7 @@
 """The tiers of the suite, its parallel workers, and the deadline of CI."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -83,7 +84,7 @@ def test_every_entry_names_a_test():
         file, _, name = entry.partition("::")
         assert file in files, entry
         keyword = "class" if name.startswith("Test") else "def"
-        assert not name or f"{keyword} {name}(" in files[file].read_text(), entry
+        assert not name or re.search(rf"{keyword} {name}\b", files[file].read_text()), entry
 
 
 def test_tiers_and_shards_select_their_tests(suite):
