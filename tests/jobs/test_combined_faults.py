@@ -24,6 +24,7 @@ KEYS = {
     "rl.eval_interval": 1,
     "lora.rank": 4,
     "fault_tolerance.replica_groups": 1,
+    "recovery.memory_snapshot": False,  # so that the trainer's replacement replays a step
     "checkpoint.async_mode": "async",
     "checkpoint.interval": 2,
     "training.steps": STEPS,
