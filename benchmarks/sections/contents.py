@@ -58,12 +58,13 @@ IN_README = (
 """The headlines of each item in the README's list."""
 
 COMMANDS = {
-    "ettr_kills": "ettr_live --only kills",
+    "ettr_kills": "ettr_live --only kills --kills 6",
     "lone_group": "fault_cost.lone_group",
     "semi_sync_8bit": "semi_sync",
+    "train_throughput": "train_throughput --steps 20",
     "versus_trl_xeon": "versus_trl --parts long",
 }
-"""What follows `python -m benchmarks.` for the result files that are not named after it."""
+"""What follows `python -m benchmarks.` for each stored result, if that is not just its name."""
 
 SECTIONS: dict[str, Callable[[Result], list[str]]] = {
     section.__name__: section

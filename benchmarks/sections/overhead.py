@@ -10,6 +10,7 @@ from benchmarks.sections.text import markdown_table, mean_of
 COLUMNS = {
     "step": "step, ms",
     "seal": "seal, ms",
+    "engine_check": "of which probes, ms",
     "report": "report, ms",
     "monitoring": "monitoring, CPU ms",
     "rollout": "rollout, CPU ms",
@@ -45,7 +46,7 @@ def overhead(r: Result) -> list[str]:
         "\n".join(markdown_table(head, rows)),
         f"""On SmolLM2-135M, the cost is {fmean(r.figures["pretrained"]["percents"]):.1f} % of a
         step{verdict}. The waits include work that a job without a journal does too: building the
-        batch, and probing the engines before the seal, which is most of that wait on SmolLM2. No
+        batch, and probing each engine before the seal, unless it has just sent a token. No
         timer separates the journal's writes during generation from rollout's other work, so the
         last column adds all of rollout's CPU time. Neither figure includes the disk's latency for
         those writes, the events and traces that other roles write, or effects on CPU caches.""",

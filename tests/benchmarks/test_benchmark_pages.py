@@ -23,6 +23,7 @@ def results(tmp_path):
 
 def rerun_overhead(results, percent):
     step = {"step": 100, "seal": percent, "report": 0, "monitoring": 0, "rollout": 0}
+    step["engine_check"] = 0
     found = overhead.figures([step, step], cores=2) | {"transport": "nixl"}
     both = found | {"pretrained": found}
     finish("overhead", both, overhead.aims_of(both), out=results / "overhead.json")

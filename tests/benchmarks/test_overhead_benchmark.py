@@ -11,6 +11,7 @@ from benchmarks.overhead import __main__ as overhead
 from benchmarks.overhead.__main__ import figures, receiving
 
 STEP = {"step": 2.0, "seal": 0.03, "report": 0.01, "monitoring": 0.04, "rollout": 0.2}
+STEP["engine_check"] = 0.02  # a part of the seal
 
 
 def test_waits_count_in_full_and_cpu_time_per_core():
@@ -43,7 +44,7 @@ def test_a_quick_run_leaves_the_results_alone(tmp_path, monkeypatch, capsys):
     assert overhead.main() == 0 and not full.exists()
     assert json.loads(quick.read_text())["aims"] == {}
     quick.rename(quick.with_name("overhead.json"))
-    assert "| SmolLM2-135M | 2 | 2,000 | 30 | 10 | 40 | 200 |" in pages.page(quick.parent)
+    assert "| SmolLM2-135M | 2 | 2,000 | 30 | 20 | 10 | 40 | 200 |" in pages.page(quick.parent)
 
     monkeypatch.setattr(sys, "argv", ["overhead", "--verify"])
     assert overhead.main() == 1 and "MISSED added_percent" in capsys.readouterr().out
