@@ -45,6 +45,7 @@ HEADLINES: dict[str, tuple[str, Callable[[Result], str]]] = {
     "train_throughput": ("Cost of fault tolerance", training.train_throughput_headline),
     "overhead": ("Cost of the journal and monitoring", overhead.overhead_headline),
     "semi_sync": ("A slow link between hosts", semi_sync.semi_sync_headline),
+    "semi_sync_8bit": ("A slow link between hosts", semi_sync.semi_sync_headline),
 }
 """By result file: the title and the text of a row in the opening table. The text has no aim or
 verdict, and can follow "On PROCESSOR, "."""
@@ -60,6 +61,7 @@ IN_README = (
 COMMANDS = {
     "ettr_kills": "ettr_live --only kills --kills 6",
     "lone_group": "fault_cost.lone_group",
+    "semi_sync": "semi_sync --pairs 3 --skip-plain",
     "semi_sync_8bit": "semi_sync",
     "train_throughput": "train_throughput --steps 20",
     "versus_trl_xeon": "versus_trl --parts long",

@@ -9,20 +9,30 @@ from benchmarks.report import margin
 from benchmarks.sections.result import Result
 from benchmarks.sections.text import markdown_table
 
+NOISE = """A ratio above 1 is noise: the time to generate and train varies more between commits than
+    the slow link adds."""
+
+
+def _percent(r: Result, aim: str) -> str:
+    interval = r.aims[aim].get("interval")
+    spread = f" ± {50 * (interval[1] - interval[0]):.0f}" if interval else ""
+    return f"{100 * r.value(aim):.0f}{spread} %"
+
 
 def semi_sync_headline(r: Result) -> str:
     f = r.figures
-    interval = r.aims["kept"].get("interval")
-    spread = f" ± {50 * (interval[1] - interval[0]):.0f}" if interval else ""
-    return f"""at {f["mbit_per_s"]} Mbit/s, semi-sync training of {f["model"]} keeps
-        {100 * r.value("kept"):.0f}{spread} % of its throughput on an unlimited link."""
+    return f"""at {f["mbit_per_s"]} Mbit/s, {f.get("bits", 8)}-bit semi-sync training of
+        {f["model"]} keeps {_percent(r, "kept")} of its throughput on an unlimited link, or
+        {_percent(r, "kept_at_equal_compute")} if computing is counted as equally fast on both
+        links."""
 
 
 def semi_sync(r: Result) -> list[str]:
     return [
         *_jobs(r),
         """The hosts are namespaces that share the cores and the run folder, and the link adds no
-        latency. Faster devices need a faster link, or more inner steps, for the same ratios.""",
+        latency. A slow processor hides more of the exchange: faster devices need a faster link, or
+        more inner steps, for the same ratios.""",
         *_exchange(r.figures),
     ]
 
@@ -48,7 +58,7 @@ def _jobs(r: Result) -> list[str]:
             for part in next(iter(arms))["parts_s"]
         ),
     ]
-    kind, versus_plain = f"{f['bits']}-bit" if "bits" in f else "quantized", ""
+    kind, versus_plain = f"{f.get('bits', 8)}-bit", ""
     if "versus_plain" in r.aims:
         versus_plain = f"""It has {r.value("versus_plain"):.2f} times the throughput of plain
         training on the slow link ({r.verdict("versus_plain")})."""
@@ -56,7 +66,7 @@ def _jobs(r: Result) -> list[str]:
         f"""{f["model"]} trains on two hosts, each with a replica group and an engine. At
         {f["mbit_per_s"]} Mbit/s, {kind} DiLoCo with {f["inner_steps"]} inner steps keeps
         {r.value("kept"):.2f} of its throughput on an unlimited link ({r.verdict("kept")}).
-        {versus_plain}""",
+        {NOISE if r.value("kept") > 1 else ""} {versus_plain}""",
         "\n".join(markdown_table(("", *f["arms"]), rows)),
         f"""One DiLoCo job alternates between the two link speeds, so the commits at each speed have
         different samples. If generating and training are counted as equally long at both speeds,
