@@ -176,7 +176,7 @@ def _link(text: str, path: Path) -> str:
 def _wrap(text: str, indent: str = "") -> str:
     """Fill lines. A number stays with its unit, and no line starts like a list item."""
     glued = re.sub(
-        r" (?=±)|(?<=±) | (?=\d+\.(?: |$))|(?<=\d) (?=%|s\b|ms\b|[MG]B\b)",
+        r" (?=±)|(?<=±) | (?=\d+\.(?: |$))|(?<=\d) (?=%|s\b|ms\b|[MG]B\b|GHz)",
         "\0",
         " ".join(text.split()),
     )

@@ -52,7 +52,7 @@ verdict, and can follow "On PROCESSOR, "."""
 
 IN_README = (
     ("accuracy_under_faults",),
-    ("ettr_live", "ettr_kills"),
+    ("ettr_live",),
     ("host_loss",),
     ("versus_trl", "versus_trl_xeon"),
 )

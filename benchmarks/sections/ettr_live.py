@@ -108,8 +108,9 @@ def _series(r: Result) -> list[str]:
     ]
     return [
         "\n".join(markdown_table(head, rows)),
-        f"""Undisturbed steps take {span(map(live.usual_step_s, kills), ".1f")} s. If a kill costs c
-        steps, a job with one kill in ten steps keeps 10 / (10 + c) of its throughput, here
+        f"""The reference step of a kill takes {span(map(live.usual_step_s, kills), ".1f")} s. Steps
+        also vary without faults, so a single cost can be negative. If a kill costs c steps, a job
+        with one kill in ten steps keeps 10 / (10 + c) of its throughput, here
         {live.kept_percent(kills).value:.1f} %{verdict}.""",
         *(_floors(r) if "steps_above_floor" in r.aims else []),
     ]
