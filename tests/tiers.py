@@ -31,7 +31,7 @@ EXTENDED = {
     "test_agent_frameworks.py": 150,
     # Whole jobs.
     "test_main_job.py": 60,
-    "test_api_job.py": 60,
+    "test_api_job.py": 130,
     "test_released_job.py": 205,
     "test_main_job_faults.py": 270,
     "test_real_size.py": 40,

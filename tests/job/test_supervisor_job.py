@@ -151,6 +151,37 @@ def test_interrupted_job_says_so(home):
     assert err == "torchtitan: error: stopped by SIGINT\n"
 
 
+STOPS = """
+import os, signal, sys, time
+from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder
+from torchtitan_rl_ft.session_folder import Owner
+from torchtitan_rl_ft.supervisor.exits import note_of
+
+owner = Owner.from_environment()
+note_of(RunFolder(os.environ[RUN_ENV]), owner).write(3, "asked")
+"""
+
+
+@pytest.mark.parametrize(
+    ("then", "said"),
+    [
+        ("sys.exit(75)", "stopped after step 3 (asked): start it again"),
+        (
+            "os.kill(owner.pid, signal.SIGTERM); time.sleep(600)",
+            "error: no step boundary within 1 s: the next start resumes from the newest checkpoint",
+        ),
+    ],
+    ids=["finished", "abandoned"],
+)
+def test_an_early_exit_is_an_error_only_if_it_is_abandoned(home, then, said):
+    roles = [("rollout", "driver", [sys.executable, "-c", STOPS + then])]
+    keys = ("--recovery.exit_signal_handler", "--recovery.batch_wait_timeout_s", "1")
+    process = start(home / "run", roles, *keys)
+    _, err = process.communicate(timeout=60)
+    assert process.returncode == ExitCode.REQUEUE, err
+    assert f"torchtitan: {said}" in err.splitlines()
+
+
 def test_two_jobs_in_one_folder_are_refused(home):
     folder = RunFolder(home / "run")
     with job.exclusive(folder), pytest.raises(ConfigError, match="another `torchtitan run`"):  # noqa: SIM117

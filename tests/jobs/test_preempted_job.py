@@ -32,6 +32,7 @@ class StubScheduler:
     def __init__(self, job: Job, *overrides: str) -> None:
         self.job, self.command = job, (*COMMAND, *overrides)
         self.codes: list[int] = []
+        self.errors: list[list[str]] = []
         self.engines: list[ProcessId] = []
 
     def run(self, *preemptions) -> None:
@@ -45,6 +46,7 @@ class StubScheduler:
                 self.engines.append(EngineRecords(self.job.session.engines).read()[0].main)
                 waiting.pop(0)(self.job)
             self.codes.append(self.job.end(timeout_s=120))
+            self.errors.append(self.job.error_lines())
             assert len(self.codes) <= len(preemptions) + 1, self.job.story()
 
 
@@ -75,6 +77,7 @@ def preempted(tmp_path_factory):
 def test_a_job_that_is_preempted_three_times_completes_with_no_input(preempted):
     job = preempted.job
     assert preempted.codes == [75, 75, 75, 0], job.story()
+    assert preempted.errors == [[]] * 4
     assert [row["step"] for row in job.metrics()] == list(range(1, STEPS + 1))
     stops = job.events(Kind.STOP)
     restored = [e.step for e in job.events(Kind.RESTORE)]

@@ -234,7 +234,7 @@ async def _supervise(
     try:
         async with Scaler(resolved, supervisor, env[SECRET_ENV]).listening():
             outcome = await supervisor.run(specs)
-        if outcome.exit_code == ExitCode.REQUEUE and not pause.cause():
+        if outcome.planned and not pause.cause():
             reason = exits.reason_of(folder, session.owner)
             outcome = replace(outcome, cause=reason or outcome.cause)
         return await mirror.finish(outcome, supervisor.wait_after_end) if mirror else outcome
@@ -277,7 +277,7 @@ def _report(resolved: Resolved, outcome: JobOutcome) -> None:
                     print(line)
             _save_curve(folder, summary)
     if outcome.exit_code != ExitCode.DONE:
-        _say(f"error: {outcome.cause}")
+        _say(outcome.cause if outcome.planned and not outcome.detail else f"error: {outcome.cause}")
         for line in outcome.detail:
             print(f"    {line}", file=sys.stderr, flush=True)
 

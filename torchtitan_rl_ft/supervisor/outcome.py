@@ -19,6 +19,9 @@ class JobOutcome:
     kept: bool = False
     """Whether the serving session stays for another job."""
 
+    planned: bool = False
+    """Whether the job stopped early at a step boundary, as it was asked to. That is no error."""
+
 
 def with_leftovers(
     outcome: JobOutcome, cleanup: Cleanup, left: Sequence[str], kept: bool
@@ -30,4 +33,4 @@ def with_leftovers(
     if left:
         exit_code = exit_code or ExitCode.FAILED
         detail += ["left behind:", *(f"  {line}" for line in left)]
-    return JobOutcome(exit_code, cause, detail, kept)
+    return JobOutcome(exit_code, cause, detail, kept, outcome.planned)

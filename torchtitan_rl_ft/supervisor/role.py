@@ -279,7 +279,8 @@ class Role(SupervisedProcess):
         if not self.spec.hands_over_children:  # its orphans must not run beside its successor
             await process.end(self._job.cleanup_timeout_s)
         if verdict.action is Action.DONE:
-            self._job.end(JobOutcome(verdict.exit_code, verdict.reason))
+            planned = verdict.exit_code == ExitCode.REQUEUE
+            self._job.end(JobOutcome(verdict.exit_code, verdict.reason, planned=planned))
         elif verdict.action is Action.FAIL:
             self.fail_job()
         return reason
