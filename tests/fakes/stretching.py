@@ -22,6 +22,7 @@ import functools
 import importlib.util
 import json
 import os
+import pkgutil
 import sys
 import threading
 import time
@@ -42,6 +43,8 @@ def environment(run, python_path=""):
 
 def prepare(job, constants=None):
     """`constants` shortens time limits that have no key, as in {"journal.duties.LEASE_S": 8}."""
+    for path in constants or ():  # a module that has moved would never be patched
+        pkgutil.resolve_name(f"torchtitan_rl_ft.{path}")
     job.env[CONSTANTS_ENV] = json.dumps(constants or {})
     job.env |= environment(job.folder.path, job.env.get("PYTHONPATH"))
 

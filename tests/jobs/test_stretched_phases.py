@@ -28,8 +28,8 @@ LIMITS = """
     --recovery.enable_ft_package --recovery.phase_timeouts ["starting=200","warm_up=200"]
 """
 CONSTANTS = {
-    "host.phase_limits.WAIT_MARGIN_S": 3,
     "journal.duties.LEASE_S": 8,
+    "liveness.phase_limits.WAIT_MARGIN_S": 3,
     "rollout.engine_check.LONGEST_S": 10,
     "serving.policy.weight_servers.WORK_LIMIT_S": 10,
     "trainer.publishing.announcer.SERVING_DEADLINE_S": 10,
