@@ -97,7 +97,7 @@ def main() -> int:
                 trace = _kills(arms, side) if part == KILLED else []
                 arm = partial(trainers[side], arguments=arguments, trace=trace, target=args.target)
                 if (part, side) == ("long", OURS):
-                    arm = partial(_profiled, arm, found)
+                    arm = partial(_profiled, arm, arms.extra)
                 arms.measure(f"{part}/{side}", arm)
         if OURS in args.sides and not args.quick:
             job = example_job.resolved(overrides)

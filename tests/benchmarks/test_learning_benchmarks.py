@@ -142,12 +142,14 @@ def test_a_failed_arm_keeps_the_others_and_is_run_again_on_resume(tmp_path):
 
     out = ["--out", str(tmp_path / "result.json")]
     first = series.Series(series.parser("").parse_args(out))
+    first.extra["profile"] = [1, 2]
     first.measure("a", lambda folder: learned(9))
     assert "disk full" in first.measure("b", fail).problems[0]
 
     second = series.Series(series.parser("").parse_args([*out, "--resume"]))
     assert second.measure("a", fail) == learned(9)
     assert second.measure("b", lambda folder: learned(50)) == learned(50)
+    assert second.figures()["profile"] == [1, 2]
 
     for options, arguments in ([["--quick"], []], [[], ["--rl.seed", "1"]]):
         with pytest.raises(SystemExit, match="another commit or other options"):

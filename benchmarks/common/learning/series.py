@@ -67,6 +67,8 @@ class Series:
         self._out: Path | None = args.out
         self._folder: Path | None = args.folder
         self.runs: dict[str, Run] = {}
+        self.extra: dict[str, Any] = {}
+        """Further figures that arms add. `--resume` keeps them with the runs."""
         options = sorted((k, v) for k, v in vars(args).items() if k not in SELECTORS)
         inputs = json.dumps([commit_of(ROOT), options, arguments], default=str)
         self._inputs = hashlib.sha256(inputs.encode()).hexdigest()[:16]
@@ -78,6 +80,7 @@ class Series:
                     "ones, or leave out --resume to replace it"
                 )
             self.runs = stored_runs(stored)
+            self.extra = {name: stored[name] for name in stored.get("extra", ())}
 
     def measure(self, name: str, arm: Callable[[Path], Run]) -> Run:
         """`arm` gets a folder that does not exist yet."""
@@ -100,7 +103,8 @@ class Series:
         return run
 
     def figures(self) -> dict[str, Any]:
-        return {"inputs": self._inputs, "runs": msgspec.to_builtins(self.runs)}
+        runs = msgspec.to_builtins(self.runs)
+        return {"inputs": self._inputs, "runs": runs, "extra": list(self.extra), **self.extra}
 
     def _parent(self) -> contextlib.AbstractContextManager[str | Path]:
         if self._folder is not None:
