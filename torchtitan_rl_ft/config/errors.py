@@ -39,6 +39,11 @@ def near_miss(word: str, known: Iterable[str]) -> str:
     return f"; did you mean '{by_case[found[0]]}'?" if found else ""
 
 
+def counted(count: int, noun: str) -> str:
+    """`1 step`, or `2 steps`."""
+    return f"{count} {noun}{'s' * (count != 1)}"
+
+
 def listed(items: Sequence[str], conjunction: str = "and") -> str:
     """`a, b and c`, cut short if there are many."""
     if len(items) > MOST_LISTED:

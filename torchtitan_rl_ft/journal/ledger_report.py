@@ -9,6 +9,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.config.errors import counted
 from torchtitan_rl_ft.journal.audit import Audit, HistoryRow, audit_rows
 from torchtitan_rl_ft.journal.records import GENESIS
 from torchtitan_rl_ft.journal.snapshot import Rows, snapshot
@@ -142,7 +143,7 @@ def _history_text(history: list[HistoryRow]) -> str:
         return "no step is committed"
     adopted = sum(c.adopted for c in history)
     lost = f", {adopted} of them recovered from lost reports" if adopted else ""
-    return f"{len(history)} steps{lost}; history id {history[-1].token}"
+    return f"{counted(len(history), 'step')}{lost}; history id {history[-1].token}"
 
 
 def _superseded_text(superseded: list[SupersededRow]) -> str:

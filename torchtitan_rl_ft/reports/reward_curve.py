@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from torchtitan_rl_ft.config.errors import counted
+
 _BLOCKS = " ▁▂▃▄▅▆▇█"
 
 
@@ -44,7 +46,7 @@ def terminal_curve(values: Sequence[float], width: int = 60, height: int = 8) ->
         bars = "".join(_BLOCKS[max(0, min(8, e - 8 * row))] for e in eighths)
         label = {height - 1: f"{high:.2f}", 0: f"{low:.2f}"}.get(row, "")
         lines.append(f"{label:>6} │{bars}")
-    lines.append(f"{'':>6} └{'─' * len(columns)} {len(values)} steps")
+    lines.append(f"{'':>6} └{'─' * len(columns)} {counted(len(values), 'step')}")
     return lines
 
 

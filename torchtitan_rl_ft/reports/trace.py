@@ -14,6 +14,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from torchtitan_rl_ft.config.errors import counted
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.bounded import StepSet
 from torchtitan_rl_ft.events.log import Kind, first_line
@@ -83,13 +84,17 @@ class TraceReport:
     wall_jumps: int = 0
 
     def line(self) -> str:
-        parts = [f"{self.steps} steps", f"{self.samples} samples", f"{self.events} events"]
+        parts = [
+            counted(self.steps, "step"),
+            counted(self.samples, "sample"),
+            counted(self.events, "event"),
+        ]
         if self.faults:
-            parts.append(f"{self.faults} outages")
+            parts.append(counted(self.faults, "outage"))
         if self.superseded:
-            parts.append(f"{self.superseded} steps superseded")
+            parts.append(f"{counted(self.superseded, 'step')} superseded")
         if self.clocks > 1:
-            parts.append(f"{self.clocks - 1} restarts of the host's clock")
+            parts.append(f"{counted(self.clocks - 1, 'restart')} of the host's clock")
         return ", ".join(parts)
 
 

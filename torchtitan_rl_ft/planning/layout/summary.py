@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from torchtitan_rl_ft.config.derived.windows import in_windows
+from torchtitan_rl_ft.config.errors import counted
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.planning.context_degrees import DEGREE as CONTEXT_DEGREE
 from torchtitan_rl_ft.planning.host_copies import CopyUses
@@ -15,7 +16,7 @@ from torchtitan_rl_ft.planning.memory import GIB
 def summary(job: Resolved, where: str) -> str:
     plan = JobPlan.of(job.sections)
     parts = [
-        _counted(roles.count, f"{roles.group.role} engine".removeprefix("regular "))
+        counted(roles.count, f"{roles.group.role} engine".removeprefix("regular "))
         + f" of {roles.ranks} ranks" * (roles.ranks > 1)
         for roles in plan.engines
         if roles.count and roles.group
@@ -23,7 +24,7 @@ def summary(job: Resolved, where: str) -> str:
     if not plan.trains:
         return f"layout for {where}: {' and '.join(parts) or 'external engines'}"
     groups, ranks = plan.trainers.count, plan.trainers.ranks
-    parts.insert(0, _counted(groups, "replica group") + f" of {ranks} ranks" * (ranks > 1))
+    parts.insert(0, counted(groups, "replica group") + f" of {ranks} ranks" * (ranks > 1))
     if (degree := job.get(CONTEXT_DEGREE)) > 1:
         parts[0] += f" (context parallelism {degree})"
     return (
@@ -38,7 +39,7 @@ def machine(search: Search) -> str:
     if search.gpu_bytes and largest >= search.gpu_bytes + GIB:
         size += " or more"
     model = "" if search.model else " and a model of unknown size"
-    return f"{_counted(search.gpus, 'GPU')} of {size}{model}"
+    return f"{counted(search.gpus, 'GPU')} of {size}{model}"
 
 
 def _fault_cost(job: Resolved, plan: JobPlan) -> str:
@@ -50,12 +51,8 @@ def _fault_cost(job: Resolved, plan: JobPlan) -> str:
         return "pauses training until the group is replaced"
     lost = "all training so far"
     if job.get("checkpoint.enable"):
-        steps = _counted(job.get("checkpoint.interval"), "step")
+        steps = counted(job.get("checkpoint.interval"), "step")
         lost = f"the training of up to {steps} (checkpoint.interval)"
     if CopyUses.of(job).restarts:
         return f"costs a restart, and only if no memory snapshot survives, {lost}"
     return f"costs a restart and {lost}"
-
-
-def _counted(count: int, noun: str) -> str:
-    return f"{count} {noun}{'s' * (count != 1)}"
