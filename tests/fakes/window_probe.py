@@ -20,14 +20,17 @@ def install(
     held: Callable[[RLFaultTolerantTrainer], dict],
     append: Callable[[RLFaultTolerantTrainer, str, dict], None],
 ) -> None:
-    restore = RLFaultTolerantTrainer.restore
+    train, restore = RLFaultTolerantTrainer.train, RLFaultTolerantTrainer.restore
     run, inner_step = WindowAttempt.run, WindowAttempt._inner_step
     start_sum = WindowAttempt._start_sum
     trainers: list[weakref.ref] = []  # of this process now; a restart in process lets it go
 
+    def probed_train(self):
+        trainers[:] = [weakref.ref(self)]
+        return train(self)
+
     def probed_restore(self, *args, **kwargs):
         restore(self, *args, **kwargs)
-        trainers[:] = [weakref.ref(self)]
         append(self, "window", {"kind": "restored", **held(self)})
 
     def probed_run(self, work):
@@ -49,7 +52,7 @@ def install(
         return pending
 
     WindowAttempt._start_sum = probed_start_sum
-    RLFaultTolerantTrainer.restore = probed_restore
+    RLFaultTolerantTrainer.train, RLFaultTolerantTrainer.restore = probed_train, probed_restore
     WindowAttempt.run, WindowAttempt._inner_step = probed_run, probed_inner_step
 
 
