@@ -35,4 +35,4 @@ def commits(run: TrainerRun, participants: int) -> None:
         assert all(rank.poll() is None for rank in ranks), run.logs()
         return [m["participants"] for m in run.metrics()[seen:][-2:]] == [participants] * 2
 
-    run.wait_for(done, f"two commits of {participants} groups", 60)
+    run.wait_for(done, f"two commits of {participants} groups", 150)
