@@ -1,7 +1,7 @@
 # make run        create the environment, install, train a tiny model (a few minutes on 2 cores)
 # make demo       train a pretrained model while a trainer group and an engine are killed
 # make test-fast  the quick tests, without real jobs (about 3 minutes)
-# make test       the core tests, with real kills of every role (an estimated 14 minutes)
+# make test       the core tests, with real kills of every role (about 14 minutes)
 # make test-all   the core and the extended tests (about 6 hours); see CONTRIBUTING.md
 # make ci-plan    list the extended tests in the order in which .ci/run would take them
 # make soak       long runs with random faults
