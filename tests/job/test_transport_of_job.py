@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 from pathlib import Path
@@ -10,10 +11,12 @@ import pytest
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.command_line import Override
-from torchtitan_rl_ft.config.resolve import Resolved, resolve_overrides
+from torchtitan_rl_ft.config.resolve import Resolved, resolve, resolve_overrides
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
-from torchtitan_rl_ft.job import transport
+from torchtitan_rl_ft.job import setup, transport
 from torchtitan_rl_ft.job.session import Session
+from torchtitan_rl_ft.preflight.admission import admit
+from torchtitan_rl_ft.preflight.start import Command, Start
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.weights.server.leftovers import user_memory
 from torchtitan_rl_ft.weights.server.store import Store
@@ -105,6 +108,10 @@ def test_what_a_killed_run_left_in_memory_keeps_none_from_the_next(tmp_path: Pat
     used, left = (user_memory(str(memory)) / name / "relay-0" for name in ("used", "left"))
     for folder, owner in ((used, ProcessId.current()), (left, dead)):
         os.close(Store(folder, tmp_path, owner)._lock_fd)  # as the death of its process does
-    resolved = job(tmp_path, weights__memory_folder=str(memory))
+    keys = ["--job.dump_folder", str(tmp_path / "run"), "--weights.memory_folder", str(memory)]
+    resolved = resolve(["--job.config_file", "rl_ft_debug.toml", *keys])
     transport.decide(resolved, Session(resolved))
+    assert left.exists(), "`check` removes nothing"
+    with setup.exclusive(resolved.run_folder, wait=False), contextlib.ExitStack() as stack:
+        admit(Start(resolved, Command.RUN), stack)
     assert (used.exists(), left.exists()) == (True, False)
