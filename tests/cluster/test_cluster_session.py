@@ -79,6 +79,7 @@ class SubmittedJob(EndlessJob):
         for host in self.hosts.workers:
             found += job_processes(host) + host.processes("ray::_PlaceActor")
             found += [f for f in host.path("/dev/shm").rglob("*") if f.is_file()]
+            found += host.path("/tmp").glob("rl_ft-*")
         return found
 
     def engine_processes(self) -> set[int]:

@@ -17,14 +17,18 @@ FOLDER_PREFIX = "rl_ft-place-"
 MIRROR_ENV = "TORCHTITAN_RL_FT_MIRROR_FOLDER"
 
 
-def private_folder() -> Path:
-    """Create a folder that stays locked until this process exits. A killed process leaves its
-    folder behind, so also remove the folders that nobody has locked."""
+def remove_stale() -> None:
+    """Remove the private folders and storage boards that killed processes have left here."""
     for stale in Path(tempfile.gettempdir()).glob(f"{FOLDER_PREFIX}*"):
         with contextlib.suppress(OSError), (stale / "lock").open("rb") as lock:
             if files.lock(lock):
                 shutil.rmtree(stale)
     remove_abandoned()
+
+
+def private_folder() -> Path:
+    """Create a folder that stays locked until this process exits, and remove stale ones."""
+    remove_stale()
     folder = Path(tempfile.mkdtemp(prefix=FOLDER_PREFIX))
     fd, name = tempfile.mkstemp(dir=folder)
     files.lock(fd, wait=True)

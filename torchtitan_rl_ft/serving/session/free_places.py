@@ -10,6 +10,7 @@ import contextlib
 import sys
 from collections.abc import Iterable
 
+from torchtitan_rl_ft.host.local_folder import remove_stale
 from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost
 from torchtitan_rl_ft.supervisor.launchers.remote import Actor
 
@@ -28,8 +29,19 @@ async def free(actors: Iterable[Actor]) -> None:
 def main(address: str, owner: str) -> None:
     from torchtitan_rl_ft.supervisor.launchers import ray_cluster
 
+    async def clean_up() -> None:
+        # Ray kills the trainers' places with their supervisor, so any node may have their files.
+        # On a node that fails here, the next place removes them.
+        sweeps = [
+            asyncio.wait_for(ray_cluster.run_on(node, remove_stale), CLOSE_TIMEOUT_S)
+            for node in ray_cluster.nodes()
+        ]
+        swept = asyncio.gather(*sweeps, return_exceptions=True)
+        await free(ray_cluster.actors(f"{owner}/"))
+        await swept
+
     ray_cluster.connect(address)
-    asyncio.run(free(ray_cluster.actors(f"{owner}/")))
+    asyncio.run(clean_up())
 
 
 if __name__ == "__main__":
