@@ -10,6 +10,7 @@ import sys
 import time
 from pathlib import Path
 
+from torchtitan_rl_ft.storage import output
 from torchtitan_rl_ft.trainer.process import heartbeat
 
 
@@ -33,4 +34,6 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    output.protect()  # as in a supervised rank
+    output.relay_native_errors()
     main()

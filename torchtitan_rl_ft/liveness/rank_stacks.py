@@ -65,11 +65,12 @@ def read_stacks(record: PhaseRecord, signum: signal.Signals) -> str:
 
 
 def _log_of(record: PhaseRecord) -> Path:
-    """The file that receives the process's stderr."""
-    path = Path(f"/proc/{record.pid}/fd/2")
+    """The file that receives the process's stderr. That of a supervised rank is a pipe, which is
+    relayed to the file of its stdout (storage/output.py)."""
     try:
-        if stat.S_ISREG(path.stat().st_mode):
-            return path.resolve()
+        for path in (Path(f"/proc/{record.pid}/fd/{fd}") for fd in (2, 1)):
+            if stat.S_ISREG(path.stat().st_mode):
+                return path.resolve()
     except OSError as e:
         raise StacksUnavailable(f"cannot find the log of process {record.pid}: {e}") from e
     raise StacksUnavailable(f"stderr of process {record.pid} is not a file, so it cannot be read")
