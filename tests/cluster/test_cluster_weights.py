@@ -140,7 +140,7 @@ def test_pieces_shrink_on_a_slow_link(run: Run) -> None:
     """Of 400 MB, the first pieces in flight need twice the stall timeout."""
     run.hosts.network.limit(run.hosts["node2"], 200)
     for step in (1, 2):
-        assert run.publish(step, "node1")["installed"] == [0, 1, 2]
+        assert run.publish(step, "node1", deadline_s=LIMIT_S - 10)["installed"] == [0, 1, 2]
     assert [e["step"] for e in run.role.events("warn") if "failed to send" in e["cause"]] == [1]
 
 
