@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from torchtitan_rl_ft.config import listing
 from torchtitan_rl_ft.config.derived.session_identity import identify
-from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.errors import ConfigError, counted
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus, visible_gpus
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
@@ -113,7 +113,7 @@ def _plan_text(start: Start) -> str:
         holders = plan.engines if plan.colocated else plan.sets
         used = sum(roles.ranks for roles in holders for name in roles.names if name in plan.nodes)
         total = sum(int(member.node.total.get(layout.resource, 0)) for member in layout.members)
-        nodes = f"{len(layout.members)} node{'s' * (len(layout.members) > 1)}"
+        nodes = counted(len(layout.members), "node")
         title = f"the job uses {used} of {total} {layout.resource}s on {nodes}"
         if not job.sections.job.use_gpus:
             title += ", and runs on the CPU"

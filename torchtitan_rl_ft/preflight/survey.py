@@ -12,7 +12,7 @@ from typing import Any
 
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.session_identity import identify
-from torchtitan_rl_ft.config.errors import ConfigError, listed
+from torchtitan_rl_ft.config.errors import ConfigError, counted, listed
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.environment import host_problem
 from torchtitan_rl_ft.host.gpus import visible_gpus
@@ -76,7 +76,7 @@ class Survey:
         """The nodes, and the result of each check that ran."""
         if self.layout is not None:
             names = [member.node.name for member in self.layout.members]
-            nodes = f"{len(names)} node{'s' * (len(names) > 1)}"
+            nodes = counted(len(names), "node")
             yield Finding("cluster", True, f"{nodes}: {listed(names)}")
         for name, problem in self.problems.items():
             yield Finding(name, problem is None, problem or PASSED[name])
