@@ -8,7 +8,7 @@ from pathlib import Path
 
 import httpx
 import psutil
-from host_faults import EndlessJob, eventually_empty, job_processes
+from host_faults import EndlessJob, eventually_empty, left_on
 from job_run import COMMAND, CONFIG, SUPERVISOR
 from namespace_host import HOME
 from ray_hosts import DASHBOARD_URL, RayHosts
@@ -74,14 +74,6 @@ class SubmittedJob(EndlessJob):
     def status(self) -> dict:
         return json.loads(self.command("status", self.folder.path, "--json").stdout)
 
-    def left_on_workers(self) -> list[object]:
-        found: list[object] = []
-        for host in self.hosts.workers:
-            found += job_processes(host) + host.processes("ray::_PlaceActor")
-            found += [f for f in host.path("/dev/shm").rglob("*") if f.is_file()]
-            found += host.path("/tmp").glob("rl_ft-*")
-        return found
-
     def engine_processes(self) -> set[int]:
         return {p.outer_pid for host in self.hosts.workers for p in host.processes("sglang")}
 
@@ -113,7 +105,7 @@ def test_resubmitted_jobs_reuse_the_engines(tmp_path):
         stopped = job.command("stop", job.folder.path)
         assert stopped.returncode == 0 and "ended 1 engines" in stopped.stdout, stopped
         assert not job.engine_processes() and job.session is None
-        eventually_empty(job.left_on_workers, within_s=15)
+        eventually_empty(lambda: left_on(*hosts.workers), within_s=15)
 
 
 class WatchedJob(EndlessJob):

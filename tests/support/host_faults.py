@@ -99,16 +99,7 @@ class EndlessJob(ClusterJob):
 
     def wait_for_empty_hosts(self) -> None:
         """Until no process, actor or file of the job is left on any host."""
-
-        def left() -> list[object]:
-            found: list[object] = []
-            for host in (self.hosts.head, *self.hosts.workers):
-                found += job_processes(host) + host.processes(ACTOR)
-                found += [f for f in host.path("/dev/shm").rglob("*") if f.is_file()]
-                found += host.path("/tmp").glob("rl_ft-*")
-            return found
-
-        eventually_empty(left)
+        eventually_empty(lambda: left_on(self.hosts.head, *self.hosts.workers))
 
 
 class Fault:
@@ -168,6 +159,16 @@ def job_processes(host: Host) -> list[HostProcess]:
     """The processes of a host that are not Ray's own."""
     marks = ("ray::", "/site-packages/ray/", "-m ray.")
     return [p for p in host.processes() if not any(mark in p.command for mark in marks)]
+
+
+def left_on(*hosts: Host) -> list[object]:
+    """The processes, actors and files that a job has on `hosts`."""
+    found: list[object] = []
+    for host in hosts:
+        found += job_processes(host) + host.processes(ACTOR)
+        found += [f for f in host.path("/dev/shm").rglob("*") if f.is_file()]
+        found += host.path("/tmp").glob("rl_ft-*")
+    return found
 
 
 def eventually_empty(find: Callable[[], list], within_s: float = 90.0) -> None:
