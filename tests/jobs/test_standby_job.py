@@ -2,7 +2,6 @@
 
 import os
 import signal
-import statistics
 import sys
 import time
 from pathlib import Path
@@ -42,8 +41,8 @@ def kill(*targets: ProcessId) -> float:
     return at_s
 
 
-def commits_again(job: Job, killed_s: float) -> float:
-    """Seconds from the kill to the first commit that the group reports."""
+def commits_again(job: Job, killed_s: float) -> None:
+    """Wait for the first commit that the group reports after the kill."""
 
     def reports():
         phases = job.events(Kind.PHASE)
@@ -53,7 +52,11 @@ def commits_again(job: Job, killed_s: float) -> float:
         return [e for e in reports() if e.mono_s > killed_s]
 
     job.wait_for(after, f"{GROUP} to commit again", LIMIT_S)
-    return after()[0].mono_s - killed_s
+
+
+def models_built(job: Job, process: ProcessId) -> int:
+    log = Path(job.events(Kind.SPAWN, pid=process.pid)[-1].data["log"])
+    return log.read_text().count("Building qwen3 tiny")
 
 
 def both_train(job: Job) -> None:
@@ -74,12 +77,14 @@ def test_kills_of_a_group_of_its_standby_of_both_and_of_the_supervisor(tmp_path)
             *("--training.steps", "100000", "--recovery.standby", "spare"),
             *("--recovery.replica_hash_interval", "1", "--recovery.role_max_restarts", "10"),
         )
-        promoted_s = []
         standby = ready(job)
         for n in range(1, 4):
             both_train(job)
-            promoted_s.append(commits_again(job, kill(job.process_of(GROUP))))
+            # The set-up precedes the fault. benchmarks.trainer_recovery measures what that saves.
+            assert models_built(job, standby) == 1
+            commits_again(job, kill(job.process_of(GROUP)))
             assert job.process_of(GROUP) == standby
+            assert models_built(job, standby) == 1
             assert len(job.events(Kind.PROMOTE, subject=GROUP, standby=STANDBY)) == n
             standby = ready(job, other_than=standby.pid)
         assert not job.events(Kind.RESTART)
@@ -90,10 +95,9 @@ def test_kills_of_a_group_of_its_standby_of_both_and_of_the_supervisor(tmp_path)
         assert len(job.events(Kind.EXIT)) == 4  # nothing else was touched
         both_train(job)
 
-        cold_s = commits_again(job, kill(standby, job.process_of(GROUP)))
+        commits_again(job, kill(standby, job.process_of(GROUP)))
         assert job.process_of(GROUP) != standby
         assert len(job.events(Kind.PROMOTE)) == 3
-        assert statistics.median(promoted_s) < 0.5 * cold_s
 
         both_train(job)
         members = [e.data["members"] for e in job.events(Kind.QUORUM)]
