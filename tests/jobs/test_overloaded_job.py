@@ -50,7 +50,10 @@ def test_a_deadly_prompt_is_named_and_dropped_alone_in_every_epoch(job):
     assert job.step() == 6 and not job.audit().problems
     drops = [event.cause for event in job.events(Kind.DROP)]
     assert len(drops) == 3 and all(TEXT in why and "crashes or hangs" in why for why in drops)
-    assert sum(event.phase == "fault" for event in job.events(Kind.EXIT)) == 3
+    # The verdict takes three engines. It expires after two epochs, and its new trial takes one.
+    deaths_s = [event.mono_s for event in job.events(Kind.EXIT) if event.phase == "fault"]
+    assert len(deaths_s) == 4
+    assert deaths_s[2] < job.events(Kind.DROP)[1].mono_s < deaths_s[3]
     assert not job.events(Kind.PARK)
     assert TEXT in job.out() + job.err()
     assert "generation_failed" in job.out()
