@@ -141,7 +141,7 @@ EXTENDED = {
     "test_trainer_exits.py": 60,
     "test_wrong_trainer_job.py": 120,
     "test_wrong_ranks.py": 50,
-    "test_corrupt_state.py": 120,
+    "test_corrupt_state.py": 160,
     "test_corrupt_state_job.py": 140,
     "test_numeric_safety.py": 40,
     "test_semi_sync_groups.py": 110,

@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from hf_models import make_model
 from trainer_run import TrainerRun
 
 from torchtitan_rl_ft.exit_codes import ExitCode
@@ -154,4 +155,16 @@ def test_other_layouts(tmp_path, layout):
     run = trained(tmp_path / "run", flips, **keys)
     assert_each_flip_named(run)
     assert rewinds(run) == went_back_to
+    assert_no_trace(run, trained(tmp_path / "healthy", **keys))
+
+
+@pytest.mark.parametrize("groups", [1, 2])
+def test_the_padded_shard_of_tied_embeddings_is_checked_and_replaced(tmp_path, groups):
+    model = make_model(tmp_path / "model", "qwen3-linear")
+    config = json.loads((model / "config.json").read_text())
+    assert config["tie_word_embeddings"] and config["vocab_size"] % 2
+    keys = {"groups": groups, "ranks": 2, "model__hf_assets_path": model}
+    keys |= {"checkpoint__async_mode": "async", "rl__kl_coef": 0.1}
+    run = trained(tmp_path / "run", [flip("updated", 5, group=0, rank=1)], **keys)
+    assert_each_flip_named(run)
     assert_no_trace(run, trained(tmp_path / "healthy", **keys))

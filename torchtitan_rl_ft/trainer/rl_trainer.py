@@ -76,6 +76,7 @@ from torchtitan_rl_ft.trainer.replica import nccl
 from torchtitan_rl_ft.trainer.replica.group import GroupHooks, ReplicaGroup, epochs_of
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
 from torchtitan_rl_ft.trainer.replica.peers import Peers
+from torchtitan_rl_ft.trainer.replica.shards import share_tied_shards
 from torchtitan_rl_ft.trainer.sealed_batches import SealedBatchLoader
 from torchtitan_rl_ft.trainer.semi_sync.outer_optimizer import outer_optimizer
 from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
@@ -146,6 +147,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         super().__init__(config if self._lora is None else self._lora.added_to(config))
         self._cleanup.callback(self.ft_manager.leave)
         torchtitan_cpu.prepare_model(self.model_parts)
+        share_tied_shards(self.model_parts)
         self._outer = None
         if (method := config.fault_tolerance.semi_sync_method) is not None:
             self._outer = outer_optimizer(self.model_parts, method, config.fault_tolerance)

@@ -16,6 +16,7 @@ from torchtitan_rl_ft.trainer.lora import Adapter, without_adapter
 from torchtitan_rl_ft.trainer.losses.logprobs import row_logprobs
 from torchtitan_rl_ft.trainer.losses.recorder import Recorder
 from torchtitan_rl_ft.trainer.losses.rows import REFERENCE_LOGPROB, MicroBatch
+from torchtitan_rl_ft.trainer.replica.shards import share_tied_shards
 from torchtitan_rl_ft.trainer.titan import (
     TORCH_DTYPE_MAP,
     BaseModel,
@@ -74,6 +75,7 @@ def build_reference(
     with torch.no_grad():
         model.init_states(buffer_device=device if offload else None)
     torchtitan_cpu.prepare_model([model])
+    share_tied_shards([model])
     return model.eval().requires_grad_(False)
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import torch
 import torch.distributed as dist
+from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
 
@@ -32,6 +33,24 @@ class DataParallel:
 def local_shard(tensor: torch.Tensor) -> torch.Tensor:
     """The part of a parameter, gradient or optimizer tensor on this rank, not a copy."""
     return tensor._local_tensor if isinstance(tensor, DTensor) else tensor
+
+
+@torch.no_grad()
+def share_tied_shards(model_parts: Iterable[torch.nn.Module]) -> None:
+    """Make FSDP gather a tied parameter from one buffer. Call it before keeping a `local_shard`.
+
+    TorchTitan ties the embeddings after sharding, so FSDP has two records of them. If the ranks
+    do not divide the vocabulary, each record would move the shard into a padded buffer of its own,
+    at every load. One layer would then read rows that the optimizer no longer updates.
+    """
+    buffers: dict[int, torch.Tensor] = {}
+    sharded = (m for part in model_parts for m in part.modules() if isinstance(m, FSDPModule))
+    for group in (g for module in sharded for g in module._get_fsdp_state()._fsdp_param_groups):
+        for record in group.fsdp_params:
+            key = id(getattr(record._module_info.module, record._module_info.param_name))
+            record._sharded_param_data = buffers.get(key, record._sharded_param_data)
+            record.reset_sharded_param()  # leaves a shard alone that is in the record's buffer
+            buffers[key] = record._sharded_param_data
 
 
 def all_finite(tensors: Iterable[torch.Tensor]) -> bool:
