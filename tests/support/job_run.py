@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import io
 import json
 import os
 import secrets
@@ -22,7 +24,8 @@ from run_events import read_jsonl
 from torchtitan_rl_ft.chaos import faults
 from torchtitan_rl_ft.commands import status
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
-from torchtitan_rl_ft.events.log import Event, Kind, read_events
+from torchtitan_rl_ft.events.jsonl import log_blocks
+from torchtitan_rl_ft.events.log import Event, Kind, parse_event
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.footprint import SHM, Footprint
 from torchtitan_rl_ft.host.log_tail import last_lines
@@ -183,8 +186,14 @@ class Job:
         """Events so far, of one kind, with these values among their data."""
         if not self.folder.events.exists():
             return []
-        found = [e for e in read_events(self.folder.events) if kind is None or e.kind is kind]
+        lines = (line for block, _ in log_blocks(self.folder.events) for line in io.BytesIO(block))
+        found = [e for e in map(self._parse_event, lines) if e and (kind is None or e.kind is kind)]
         return [e for e in found if data.items() <= e.data.items()]
+
+    @functools.cached_property
+    def _parse_event(self) -> Callable[[bytes], Event | None]:
+        """Parsing a long log again at every poll would take most of a core from the job."""
+        return functools.cache(parse_event)
 
     def metrics(self) -> list[dict[str, Any]]:
         return read_jsonl(self.folder.metrics)
