@@ -6,7 +6,7 @@
 # make ci-plan    list the extended tests in the order in which .ci/run would take them
 # make soak       long runs with random faults
 # make slurm      jobs on a real Slurm that are preempted or lose their head (needs Slurm's packages)
-# make cluster-test  hosts are lost under real jobs on Ray (45 minutes; needs root)
+# make cluster-test  hosts are lost under real jobs on Ray (about 75 minutes; needs root)
 # make lint       check style, types and import layers; `make format` fixes the style
 # make docs       build the manual as a searchable site: open build/docs/index.html
 # make docs-update  regenerate the reference pages of the commands, the keys and the Python API
