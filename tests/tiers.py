@@ -125,6 +125,7 @@ EXTENDED = {
     "test_lora_trainers.py": 260,
     "test_updating_trainers.py": 150,
     "test_wrapped_layouts.py": 110,
+    "test_tied_embeddings.py": 130,
     "test_fenced_trainers.py": 70,
     "test_spanning_trainers.py": 40,
     "test_colocated_trainers.py": 40,

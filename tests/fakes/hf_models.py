@@ -51,9 +51,9 @@ VARIANTS = {
 }
 
 
-def make_model(folder, variant, *, like_the_hub=True):
+def make_model(folder, variant, *, like_the_hub=True, **changes):
     """`like_the_hub`: bfloat16 shards and a config in the layout of transformers 4."""
-    fields = json.dumps(SHARED | VARIANTS[variant])
+    fields = json.dumps(SHARED | VARIANTS[variant] | changes)
     torch.manual_seed(0)
     model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**json.loads(fields)))
     return save_random(model, folder, json.loads(fields), like_the_hub, "30KB")
