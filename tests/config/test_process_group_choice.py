@@ -8,7 +8,7 @@ from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
-from torchtitan_rl_ft.preflight.checks import check
+from torchtitan_rl_ft.preflight.checks import check, check_trainer_host
 
 KEY = "fault_tolerance.process_group"
 ON, OFFLOAD = "--fault_tolerance.enable", "--training.enable_cpu_offload"
@@ -20,7 +20,8 @@ ON, OFFLOAD = "--fault_tolerance.enable", "--training.enable_cpu_offload"
 )
 def test_gpus_use_nccl_unless_the_job_rules_it_out(gpus, flags, backend):
     with assume_gpus([Gpu(str(i)) for i in range(gpus)]):
-        assert resolve([ON, *flags]).get(KEY) == backend
+        job = resolve([ON, *flags])
+        assert job.get(KEY) == backend and check_trainer_host(job) == []
 
 
 def test_nccl_is_refused_for_offloaded_gradients():
@@ -28,12 +29,15 @@ def test_nccl_is_refused_for_offloaded_gradients():
     assert any("nccl cannot sum gradients that are offloaded" in p for p in problems)
 
 
-def test_without_a_gpu_nccl_passes_check_and_stops_run_in_one_line(tmp_path, capsys):
-    flags = ["rl_ft_debug.toml", f"--{KEY}=nccl", f"--job.dump_folder={tmp_path / 'run'}"]
+@pytest.mark.parametrize(
+    ("flag", "key", "what"), [(f"--{KEY}=nccl", KEY, "nccl"), (OFFLOAD, OFFLOAD[2:], "offloading")]
+)
+def test_what_needs_a_gpu_passes_check_and_stops_run_in_one_line(tmp_path, capsys, flag, key, what):
+    flags = ["rl_ft_debug.toml", flag, f"--job.dump_folder={tmp_path / 'run'}"]
     with assume_gpus([]):
         assert cli.main(["check", "--quick", *flags]) == ExitCode.DONE
         capsys.readouterr()
         assert cli.main(["run", *flags]) == ExitCode.CONFIG
     (error,) = [line for line in capsys.readouterr().err.splitlines() if "error" in line]
-    assert "nccl needs GPUs" in error and KEY in error
+    assert f"{what} needs GPUs" in error and key in error
     assert not (tmp_path / "run").exists()

@@ -102,7 +102,7 @@ def check_weights(resolved: Resolved) -> list[str]:
 
 def check_trainer_host(resolved: Resolved) -> list[str]:
     """The problems of starting the job's trainers on this machine, or on its nodes."""
-    return list(replica_groups.nccl_devices(CheckedJob(resolved, Machine())))
+    return list(replica_groups.needed_gpus(CheckedJob(resolved, Machine())))
 
 
 def check_inputs(resolved: Resolved) -> CheckReport:

@@ -110,6 +110,7 @@ def check_model(resolved: Resolved, folder: Path, *, weights: bool = True) -> No
         check_experts(resolved, model.experts, model.hidden_dim)
         if isinstance(model, WrappedArchitecture):
             _check_wrapped(resolved, model)
+        _check_even_split(resolved, model)
         if weights:
             check_weights(folder)
     check_tokenizer(folder)
@@ -134,6 +135,26 @@ def _check_wrapped(resolved: Resolved, model: WrappedArchitecture) -> None:
             f"context parallelism cannot split the recurrent layers of {model.text['model_type']} "
             f"models: remove {resolved.where(key)}, and save memory with activation_checkpoint.mode"
         )
+
+
+def _check_even_split(resolved: Resolved, model: Architecture) -> None:
+    key, backend = "parallelism.tensor_parallel_degree", "parallelism.spmd_backend"
+    degree = max(1, resolved.get(key))
+    if model.kv_heads % degree:
+        raise ModelConfigError(
+            f"{resolved.where(key)} must divide the model's num_key_value_heads of {model.kv_heads}"
+        )
+    if resolved.get(backend) != "spmd_types":
+        return  # the other back ends can load tensor-parallel shards of different sizes
+    sizes = {"vocab_size": model.vocab_size}
+    if model.experts is None:
+        sizes["intermediate_size"] = model.hidden_dim
+    for name, size in sizes.items():
+        if size % degree:
+            raise ModelConfigError(
+                f"{resolved.where(key)} does not divide the model's {name} of {size}: lower it "
+                f'or, without LoRA, set {backend} = "partial_dtensor"'
+            )
 
 
 def check_context(resolved: Resolved, model: Architecture, *, rows: bool = True) -> None:

@@ -21,7 +21,7 @@ TITAN_HELP: dict[str, dict[str, str]] = {
         "steps": "Number of steps in the run. Each step trains on one batch. See also rl.epochs.",
         "enable_cpu_offload": (
             "Keep parameters, gradients and optimizer state in host memory, to save GPU memory. "
-            'Refused with fault_tolerance.process_group = "nccl".'
+            'Refused on a CPU, and with fault_tolerance.process_group = "nccl".'
         ),
         "disable_cuda_graphs": (
             "False is ignored with a warning: trainers use no CUDA graphs, because the shapes of "
@@ -92,7 +92,8 @@ TITAN_HELP: dict[str, dict[str, str]] = {
         ),
         "tensor_parallel_degree": (
             "Ranks that split each layer's matrices. More than 1 is refused for models that train "
-            "through transformers (docs/reference/models.md)."
+            "through transformers (docs/reference/models.md). It must divide the key-value heads "
+            "and, on the back end spmd_types, also the vocabulary and the width of the MLP."
         ),
         "enable_sequence_parallel": (
             "With tensor parallelism, also split the activations between layers by position. "

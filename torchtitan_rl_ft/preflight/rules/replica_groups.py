@@ -60,10 +60,14 @@ def _process_group(job: CheckedJob) -> Iterator[str]:
         yield job.broken(rule, key, offload)
 
 
-def nccl_devices(job: CheckedJob) -> Iterator[str]:
+def needed_gpus(job: CheckedJob) -> Iterator[str]:
     """For a process that is about to start trainers. Other roles and `check` may lack GPUs."""
-    ft, trains = job.resolved.sections.fault_tolerance, job.plan.trains
-    if trains and ft.enable and ft.process_group == "nccl" and not on_gpus(job.resolved.values):
+    if not job.plan.trains or on_gpus(job.resolved.values):
+        return
+    if job.resolved.get(offload := "training.enable_cpu_offload"):
+        yield job.broken("offloading needs GPUs, and the job uses none; remove the key", offload)
+    ft = job.resolved.sections.fault_tolerance
+    if ft.enable and ft.process_group == "nccl":
         rule = 'nccl needs GPUs, and none is visible; set process_group to "gloo"'
         yield job.broken(rule, f"{FT}.process_group")
 
