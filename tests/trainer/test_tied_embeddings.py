@@ -2,8 +2,8 @@
 
 import pytest
 from hf_models import make_model
-from safetensors.torch import load_file
 from trainer_run import TrainerRun
+from weight_distance import load_weights
 
 from torchtitan_rl_ft.export.checkpoint import export_checkpoint
 
@@ -18,10 +18,6 @@ LAYOUTS = {
 """The size of the vocabulary, and the keys."""
 
 
-def weights(folder):
-    return {k: v for shard in folder.glob("*.safetensors") for k, v in load_file(shard).items()}
-
-
 def trainers(path, model, groups, **keys):
     keys |= {"model__hf_assets_path": model, "lr_scheduler__warmup_steps": 0}
     keys |= {"fault_tolerance__min_replica_size": groups}
@@ -32,7 +28,7 @@ def final_weights(run):
     for group in range(run.groups):
         assert run.wait_exit(f"trainer-{group}", 120) == [0] * run.ranks, run.logs()
     export_checkpoint(run.run.path, run.run.path / "out")
-    return weights(run.run.path / "out")
+    return load_weights(run.run.path / "out")
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
@@ -50,6 +46,6 @@ def test_a_healed_group_ends_with_the_weights_of_a_single_rank(tmp_path, layout)
         sharded = final_weights(run)
     assert {e["name"].partition(".")[0] for e in run.events("heal") if e["step"]} == {"trainer-0"}
     assert not run.events("fault")
-    for name, initial in weights(model).items():
+    for name, initial in load_weights(model).items():
         update = (alone[name] - initial).norm()
         assert (sharded[name] - alone[name]).norm() < 0.001 * update, name
