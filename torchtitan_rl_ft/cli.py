@@ -328,6 +328,12 @@ def _rollback(args: argparse.Namespace, overrides: list[Override]) -> int:
     return rollback.main(folder, args.to_step, into, dry_run=args.dry_run, yes=args.yes)
 
 
+def _download(args: argparse.Namespace, overrides: list[Override]) -> int:
+    from torchtitan_rl_ft.commands import download
+
+    return download.main(args.mirror, RunFolder(args.run), args.step)
+
+
 def _finish_rollback(folder: RunFolder | None) -> None:
     """No command may see a run that is rolled back in part."""
     if folder is not None and os.path.exists(folder.rollback):
@@ -423,6 +429,7 @@ _COMMANDS = {
     "stop": _stop,
     "export": _export,
     "rollback": _rollback,
+    "download": _download,
     "chaos": _chaos,
 }
 _WITHOUT_KEYS = {
@@ -431,6 +438,7 @@ _WITHOUT_KEYS = {
     "nodes": "it uses the configuration of RUN",
     "export": "it uses the configuration of RUN",
     "rollback": "give them to the `torchtitan run` that continues",
+    "download": "give them to the `torchtitan run` that continues",
     "chaos": "it uses the configuration of RUN",
 }
 

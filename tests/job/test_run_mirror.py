@@ -246,7 +246,8 @@ def test_a_damaged_upload_falls_back_and_is_never_taken_for_none(scene, torn):
     older = set(scene.files.glob(torn))
     with killed_at(1, Store, "remove"):
         scene.command("rollback", scene.run, "--to-step", 4)
-    flip(min(set(scene.files.glob(torn)) - older))
+    for path in set(scene.files.glob(torn)) - older:
+        flip(path)
     assert tip(scene.start("new")) == 5
     for path in older:
         flip(path)

@@ -311,6 +311,19 @@ def _run_commands(commands: Any) -> None:
     )
     rollback.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
 
+    download = _command(
+        commands,
+        "download",
+        "get a run from its mirror",
+        "Make RUN a run folder with the newest upload in MIRROR, to inspect, export, roll back or "
+        "continue it. This needs no job file, and does not change the mirror.",
+        keys=False,
+    )
+    download.add_argument("mirror", metavar="MIRROR", help="the run's checkpoint.mirror")
+    download.add_argument("run", metavar="RUN", type=local_path, help="a new or empty folder")
+    text = "get the lasting checkpoint of this step instead, and roll RUN back to it"
+    download.add_argument("--step", type=int, metavar="N", help=text)
+
 
 def _result_commands(commands: Any) -> None:
     report = _command(

@@ -7,10 +7,13 @@ import os
 import shlex
 import sys
 from collections import defaultdict
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import replace
+from functools import partial
+from pathlib import Path
 
 from torchtitan_rl_ft.config.derived.debug_mode import journaling
+from torchtitan_rl_ft.config.derived.homes import CHECKPOINTS
 from torchtitan_rl_ft.config.derived.mirror import mirror_of
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -19,13 +22,18 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
+from torchtitan_rl_ft.job.mirror.claim import Writer
+from torchtitan_rl_ft.job.mirror.download import fetch_checkpoint
+from torchtitan_rl_ft.job.mirror.lasting import Lasting
 from torchtitan_rl_ft.job.mirror.lineage import Lineage
-from torchtitan_rl_ft.job.mirror.store import MirrorRefused
+from torchtitan_rl_ft.job.mirror.manifest import Manifests
+from torchtitan_rl_ft.job.mirror.store import MirrorError, MirrorRefused, Store
 from torchtitan_rl_ft.job.mirror.upload import Uploader
 from torchtitan_rl_ft.job.rollback import applying, copying
 from torchtitan_rl_ft.job.rollback.later_files import step_files
 from torchtitan_rl_ft.job.rollback.target import Target, find_target, spans
 from torchtitan_rl_ft.journal.errors import JournalError, JournalWriteError
+from torchtitan_rl_ft.journal.protocol import CheckpointRef
 from torchtitan_rl_ft.reports.redaction import Redactor
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.serving.policy.versions import VersionsCorrupt
@@ -44,14 +52,19 @@ def main(folder: RunFolder, step: int, into: RunFolder | None, *, dry_run: bool,
             if folder.rollback.exists():
                 raise ConfigError(f"another rollback of {folder.path} was interrupted: try again")
             job = _job_in(folder)
-            target = find_target(job, step)
+            target, fetch = _find(job, step)
             _show(_plan(job, target, into))
+            if fetch:
+                _show([("downloads", f"the checkpoint of step {target.base.step} from the mirror")])
             if dry_run:
                 _show([("dry run", "nothing was changed")])
                 return ExitCode.DONE
             if into is not None:
-                copying.copy_into(job, target, into)
+                copying.copy_into(job, target, into, fetch)
             elif yes or _confirmed():
+                _require_no_writer(job)
+                if fetch:
+                    fetch(Path(target.base.path).parent)
                 applying.roll_back(job, target)
                 exit_code = _update_mirror(job)
             else:
@@ -65,15 +78,49 @@ def main(folder: RunFolder, step: int, into: RunFolder | None, *, dry_run: bool,
     return exit_code
 
 
+def _find(job: Resolved, step: int) -> tuple[Target, Callable[[Path], None] | None]:
+    """The target and, if only the mirror has its checkpoint, what downloads that into a folder."""
+    try:
+        return find_target(job, step), None
+    except ConfigError as e:
+        if not (mirror_of(job) and (own := Lineage.of(job.run_folder))):
+            raise
+        try:
+            (lasting := Lasting(store := Store(mirror_of(job)))).refresh()
+        except (MirrorError, ConfigError) as why:
+            raise ConfigError(f"{e}. The mirror may have more, but {why}") from None
+    folder = job.run_folder.path / job.get(CHECKPOINTS)
+    ours = (each for each in lasting.found.values() if each.run == own.run)
+    kept = {CheckpointRef(c.step, c.history_id, str(folder / c.folder)): c for c in ours}
+    target = find_target(job, step, kept)
+    return target, partial(fetch_checkpoint, store, kept[target.base])
+
+
+def _require_no_writer(job: Resolved) -> None:
+    """The folder may be a download of a run that goes on elsewhere."""
+    if not (mirror_of(job) and Lineage.of(job.run_folder)):
+        return
+    try:
+        writer = Writer.of(store := Store(mirror_of(job)))
+        if not writer or writer.has_ended(Manifests(store).newest) or not writer.renews(store):
+            return
+    except (MirrorError, ConfigError):  # `_update_mirror` reports it
+        return
+    raise ConfigError(
+        f"the mirror {store.url} belongs to the job that is running in {writer}: end that job, or "
+        "leave the mirror as it is with --into"
+    )
+
+
 def _update_mirror(job: Resolved) -> ExitCode:
     folder = job.run_folder
     if not (mirror_of(job) and Lineage.of(folder)):
         return ExitCode.DONE
     open_files.raise_limit()
     try:
-        uploader = Uploader(job, Redactor())
-        uploader.update()
-        uploader.release()
+        uploader = Uploader(job, Redactor(), trains=False)
+        with uploader.claim.kept():
+            uploader.update()
     except (OSError, ConfigError, JournalError) as e:
         lasts = isinstance(e, MirrorRefused | ConfigError)
         remedy = "" if lasts else ": repeat this command, or start the job in this folder"

@@ -8,7 +8,11 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.config.derived.lora import LoraRecord
-from torchtitan_rl_ft.config.derived.model_folder import metadata_folder, model_folder
+from torchtitan_rl_ft.config.derived.model_folder import (
+    metadata_folder,
+    model_folder,
+    provide_model,
+)
 from torchtitan_rl_ft.config.derived.published import configured_dtype
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -36,6 +40,7 @@ from torchtitan_rl_ft.models.conversion import Conversion
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.files import has_weights
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, config_digest, read_hf_config
+from torchtitan_rl_ft.models.hub import HubModel
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.weights.model_digest import DIGEST_FILE, weights_digest
 
@@ -155,6 +160,9 @@ def _export(
 
 def find_base(job: Resolved, given: Path | None = None) -> Path:
     """A checkpoint lacks the tensors that are not trained."""
+    own = job.run_folder.model  # a mirror leaves out the weights of a hub model
+    if not given and HubModel.installed_in(own) and not has_weights(own):
+        provide_model(job)
     folder, digest = given or model_folder(job), (metadata_folder(job) / DIGEST_FILE).read_text()
     if not has_weights(folder) or weights_digest(folder) != digest:
         raise ExportError(

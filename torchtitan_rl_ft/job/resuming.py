@@ -169,10 +169,11 @@ class Resume:
         job, saved = self._job, self._saved_step
         if job.get("training.steps") <= saved:
             length = "rl.epochs" if job.sections.rl.epochs else "training.steps"
+            mirror = " and name another checkpoint.mirror" * bool(job.get("checkpoint.mirror"))
             yield (
                 f"{TRAINS_NOTHING}: the run in {job.run_folder.path} is complete at step "
                 f"{saved}, and edits to the job or its reward do not change its model. To start "
-                f"over, set job.dump_folder to another folder; to train on, raise {length}"
+                f"over, set job.dump_folder to another folder{mirror}; to train on, raise {length}"
             )
         if other := self._other_job_file():
             yield (

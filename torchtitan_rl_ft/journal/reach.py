@@ -49,8 +49,12 @@ class Reach:
 
     def has_position(self, step: int) -> bool:
         """Whether the journal knows which prompts follow `step`."""
+        return not 0 < step < self.freed_through or self.keeps_position(step)
+
+    def keeps_position(self, step: int) -> bool:
+        """Whether it will always know that, because the step's checkpoint lasts."""
         query = "SELECT 1 FROM plan JOIN meta ON key = ? || batch_id WHERE step = ?"
-        return not 0 < step < self.freed_through or bool(self.rows(query, POSITION, step))
+        return bool(self.rows(query, POSITION, step))
 
     def batch_files(self, first: int, last: int) -> list[Path]:
         """Those of the steps from `first` to `last` that exist."""

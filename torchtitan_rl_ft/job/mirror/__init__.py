@@ -3,9 +3,14 @@
 store.py        requests to an fsspec file system, each with a time limit
 manifest.py     the stored format
 lineage.py      whether a mirror is this folder's, and which of the two is further on
-recipe.py       whether a job in another folder is the same experiment
+recipe.py       whether a job is the same experiment
 capture.py      the files of a running job at one moment, without secrets
-upload.py       one upload: blocks, then the manifest, then the removal of the one before
+claim.py        which job may write
+blocks.py       reads, verifies and sends files
+exports.py      the names of exports, and which of them stay
+lasting.py      the older checkpoints that stay
+upload.py       the order of one upload, and what it removes
 background.py   the supervisor's thread, which uploads after each checkpoint and at the end
-restore.py      what a starting job does about its mirror, and the download
+restore.py      what a starting job does about its mirror
+download.py     turns an upload into a run folder
 """

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import threading
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from pathlib import Path
 
 from torchtitan_rl_ft.config.derived.homes import CHECKPOINTS
 from torchtitan_rl_ft.config.derived.mirror import KEY
@@ -14,8 +16,9 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.job.mirror.claim import RELEASE_S
 from torchtitan_rl_ft.job.mirror.manifest import Ending
-from torchtitan_rl_ft.job.mirror.store import MirrorError, MirrorRefused
+from torchtitan_rl_ft.job.mirror.store import Interrupted, MirrorError, MirrorRefused
 from torchtitan_rl_ft.job.mirror.upload import Uploader
 from torchtitan_rl_ft.journal.checkpoints import MARKER
 from torchtitan_rl_ft.reports.redaction import Redactor
@@ -35,7 +38,7 @@ class BackgroundMirror:
         self._uploader = Uploader(job, self._redact)
         self._wake, self._closed = threading.Event(), False
         self._ending: Ending | None = None
-        self._finished = self._refused = False
+        self._finished = self._refused = self._retries = False
         self._problem = ""
         self._told: object = None
         self._thread = threading.Thread(target=self._run, name=KEY, daemon=True)
@@ -50,12 +53,16 @@ class BackgroundMirror:
         up.
         """
         limit_s = self._job.sections.recovery.mirror_timeout_s
-        if outcome.exit_code != ExitCode.INTERRUPTED:
+        uploads = outcome.planned or outcome.exit_code != ExitCode.INTERRUPTED
+        if pause.cause() and outcome.exit_code != ExitCode.DONE:
+            self._problem = "the run's storage has failed"
+        elif uploads:
             self._emit("wait", f"waiting up to {limit_s:g} s for the last upload")
+            self._retries = outcome.planned or outcome.exit_code in COMPLETE
             self._ending = Ending(self._redact(outcome.cause), int(outcome.exit_code))
             self._wake.set()
             await wait(lambda: not self._thread.is_alive(), limit_s)
-        if self._ending and not self._finished:
+        if uploads and not self._finished:
             why = self._problem or "a signal or recovery.mirror_timeout_s has ended the wait"
             self._emit("fail", cause := f"the last upload is unfinished: {why}")
             if outcome.exit_code == ExitCode.DONE:
@@ -64,41 +71,58 @@ class BackgroundMirror:
                 outcome = replace(outcome, exit_code=code, cause=cause)
         self._closed = True
         self._wake.set()
+        await asyncio.to_thread(self._thread.join, RELEASE_S)
         return outcome
 
     def _run(self) -> None:
-        folder = self._job.run_folder.path / self._job.get(CHECKPOINTS)
-        seen, saved, due_s, retry_s = set(), set(), 0.0, 0.0
-        while not self._closed:
-            with contextlib.suppress(OSError):  # the job pauses for that
-                saved = set(folder.glob(f"step-*/{MARKER}"))
-            due = saved - seen or self._wake.is_set() or time.monotonic() >= due_s
-            self._wake.clear()
-            ending = self._ending
-            if (due or (ending and not retry_s)) and not pause.cause():
-                seen, worked = saved, self._update(ending)
-                if ending and (worked or self._refused or ending.exit_code not in COMPLETE):
-                    self._finished = worked
-                    break
-                retry_s = 0.0 if worked else min(2 * retry_s + POLL_S, MAX_RETRY_S)
-                due_s = time.monotonic() + (retry_s or LOOK_AGAIN_S)
-            self._wake.wait(POLL_S)
-        if self._finished:
-            with contextlib.suppress(MirrorError):  # the next job displaces this one anyway
-                self._uploader.release()
+        seen, tried, due_s, retry_s = set(), None, 0.0, 0.0
+        with self._uploader.claim.kept():
+            while not self._closed:
+                self._wake.clear()
+                saved, ending = self._saved(), self._ending
+                if ending and ending.exit_code:  # the checkpoint needs an export's bandwidth
+                    self._uploader.store.abort_large()
+                due = saved - seen or ending is not tried or time.monotonic() >= due_s
+                if due and not pause.cause():
+                    try:
+                        worked = self._update(ending, saved)
+                    except Interrupted:
+                        continue
+                    if ending and (worked or self._refused or not self._retries):
+                        self._finished = worked
+                        break
+                    longer_s = min(2 * retry_s * (ending is tried) + POLL_S, MAX_RETRY_S)
+                    seen, tried, retry_s = saved, ending, 0.0 if worked else longer_s
+                    due_s = time.monotonic() + (retry_s or LOOK_AGAIN_S)
+                self._wake.wait(POLL_S)
+            self._uploader.store.abort_large()
 
-    def _update(self, ending: Ending | None) -> bool:
+    def _saved(self) -> set[Path]:
+        with contextlib.suppress(OSError):  # the job pauses for that
+            folder = self._job.run_folder.path / self._job.get(CHECKPOINTS)
+            return {marker.parent for marker in folder.glob(f"step-*/{MARKER}")}
+        return set()
+
+    def _update(self, ending: Ending | None, saved: set[Path]) -> bool:
+        """Raises Interrupted when the job ends, or when a newer checkpoint should go first."""
         began_s = time.monotonic()
 
         def begins(step: int) -> None:
             if not self._problem:
                 self._emit("upload", f"uploading the checkpoint of step {step}")
 
+        def update() -> None:
+            with self._uploader.store.unless(lambda: self._closed or self._ending is not ending):
+                self._uploader.update(ending, begins, lambda: bool(self._saved() - saved))
+
         try:
             try:
-                self._uploader.update(ending, begins)
-            except FileNotFoundError:  # the job has just replaced a file
-                self._uploader.update(ending, begins)
+                update()
+            except (FileNotFoundError, MirrorRefused):  # a file or a key has just been replaced
+                update()
+        except Interrupted:
+            self._problem = ""
+            raise
         except Exception as e:  # training continues
             why = str(e) if isinstance(e, MirrorError) else f"{type(e).__name__}: {e}"
             self._problem, self._refused = self._redact(why), isinstance(e, MirrorRefused)
@@ -111,9 +135,9 @@ class BackgroundMirror:
 
     def _emit(self, phase: str, cause: str | None, seconds: float | None = None) -> None:
         """A state that lasts has one event for each checkpoint."""
-        held, folder = self._uploader.held, self._job.run_folder.path / self._job.get(CHECKPOINTS)
+        held = self._uploader.held
         with contextlib.suppress(OSError):
-            names = (marker.parent.name.split("-")[1] for marker in folder.glob(f"step-*/{MARKER}"))
+            names = (folder.name.split("-")[1] for folder in self._saved())
             newest = max((int(name) for name in names if name.isdecimal()), default=0)
             step = held.step if held else None
             if self._closed or self._told == (state := (phase, step, newest, self._ending)):

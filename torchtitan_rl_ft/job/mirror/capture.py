@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from torchtitan_rl_ft import files
+from torchtitan_rl_ft.config.derived.model_folder import converted_folder
 from torchtitan_rl_ft.config.markers import COMMAND
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
@@ -29,13 +30,14 @@ from torchtitan_rl_ft.journal import backup, checkpoints
 from torchtitan_rl_ft.journal.reach import Reach
 from torchtitan_rl_ft.journal.snapshot import snapshot
 from torchtitan_rl_ft.journal.stored_run import FILE_NAME
+from torchtitan_rl_ft.models import hub
 from torchtitan_rl_ft.reports.redaction import Redactor
 
 SCRATCH = ".mirror"
 JOURNAL = f"journal/{FILE_NAME}"
 TEXT_BYTES = 1 << 20
 
-_VERBATIM = (f"{CHECKPOINTS}/", "model", "frozen_models/", "export", "journal/", "weights/")
+_VERBATIM = ("model", "frozen_models/", "journal/", "weights/")
 """Training state, which must not change. All other JSON may quote an error or a user's text."""
 
 
@@ -83,8 +85,8 @@ class Source:
 class Capture:
     target: Target
     sources: dict[str, Source]
-    exports: dict[str, int]
-    """The step of each export, by the name of its folder."""
+    exports: dict[str, tuple[int, dict[str, Source]]]
+    """The step and the files of each export, by its folder. They are not among the `sources`."""
 
 
 def position(job: Resolved, damaged: Collection[str] = ()) -> tuple[str, Target | None]:
@@ -118,26 +120,53 @@ def captured(job: Resolved, redactor: Redactor, damaged: Collection[str]) -> Gen
         with snapshot(run.journal, thorough=False) as rows:  # no batch is removed meanwhile
             if (target := latest_target(job, Reach(rows), damaged)) is None:
                 raise FileNotFoundError(f"{run.path} has no intact checkpoint")
-            base = Path(target.base.path)
             if target.base.path:
-                stack.enter_context(checkpoints.reading(base))
+                sources |= stack.enter_context(held_open(Path(target.base.path)))
             for path in target.batch_files:
                 hold(path).sha256 = path.stem.partition("-")[2]
             backup.write(rows, copy)
         backup.hide_causes(copy, redactor)
         hold(copy, JOURNAL)
-        exports = [f for f in step_files(job, sealed=0) if f.kind.startswith("export")]
-        exported = [hold(p) for f in exports for p in sorted(f.path.rglob("*")) if p.is_file()]
-        if not all(s.file and files.is_at(s.file.fileno(), s.path) for s in exported):
-            raise FileNotFoundError("an export was replaced while it was opened")
         for name, path in files_to_copy(job, target, CHECKPOINTS).items():
-            is_log = path in logs or path.parent in logs
-            if not (is_log or str(name) in sources or str(name).startswith(JOURNAL)):
+            is_held = path in logs or path.parent in logs or str(name) in sources
+            if not (is_held or str(name).startswith((JOURNAL, "export")) or _hub_has(job, path)):
                 hold(path, str(name))
-        for name, mark in checkpoints.read_marker(base).files.items() if target.base.path else ():
-            sources[f"{CHECKPOINTS}/{base.name}/{name}"].sha256 = mark.sha256
+        exports = {
+            f.path.name: (f.step, _open_all(f.path, f.path.name, stack))
+            for f in step_files(job, sealed=0)
+            if f.kind.startswith("export")
+        }
         sources[run.resolved_config.name].file = _without_commands(run.resolved_config)
-        yield Capture(target, sources, {f.path.name: f.step for f in exports})
+        yield Capture(target, sources, exports)
+
+
+@contextlib.contextmanager
+def held_open(checkpoint: Path) -> Generator[dict[str, Source]]:
+    """The files of a checkpoint. Raises OSError."""
+    with checkpoints.reading(checkpoint), contextlib.ExitStack() as stack:
+        sources = _open_all(checkpoint, folder := f"{CHECKPOINTS}/{checkpoint.name}", stack)
+        for name, mark in checkpoints.read_marker(checkpoint).files.items():
+            sources[f"{folder}/{name}"].sha256 = mark.sha256
+        yield sources
+
+
+def _open_all(folder: Path, name: str, stack: contextlib.ExitStack) -> dict[str, Source]:
+    paths = filter(Path.is_file, sorted(folder.rglob("*")))
+    opened = {path: stack.enter_context(path.open("rb")) for path in paths}
+    if not all(files.is_at(file.fileno(), path) for path, file in opened.items()):
+        raise FileNotFoundError(f"{folder} was replaced while it was opened")
+    return {
+        f"{name}/{path.relative_to(folder)}": Source(path, file, os.fstat(file.fileno()))
+        for path, file in opened.items()
+    }
+
+
+def _hub_has(job: Resolved, path: Path) -> bool:
+    """The next job downloads the recorded commit of the initial model, and converts it again."""
+    model = job.run_folder.model
+    is_weights = path.is_relative_to(model) and path.suffix == ".safetensors"
+    is_derived = is_weights or path.is_relative_to(converted_folder(job))
+    return is_derived and (model / hub.RECORD_FILE).exists()
 
 
 def _may_hold_secret(run_model: Source, redactor: Redactor) -> bool:

@@ -103,5 +103,5 @@ def is_ahead(
     if own.rollbacks != held.rollbacks:
         return len(held.rollbacks) > len(own.rollbacks)
     step, sealed = (target.base.step, target.sealed) if target else (0, 0)
-    is_complete = held.ending is not None and not held.ending.exit_code  # maybe without a last save
-    return has_passed(step) or (is_complete and held.step == step and held.tip > sealed)
+    # A complete run may lack a last save.
+    return has_passed(step) or (held.is_complete and held.step == step and held.tip > sealed)

@@ -1,6 +1,7 @@
 """The stored format of a mirror.
 
-    manifest-NUMBER-HASH.json   the files of one upload. It is written last.
+    manifest-NUMBER-HASH.json   the files of one upload. It is written after them.
+    lasting-step-N-HASH.json    the files of a checkpoint that stays
     blocks/HASH.block           a part of a file, so that no upload repeats what is unchanged
     export-step-N-HASH/         an export as ordinary files, which other programs can load
     mirror-writer.json          the job that may write
@@ -11,7 +12,7 @@ Nothing else in the mirror's folder is read or removed.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Annotated
 
 import msgspec
@@ -48,6 +49,8 @@ class Entry(msgspec.Struct, omit_defaults=True):
 class Rollback(msgspec.Struct):
     wall_s: float
     from_step: int
+    to_step: int | None = None
+    """Set if the user has agreed to lose the final exports of later steps."""
 
 
 class Ending(msgspec.Struct):
@@ -71,24 +74,24 @@ class Manifest(msgspec.Struct, kw_only=True):
 
     host: str
     folder: str
+    writer: str = ""
     recipe: Recipe
     ending: Ending | None = None
     """How the job has ended. Its last event follows its last upload."""
 
     files: dict[str, Entry]
+    exported: list[str] = []
+    """All files of exports that the mirror may have, also replaced and unfinished ones."""
+
+    finals: list[str] = []
+    """The folders of the exports with which the run has been complete before."""
 
     def __post_init__(self) -> None:
-        for name, entry in self.files.items():
-            if not _is_inside(name) or name == CHECKPOINTS:
-                raise ValueError(f"{name!r} is not a file of a run folder")
-            if entry.whole and not (_is_inside(entry.whole) and _EXPORTED.fullmatch(entry.whole)):
-                raise ValueError(f"{entry.whole!r} is not a file of an export")
-            if len(entry.blocks) != -(-entry.size // BLOCK_BYTES):
-                raise ValueError(f"the blocks of {name!r} do not match its size")
+        check_files(self.files, [*self.exported, *(f"{folder}/*" for folder in self.finals)])
 
     @property
-    def size(self) -> int:
-        return sum(entry.size for entry in self.files.values())
+    def is_complete(self) -> bool:
+        return self.ending is not None and not self.ending.exit_code
 
     def objects(self) -> dict[str, int]:
         """The name and size of all that it needs in the store."""
@@ -102,8 +105,25 @@ def block_name(block: str) -> str:
     return f"{BLOCKS}/{block}.block"
 
 
+def check_files(files: dict[str, Entry], exported: Iterable[str] = ()) -> None:
+    """Raises ValueError."""
+    for name, entry in files.items():
+        if not _is_inside(name) or name == CHECKPOINTS:
+            raise ValueError(f"{name!r} is not a file of a run folder")
+        if len(entry.blocks) != -(-entry.size // BLOCK_BYTES):
+            raise ValueError(f"the blocks of {name!r} do not match its size")
+    for name in (*exported, *(entry.whole for entry in files.values() if entry.whole)):
+        if not (_is_inside(name) and _EXPORTED.fullmatch(name)):
+            raise ValueError(f"{name!r} is not a file of an export")
+
+
 def _is_inside(name: str) -> bool:
     return not ({"", ".", ".."} & set(name.split("/")) or name.startswith(".") or "\0" in name)
+
+
+class Changed(MirrorError):
+    def __init__(self, url: str) -> None:
+        super().__init__(f"another job has written to the mirror {url} meanwhile")
 
 
 class Manifests:
@@ -111,18 +131,21 @@ class Manifests:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self.names = sorted(filter(_NAME.fullmatch, store.sizes()), reverse=True)
-        self.intact: list[Manifest] = []
-        """Newest first."""
-
+        self.names = self._list()
+        self._intact: dict[str, Manifest] = {}
         self.damage: list[str] = []
         for name in self.names:
             try:
-                self.intact.append(self._read(name))
+                self._intact[name] = self._read(name)
             except (ValueError, msgspec.DecodeError) as e:
                 self.damage.append(f"{name} is damaged ({e})")
         if self.names and not self.intact:
             raise damaged(store, self.damage)
+
+    @property
+    def intact(self) -> list[Manifest]:
+        """Newest first."""
+        return [self._intact[name] for name in self.names if name in self._intact]
 
     @property
     def newest(self) -> Manifest | None:
@@ -130,16 +153,30 @@ class Manifests:
 
     def add(self, manifest: Manifest) -> None:
         """Write the next one, and read it back. Its name has its checksum."""
+        self.require_current()
         data = msgspec.json.encode(manifest)
         number = int(self.names[0].split("-")[1]) + 1 if self.names else 1
         self._store.write(name := f"manifest-{number:010}-{digest(data)}.json", data)
         if self._store.read(name) != data:
             raise MirrorError(f"the mirror {self._store.url} has not kept {name}")
+        self.names, self._intact[name] = [name, *self.names], manifest
+
+    def remove_older(self) -> None:
+        newest = max(self._intact)
+        self._store.remove(name for name in self.names if name != newest)
+        self.names = [newest]
+
+    def require_current(self) -> None:
+        if self._list() != self.names:
+            raise Changed(self._store.url)
+
+    def _list(self) -> list[str]:
+        return sorted(filter(_NAME.fullmatch, self._store.sizes()), reverse=True)
 
     def _read(self, name: str) -> Manifest:
         url = self._store.url
         if (data := self._store.read(name)) is None:
-            raise MirrorError(f"another job has changed the mirror {url} while it was read")
+            raise Changed(url)
         if not name.endswith(f"-{digest(data)}.json"):
             raise ValueError("its checksum differs")
         if (found := msgspec.json.decode(data, type=dict).get("format")) != FORMAT:
@@ -150,8 +187,9 @@ class Manifests:
         return msgspec.json.decode(data, type=Manifest)
 
 
-def damaged(store: Store, problems: list[str]) -> MirrorRefused:
+def damaged(store: Store, problems: list[str], lasting: str = "") -> MirrorRefused:
+    older = f"get a lasting checkpoint ({lasting}) with `torchtitan download --step`, "
     return MirrorRefused(
         f"the mirror {store.url} holds no whole upload: {'; '.join(problems)}. Restore its files, "
-        "or name another checkpoint.mirror"
+        f"{older * bool(lasting)}or name another checkpoint.mirror"
     )

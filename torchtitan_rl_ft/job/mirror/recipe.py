@@ -1,4 +1,4 @@
-"""Tells another experiment from the same one in another folder, before anything is downloaded."""
+"""Tells another experiment from the same one, before anything is downloaded."""
 
 from __future__ import annotations
 
@@ -8,10 +8,19 @@ import re
 import msgspec
 from xxhash import xxh32_hexdigest
 
-from torchtitan_rl_ft.config.markers import FIXED, FOR_EVALUATION, INITIAL_LOAD, SHAPES_SAMPLES
+from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
+from torchtitan_rl_ft.config.loading.file_paths import marked_values
+from torchtitan_rl_ft.config.markers import (
+    FIXED,
+    FOR_EVALUATION,
+    INITIAL_LOAD,
+    PLUGIN,
+    SHAPES_SAMPLES,
+)
 from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import Key, load_schema
+from torchtitan_rl_ft.rollout.evaluation.series import code_of
 
 _LEARNING = re.compile(
     r"(model|lora|data|rl|optimizer|lr_scheduler)\.|training\.max_norm"
@@ -30,6 +39,9 @@ class Recipe(msgspec.Struct):
     chosen: list[str] = []
     """Those that the user has set. The others may follow from the machine or the release."""
 
+    code: dict[str, str] = {}
+    """Hashes of the plug-ins' sources, by key."""
+
     @classmethod
     def of(cls, job: Resolved) -> Recipe:
         recipe = cls()
@@ -39,11 +51,27 @@ class Recipe(msgspec.Struct):
             recipe.hashes[key.path] = xxh32_hexdigest(text.encode())
             if job.given(key.path) or job.origins[key.path].source is Source.REGISTRY:
                 recipe.chosen.append(key.path)
+        for path, specs in _plugins(job).items():
+            code = [code_of(spec) for spec in map(PluginSpec.parse, specs) if spec.valid]
+            if code and all(own for own, *_ in code):  # another check reports a missing file
+                recipe.code[path] = xxh32_hexdigest(repr(code).encode())
         return recipe
 
     def differences(self, other: Recipe) -> list[str]:
         keys = {*self.chosen, *other.chosen} & self.hashes.keys() & other.hashes.keys()
-        return sorted(key for key in keys if self.hashes[key] != other.hashes[key])
+        values = {key for key in keys if self.hashes[key] != other.hashes[key]}
+        edited = {key for key, code in self.code.items() if other.code.get(key, code) != code}
+        return [*sorted(values), *(f"the code of {key}" for key in sorted(edited - values))]
+
+
+def _plugins(job: Resolved) -> dict[str, list[str]]:
+    found: dict[str, list[str]] = {}
+    for path, spec in job.sections.environment.plugins:  # these keys also have other forms
+        found.setdefault(path, []).append(spec)
+    for path, key, table in marked_values(job.values, PLUGIN):
+        if key.section != "environment":
+            found.setdefault(path, []).extend(reward_specs(table[key.name]))
+    return found
 
 
 def _shapes_learning(key: Key) -> bool:

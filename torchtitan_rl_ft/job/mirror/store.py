@@ -6,12 +6,15 @@ import contextlib
 import os
 import posixpath
 import threading
+import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future, wait
+from contextvars import Context, ContextVar
+from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, BinaryIO, TypeVar
 
 from torchtitan_rl_ft.config.derived.mirror import KEY, scheme_of
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -27,6 +30,11 @@ PARALLEL = 8
 MAX_THREADS = 8 * PARALLEL
 """Includes the abandoned ones."""
 
+PART_BYTES, MAX_PARTS = 8 << 20, 10_000
+CHECK_S = 0.1
+
+_INTERRUPTS: ContextVar[tuple[Callable[[], bool], ...]] = ContextVar("interrupts", default=())
+
 
 class MirrorError(OSError):
     """The store has failed. This has no errno and no cause, so it never pauses the job."""
@@ -34,6 +42,31 @@ class MirrorError(OSError):
 
 class MirrorRefused(MirrorError):
     """Trying again does not help until the user has acted."""
+
+
+class Interrupted(Exception):
+    """More urgent work has come."""
+
+
+def started(work: Callable[[], T]) -> Future[T]:
+    """Run `work` in a thread. An executor's threads would keep the process from exiting."""
+    future: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(work())
+        except BaseException as e:  # each library has its own
+            future.set_exception(e)
+
+    threading.Thread(target=run, name=KEY, daemon=True).start()
+    return future
+
+
+@dataclass
+class _Transfer:
+    name: str
+    moved_s: float = field(default_factory=time.monotonic)
+    future: Future[None] = field(default_factory=Future)
 
 
 class Store:
@@ -45,6 +78,7 @@ class Store:
 
         self.url, self._scheme = url, scheme_of(url) or "file"
         self._threads = threading.Semaphore(MAX_THREADS)
+        self._large: _Transfer | None = None
         try:
             fsspec.get_filesystem_class(self._scheme)
         except (ImportError, ValueError) as e:
@@ -66,6 +100,20 @@ class Store:
         fs, root = self._opened
         return fs, f"{root}/{name}" if name else root
 
+    @contextlib.contextmanager
+    def unless(self, interrupt: Callable[[], bool]) -> Generator[None]:
+        """In this block and thread, methods raise Interrupted once `interrupt` holds. `write` and
+        `remove` do not, because their effect could come after that of a later request."""
+        token = _INTERRUPTS.set((*_INTERRUPTS.get(), interrupt))
+        try:
+            yield
+        finally:
+            _INTERRUPTS.reset(token)
+
+    def check(self) -> None:
+        if any(interrupt() for interrupt in _INTERRUPTS.get()):
+            raise Interrupted
+
     def sizes(self, folder: str = "") -> dict[str, int]:
         """The files directly in `folder`. A mirror counts as empty only if its bucket or its parent
         folder exists, and the store has listed it."""
@@ -83,24 +131,32 @@ class Store:
         return self._each(partial(self._read, *each) for each in ranges)
 
     def write(self, name: str, data: bytes) -> None:
-        self.write_all([(name, data)])
+        Context().run(self.write_all, [(name, data)])
 
     def write_all(self, files: Iterable[tuple[str, bytes]]) -> None:
         list(self._each(partial(self._write, *file) for file in files))
 
-    def write_large(self, name: str, pieces: Iterable[bytes]) -> None:
-        """After a failure, the file may exist with fewer bytes."""
-        limit_s = TRANSFER_TIMEOUT_S
-        file = self._call(lambda: self._opened[0].open(self._prepared(name), "wb"), limit_s)
+    def write_large(self, name: str, file: BinaryIO) -> None:
+        """After an interruption the transfer goes on, and a call with this name waits for it."""
+        transfer = self._large
+        if transfer is None or transfer.name != name or transfer.future.done():
+            transfer = self._large = _Transfer(name)
+            own = os.fdopen(os.dup(file.fileno()), "rb")
+            transfer.future = self._start(partial(self._put, transfer, own))
         try:
-            for piece in pieces:
-                self._call(partial(file.write, piece), limit_s)
-        finally:
-            self._call(file.close, limit_s)
-        self._call(partial(self._sync, name), limit_s)
+            self._result(transfer.future, TRANSFER_TIMEOUT_S, transfer)
+        except MirrorError:
+            self.abort_large()
+            raise
+
+    def abort_large(self) -> None:
+        self._large = None
 
     def remove(self, names: Iterable[str]) -> None:
-        list(self._each(partial(self._remove, name) for name in names))
+        names = list(names)
+        if self._large and self._large.name in names:
+            self.abort_large()
+        Context().run(list, self._each(partial(self._remove, name) for name in names))
 
     # In a request's thread --------------------------------------------------------------
 
@@ -129,14 +185,31 @@ class Store:
         fs, path = self._opened[0], self._prepared(name)
         if self._scheme != "file":
             return fs.pipe_file(path, data)
-        temp = Path(f"{path}.{os.urandom(4).hex()}.partial")
-        try:
-            temp.write_bytes(data)
-            fsync_dir(temp)
-            temp.replace(path)
-        finally:
-            temp.unlink(missing_ok=True)
-        self._sync(name)
+        _replace(Path(path), f"{os.urandom(4).hex()}.partial", [data])
+
+    def _put(self, transfer: _Transfer, file: BinaryIO) -> None:
+        from fsspec.callbacks import Callback
+
+        def moved(*_: object) -> None:
+            if transfer is not self._large:
+                raise Interrupted
+            transfer.moved_s = time.monotonic()
+
+        def parts() -> Iterator[bytes]:
+            for start in range(0, size, PART_BYTES):
+                yield os.pread(file.fileno(), PART_BYTES, start)
+                moved()
+
+        with file:
+            fs, path = self._opened[0], self._prepared(transfer.name)
+            size = os.fstat(file.fileno()).st_size
+            if self._scheme == "file":
+                return _replace(Path(path), "partial", parts())
+            # s3fs's own parts would take 500 MiB, and all of its connections.
+            s3 = {"chunksize": max(PART_BYTES, size // MAX_PARTS + 1), "max_concurrency": PARALLEL}
+            source = f"/proc/self/fd/{file.fileno()}"  # the job may have replaced the file
+            callback = Callback(hooks={"moved": moved})
+            fs.put_file(source, path, callback=callback, **(s3 if self._is_s3 else {}))
 
     def _prepared(self, name: str) -> str:
         fs, path = self._at(name)
@@ -144,16 +217,12 @@ class Store:
             fs.makedirs(posixpath.dirname(path), exist_ok=True)
         return path
 
-    def _sync(self, name: str) -> None:
-        if self._scheme == "file":
-            fsync_dir(path := Path(self._at(name)[1]))
-            fsync_dir(path.parent)
-
     def _remove(self, name: str) -> None:
         fs, path = self._at(name)
         with contextlib.suppress(FileNotFoundError):
             fs.rm_file(path)
         if self._scheme == "file" and "/" in name:
+            Path(f"{path}.partial").unlink(missing_ok=True)
             with contextlib.suppress(OSError):  # it is not empty
                 os.rmdir(os.path.dirname(path))
 
@@ -172,29 +241,42 @@ class Store:
             yield self._result(running.popleft(), TRANSFER_TIMEOUT_S)
 
     def _start(self, request: Callable[[], T]) -> Future[T]:
-        """An executor's threads would keep the process from exiting."""
-        future: Future[T] = Future()
-
-        def work() -> None:
-            try:
-                future.set_result(request())
-            except Exception as e:  # each library has its own
-                future.set_exception(e)
-            finally:
-                self._threads.release()
-
         if not self._threads.acquire(blocking=False):
             raise MirrorError(f"the mirror {self.url} has not answered {MAX_THREADS} requests")
-        threading.Thread(target=work, name=KEY, daemon=True).start()
+        future = started(request)
+        future.add_done_callback(lambda _: self._threads.release())
         return future
 
-    def _result(self, future: Future[T], limit_s: float) -> T:
-        if not wait([future], limit_s).done:
-            raise MirrorError(f"the mirror {self.url} has not answered for {limit_s:g} s")
-        if (error := future.exception()) is None:
+    def _result(self, future: Future[T], limit_s: float, transfer: _Transfer | None = None) -> T:
+        began_s = time.monotonic()
+        while not (done := wait([future], CHECK_S).done):
+            self.check()
+            if time.monotonic() - (transfer.moved_s if transfer else began_s) > limit_s:
+                break
+        if done and future.exception() is None:
             return future.result()
+        vars(self).pop("_opened", None)  # a client reads the credentials only once
+        if not done:
+            raise MirrorError(f"the mirror {self.url} has not answered for {limit_s:g} s")
+        error = future.exception()
         why = first_line(Redactor()(" ".join(str(error).split())))[:300] or type(error).__name__
         if isinstance(error, PermissionError):
             why = f"access is denied ({why}): check the credentials"
+            if self._is_s3 and "signature" in why.lower():
+                why += ", or set AWS_REQUEST_CHECKSUM_CALCULATION=when_required if this is not AWS"
         lasts = isinstance(error, PermissionError | NotADirectoryError | ValueError)
         raise (MirrorRefused if lasts else MirrorError)(f"cannot use the mirror {self.url}: {why}")
+
+
+def _replace(path: Path, suffix: str, parts: Iterable[bytes]) -> None:
+    temp = Path(f"{path}.{suffix}")
+    try:
+        with open(temp, "wb") as file:
+            for part in parts:
+                file.write(part)
+                file.flush()
+                os.fsync(file)
+        temp.replace(path)
+    finally:
+        temp.unlink(missing_ok=True)
+    fsync_dir(path.parent)

@@ -1,34 +1,35 @@
-"""One upload. A kill at any point leaves the mirror with the upload before it, or with this one."""
+"""One upload. A kill at any point leaves the mirror with the previous checkpoint, or this one.
+
+1. remove what an unfinished upload of other files has left
+2. send what a resume needs, and its manifest; remove the upload before it
+3. send the lasting checkpoints that earlier uploads have skipped
+4. send the exports, and a manifest that lists them and says how the job has ended
+"""
 
 from __future__ import annotations
 
-import hashlib
-import json
 import posixpath
-import secrets
 import socket
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from torchtitan_rl_ft.config.derived.mirror import KEY
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.job.mirror.capture import Capture, Source, captured, position
+from torchtitan_rl_ft.job.mirror import exports, lasting
+from torchtitan_rl_ft.job.mirror.blocks import Blocks
+from torchtitan_rl_ft.job.mirror.capture import Capture, Source, captured, held_open, position
+from torchtitan_rl_ft.job.mirror.claim import Claim
 from torchtitan_rl_ft.job.mirror.lineage import Lineage, is_ahead
-from torchtitan_rl_ft.job.mirror.manifest import (
-    BLOCK_NAME,
-    BLOCKS,
-    WRITER,
-    Ending,
-    Entry,
-    Manifest,
-    Manifests,
-    block_name,
-    digest,
-)
+from torchtitan_rl_ft.job.mirror.manifest import Ending, Entry, Manifest, Manifests, block_name
 from torchtitan_rl_ft.job.mirror.recipe import Recipe
 from torchtitan_rl_ft.job.mirror.store import MirrorError, MirrorRefused, Store
+from torchtitan_rl_ft.job.rollback.target import loadable_checkpoints
+from torchtitan_rl_ft.journal.protocol import CheckpointRef
+from torchtitan_rl_ft.journal.reach import Reach
+from torchtitan_rl_ft.journal.snapshot import snapshot
 from torchtitan_rl_ft.journal.stored_run import StoredRun
 from torchtitan_rl_ft.reports.redaction import Redactor
 
@@ -38,46 +39,39 @@ REMOVED_AT_ONCE = 256
 class Uploader:
     """For the holder of the run folder's lock. Methods raise JournalError and OSError."""
 
-    def __init__(self, job: Resolved, redactor: Redactor) -> None:
-        self._job, self._redactor, self._store = job, redactor, Store(job.get(KEY))
-        self._me = json.dumps({"host": socket.gethostname(), "job": secrets.token_hex(8)}).encode()
-        self._has_claimed = False
-        self._damaged: set[str] = set()
-        self._entries: dict[tuple[object, ...], Entry] = {}  # of files that need no second read
+    def __init__(self, job: Resolved, redactor: Redactor, *, trains: bool = True) -> None:
+        """Unless the caller `trains`, the mirror keeps its recipe."""
+        self._job, self._redactor, self.store = job, redactor, Store(job.get(KEY))
+        self._recipe = Recipe.of(job) if trains else None  # before anyone edits a plug-in
+        self.claim = Claim(self.store, job.run_folder.path, self._recipe or Recipe())
+        self._blocks, self._lasting = Blocks(self.store), lasting.Lasting(self.store)
+        self._unfinished = False
         self.held: Manifest | None = None
         """What the mirror was last seen to hold."""
 
-        self.sent_bytes = 0
+    @property
+    def sent_bytes(self) -> int:
+        return self._blocks.sent_bytes
 
     def update(
-        self, ending: Ending | None = None, begins: Callable[[int], None] = lambda step: None
+        self,
+        ending: Ending | None = None,
+        begins: Callable[[int], None] = lambda step: None,
+        outdated: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Upload the newest checkpoint, unless the mirror has it and the job goes on."""
-        folder, url = self._job.run_folder, self._store.url
-        own, found = Lineage.settled_in(folder), Manifests(self._store)
-        held, self.held, self.sent_bytes = found.newest, None, 0
-        if held is None:
-            self._claim()  # which shows early whether the job may write
-        if not StoredRun(folder.journal).was_used():
-            return
-        journal, target = position(self._job, self._damaged)
-        ahead = held and is_ahead(url, held, folder, journal, target)
-        self.held = held
-        if held and ahead:
-            raise MirrorRefused(
-                f"the mirror {url} is further on than this job: it holds step {held.step} from "
-                f"{held.host}. Start the job again to continue from there"
-            )
-        if target and held is None and not (target.base.step or (ending and target.tip)):
-            return
-        now = target and (target.base.token, own.rollbacks)
-        has_news = ending and ending.exit_code != ExitCode.CONFIG  # a role may refuse the job
-        if held and not has_news and (held.history_id, held.rollbacks) == now:
-            return
-        self._claim()
-        stored = self._sizes([BLOCKS])
-        with captured(self._job, self._redactor, self._damaged) as capture:
+        """Upload the newest checkpoint, unless the mirror has it and the job goes on. Once that has
+        arrived, raises Interrupted if a newer one makes the upload `outdated`."""
+        own, found = Lineage.settled_in(self._job.run_folder), Manifests(self.store)
+        held, self._blocks.sent_bytes = found.newest, 0
+        journal = self._journal_to_send(own, held, ending)
+        self.claim.wanted = True
+        if journal is None:
+            return None if ending else self.claim.renew()  # shows early whether the job may write
+        self._unfinished = True
+        self.claim.take(held, make_room=lambda: self.store.remove(self._strays(found)))
+        with captured(self._job, self._redactor, self._blocks.damaged) as capture:
             begins(capture.target.base.step)
+            self._make_room(found, capture.sources.values())
             manifest = Manifest(
                 run=own.run,
                 rollbacks=own.rollbacks,
@@ -86,101 +80,158 @@ class Uploader:
                 history_id=capture.target.base.token,
                 tip=capture.target.tip,
                 host=socket.gethostname(),
-                folder=str(folder.path),
-                recipe=Recipe.of(self._job),
-                ending=ending,
-                files=self._send(capture, stored),
+                folder=own.folder,
+                writer=self.claim.job,
+                recipe=self._recipe or (held.recipe if held else Recipe.of(self._job)),
+                files=self._blocks.send(capture.sources),
             )
-        self._commit(manifest, found)
+            if held:
+                exports.inherit(manifest, held)
+            self._commit(manifest, found)
+            skipped = self._settle_lasting(found)
+            self._tidy(found)
+            if ending and ending.exit_code == ExitCode.DONE:  # the result goes first
+                self._send_exports(capture, found, None)
+            for checkpoint in skipped:
+                self._send_lasting(own.run, checkpoint)
+                with self.store.unless(outdated):
+                    self.store.check()
+            with self.store.unless(outdated):
+                self._send_exports(capture, found, ending)
+        self._unfinished = False
 
     def release(self) -> None:
         """Let a job that this one has displaced write again."""
-        if self._store.read(WRITER) == self._me:
-            self._store.remove([WRITER])
+        self.claim.release()
 
-    def _claim(self) -> None:
-        """A job displaces another writer only once, so two jobs do not take turns."""
-        if not self._has_claimed or self._store.read(WRITER) is None:
-            self._store.write(WRITER, self._me)
-            self._has_claimed = True
-        self._require_claim()
+    def _journal_to_send(
+        self, own: Lineage, held: Manifest | None, ending: Ending | None
+    ) -> str | None:
+        """The journal's id, or None if no upload is due."""
+        folder, url, self.held = self._job.run_folder, self.store.url, None
+        if not StoredRun(folder.journal).was_used():
+            return None
+        journal, target = position(self._job, self._blocks.damaged)
+        try:
+            ahead = held and is_ahead(url, held, folder, journal, target)
+            self.held = held
+            if held and ahead:
+                raise MirrorRefused(
+                    f"the mirror {url} is further on than this job: it holds step {held.step} from "
+                    f"{held.host}. Start the job again to continue from there"
+                )
+        except MirrorRefused:
+            self.claim.wanted = False
+            raise
+        if held is None:
+            return None if target and not (target.base.step or (ending and target.tip)) else journal
+        has_news = ending and ending.exit_code != ExitCode.CONFIG  # a role may refuse the job
+        is_held = target and (held.history_id, held.rollbacks) == (target.base.token, own.rollbacks)
+        return journal if has_news or self._unfinished or not is_held else None
 
-    def _require_claim(self) -> None:
-        if (writer := self._store.read(WRITER)) != self._me:
-            who = first_line((writer or b"it has ended").decode(errors="replace"))[:200]
-            raise MirrorRefused(
-                f"another job has taken over the mirror {self._store.url} ({who}): end one of the "
-                "two, or give it another checkpoint.mirror"
-            )
-
-    def _sizes(self, folders: Iterable[str]) -> dict[str, int]:
-        listed = ((folder, self._store.sizes(folder)) for folder in set(folders))
-        return {f"{at}/{name}": size for at, sizes in listed for name, size in sizes.items()}
-
-    def _send(self, capture: Capture, stored: dict[str, int]) -> dict[str, Entry]:
-        """Send what is not `stored`."""
-        entries: dict[str, Entry] = {}
-
-        def new_blocks() -> Iterator[tuple[str, bytes]]:
-            for name, source in capture.sources.items():
-                is_export = name.partition("/")[0] in capture.exports
-                entry = self._entries.get(source.identity)
-                spans = entry.spans() if entry and not is_export else ()
-                if not entry or any(stored.get(block_name(b)) != n for b, _, n in spans):
-                    entry = Entry(0, [])
-                    for data in self._verified(source, capture):
-                        entry.size += len(data)
-                        entry.blocks.append(digest(data))
-                        block = block_name(entry.blocks[-1])
-                        if not is_export and stored.get(block) != len(data):
-                            stored[block] = len(data)
-                            self.sent_bytes += len(data)
-                            yield block, data
-                entries[name] = entry
-
-        self._store.write_all(new_blocks())
-        # The journal's copy is new each time, but a coarse clock may not show that.
-        sources = ((n, s) for n, s in capture.sources.items() if s.path.suffix != ".sqlite")
-        self._entries = {source.identity: entries[name] for name, source in sources}
-        for export, step in capture.exports.items():
-            own = {name: e for name, e in entries.items() if name.startswith(f"{export}/")}
-            content = digest(json.dumps({name: e.blocks for name, e in own.items()}).encode())
-            for name, entry in own.items():
-                entry.whole = f"{export}-step-{step}-{content[:8]}{name.removeprefix(export)}"
-            present = self._sizes(posixpath.dirname(entry.whole) for entry in own.values())
-            for name, entry in own.items():
-                if present.get(entry.whole) != entry.size:
-                    self._store.write_large(entry.whole, capture.sources[name].blocks())
-                    self.sent_bytes += entry.size
-        return entries
-
-    def _verified(self, source: Source, capture: Capture) -> Iterator[bytes]:
-        """A file that the disk has damaged must not replace a good upload."""
-        sha256 = hashlib.sha256()
-        for data in source.blocks():
-            if source.sha256:
-                sha256.update(data)
-            yield data
-        if not sha256.hexdigest().startswith(source.sha256):
-            if Path(base := capture.target.base.path) in source.path.parents:
-                self._damaged.add(base)
-            raise MirrorError(f"{source.path} is damaged, so the mirror keeps its earlier upload")
-
-    def _commit(self, manifest: Manifest, earlier: Manifests) -> None:
-        url, needed = self._store.url, manifest.objects()
-        stored = self._sizes(map(posixpath.dirname, needed))
-        self._require_claim()
-        if lost := [name for name, size in needed.items() if stored.get(name) != size]:
-            raise MirrorError(f"the mirror {url} has not kept {lost[0]}")
-        if Manifests(self._store).names != earlier.names:
-            raise MirrorError(f"another job has written to the mirror {url} during this upload")
-        earlier.add(manifest)
+    def _commit(self, manifest: Manifest, found: Manifests) -> None:
+        self.claim.require()
+        found.add(manifest)
         self.held = manifest
-        exports = {e.whole for old in earlier.intact for e in old.files.values() if e.whole}
-        blocks = (name for name in stored if BLOCK_NAME.fullmatch(name.removeprefix(f"{BLOCKS}/")))
-        # In this order, the next upload finds whatever a kill has left.
-        for names in (exports, earlier.names, blocks):
-            unused = [name for name in names if name not in needed]
-            for start in range(0, len(unused), REMOVED_AT_ONCE):
-                self._require_claim()
-                self._store.remove(unused[start : start + REMOVED_AT_ONCE])
+
+    # Lasting checkpoints and exports ----------------------------------------------------
+
+    def _settle_lasting(self, found: Manifests) -> list[CheckpointRef]:
+        """Keep those whose blocks are there, and remove those of a discarded history. Returns the
+        ones that only the folder has."""
+        held, kept, blocks = found.intact[0], self._lasting.found, self._blocks
+        with snapshot(self._job.run_folder.journal, thorough=False) as rows:
+            reach = Reach(rows)
+
+            def is_valid(c: lasting.Checkpoint) -> bool:
+                is_ours = (c.run, c.history_id) == (held.run, reach.history_id(c.step))
+                return is_ours and bool(c.files) and blocks.has(c.files.values())
+
+            invalid = [name for name, each in kept.items() if not is_valid(each)]
+            steps = {each.step for name, each in kept.items() if name not in invalid}
+            sent = {c.step: c for c in filter(is_valid, map(lasting.Checkpoint.of, found.intact))}
+            local = {c.step: c for c in loadable_checkpoints(self._job, reach, blocks.damaged)}
+            wanted = lasting.chosen(self._job, reach, {*steps, *sent, *local})
+            forks = (old.step for old in found.intact if old.recipe.differences(held.recipe))
+            wanted = {*wanted, *filter(reach.keeps_position, forks)} - steps
+        self._remove(invalid)
+        for name in invalid:
+            del kept[name]
+        for step in wanted & sent.keys():
+            self._lasting.add(sent[step])
+        return [c for step, c in local.items() if step in wanted - sent.keys() and step < held.step]
+
+    def _send_lasting(self, run: str, checkpoint: CheckpointRef) -> None:
+        with held_open(Path(checkpoint.path)) as sources:
+            files = self._blocks.send(sources)
+        self.claim.require()
+        self._lasting.add(lasting.Checkpoint(run, checkpoint.step, checkpoint.token, files))
+
+    def _send_exports(self, capture: Capture, found: Manifests, ending: Ending | None) -> None:
+        held, sources, entries = found.intact[0], dict[str, Source](), dict[str, Entry]()
+        for export, (step, own) in capture.exports.items():
+            described = {name: self._blocks.describe(source) for name, source in own.items()}
+            entries |= exports.placed(export, step, described, held)
+            sources |= own
+        coming = exports.wholes(entries.values())
+        self._remove(unused := exports.unused(held, coming))
+        is_new = not coming.issubset(held.exported)
+        held = replace(held, exported=sorted({*held.exported, *coming} - unused))
+        if is_new:  # so that the next job finds what a kill leaves
+            self._commit(held, found)
+        if records := {name: sources[name] for name, e in entries.items() if not e.whole}:
+            self._blocks.send(records)
+        for name in (absent := self._absent(entries)):
+            assert (file := sources[name].file) is not None
+            self.store.write_large(entries[name].whole, file)
+            self._blocks.sent_bytes += entries[name].size
+        if absent and (lost := self._absent(entries)):
+            raise MirrorError(f"the mirror {self.store.url} has not kept {lost[0]}")
+        files = {name: held.files[name] for name in capture.sources} | entries
+        if ending or files != held.files:
+            self._commit(held := replace(held, files=files, ending=ending), found)
+        self._remove(exports.unused(held))
+        self._tidy(found)
+
+    def _absent(self, entries: dict[str, Entry]) -> list[str]:
+        folders = set(map(posixpath.dirname, exports.wholes(entries.values())))
+        sizes = {f"{at}/{name}": n for at in folders for name, n in self.store.sizes(at).items()}
+        return [name for name, e in entries.items() if e.whole and sizes.get(e.whole) != e.size]
+
+    # Removal ----------------------------------------------------------------------------
+
+    def _make_room(self, found: Manifests, coming: Iterable[Source]) -> None:
+        self.claim.require()
+        strays = self._strays(found)
+        if len(found.intact) > 1 and self._blocks.has(found.intact[0].files.values()):
+            self._settle_lasting(found)
+            found.remove_older()
+            strays = self._unlisted(found)
+        if strays:
+            self._remove(strays.difference(self._blocks.begun(coming)))
+
+    def _tidy(self, found: Manifests) -> None:
+        if len(found.names) > 1:
+            self.claim.require()
+            found.remove_older()
+        self._remove(self._unlisted(found))
+
+    def _strays(self, found: Manifests) -> set[str]:
+        """As `_unlisted`, from a new listing of the store."""
+        self._blocks.refresh()
+        self._lasting.refresh()
+        found.require_current()
+        return self._unlisted(found)
+
+    def _unlisted(self, found: Manifests) -> set[str]:
+        lists = (*found.intact, *self._lasting.found.values())
+        entries = (entry for each in lists for entry in each.files.values() if not entry.whole)
+        return self._blocks.stored.keys() - {block_name(b) for e in entries for b in e.blocks}
+
+    def _remove(self, unused: Iterable[str]) -> None:
+        names = sorted(unused)
+        for start in range(0, len(names), REMOVED_AT_ONCE):
+            self.claim.require()
+            self.store.remove(names[start : start + REMOVED_AT_ONCE])
+        for name in names:
+            self._blocks.stored.pop(name, None)

@@ -138,7 +138,7 @@ def apply(job: Resolved, journal: Journal, intent: Intent) -> None:
     issued = journal.counts()["issued"]
     for path in (folder.older_transcripts, folder.transcripts):
         later_files.remove_lines(path, "group", lambda n: n > issued or n in again)
-    note_rollback(folder, Rollback(intent.wall_s, intent.tip))
+    note_rollback(folder, Rollback(intent.wall_s, intent.tip, step))
     _log(folder, intent, reason)
     folder.rollback.unlink(missing_ok=True)
     files.fsync_dir(folder.path)

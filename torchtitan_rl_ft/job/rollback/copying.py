@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 
 from torchtitan_rl_ft import files
@@ -80,15 +81,23 @@ def require_unused(job: Resolved, new: RunFolder) -> None:
         raise ConfigError(f"--into {new.path} is in use: name a new or empty folder")
 
 
-def copy_into(job: Resolved, target: Target, new: RunFolder) -> None:
-    """`new` appears whole or not at all. Raises like `roll_back`, and ConfigError."""
+def self_contained(job: Resolved) -> Resolved:
+    """The job with all its outputs in its run folder."""
+    for key, path in homes.Home.of(job).outputs.items():
+        if not Path(path).is_relative_to(job.run_folder.path):
+            job = job.with_choice(key, homes.usual_output(key, Path(path)), "the run is a copy")
+    return job
+
+
+def copy_into(
+    job: Resolved, target: Target, new: RunFolder, fetch: Callable[[Path], None] | None
+) -> None:
+    """`new` appears whole or not at all. `fetch` puts the checkpoint, if the run lacks it, into a
+    folder. Raises like `roll_back`, and ConfigError."""
     original = homes.Home.of(job)
     original.copied = True
     former = [*homes.former_homes(job.run_folder), original]
-    copy = homes.on_its_own(_in(job, new.path), former)
-    for key, path in homes.Home.of(copy).outputs.items():
-        if not Path(path).is_relative_to(new.path):  # through ".."
-            copy = copy.with_choice(key, homes.usual_output(key, Path(path)), "the run is a copy")
+    copy = self_contained(homes.on_its_own(_in(job, new.path), former))
     if copy.get(mirror.KEY):
         copy = copy.with_choice(mirror.KEY, "", "the mirror belongs to the original")
     with files.atomic_folder(new.path) as partial:
@@ -96,6 +105,8 @@ def copy_into(job: Resolved, target: Target, new: RunFolder) -> None:
             (partial / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(source, partial / name)
             os.chmod(partial / name, source.stat().st_mode | 0o200)
+        if fetch:
+            fetch(partial / copy.get(homes.CHECKPOINTS))
         folder = RunFolder(partial)
         VersionStore(folder.weights).forget(lambda numbered: True)
         with applying.open_journal(folder) as journal:

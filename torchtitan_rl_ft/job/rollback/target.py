@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -41,8 +41,13 @@ class Target:
     unsealed_groups: int
 
 
-def find_target(job: Resolved, step: int) -> Target:
-    """Raises ConfigError, which names the steps that are possible, JournalError and OSError."""
+def find_target(job: Resolved, step: int, mirrored: Collection[CheckpointRef] = ()) -> Target:
+    """The caller can fetch the `mirrored` checkpoints. Raises ConfigError, which names the steps
+    that are possible, JournalError and OSError."""
+
+    def why_not(base: CheckpointRef, thorough: bool = False) -> str | None:
+        return None if base in mirrored else _why_not_loadable(base, thorough)
+
     with snapshot(job.run_folder.journal, stopped=True) as rows:
         reach = Reach(rows)
         tip, freed = reach.tip, reach.freed_through
@@ -50,10 +55,10 @@ def find_target(job: Resolved, step: int) -> Target:
         def steps_from(base: CheckpointRef) -> range:
             return range(base.step, (tip if base.step >= freed else base.step) + 1)
 
-        bases = {base: steps_from(base) for base in [*_checkpoints(job, reach), _INITIAL]}
+        bases = {base: steps_from(base) for base in [*_checkpoints(job, reach, mirrored), _INITIAL]}
         problems = []
         for base in [base for base, steps in bases.items() if step in steps]:
-            if why := _why_not_loadable(base, thorough=True):
+            if why := why_not(base, thorough=True):
                 problems.append(f"checkpoint {base.path}: {why}")
                 del bases[base]
                 continue
@@ -67,7 +72,7 @@ def find_target(job: Resolved, step: int) -> Target:
     if not problems:
         lost = "it has no checkpoint, and cannot be trained again from one"
         problems = [lost if 0 <= step <= tip else f"the run is at step {tip}"]
-    possible = (steps for base, steps in bases.items() if not _why_not_loadable(base))
+    possible = (steps for base, steps in bases.items() if not why_not(base))
     raise ConfigError(
         f"cannot roll {job.run_folder.path} back to step {step}: "
         f"{'; '.join(dict.fromkeys(problems))}. Possible steps: {spans(itertools.chain(*possible))}"
@@ -77,15 +82,20 @@ def find_target(job: Resolved, step: int) -> Target:
 def latest_target(job: Resolved, reach: Reach, damaged: Collection[str] = ()) -> Target | None:
     """What a resume needs: the newest checkpoint that is not `damaged`, and every later batch.
     Their contents are not verified. Raises OSError."""
-    for base in [*_checkpoints(job, reach), _INITIAL]:
-        if base.step >= reach.freed_through and not (
-            base.path in damaged or _why_not_loadable(base)
-        ):
+    for base in itertools.chain(loadable_checkpoints(job, reach, damaged), [_INITIAL]):
+        if base.step >= reach.freed_through:
             files = reach.batch_files(base.step, reach.sealed)
             return Target(
                 reach.tip, base, files, [], reach.tip, reach.sealed, reach.unsealed_groups
             )
     return None
+
+
+def loadable_checkpoints(
+    job: Resolved, reach: Reach, damaged: Collection[str]
+) -> Iterator[CheckpointRef]:
+    """Newest first. Raises OSError."""
+    return (c for c in _checkpoints(job, reach) if not (c.path in damaged or _why_not_loadable(c)))
 
 
 def spans(steps: Iterable[int]) -> str:
@@ -97,10 +107,12 @@ def spans(steps: Iterable[int]) -> str:
     return ", ".join(texts)
 
 
-def _checkpoints(job: Resolved, reach: Reach) -> list[CheckpointRef]:
+def _checkpoints(
+    job: Resolved, reach: Reach, more: Iterable[CheckpointRef] = ()
+) -> list[CheckpointRef]:
     """Those of the current history whose data position is known, newest first."""
     run, former = job.run_folder.path, homes.former_homes(job.run_folder)
-    found = {folder.ref for folder in finder(run / job.get(homes.CHECKPOINTS))()}
+    found = {folder.ref for folder in finder(run / job.get(homes.CHECKPOINTS))()}.union(more)
     for listed in reach.checkpoints():
         if (path := run / homes.own_checkpoint(job, former, listed.path)).is_dir():
             found.add(CheckpointRef(listed.step, listed.token, str(path)))

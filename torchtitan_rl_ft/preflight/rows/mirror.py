@@ -7,7 +7,7 @@ from pathlib import Path
 
 from torchtitan_rl_ft.config.derived.mirror import KEY, mirror_of, scheme_of
 from torchtitan_rl_ft.job.mirror.manifest import Manifests
-from torchtitan_rl_ft.job.mirror.restore import continues_from
+from torchtitan_rl_ft.job.mirror.restore import continues_from, require_no_rival
 from torchtitan_rl_ft.job.mirror.store import MirrorError, MirrorRefused, Store
 from torchtitan_rl_ft.journal.stored_run import StoredRun
 from torchtitan_rl_ft.preflight.findings import Finding, fact, refusal, warning
@@ -27,7 +27,7 @@ def mirror(start: Start) -> Iterator[Finding]:
             yield refusal(f"{job.where(KEY)} would be lost with {own}: name a folder outside it")
             return
     try:
-        found = Manifests(Store(url))
+        found = Manifests(store := Store(url))
     except MirrorError as e:
         if StoredRun(run.journal).was_used():
             yield warning(f"{e}. The job continues from its folder, and keeps trying to upload")
@@ -39,8 +39,12 @@ def mirror(start: Start) -> Iterator[Finding]:
         return
     yield from (warning(f"the mirror {url}: {problem}") for problem in found.damage)
     if (held := found.newest) is None:
+        if not StoredRun(run.journal).was_used():
+            require_no_rival(job, store, None)
         yield fact(f"the mirror {url} holds no run yet")
         return
     start.downloads = continues_from(job, held)
+    if start.downloads and not start.is_real:  # the download asks too
+        require_no_rival(job, store, held)
     source = "it" if start.downloads else "its folder"
     yield fact(f"the mirror {url} holds step {held.step}, and the job continues from {source}")

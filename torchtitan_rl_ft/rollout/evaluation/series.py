@@ -123,7 +123,7 @@ def _scoring(resolved: Resolved) -> list[Any]:
         if resolved.get(path) != load_schema().find(path).default:
             values.append((path, resolved.get(path)))
     specs = map(PluginSpec.parse, [*reward_specs(resolved.sections.rl.reward), *plugins])
-    functions = [(s.name, s.options, _code(s)) for s in specs]
+    functions = [(s.name, s.options, code_of(s)) for s in specs]
     if any(judge.__name__ in _imports(source) for *_, code in functions for source in code):
         frozen = (g for g in config.rollout.groups if not takes_versions(g))
         values.append(sorted((g.name, Path(g.model).name) for g in frozen))  # folders may move
@@ -134,7 +134,7 @@ def _is_built_in(spec: PluginSpec) -> bool:
     return not spec.is_file and spec.location.startswith("torchtitan_rl_ft.")
 
 
-def _code(spec: PluginSpec) -> list[bytes]:
+def code_of(spec: PluginSpec) -> list[bytes]:
     """The source of a plug-in, wherever it is stored, and of the neighbours that a file imports."""
     if _is_built_in(spec):
         return [spec.location.encode()]

@@ -1,0 +1,165 @@
+"""Which job may write to a mirror.
+
+The writer rewrites its claim regularly. Other jobs watch for that change on their own clock, so
+the clocks of two machines are never compared.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Generator
+from pathlib import Path
+
+import msgspec
+
+from torchtitan_rl_ft.config.derived.mirror import KEY
+from torchtitan_rl_ft.job.mirror.manifest import WRITER, Manifest
+from torchtitan_rl_ft.job.mirror.recipe import Recipe
+from torchtitan_rl_ft.job.mirror.store import MirrorError, MirrorRefused, Store, started
+from torchtitan_rl_ft.run_folder import ProcessId
+
+RENEW_S = 10.0
+WATCH_S = 25.0
+"""A writer that has renewed its claim within this time is running."""
+
+EXPIRY_S = 120.0
+RELEASE_S = 2.0
+
+
+class Writer(msgspec.Struct):
+    """The content of `mirror-writer.json`. Release 0.3.0 wrote only the first two fields."""
+
+    host: str = "an unknown host"
+    job: str = ""
+    folder: str = ""
+    recipe: Recipe = msgspec.field(default_factory=Recipe)
+    pid_space: str = ""
+    process: ProcessId | None = None
+    renewals: int = 0
+
+    @classmethod
+    def of(cls, store: Store) -> Writer | None:
+        """None if there is no claim, or if its process was on this host and is gone."""
+        if (data := store.read(WRITER)) is None:
+            return None
+        try:
+            writer = msgspec.json.decode(data, type=cls)
+        except msgspec.DecodeError:
+            return cls()
+        return None if writer.is_here and writer.process and not writer.process.alive() else writer
+
+    def __str__(self) -> str:
+        return f"{self.folder or 'a folder'} on {self.host}"
+
+    @property
+    def is_here(self) -> bool:
+        return (self.host, self.pid_space) == (socket.gethostname(), _pid_space())
+
+    def has_ended(self, held: Manifest | None) -> bool:
+        return bool(held and held.ending and held.writer == self.job)
+
+    def renews(self, store: Store) -> bool:
+        """Watch the claim for up to `WATCH_S`."""
+        if self.process is None:
+            return False
+        text = f"waiting up to {WATCH_S:g} s to see whether the job in {self} is still running"
+        print(f"torchtitan: {text}", file=sys.stderr, flush=True)
+        end_s = time.monotonic() + WATCH_S
+        while (now := Writer.of(store)) == self and time.monotonic() < end_s:
+            time.sleep(RENEW_S / 10)
+        return now not in (self, None)
+
+
+def _pid_space() -> str:
+    boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    return f"{boot_id} {os.readlink('/proc/self/ns/pid')}"
+
+
+class Claim:
+    """One job's side. Methods raise MirrorError."""
+
+    def __init__(self, store: Store, folder: Path, recipe: Recipe) -> None:
+        self._store, self.job = store, secrets.token_hex(8)
+        self._me = Writer(
+            socket.gethostname(), self.job, str(folder), recipe, _pid_space(), ProcessId.current()
+        )
+        self._predecessor: str | None = None
+        self._seen: Writer | None = None
+        self._seen_s, self._seen_to_renew = 0.0, False
+        self.wanted = False
+
+    def renew(self) -> None:
+        """Write the claim, unless another job holds it."""
+        if self._other() is None:
+            self._write()
+
+    def take(self, held: Manifest | None, make_room: Callable[[], None]) -> None:
+        """A job displaces only the writer that it has found at its start, so two jobs do not take
+        turns. That writer must be the same experiment, or have ended."""
+        if other := self._other():
+            yields = other.has_ended(held) or not other.recipe.differences(self._me.recipe)
+            if other.job != self._predecessor or not yields:
+                raise self._refusal(other)
+        try:
+            self._write()
+        except MirrorError:  # a full store does not even take the claim
+            make_room()
+            self._write()
+
+    def require(self) -> None:
+        if (writer := Writer.of(self._store)) is None:
+            raise MirrorError(f"another job has used the mirror {self._store.url} meanwhile")
+        if writer.job != self.job:
+            raise self._refusal(writer)
+
+    def release(self) -> None:
+        if self._me.renewals and (writer := Writer.of(self._store)) and writer.job == self.job:
+            self._store.remove([WRITER])
+
+    @contextlib.contextmanager
+    def kept(self) -> Generator[None]:
+        """Renew the claim in a thread while it is `wanted`, and release it at the end."""
+        over = threading.Event()
+
+        def keep() -> None:
+            while not over.wait(RENEW_S):
+                with contextlib.suppress(OSError):  # uploads report it
+                    self.renew() if self.wanted else self.release()
+            self.release()
+
+        keeping = started(keep)
+        try:
+            yield
+        finally:
+            over.set()
+            with contextlib.suppress(OSError):  # then the claim expires
+                keeping.result(RELEASE_S)
+
+    def _write(self) -> None:
+        self._me.renewals += 1
+        self._store.write(WRITER, msgspec.json.encode(self._me))
+
+    def _other(self) -> Writer | None:
+        """Another job whose claim has not expired."""
+        writer = Writer.of(self._store)
+        if self._predecessor is None:
+            self._predecessor = writer.job if writer else self.job
+        if writer != self._seen:
+            self._seen_to_renew = bool(writer and self._seen and writer.job == self._seen.job)
+            self._seen_s, self._seen = time.monotonic(), writer
+        expired = time.monotonic() - self._seen_s > EXPIRY_S
+        return None if writer is None or writer.job == self.job or expired else writer
+
+    def _refusal(self, other: Writer) -> MirrorError:
+        verb = "writes to" if other.job == self._predecessor else "has taken over"
+        text = f"another job {verb} the mirror {self._store.url} ({other})"
+        renews = other == self._seen and self._seen_to_renew
+        if other.is_here or (renews and time.monotonic() - self._seen_s < WATCH_S):
+            return MirrorRefused(f"{text}: end one of the two, or give it another {KEY}")
+        return MirrorError(f"{text}. If it has ended, uploads continue within {EXPIRY_S:g} s")
