@@ -7,6 +7,7 @@ import pytest
 from torchtitan_rl_ft.engines.client import EngineClient
 from torchtitan_rl_ft.engines.drain import NotIdle, drain
 from torchtitan_rl_ft.engines.samples import AnswerInvalid
+from torchtitan_rl_ft.liveness import clock
 
 
 class Engine:
@@ -51,17 +52,12 @@ async def test_one_that_does_not_drain_is_named_with_its_queues(
         await drain("engine-0", Engine(state), lambda: in_flight, 0.2)
 
 
-async def test_the_limit_is_the_clocks() -> None:
-    now = [0.0]
+async def test_the_limit_is_the_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
     engine = Engine({"running": 1})
-
-    def clock() -> float:
-        now[0] += 0.3
-        return now[0]
-
+    monkeypatch.setattr(clock, "source", lambda: 500.0 * engine.aborts)
     with pytest.raises(NotIdle):
-        await drain("engine-0", engine, lambda: 0, 1.0, clock)
-    assert engine.aborts <= 2
+        await drain("engine-0", engine, lambda: 0, 900.0)
+    assert engine.aborts == 2
 
 
 ANSWER = {

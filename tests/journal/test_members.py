@@ -1,5 +1,6 @@
 """Who counts as alive, and for whom the others wait."""
 
+import asyncio
 import contextlib
 from types import SimpleNamespace
 
@@ -12,7 +13,7 @@ from torchtitan_rl_ft.journal.messages import NextBatch
 from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE
 from torchtitan_rl_ft.journal.records import INITIAL
 from torchtitan_rl_ft.journal.store import Journal
-from torchtitan_rl_ft.liveness import awake_clock
+from torchtitan_rl_ft.liveness import clock as limits
 
 A, B = member("a", 0), member("b", 1)
 
@@ -40,13 +41,16 @@ def goes_on(ledger, who):
 
 
 async def test_a_stall_of_the_ledger_is_not_held_against_its_members(monkeypatch, clock):
-    monkeypatch.setattr(awake_clock, "time", clock)
-    members = Members([A], mono_s=clock.monotonic, gone=lambda m: False)
+    monkeypatch.setattr(limits, "source", clock.monotonic)
+    monkeypatch.setattr(limits, "_last", limits._last)
+    monkeypatch.setattr(asyncio.get_running_loop(), "call_later", lambda *_: None)
+    limits.watch()
+    members = Members([A], gone=lambda m: False)
     clock.now_s += 19  # the event loop has not run
     assert members.dead_groups() == []
-    for _ in range(10):
-        members.clock.tick()
-        clock.now_s += 1
+    for _ in range(21):
+        limits.sleep(0)
+        clock.now_s += 0.5
     assert members.dead_groups() == [0]
 
 

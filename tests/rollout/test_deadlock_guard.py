@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from rollout_parts import MEMBER, Host, Running, ScriptedServing
@@ -19,7 +20,7 @@ MEMBERS = MEMBER, replace(MEMBER, replica_id=1, uuid="uuid-1")
 @pytest.fixture(autouse=True)
 def fast_clock(monkeypatch):
     """Each pass of the loop takes five seconds of the guard's time."""
-    monkeypatch.setattr(deadlock, "AwakeClock", lambda: itertools.count(step=5).__next__)
+    monkeypatch.setattr(deadlock, "clock", SimpleNamespace(now=itertools.count(step=5).__next__))
     monkeypatch.setattr(background, "TICK_S", 0.001)
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 import time
 from pathlib import Path
 from typing import Any
@@ -12,6 +14,7 @@ from policies import tiny_model
 from serving_pool import Pool, open_pool
 
 from torchtitan_rl_ft.config.sections import EngineGroup
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.samples import RequestFailed
 
 DEADLY = [7, 7]
@@ -79,14 +82,23 @@ async def test_a_full_queue_fails_nothing(tmp_path: Path, model: Path, layout: s
         assert {move["phase"] for move in pool.seen("move")} == {"overload"}
 
 
-async def test_neither_a_full_queue_nor_a_stall_of_serving_fails_a_health_check(
+def test_neither_a_full_queue_nor_a_stall_of_serving_fails_a_health_check(
     tmp_path: Path, model: Path
 ) -> None:
-    async with open_pool(tmp_path, model, engines=1, health_check_timeout=1.0) as pool:
-        await pool.publish(0)
-        await pool.fault(0, max_samples=0)
-        assert (await pool.service.check(10.0))["retired"] == []
-        await pool.fault(0, max_samples=9, probe_hang=True)
-        asyncio.get_running_loop().call_later(0.1, time.sleep, 1.5)
-        assert (await pool.service.check(10.0))["retired"] == []
-        assert (await pool.service.check(10.0))["retired"] == [0]
+    async def main() -> None:
+        async with open_pool(tmp_path, model, engines=1, health_check_timeout=1.0) as pool:
+            await pool.publish(0)
+            await pool.fault(0, max_samples=0)
+            assert (await pool.service.check(10.0))["retired"] == []
+            await pool.fault(0, max_samples=9)
+            os.kill(pid := pool.service.pool.slots[0].engine.process.id.pid, signal.SIGSTOP)
+            checking = asyncio.create_task(pool.service.check(10.0))
+            await asyncio.sleep(0.05)
+            time.sleep(1.5)
+            await asyncio.sleep(0.05)
+            os.kill(pid, signal.SIGCONT)
+            assert (await checking)["retired"] == []
+            await pool.fault(0, probe_hang=True)
+            assert (await pool.service.check(10.0))["retired"] == [0]
+
+    clock.run(main())

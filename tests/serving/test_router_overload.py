@@ -11,6 +11,7 @@ import pytest
 from router_bench import ABORT, Bench, Script, ScriptedEngine, Take, answers, say, whole
 
 from torchtitan_rl_ft.engines.client import EngineRefused, EngineUnreachable
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.liveness.stall_limit import stall_limit
 from torchtitan_rl_ft.samples import GenerateRequest, RequestFailed
 from torchtitan_rl_ft.serving.sampling.router import MAX_ABORTS
@@ -126,7 +127,7 @@ async def test_waiting_through_many_publishes_is_not_counted() -> None:
     async def installs(engine: ScriptedEngine, body: Body, take: Take) -> None:
         if len(engine.asked) > 2 * MAX_ABORTS:
             return await answers(engine, body, take)
-        engine.history.watched_mono_s = time.monotonic()
+        engine.history.watched_mono_s = clock.now()
         say(engine, body, take, 0, 0, 0, ABORT)
 
     assert not await failures(Bench(installs), [0])

@@ -26,14 +26,14 @@ ROLLOUT = """
 import asyncio, os, pathlib
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.liveness.loop_beats import beating
-from torchtitan_rl_ft.storage import pause
+from torchtitan_rl_ft.liveness import clock
 run = pathlib.Path(os.environ["TORCHTITAN_RL_FT_RUN"])
 async def main():
     async with beating(run / "phases", "rollout"):
         while not (run.parent / "finish").exists():
             write_atomic(run / "checkpoint" / "file", b"1")
             await asyncio.sleep(0.05)
-pause.run(main())
+clock.run(main())
 """
 setup.role_specs = lambda *_: [
     RoleSpec("lighthouse", RoleKind.SERVICE, ("sleep", "600")),

@@ -6,10 +6,14 @@ import threading
 import time
 
 import pytest
+from policies import tiny_model
+from serving_pool import open_pool
 from waiting import wait_for
 
 from torchtitan_rl_ft.chaos.plan import FaultInvalid, parse_action
+from torchtitan_rl_ft.engines import memory
 from torchtitan_rl_ft.events.log import EventList, EventLog
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.storage.board import Board, remove_abandoned
@@ -41,18 +45,42 @@ def test_a_timeout_expires_only_after_the_pause(board):
             await asyncio.Future()
 
     with pytest.raises(TimeoutError):
-        pause.run(main())
+        clock.run(main())
     assert not pause.cause()
 
 
-def test_no_budget_and_no_minimum_runs_out(board):
+def test_a_pause_during_a_release_of_memory_retires_no_engine(board, tmp_path):
+    limit_s = 2.0
+
+    async def main():
+        model = tiny_model(tmp_path / "model")
+        async with open_pool(tmp_path, model, engines=1, placement="colocated") as pool:
+            await pool.publish(0)
+            engine = pool.service.pool.slots[0].engine
+            engine.in_flight += 1
+            releasing = asyncio.create_task(memory.release(engine, limit_s))
+            await asyncio.sleep(0.1)
+            board.publish(board.state().with_cause("full"))
+            await asyncio.to_thread(time.sleep, limit_s)
+            resume(board)
+            await asyncio.sleep(0.1)
+            engine.in_flight -= 1
+            await releasing
+            assert engine.client.all_released and not engine.dead_reason
+
+    resume(board)
+    clock.run(main())
+
+
+def test_no_budget_and_no_minimum_runs_out(board, monkeypatch):
     policy, parked = (RestartPolicy(RestartLimits(1, 600)) for _ in range(2))
     parked.park("broken")
     minimum = Minimum(1, 60)
-    minimum.expired([parked], now_s := time.monotonic())
+    minimum.expired([parked], now_s := clock.now())
     assert not any(policy.failed(now_s).parked for _ in range(5))
     board.publish(board.state().with_cause("")._replace(earlier_s=1000))
-    assert not minimum.timed_out(now_s + 1030) and minimum.timed_out(now_s + 1090)
+    monkeypatch.setattr(clock, "source", lambda: time.monotonic() + 1030)
+    assert not minimum.timed_out(clock.now()) and minimum.timed_out(clock.now() + 60)
     assert [policy.failed(now_s).parked for _ in range(2)] == [False, True]
 
 

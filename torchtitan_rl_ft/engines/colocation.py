@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 
 from torchtitan_rl_ft.concurrency.tasks import wait_up_to
 from torchtitan_rl_ft.engines.engine import Engine
@@ -19,6 +18,7 @@ from torchtitan_rl_ft.engines.records import MemoryState
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.liveness.device_claims import Claim, held_claims
 from torchtitan_rl_ft.supervisor.launchers.colocated import ColocatedEngines
 
@@ -89,24 +89,24 @@ class Colocation:
     async def _wait_for_trainers(self) -> None:
         """The hang detector bounds this wait: it kills a rank that makes no progress."""
         shared, limit_s = self._shared, self._shared.rollout.request_timeout_s
-        warn_s = time.monotonic() + limit_s
+        warning = clock.Deadline(limit_s)
         while (ranks := [claim.rank for claim in self._claims()]) or (
             self._releasing and not self._releasing.done()
         ):
-            if ranks and time.monotonic() > warn_s:
-                warn_s = math.inf
+            if ranks and warning.expired():
+                warning = clock.Deadline(math.inf)
                 cause = f"engines have waited {limit_s:g} s for the memory of {', '.join(ranks)}"
                 ev.emit(shared.events, ev.Warn, cause=cause)
             await asyncio.sleep(POLL_S)
 
     async def _release_all(self, limit_s: float) -> list[str]:
         """Returns the failures."""
-        shared, started_s = self._shared, time.monotonic()
+        shared, started_s = self._shared, clock.real()
         await shared.changes.wait_until(lambda: not shared.launching, math.inf)
         holding = [e for e in shared.engines() if not _has_released(e)]
         results = await asyncio.gather(*(self._release(e, limit_s) for e in holding))
         if holding:
-            seconds = round(time.monotonic() - started_s, 3)
+            seconds = round(clock.real() - started_s, 3)
             ev.emit(shared.events, ev.Memory, phase="release", seconds=seconds)
         return [failure for failure in results if failure is not None]
 

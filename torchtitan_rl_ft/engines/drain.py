@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from typing import Protocol
@@ -12,6 +11,7 @@ from torchtitan_rl_ft.engines.client import EngineRefused
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.errors import ENGINE_ERRORS
 from torchtitan_rl_ft.engines.states import EngineState
+from torchtitan_rl_ft.liveness.clock import Deadline
 
 DRAIN_POLL_S = 0.05
 
@@ -33,30 +33,21 @@ class Drained(Protocol):
     async def abort_all(self, timeout_s: float) -> None: ...
 
 
-async def drain(
-    name: str,
-    client: Drained,
-    in_flight: Callable[[], int],
-    limit_s: float,
-    clock: Callable[[], float] = time.monotonic,
-) -> None:
+async def drain(name: str, client: Drained, in_flight: Callable[[], int], limit_s: float) -> None:
     """Abort requests until the engine's queues are empty, including those between prefill and
     decode, and no answer is `in_flight`. Raises NotIdle."""
-    end = clock() + limit_s
-
-    def left_s() -> float:
-        return max(ANSWER_S, end - clock())
-
+    deadline = Deadline(limit_s)
     while True:
-        busy = {queue: n for queue, n in (await client.queues(left_s())).items() if n}
+        lengths = await client.queues(deadline.left_s(ANSWER_S))
+        busy = {queue: n for queue, n in lengths.items() if n}
         if n := in_flight():
             busy[IN_FLIGHT] = n
         if not busy:
             return
-        if clock() >= end:
+        if deadline.expired():
             queues = ", ".join(f"{queue} {n}" for queue, n in sorted(busy.items()))
             raise NotIdle(f"{name} is not idle after {limit_s:.3g} s: {queues}")
-        await client.abort_all(left_s())
+        await client.abort_all(deadline.left_s(ANSWER_S))
         await asyncio.sleep(DRAIN_POLL_S)
 
 
@@ -66,13 +57,13 @@ async def drain_and_flush(engine: Engine, limit_s: float) -> None:
 
     Raises NotIdle and the errors of the client.
     """
-    end = time.monotonic() + limit_s
+    deadline = Deadline(limit_s)
     while True:
-        await drain(engine.name, engine.client, lambda: engine.in_flight, end - time.monotonic())
+        await drain(engine.name, engine.client, lambda: engine.in_flight, deadline.left_s())
         try:
-            return await engine.client.flush(max(ANSWER_S, end - time.monotonic()))
+            return await engine.client.flush(deadline.left_s(ANSWER_S))
         except EngineRefused as e:
-            if e.status != HTTPStatus.BAD_REQUEST or time.monotonic() + DRAIN_POLL_S >= end:
+            if e.status != HTTPStatus.BAD_REQUEST or deadline.left_s() <= DRAIN_POLL_S:
                 raise
         await asyncio.sleep(DRAIN_POLL_S)
 
@@ -83,14 +74,13 @@ async def preempt(engine: Engine, limit_s: float, reason: str) -> None:
 
     Waits for a running install, and then keeps the engine's lock, so that no new work starts.
     """
-    end = time.monotonic() + limit_s
+    deadline = Deadline(limit_s)
     try:
         async with asyncio.timeout(limit_s):
             await engine.lock.acquire()
             if engine.state not in (EngineState.SERVING, EngineState.STALE):
                 return
             engine.move(EngineState.DRAINING, reason)
-            left_s = max(0.001, end - time.monotonic())
-            await drain(engine.name, engine.client, lambda: engine.in_flight, left_s)
+            await drain(engine.name, engine.client, lambda: engine.in_flight, deadline.left_s())
     except (TimeoutError, *ENGINE_ERRORS):
         return  # requests continue elsewhere from the tokens that were streamed

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import time
 import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
@@ -18,12 +17,13 @@ from torchtitan_rl_ft.engines.records import EngineRecord, MemoryState
 from torchtitan_rl_ft.engines.roles import EngineRole, RefillGate
 from torchtitan_rl_ft.engines.states import EngineState, StateMachine
 from torchtitan_rl_ft.events.log import EventSink
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.weights.proof import ChecksumHistory
 
 
 @dataclass
 class HealthHistory:
-    """The times that the health verdict is based on."""
+    """The times that the health verdict is based on, from `clock.now`."""
 
     progress_mono_s: float  # last token, or answered probe
     watched_mono_s: float  # start, or last resume: first_wait counts from here
@@ -98,7 +98,7 @@ class Engine:
         """Wakes the prober."""
         self.progressed = asyncio.Event()
         """Set by each token, and cleared at the start of a check."""
-        now = time.monotonic()
+        now = clock.now()
         self.history = HealthHistory(now, now, now)
         self.incident = Incident()
 
@@ -131,7 +131,7 @@ class Engine:
         routine = {self.state, new} <= _ROUTINE
         self._machine.transition(new, reason, version=self.version)
         self.has_served |= new is EngineState.SERVING
-        now = self.history.moved_mono_s = time.monotonic()
+        now = self.history.moved_mono_s = clock.now()
         if new in (EngineState.SERVING, EngineState.STANDBY):
             self.history.progress_mono_s = self.history.watched_mono_s = now
             self._proved_healthy()
@@ -149,7 +149,7 @@ class Engine:
     def clear_suspicion(self, reason: str) -> None:
         """Return to the previous state. Unlike `move`, this does not restart `first_wait`."""
         self._machine.clear_suspicion(reason)
-        self.history.moved_mono_s = time.monotonic()
+        self.history.moved_mono_s = clock.now()
         self._pool_changes.notify()
 
     def mark_dead(self, reason: str) -> bool:
@@ -167,17 +167,17 @@ class Engine:
 
     def made_progress(self) -> None:
         """A token, or a finished answer, of any request is proof of life."""
-        self.history.progress_mono_s = self.history.token_mono_s = time.monotonic()
+        self.history.progress_mono_s = self.history.token_mono_s = clock.now()
         self.progressed.set()
 
     def answered_within(self, seconds: float) -> bool:
         """Whether it has sent a token this recently, and nothing has happened to it since."""
-        since_s = max(self.history.moved_mono_s, time.monotonic() - seconds)
+        since_s = max(self.history.moved_mono_s, clock.now() - seconds)
         sound = self.state is EngineState.SERVING and not self.dead_reason
         return sound and self.history.token_mono_s > since_s
 
     def answered_probe(self) -> None:
-        self.history.progress_mono_s = time.monotonic()
+        self.history.progress_mono_s = clock.now()
         self._proved_healthy()
 
     def _proved_healthy(self) -> None:

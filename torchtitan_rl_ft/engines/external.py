@@ -6,7 +6,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import time
 from collections.abc import Callable
 from typing import Any, NoReturn
 
@@ -28,6 +27,7 @@ from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.slot import Slot
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.supervisor.restarts import Retry
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash
@@ -149,14 +149,14 @@ class ExternalSlot(Slot):
         super().__init__(plan, shared)
         assert plan.external_url is not None
         self._url = plan.external_url
-        self._missing_mono_s = time.monotonic()  # when it last served
+        self._missing_mono_s = clock.now()  # when it last served
         self._client = ExternalClient(shared.http, self._url, self.name, holds=lambda: None)
 
     def to_json(self) -> dict[str, Any]:
         return {**super().to_json(), "url": self._url}
 
     async def _run(self, record: EngineRecord | None) -> None:
-        self._missing_mono_s = time.monotonic()
+        self._missing_mono_s = clock.now()
         while True:
             await self._wait_for_answer()
             engine = self._engine()
@@ -166,7 +166,7 @@ class ExternalSlot(Slot):
             if (retry := self._give_up_if_wrong()) is not None:
                 await self.back_off(retry)
             if engine.version is not None:  # it has served, and may be back already
-                self._missing_mono_s = time.monotonic()
+                self._missing_mono_s = clock.now()
                 continue
             self._park_if_overdue(f"does not serve: {self.last_failure}")
             await self.policy.pause(Retry(self._shared.rollout.health_check_interval))
@@ -183,7 +183,7 @@ class ExternalSlot(Slot):
 
     def _limit_left_s(self) -> float:
         limit_s = self._shared.rollout.engine_start_timeout_s
-        return self._missing_mono_s + limit_s - time.monotonic()
+        return self._missing_mono_s + limit_s - clock.now()
 
     def _park_if_overdue(self, why: str) -> None:
         """Park a slot that has not served for too long, so that it does not count for the

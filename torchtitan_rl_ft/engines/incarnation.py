@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
@@ -18,6 +17,7 @@ from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.engines.updates import Retire, update
 from torchtitan_rl_ft.engines.workers import WorkerGone
 from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.supervisor.launchers.base import Place, PlaceLost
 from torchtitan_rl_ft.supervisor.process import SupervisedProcess
 
@@ -151,19 +151,19 @@ class Incarnation:
         await self._record()
         engine.process.resume()
         adopted = engine.process.adopted
-        began = time.monotonic() if adopted else engine.process.main.started_mono_s
+        began = clock.real() if adopted else engine.process.main.started_mono_s
         await self._poll(self._owns_address)
         await self._poll(self._has_started)
         await engine.process.observe()
         engine.up.set()
         await self._record()
-        start_s = round(time.monotonic() - began, 3)
+        start_s = round(clock.real() - began, 3)
         self._slot.ready(engine.client.url, adopted=adopted, start_s=start_s)
 
     async def _poll(self, condition: Callable[[], Awaitable[bool]]) -> None:
         while True:
-            if time.monotonic() - self._observed_s >= OBSERVE_S:
-                self._observed_s = time.monotonic()
+            if clock.now() - self._observed_s >= OBSERVE_S:
+                self._observed_s = clock.now()
                 await self.engine.process.observe()
             if await condition():
                 return

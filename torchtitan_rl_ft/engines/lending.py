@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -21,6 +20,7 @@ from torchtitan_rl_ft.engines.roles import TAKES_VERSIONS, EngineRole
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.slot import Slot
 from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.liveness.clock import Deadline
 from torchtitan_rl_ft.rpc import RouteRefusal
 from torchtitan_rl_ft.supervisor.launchers.base import Needs
 from torchtitan_rl_ft.supervisor.launchers.ray_launcher import ACTOR_START_S, RayLauncher
@@ -132,8 +132,8 @@ class Lending:
                 for slot in slots:
                     slot.take_back()
             # The next request must see this room, or it would stop further engines.
-            end_s = time.monotonic() + ROOM_GRACE_S
-            while time.monotonic() < end_s and any(
+            grace = Deadline(ROOM_GRACE_S)
+            while not grace.expired() and any(
                 launcher.free_devices().get(node, 0) < needs.devices for node in nodes
             ):
                 await asyncio.sleep(ROOM_POLL_S)

@@ -7,13 +7,12 @@ install restores the memory (see weights/installer.py).
 
 from __future__ import annotations
 
-import time
-
 from torchtitan_rl_ft.engines.drain import NotIdle, drain_and_flush
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.errors import ENGINE_ERRORS
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.engines.updates import Retire, exclusive
+from torchtitan_rl_ft.liveness.clock import Deadline
 from torchtitan_rl_ft.rpc import RouteRefusal
 
 
@@ -25,11 +24,7 @@ class ReleaseFailed(RouteRefusal):
 
 async def release(engine: Engine, limit_s: float) -> None:
     """Release the memory of an engine that is up. On failure, retire it and raise ReleaseFailed."""
-    end = time.monotonic() + limit_s
-
-    def left_s() -> float:
-        return max(0.001, end - time.monotonic())
-
+    deadline = Deadline(limit_s)
     if engine.state is EngineState.SERVING:
         engine.move(EngineState.PAUSED, "releasing its memory")
     try:
@@ -42,11 +37,11 @@ async def release(engine: Engine, limit_s: float) -> None:
                 return
             if engine.client.released:  # SGLang cannot release a part twice, nor flush without it
                 raise Retire(f"has restored only a part of its memory: {engine.reason}")
-            await drain_and_flush(engine, left_s())
+            await drain_and_flush(engine, deadline.left_s())
             # From here on, its weights must not be served, even if the call fails.
             engine.version = engine.digest = None
             engine.unproved = False
-            await engine.client.release_memory(left_s())
+            await engine.client.release_memory(deadline.left_s())
     except (NotIdle, Retire, *ENGINE_ERRORS) as e:
         reason = f"memory not released: {e}"
         engine.mark_dead(reason)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import bisect
 import math
-import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
@@ -25,6 +24,7 @@ from torchtitan_rl_ft.engines.slot import Slot
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.engines.verdict import SUSPECT_DELAY_S, Health
 from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.supervisor.restarts import Minimum, RestartPolicy
 
 DRAIN_LIMIT_S = 5.0
@@ -307,7 +307,7 @@ class EnginePool:
 
     def _check_floor(self) -> float:
         """Returns the seconds until the next check is due. Raises PoolFailed."""
-        minimum, now_s = self._minimum, time.monotonic()
+        minimum, now_s = self._minimum, clock.now()
         minimum.timeout_s = self._shared.parking.below_minimum_timeout_s
         policies = [s.policy for s in self.members]
         if (missing := self._shortage({p for p in policies if not p.parked})) is None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from dataclasses import replace
 from typing import Any
 
@@ -24,7 +23,7 @@ from torchtitan_rl_ft.engines.verdict import (
 )
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.liveness.awake_clock import AwakeClock
+from torchtitan_rl_ft.liveness import clock
 
 REFUSED_DELAY_S = 5.0
 """The longest wait after a refused probe. Tokens may still arrive in this time."""
@@ -46,11 +45,6 @@ class Prober:
 
     def __init__(self, limits: HealthLimits, events: EventSink) -> None:
         self._limits, self._events = limits, events
-        self._awake_s = AwakeClock()
-
-    def _stalled_s(self) -> float:
-        """The total time for which serving itself could not send probes or read answers."""
-        return time.monotonic() - self._awake_s()
 
     def judge_by(self, limits: HealthLimits) -> None:
         """Use `limits` for all later checks."""
@@ -67,9 +61,7 @@ class Prober:
                 elif verdict.health is Health.CHECK:
                     await self.check(engine)
                 else:
-                    before_s = self._stalled_s()
                     await wait_up_to(engine.attention.wait(), verdict.again_s)
-                    engine.history.moved_mono_s += self._stalled_s() - before_s
             return engine.dead_reason
         finally:
             if engine.checking is not None:
@@ -91,14 +83,8 @@ class Prober:
         async with engine.lock:
             if engine.state not in PROBED or engine.dead_reason:
                 return HealthVerdict(Health.UNWATCHED, f"{engine.state} engines are not probed")
-            before_s = self._stalled_s()
             verdict = await _Check(engine, self._limits).run()
-            stalled_s = self._stalled_s() - before_s
-            if verdict.health is Health.DEAD and stalled_s > self._limits.timeout_s / 4:
-                verdict = HealthVerdict(
-                    Health.BUSY, f"serving itself stalled for {stalled_s:.3g} s"
-                )
-            engine.history.checked_mono_s = time.monotonic()
+            engine.history.checked_mono_s = clock.now()
             if verdict.health is Health.ALIVE:
                 engine.clear_suspicion(verdict.reason)
             elif verdict.health is Health.DEAD:
@@ -110,7 +96,7 @@ class Prober:
             ev.emit(self._events, ev.Fault, cause=reason, subject=engine.name)
 
     def _observe(self, engine: Engine) -> HealthObservation:
-        now, history = time.monotonic(), engine.history
+        now, history = clock.now(), engine.history
         return HealthObservation(
             state=engine.state,
             in_state_s=now - history.moved_mono_s,
@@ -126,7 +112,7 @@ class _Check:
 
     def __init__(self, engine: Engine, limits: HealthLimits) -> None:
         self._engine, self._limits = engine, limits
-        self._began = time.monotonic()
+        self._began = clock.now()
         self._probes: list[asyncio.Task[str]] = []
         self._accepted = 0  # probes that the engine may be working on
         self._before: Figures | None = None
@@ -152,7 +138,7 @@ class _Check:
     async def _probe(self, progress: asyncio.Task[Any], until: float) -> str | None:
         """Send another probe, and return the first sign of life. Returns None at `until`, or sooner
         if all probes were refused."""
-        left_s = self._began + self._limits.timeout_s - time.monotonic()
+        left_s = self._began + self._limits.timeout_s - clock.now()
         self._accepted += 1
         self._probes.append(asyncio.create_task(self._ask(max(0.001, left_s))))
         refused_until = float("inf")
@@ -164,7 +150,7 @@ class _Check:
             if progress.done():
                 return "tokens came while it was probed"
             waiting = {p for p in self._probes if not p.done()}
-            now = time.monotonic()
+            now = clock.now()
             if not waiting and refused_until == float("inf"):
                 refused_until = now + REFUSED_DELAY_S
             left_s = min(until, refused_until) - now
@@ -191,7 +177,7 @@ class _Check:
         return [p.result() if p.done() else self._silent() for p in self._probes]
 
     def _silent(self) -> str:
-        return f"no answer in {time.monotonic() - self._began:.3g} s"
+        return f"no answer in {clock.now() - self._began:.3g} s"
 
     # Load figures -------------------------------------------------------------------------
 
@@ -200,13 +186,13 @@ class _Check:
         delay_s = min(FIRST_FIGURES_S, timeout_s / 4)
         await asyncio.sleep(delay_s)
         self._before = await self._figures(timeout_s - delay_s)
-        self._before_mono_s = time.monotonic()
+        self._before_mono_s = clock.now()
 
     async def _conclude(self) -> HealthVerdict:
         after = None
         if self._before is not None:
             after = await self._figures(min(LONGEST_FIGURES_S, self._limits.timeout_s))
-        now = time.monotonic()
+        now = clock.now()
         elapsed_s = now - self._before_mono_s
         silent_s = now - self._engine.history.progress_mono_s
         overdue = silent_s >= self._limits.pass_s

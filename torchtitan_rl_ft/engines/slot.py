@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import time
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
@@ -23,6 +22,7 @@ from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, NoRoom, PlaceLost, Process
 from torchtitan_rl_ft.supervisor.launchers.colocated import ColocatedEngines
@@ -307,14 +307,14 @@ class Slot(SupervisedProcess):
         elif engine.incident.fatal:
             self._futile_starts += 1
         if not self._excused:
-            self._charged.append((time.monotonic(), engine.incident))
+            self._charged.append((clock.real(), engine.incident))
         return reason
 
     def next_retry(self) -> Retry:
         """The first death that a prompt causes is excused only later, once the prompt is found."""
         if (retry := self._give_up_if_wrong()) is not None:
             return retry
-        since_s = time.monotonic() - self.policy.limits.window_s
+        since_s = clock.real() - self.policy.limits.window_s
         for died_s, incident in self._charged:
             if incident.excused:
                 self.policy.refund(died_s)
@@ -356,7 +356,7 @@ class Slot(SupervisedProcess):
         self._park(reason, f"{cause}; log: {self.log}" if self.log else cause, delay_s)
 
     def _park(self, reason: str, cause: str, delay_s: float | None) -> None:
-        self.parked_reason, self.parked_mono_s = reason, time.monotonic()
+        self.parked_reason, self.parked_mono_s = reason, clock.real()
         super().park(cause, delay_s)
         self._shared.changes.notify()
 

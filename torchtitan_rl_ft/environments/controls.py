@@ -21,7 +21,7 @@ from torchtitan_rl_ft.environments.asking import Cue
 from torchtitan_rl_ft.environments.pool import EnvironmentPool, Instance, InstanceLost
 from torchtitan_rl_ft.environments.protocol import Message
 from torchtitan_rl_ft.files import read_if_exists, write_atomic
-from torchtitan_rl_ft.storage.pause import clock
+from torchtitan_rl_ft.liveness import clock
 
 logger = logging.getLogger(__name__)
 
@@ -105,9 +105,9 @@ class Controls:
             return
         old = self._kept.get(operation, [])
         new = [control, *(each for each in old if each.seed != control.seed)][:PER_OPERATION]
-        self._kept[operation], self._added_s[operation] = new, clock()
-        if len(new) > len(old) or clock() - self._saved_s > SAVE_INTERVAL_S:
-            self._saved_s = clock()
+        self._kept[operation], self._added_s[operation] = new, clock.now()
+        if len(new) > len(old) or clock.now() - self._saved_s > SAVE_INTERVAL_S:
+            self._saved_s = clock.now()
             async with self._saving:
                 await asyncio.to_thread(self._save, dict(self._kept))
 

@@ -28,6 +28,7 @@ from torchtitan_rl_ft.environments.processes import Disconnected, Template, Unse
 from torchtitan_rl_ft.environments.protocol import Message, Tool
 from torchtitan_rl_ft.environments.worker import OVERTIME_S
 from torchtitan_rl_ft.host import open_files
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.plugins.workers.channel import WorkerTimeout
@@ -35,7 +36,6 @@ from torchtitan_rl_ft.plugins.workers.process import Worker, WorkerDied, WorkerR
 from torchtitan_rl_ft.rewards.questions import NoJudge, with_judges
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.run_folder import ProcessId, is_supervised, start_count
-from torchtitan_rl_ft.storage.pause import clock
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
@@ -118,12 +118,12 @@ class Instance:
         self, row: dict[str, Any], seed: int, expected: str = ""
     ) -> tuple[list[Message], list[Tool]]:
         """Waits while the environment is busy. For `expected`, see `Cue`."""
-        pool, began_s, pause_s = self._pool, clock(), BUSY_RETRY_S
+        pool, began_s, pause_s = self._pool, clock.now(), BUSY_RETRY_S
         try:
             while "busy" in (
                 answer := await self._ask("reset", row=row, seed=seed, expected=expected)
             ):
-                if clock() - max(began_s, pool._progress_s) > self._timeout_s:
+                if clock.now() - max(began_s, pool._progress_s) > self._timeout_s:
                     raise InstanceLost(
                         f"reset: the environment stayed busy for {self._timeout_s:g} s "
                         f"(environment.timeout_s) while no episode advanced: {answer['busy']}"
@@ -133,7 +133,7 @@ class Instance:
                 pause_s = min(2 * pause_s, MAX_BUSY_RETRY_S)
         finally:
             pool._waiting.pop(self, None)
-        pool._progress_s = clock()
+        pool._progress_s = clock.now()
         pool.admission.hold(self)
         self.first_ask = Ask(**answer["ask"]) if answer["ask"] else None
         return answer["messages"], answer["tools"]
@@ -154,9 +154,9 @@ class Instance:
             request["file"] = str(self._file)
             if self._file in pool._inherited:
                 answer = await self._ask("collect", self._timeout_s + OVERTIME_S, **request)
-        pool._progress_s = clock()
+        pool._progress_s = clock.now()
         answer = answer or await self._ask("step", job=pool._job, cue=vars(cue or Cue()), **request)
-        pool._progress_s = clock()
+        pool._progress_s = clock.now()
         for name, failure in answer.pop("calls"):
             pool._count_call(name, failure)
         ask = answer.pop("ask", None)

@@ -6,7 +6,6 @@ import logging
 import math
 import secrets
 import threading
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, TypeVar
@@ -19,6 +18,7 @@ from torchtitan_rl_ft.journal.messages import CommitAnswer, Offer, Stop
 from torchtitan_rl_ft.journal.protocol import AttachAnswer, BatchRef, BeginAnswer, RefusedAction
 from torchtitan_rl_ft.journal.records import CommitRecord, Member, SealedBatch
 from torchtitan_rl_ft.journal.specimens import Origins, Scores, Specimen
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.version import Version
 
@@ -69,9 +69,9 @@ class LedgerClient:
     def next_batch(self, step: int, deadline_s: float, token: str = "") -> Ready | Offer | Stop:
         """Wait for work after `step`. `Ready.heal` can be set only if `token`, the caller's history
         id, is given. Raises BatchWaitTimeout."""
-        end = time.monotonic() + deadline_s
+        end = clock.real() + deadline_s  # also in a pause: the other ranks wait in a collective
         why = "no batch was sealed"
-        while (left := end - time.monotonic()) > 0:
+        while (left := end - clock.real()) > 0:
             query = _encode(m.NextQuery(step, min(left, POLL_S), self.member.uuid, token))
             try:
                 body = self._rpc.get(

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal
@@ -60,7 +59,7 @@ from torchtitan_rl_ft.journal.replicas import Replicas
 from torchtitan_rl_ft.journal.scoring import Scoring
 from torchtitan_rl_ft.journal.step_metrics import Evaluations, StepMetrics
 from torchtitan_rl_ft.journal.store import Journal
-from torchtitan_rl_ft.liveness import progress
+from torchtitan_rl_ft.liveness import clock, progress
 from torchtitan_rl_ft.version import Version
 
 RECHECK_S = 0.1  # how soon a long poll notices that a duty's holder has died
@@ -91,7 +90,7 @@ class Ledger:
         join_timeout_s: float = JOIN_TIMEOUT_S,
         of_run: Callable[[], Mapping[str, Any]] = dict,
         evaluations: Evaluations | None = None,
-        mono_s: Callable[[], float] = time.monotonic,
+        mono_s: Callable[[], float] = clock.now,
         gone: Callable[[Member], bool] = process_gone,
     ) -> None:
         """`why_incomplete` and `find_checkpoints` inspect the checkpoint folders (checkpoints.py).

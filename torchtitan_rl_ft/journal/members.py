@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import socket
-import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from torchtitan_rl_ft.journal.protocol import MemberView
 from torchtitan_rl_ft.journal.records import Member
-from torchtitan_rl_ft.liveness import epochs
-from torchtitan_rl_ft.liveness.awake_clock import AwakeClock
+from torchtitan_rl_ft.liveness import clock, epochs
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.version import Version
 
@@ -46,11 +44,11 @@ class Members:
         known: Sequence[Member] = (),
         *,
         ttl_s: float = LIVE_TTL_S,
-        mono_s: Callable[[], float] = time.monotonic,
+        mono_s: Callable[[], float] = clock.now,
         gone: Callable[[Member], bool] = process_gone,
     ) -> None:
         """`known` are the members from before a restart. Each gets `ttl_s` to report."""
-        self._ttl_s, self.clock, self._gone = ttl_s, AwakeClock(mono_s), gone
+        self._ttl_s, self.clock, self._gone = ttl_s, mono_s, gone
         self._entries = {m.uuid: _Entry(m, self.clock()) for m in known}
 
     def __contains__(self, uuid: str) -> bool:

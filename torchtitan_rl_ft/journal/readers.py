@@ -14,6 +14,7 @@ from collections.abc import Generator
 from pathlib import Path
 
 from torchtitan_rl_ft import files
+from torchtitan_rl_ft.liveness import clock
 
 FILE_NAME = "readers.lock"
 WAIT_S = 2.0
@@ -24,12 +25,12 @@ _POLL_S = 0.005
 def reading(folder: Path, until_complete: bool = False) -> Generator[bool]:
     """Hold the lock as a reader, and yield whether the database file is complete. Continues
     without the lock after WAIT_S, because the owner may be frozen."""
-    path, end_s = folder / FILE_NAME, time.monotonic() + WAIT_S
+    path, end_s = folder / FILE_NAME, clock.real() + WAIT_S
     if not path.exists():  # format 2
         yield False
         return
     while True:
-        late = time.monotonic() >= end_s
+        late = clock.real() >= end_s
         with _locked(path, os.O_RDONLY, shared=True) as held:
             complete = held and path.read_bytes() == b"1"
             if late or complete or (held and not until_complete):
@@ -41,10 +42,10 @@ def reading(folder: Path, until_complete: bool = False) -> Generator[bool]:
 @contextlib.contextmanager
 def excluded(folder: Path, wait_s: float = 0.0) -> Generator[bool]:
     """Keep readers out. Yields False if one is still reading after `wait_s`."""
-    end_s = time.monotonic() + wait_s
+    end_s = clock.real() + wait_s
     while True:
         with _locked(folder / FILE_NAME, os.O_RDWR | os.O_CREAT, shared=False) as held:
-            if held or time.monotonic() >= end_s:
+            if held or clock.real() >= end_s:
                 yield held
                 return
         time.sleep(_POLL_S)

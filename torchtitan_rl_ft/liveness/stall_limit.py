@@ -15,8 +15,8 @@ async def stall_limit(
 ) -> AsyncGenerator[None]:
     """Raise TimeoutError once `progress()` has kept its value for `limit_s`.
 
-    It counts ticks instead of reading the clock, so a stall of this process costs only one tick.
-    A tick does not count if `paused()` is true.
+    It polls on the timers of the event loop, which `clock.run` puts on the clock of time limits.
+    The time before a poll does not count if `paused()` is true.
     """
     loop = asyncio.get_running_loop()
     async with asyncio.timeout(None) as timeout:

@@ -22,7 +22,7 @@ from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.host.stop_signal import stop_event
-from torchtitan_rl_ft.liveness.awake_clock import AwakeClock
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.liveness.leases import Leases
 from torchtitan_rl_ft.liveness.phase_file import PhaseFile
 from torchtitan_rl_ft.reports.otel import export_events
@@ -103,13 +103,12 @@ def start_at_former_port(section: FaultToleranceSection, port: int) -> tuple[Any
 def _send_heartbeats(url: str, watch: LeaseWatch, phase: PhaseFile, stop: threading.Event) -> None:
     """Run until `stop`. The hang detector kills a lighthouse whose `phase` stands still."""
     client = load_extension().LighthouseClient(url, _CONNECT_TIMEOUT)
-    clock = AwakeClock(pause.clock)  # no lease is renewed while this process is stalled
+    clock.watch()  # no lease is renewed while this process is stalled
     for polls in itertools.count():
-        clock.tick()
         if polls % _POLLS_PER_MARK == 0:
             phase.enter("running")
         try:
-            for member in watch.poll(clock()):
+            for member in watch.poll(clock.now()):
                 client.heartbeat(member)
         except (OSError, RuntimeError) as e:
             if not pause.cause():

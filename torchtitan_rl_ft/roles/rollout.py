@@ -36,6 +36,7 @@ from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.exits import REQUEUE
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.liveness.loop_beats import beating
 from torchtitan_rl_ft.liveness.phase_file import SAVING
 from torchtitan_rl_ft.planning.job_plan import JobPlan
@@ -103,7 +104,7 @@ def main(resolved: Resolved) -> int:
     export_events(events, resolved.sections.otel, folder.secret(), metrics=folder.metrics)
     sinks = sinks_of(resolved, events)
     try:
-        return pause.run(_interruptible(resolved, folder, events))
+        return clock.run(_interruptible(resolved, folder, events))
     except DumpInvalid as e:
         raise ConfigError(str(e)) from e
     except (JournalError, RolloutStalled, DumpWriteError, OSError) as e:
@@ -331,11 +332,11 @@ def _loop(
 async def _linger(ledger: Ledger, timeout_s: float) -> None:
     """Wait until all trainers have exited, because they report their last checkpoint to the
     ledger. A trainer without heartbeats counts as exited."""
-    end = pause.clock() + timeout_s
+    deadline = clock.Deadline(timeout_s)
     while phases := [m["phase"] for m in ledger.status()["members"] if m["alive"]]:
         if SAVING.intersection(phases):  # the hang detector bounds a save
-            end = pause.clock() + timeout_s
-        if pause.clock() >= end:
+            deadline.restart()
+        if deadline.expired():
             return
         await asyncio.sleep(_LINGER_POLL_S)
 

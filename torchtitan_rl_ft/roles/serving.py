@@ -38,6 +38,7 @@ from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.job.session import claim_of, kept_after, record_gpus
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.liveness.loop_beats import beating
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.planning.engine_options import peak_load
@@ -115,7 +116,7 @@ def main(resolved: Resolved) -> int:
     export_events(events, resolved.sections.otel, folder.secret())
     gc.freeze()  # the imports make up most of a full collection
     try:
-        return pause.run(_serve(resolved, commands, events))
+        return clock.run(_serve(resolved, commands, events))
     except (
         PoolFailed,
         SidecarFailed,

@@ -36,6 +36,7 @@ from torchtitan_rl_ft.job.resuming import TRAINS_NOTHING
 from torchtitan_rl_ft.job.scaling import Scaler
 from torchtitan_rl_ft.job.session import SERVING, Session
 from torchtitan_rl_ft.job.start_warnings import StartWarnings
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.preflight.admission import admit
@@ -188,6 +189,7 @@ async def _supervise(
     notifier: Notifier,
     storage: StorageWatch,
 ) -> JobOutcome:
+    clock.watch()  # not `clock.run`: this loop has to end a pause that lasts too long
     sections, folder = resolved.sections, resolved.run_folder
     plan, recovery = JobPlan.of(sections), sections.recovery
     env = job.role_env(

@@ -29,7 +29,7 @@ from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.host.forking.server import execute, fork_own_server
 from torchtitan_rl_ft.host.ports import free_ports
-from torchtitan_rl_ft.liveness import regroup
+from torchtitan_rl_ft.liveness import clock, regroup
 from torchtitan_rl_ft.liveness.loop_beats import beating
 from torchtitan_rl_ft.platform.loopback import advertised_host
 from torchtitan_rl_ft.preflight.devices import trainer_env
@@ -79,7 +79,7 @@ def wait_for_role(
     name: str,
     timeout_s: float,
     *,
-    clock: Callable[[], float] = pause.clock,
+    clock: Callable[[], float] = clock.now,
     sleep: Callable[[float], None] = time.sleep,
 ) -> str:
     """The url of role `name` once it is up. Raises RoleMissing at the deadline."""
@@ -191,6 +191,7 @@ def main(resolved: Resolved) -> int:
 
 
 async def _launch(group: RankGroup, *helpers: HangDetector | ForkServer | None) -> int:
+    clock.watch()
     tasks = [asyncio.create_task(helper.run()) for helper in helpers if helper is not None]
     try:
         return await group.run()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import cache
@@ -12,6 +11,7 @@ from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.drop_kinds import TOO_OLD
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rollout import schedule
 from torchtitan_rl_ft.rollout.advantages import own_advantages
 from torchtitan_rl_ft.rollout.context import RolloutContext
@@ -117,7 +117,7 @@ class BatchBuilder:
                 "on, so the step learns nothing; raise rollout.max_response_tokens"
             )
             ev.emit(context.events, ev.Warn, cause=cause)
-        now_s = time.monotonic()
+        now_s = clock.real()
         batch.meta["rollout/span_s"] = now_s - min(g.started_s or now_s for g in groups)
         batch.meta["rollout/engine_check_s"] = self.engine_check.took_s
         batch.meta.update(context.metrics.take(len(self.accepted), self._journal.sealed_ahead + 1))

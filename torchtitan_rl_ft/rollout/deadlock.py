@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.protocol import PUBLISH, tip_is_held
-from torchtitan_rl_ft.liveness.awake_clock import AwakeClock
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.schedule import State
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled
@@ -35,7 +35,7 @@ class Cycle(NamedTuple):
 
 class DeadlockGuard:
     def __init__(self, context: RolloutContext) -> None:
-        self._context, self._clock = context, AwakeClock()
+        self._context = context
         self._cycle: Cycle | None = None
         self._since_s = 0.0
         self._republished: Version | None = None
@@ -49,8 +49,8 @@ class DeadlockGuard:
         """
         context, cycle = self._context, self._find(state, holds_idle_workers)
         if cycle != self._cycle:
-            self._cycle, self._since_s = cycle, self._clock()
-        if cycle is None or self._clock() - self._since_s < PATIENCE_S + cycle.unseen_s:
+            self._cycle, self._since_s = cycle, clock.now()
+        if cycle is None or clock.now() - self._since_s < PATIENCE_S + cycle.unseen_s:
             return
         cause = f"deadlock: {cycle.waits}"
         if not cycle.needs_publish or self._republished == context.journal.tip:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
 from torchtitan_rl_ft.config.derived.handover import handover_timeout_s
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rollout.background import Background
 from torchtitan_rl_ft.rollout.serving_client import (
     GenerationFailed,
@@ -43,7 +43,7 @@ class EngineCheck:
         """The duration of the last check."""
 
     async def run(self) -> None:
-        started_s = time.monotonic()
+        started_s = clock.real()
         try:
             await self._serving.check(self._timeout_s)
         except (ServingUnavailable, GenerationFailed) as e:
@@ -55,7 +55,7 @@ class EngineCheck:
                 )
             except (ServingUnavailable, GenerationFailed) as e:
                 ev.emit(self._events, ev.Warn, cause=f"memory of engines not released: {e}")
-        self.took_s = time.monotonic() - started_s
+        self.took_s = clock.real() - started_s
 
     def poll(self, background: Background) -> bool:
         """Start a check unless one was started. Returns True once for each finished check."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 import secrets
-import time
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
@@ -23,6 +22,7 @@ from torchtitan_rl_ft.environments.pool import (
 from torchtitan_rl_ft.environments.protocol import Message
 from torchtitan_rl_ft.journal.drop_kinds import TOO_LONG
 from torchtitan_rl_ft.journal.episode_turns import TurnRow
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rewards.weighted import ENVIRONMENT
@@ -364,7 +364,7 @@ class EnvironmentEpisode(Episode):
         return None
 
     async def _step(self, instance: Instance) -> None:
-        began_s = time.monotonic()
+        began_s = clock.real()
         try:
             step = await self._send(instance, len(self._state.turns))
         except CallTimeout as e:
@@ -433,7 +433,7 @@ class EnvironmentEpisode(Episode):
         self.over = True
 
     async def _call(self, call: Awaitable[T]) -> T:
-        started_s = time.monotonic()
+        started_s = clock.real()
         self._environment.episode_calls += 1
         try:
             return await call

@@ -19,9 +19,9 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
 from torchtitan_rl_ft.environments.controls import Control, Controls
 from torchtitan_rl_ft.environments.pool import EnvironmentPool, InstanceLost
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rollout.serving_client import pause
 from torchtitan_rl_ft.rollout.starvation import FIRST_WARNING_S, NothingToLearn
-from torchtitan_rl_ft.storage.pause import clock
 
 ALONE_AFTER, GUILTY_AFTER = 2, 4
 """Outages that one turn may meet. It may be their cause, so it is tried while no other such turn
@@ -38,7 +38,7 @@ class OutageTimer:
     def __init__(self, config: EnvironmentSection, warn: Callable[[str], None]) -> None:
         self._key, self._warn = config.key, warn
         self._limit_s = config.outage_timeout_s
-        self._since_s = self._tried_s = clock()
+        self._since_s = self._tried_s = clock.now()
         self._warn_s, self._pauses = FIRST_WARNING_S, 0
 
     def expired(self, worked_s: float = -math.inf) -> bool:
@@ -46,14 +46,14 @@ class OutageTimer:
         return self._tried_s - max(self._since_s, worked_s) > self._limit_s
 
     async def pause(self, error: Exception) -> None:
-        if (waited_s := clock() - self._since_s) >= self._warn_s:
+        if (waited_s := clock.now() - self._since_s) >= self._warn_s:
             self._warn_s = 2 * waited_s
             self._warn(
                 f"{self._key} has been unavailable for {waited_s:.0f} s; episodes wait for up to "
                 f"{self._limit_s:g} s. The last error: {error}"
             )
         await pause(self._pauses)
-        self._pauses, self._tried_s = self._pauses + 1, clock()
+        self._pauses, self._tried_s = self._pauses + 1, clock.now()
 
     def verdict(self, error: Exception) -> str:
         return (
@@ -96,13 +96,13 @@ class Outages:
 
     async def wait(self, operations: Sequence[str]) -> bool:
         """Wait until the controls pass. Returns whether any has failed. Raises EnvironmentDown."""
-        inquiry, asked_s = self.inquiry(operations), clock()
+        inquiry, asked_s = self.inquiry(operations), clock.now()
         async with inquiry.lock:
             timer, first = OutageTimer(self._config, self._warn), self.controls.of(operations)
             while inquiry.passed_s < asked_s:
                 if inquiry.verdict:
                     raise EnvironmentDown(inquiry.verdict)
-                began_s, last = clock(), timer.expired(self.controls.added_s(operations))
+                began_s, last = clock.now(), timer.expired(self.controls.added_s(operations))
                 # Newer controls come from episodes that may not have needed the sandbox.
                 controls = first + [c for c in self.controls.of(operations) if c not in first]
                 if (error := await self._play(controls, last)) is None:
@@ -110,7 +110,7 @@ class Outages:
                 elif last:
                     inquiry.verdict = timer.verdict(error)
                 else:
-                    inquiry.failed_s = clock()
+                    inquiry.failed_s = clock.now()
                     with self._waiting():
                         await timer.pause(error)
         return inquiry.failed_s > asked_s

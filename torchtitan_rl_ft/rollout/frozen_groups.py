@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rollout.serving_client import (
     UNAVAILABLE_RETRY_S,
     GenerationFailed,
@@ -20,7 +21,6 @@ from torchtitan_rl_ft.rollout.serving_client import (
 )
 from torchtitan_rl_ft.rollout.starvation import NothingToLearn, serving_timeout_s
 from torchtitan_rl_ft.samples import GenerateRequest, Sample
-from torchtitan_rl_ft.storage.pause import clock
 
 SILENCE_S = 15.0
 """A group is reported once it has been silent for this long. It spans several heartbeats."""
@@ -50,7 +50,7 @@ class FrozenGroups:
         config: Sections,
         serving: ServingClient,
         events: EventSink,
-        mono_s: Callable[[], float] = clock,
+        mono_s: Callable[[], float] = clock.now,
     ) -> None:
         self._serving, self._events, self._mono_s = serving, events, mono_s
         # Serving gives up on parked engines first, because it knows why they fail.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from bisect import bisect
 from collections import Counter, deque
 from collections.abc import Iterable
@@ -23,6 +22,7 @@ from torchtitan_rl_ft.journal.engine_records import ORIGIN
 from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.records import TEACHER_LOGPROBS
 from torchtitan_rl_ft.journal.store import FinishedGroup, NewGroup, PromptGroup
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.platform.heap import trim_heap
 from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
@@ -83,7 +83,7 @@ class GroupPool:
         self.last_prompt_ids: list[int] = []
         self._tasks: dict[int, tuple[PromptGroup, asyncio.Task[None]]] = {}
         self._finished: list[tuple[AcceptedGroup, dict[str, Any]]] = []  # with their event data
-        self._commit_due_s = 0.0
+        self._commit_delay = clock.Deadline(0.0)
         self._crashes: Counter[int] = Counter()
         self._source_ended = False
         # A file is measured at the start, but without what an environment adds.
@@ -259,13 +259,13 @@ class GroupPool:
     def _commit_is_due(self) -> bool:
         batches = self._batches
         fills_batch = len(batches.accepted) + len(self._finished) >= batches.rules.groups_per_step
-        return fills_batch or not self._tasks or time.monotonic() >= self._commit_due_s
+        return fills_batch or not self._tasks or self._commit_delay.expired()
 
     def _accept_finished(self) -> None:
         tokens = list(accumulate(len(group.arrays["tokens"]) for group, _ in self._finished))
         count = max(1, bisect(tokens, COMMIT_TOKENS))
         finished, self._finished = self._finished[:count], self._finished[count:]
-        now_s = time.monotonic()
+        now_s = clock.real()
         self._journal.accept_all(
             [
                 FinishedGroup(
@@ -306,7 +306,7 @@ class GroupPool:
                 self._unstarted.append(PromptGroup(group_id, group.key, group.prompt))
 
     async def _roll_out(self, group_id: int, prompt: Prompt) -> None:
-        started_s = time.monotonic()
+        started_s = clock.real()
         if (partial := self._playing.get(group_id)) is None:
             step = self._places[group_id] if self._rollout.environment else None
             partial = await self.partials.restore(
@@ -338,7 +338,7 @@ class GroupPool:
         )
         self.last_prompt_ids = scored.prompts[0]
         if not self._finished:
-            self._commit_due_s = time.monotonic() + COMMIT_DELAY_S
+            self._commit_delay = clock.Deadline(COMMIT_DELAY_S)
             asyncio.get_running_loop().call_later(COMMIT_DELAY_S, self._context.background.wake)
         data = {"trace": scored.trace, "episodes": group.episodes}
         self._finished.append((group, {key: value for key, value in data.items() if value}))

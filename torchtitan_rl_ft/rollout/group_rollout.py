@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -21,6 +20,7 @@ import numpy as np
 from torchtitan_rl_ft.concurrency.fairness import turn
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.drop_kinds import ENVIRONMENT, FILTER, GENERATION, REWARD
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.plugins.guard import Quarantined
 from torchtitan_rl_ft.plugins.protocols import describe_prompt
 from torchtitan_rl_ft.rewards.functions import RewardFailed
@@ -95,7 +95,7 @@ class GroupRollout:
         `partial`; until then, a cancelled group can be run again with its environments.
         """
         config, held_out = self._context.config, evaluated is not None
-        started_s = time.monotonic()
+        started_s = clock.real()
         replies = Replies(self._context, name, prompt, partial, why_too_old, evaluated)
         episodes = partial.episodes or self._start(name, prompt, partial, held_out)
         partial.episodes = episodes
@@ -105,14 +105,14 @@ class GroupRollout:
 
         try:
             await self._scorer.watch_environment(prompt, episodes, play, held_out=held_out)
-            played_s = time.monotonic()
+            played_s = clock.real()
             group = await self._score_with_retries(prompt, episodes, replies, held_out)
         except Quarantined as e:
             raise GroupDropped(f"{REWARD} failed: {e}") from e
         except (GenerationFailed, RewardFailed) as e:
             raise GroupDropped(self._failure_reason(e, prompt)) from e
         if config.observability.trace_samples and not held_out:
-            at_s = started_s, replies.asked_s, played_s, time.monotonic()
+            at_s = started_s, replies.asked_s, played_s, clock.real()
             times = GroupTimes(*at_s, replies.retries, [e.sample.legs for e in episodes])
             group.trace = times.to_json(group.rewards, [e.times for e in episodes if e.transcript])
         return group

@@ -6,14 +6,14 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from torchtitan_rl_ft.events.episodes import EpisodeSums, total
-from torchtitan_rl_ft.storage.pause import clock
+from torchtitan_rl_ft.liveness import clock
 
 BLOCKED = frozenset({"waiting_for_policy", "waiting_for_trainers"})
 """Phases in which nothing can be rolled out."""
 
 
 class PipelineMetrics:
-    def __init__(self, mono_s: Callable[[], float] = clock) -> None:
+    def __init__(self, mono_s: Callable[[], float] = clock.now) -> None:
         self._mono_s = mono_s
         self.phase = ""
         self.failures = 0

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rollout.serving_client import (
     UNAVAILABLE_RETRY_S,
     GenerationFailed,
@@ -24,7 +24,7 @@ class PolicyWatch:
         self.current: ServedPolicy | None = None
         """The newest policy that an engine has served."""
         self.seen_s = 0.0
-        """When `current` was first seen, on the monotonic clock."""
+        """When `current` was first seen, by `clock.now`."""
         self.unavailable: str | None = None
         """Why the last poll failed."""
 
@@ -50,5 +50,5 @@ class PolicyWatch:
             if found is None:
                 await pause(0)  # serving may answer early; avoid a busy loop
             else:
-                self.current, self.seen_s = found, time.monotonic()
+                self.current, self.seen_s = found, clock.now()
                 self._on_change(found)

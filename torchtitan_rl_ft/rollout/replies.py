@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 import zlib
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
@@ -12,6 +11,7 @@ from msgspec.structs import replace
 from torchtitan_rl_ft.concurrency.fairness import turn
 from torchtitan_rl_ft.config.derived.evaluation import Sampling
 from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.rollout.partials import PartialGroup
@@ -52,7 +52,7 @@ class Replies:
         self._context, self._name, self._prompt, self._partial = context, name, prompt, partial
         self._why_too_old, self._evaluated = why_too_old, evaluated
         self.retries = 0
-        self.asked_s = time.monotonic()
+        self.asked_s = clock.real()
         """When the last request for a first reply was sent."""
 
     async def generate(self, episodes: Sequence[Episode]) -> list[Sample]:
@@ -73,7 +73,7 @@ class Replies:
             if episodes[0].replies:
                 await turn(len(template.input_ids))
             else:
-                self.asked_s = time.monotonic()
+                self.asked_s = clock.real()
             self._discard_if_too_old(partial)
             partial.grew = False
             request_id = f"{template.request_id}.{failures}"

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.samples import LegTrace, Sample
 
 
@@ -15,7 +15,7 @@ class EpisodeTimes:
     """When engines and the environment worked on an episode, as far as this process has seen."""
 
     def __init__(self) -> None:
-        self.started_s = time.monotonic()
+        self.started_s = clock.real()
         self._legs: list[tuple[float, LegTrace]] = []  # with the time of their request
         self._calls: list[tuple[float, float, bool]] = []  # start, end, lost
         self._settled = self._lost_legs = 0
@@ -23,11 +23,11 @@ class EpisodeTimes:
     def replied(self, reply: Sample, response: Sequence[Sample]) -> None:
         """`response` has just arrived, with `reply` among its samples."""
         took_ms = max((leg[3] for sample in response for leg in sample.legs), default=0)
-        self._legs += ((time.monotonic() - took_ms / 1e3, leg) for leg in reply.legs)
+        self._legs += ((clock.real() - took_ms / 1e3, leg) for leg in reply.legs)
 
     def called(self, started_s: float) -> None:
         """A call of the environment has just ended."""
-        self._calls.append((started_s, time.monotonic(), False))
+        self._calls.append((started_s, clock.real(), False))
 
     @property
     def unsettled_s(self) -> float:

@@ -10,7 +10,7 @@ from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.journal.drop_kinds import FILTER
-from torchtitan_rl_ft.storage.pause import clock
+from torchtitan_rl_ft.liveness import clock
 
 FIRST_WARNING_S = 5.0
 
@@ -46,7 +46,7 @@ class Starvation:
     """
 
     def __init__(
-        self, config: Sections, events: EventSink, mono_s: Callable[[], float] = clock
+        self, config: Sections, events: EventSink, mono_s: Callable[[], float] = clock.now
     ) -> None:
         self._rl, self._events, self._mono_s = config.rl, events, mono_s
         self._serving_timeout_s = serving_timeout_s(config)

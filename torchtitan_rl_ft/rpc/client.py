@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import json
 import ssl
-import time
 from collections.abc import Callable
 from typing import Any, Protocol, TypeVar
 
 import httpx
 import msgspec
 
-from torchtitan_rl_ft.liveness import epochs, progress
+from torchtitan_rl_ft.liveness import clock, epochs, progress
 from torchtitan_rl_ft.storage import pause
 
 Answer = TypeVar("Answer", covariant=True)
@@ -84,11 +83,12 @@ class RoleClient:
 
         Raises RoleUnreachable, or RoleRefused for an error response, which is never retried.
         """
-        clock = pause.clock if deadline_s >= PAUSES_FROM_S and pause.waits() else time.monotonic
-        end = clock() + deadline_s
+        pauses = deadline_s >= PAUSES_FROM_S and pause.waits()
+        now = clock.now if pauses else clock.real
+        end = now() + deadline_s
         last = "no address registered"
         while True:
-            left = end - clock()
+            left = end - now()
             url = self._find_url()
             if url is not None and left > 0:
                 try:
@@ -100,14 +100,14 @@ class RoleClient:
                     last = f"{type(e).__name__}: {e}"
                 else:
                     raise RoleRefused(response.status_code, _message(response))
-            if clock is pause.clock and pause.cause():
+            if pauses and pause.cause():
                 pause.wait()
-                end = clock() + deadline_s
-            if end - clock() <= self._retry_delay_s:
+                end = now() + deadline_s
+            if end - now() <= self._retry_delay_s:
                 raise RoleUnreachable(
                     f"{self._name} did not answer {method} {path} within {deadline_s:g} s ({last})"
                 )
-            time.sleep(self._retry_delay_s)
+            clock.sleep(self._retry_delay_s)
 
     def close(self) -> None:
         self._http.close()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from collections.abc import Container
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -33,6 +32,7 @@ from torchtitan_rl_ft.engines.scaling import FILE_NAME as SCALE_FILE
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rpc import RouteRefusal
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.serving.gateway.gateway import Gateway, GatewayProgram, smg_program
@@ -168,7 +168,7 @@ class ServingService:
             slot.places = found.places.get(slot.index, [])
         claimed = [place for slot in self.pool.slots for place in slot.places]
         await launcher.release(place for place in kept if place not in claimed)
-        deadline = time.monotonic() + self._rollout.cleanup_timeout
+        deadline = clock.real() + self._rollout.cleanup_timeout
         ends = (end_recorded(record, deadline) for record, _ in found.rejected)
         for (record, reason), pids in zip(found.rejected, await asyncio.gather(*ends), strict=True):
             cause = f"engine {record.slot} of an earlier serving role cannot be adopted: {reason}"

@@ -1,4 +1,4 @@
-"""A process's part in a pause: it repeats what has failed, and its time limits stand still."""
+"""A process's part in a pause: it repeats what has failed, and liveness/clock.py stands still."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Generator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from torchtitan_rl_ft.storage.board import BOARD_ENV, Board, State
 from torchtitan_rl_ft.storage.errors import probe, storage_failure, unless_storage_fails
@@ -66,21 +66,15 @@ def cause() -> str:
     return "" if state is None else state.cause
 
 
-def paused_s() -> float:
-    """The length of all pauses so far."""
-    return _view.paused_s(time.monotonic())
+def paused_s(now_s: float | None = None) -> float:
+    """The length of all pauses so far. `now_s` is the monotonic time, if the caller has it."""
+    return _view.paused_s(time.monotonic() if now_s is None else now_s)
 
 
 def since_s() -> float:
     """The time since the last pause began or ended."""
     state = _view.state()
     return math.inf if state is None else time.monotonic() - state.changed_mono_s
-
-
-def clock() -> float:
-    """The clock for time limits: `time.monotonic` without the pauses."""
-    now_s = time.monotonic()
-    return now_s - _view.paused_s(now_s)
 
 
 def excuses_failure() -> bool:
@@ -183,14 +177,3 @@ def _sleep() -> None:
     if (keep_alive := getattr(_thread, "keep_alive", None)) is not None:
         keep_alive()
     time.sleep(POLL_S)
-
-
-def run(main: Coroutine[Any, Any, T]) -> T:
-    """Like `asyncio.run`, but no sleep ends and no timeout expires during a pause."""
-    with asyncio.Runner(loop_factory=_PausingLoop) as runner:
-        return runner.run(main)
-
-
-class _PausingLoop(asyncio.SelectorEventLoop):
-    def time(self) -> float:
-        return clock()

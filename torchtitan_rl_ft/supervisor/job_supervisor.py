@@ -13,7 +13,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import caller, process
 from torchtitan_rl_ft.host.log_tail import last_lines
-from torchtitan_rl_ft.liveness import phase_file
+from torchtitan_rl_ft.liveness import clock, phase_file
 from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.storage import pause
@@ -132,21 +132,18 @@ class JobSupervisor:
 
     async def _end_when_stuck(self) -> None:
         job, limit_s = self.job, self._worker_end_timeout_s
-        first_step, resumed_s = job.next_step(), 0.0
+        first_step = job.next_step()
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
             if job.outcome.done():
                 return
             if pause.cause():
-                resumed_s = time.monotonic()
                 continue
             job.end_if_fatal()
-            now_s, workers = time.monotonic(), job.workers
+            now_s, workers = clock.now(), job.workers
             if role := self._minimums.culprit(job.roles.values(), now_s, trained=first_step.seen()):
                 role.fail_job()
-            if workers and all(
-                now_s - max(resumed_s, w.finished_s or now_s) > limit_s for w in workers
-            ):
+            if workers and all(now_s - (w.finished_s or now_s) > limit_s for w in workers):
                 raise TimeoutError(
                     f"all trainers have finished but the run did not end within {limit_s:g} s"
                 )

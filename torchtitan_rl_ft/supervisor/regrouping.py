@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.liveness import phase_file, regroup
+from torchtitan_rl_ft.liveness import clock, phase_file, regroup
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor.escalation import Rung, fault_of_exit, retry_at
 from torchtitan_rl_ft.supervisor.launchers.base import Process
@@ -109,7 +109,7 @@ class Regrouping:
         """Begin the next generation if the barrier is complete, and return the environment for
         restarted ranks. Otherwise return None. Only the `lost` ranks, which the caller will
         restart, count as dead. Raises OSError."""
-        now_s = time.monotonic()
+        now_s = clock.now()
         states = {
             rank: RankState(alive=False) if rank in lost else self._state(child)
             for rank, child in ranks.items()

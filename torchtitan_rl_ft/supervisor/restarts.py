@@ -207,7 +207,7 @@ class Minimum:
         self._too_late.clear()
 
     def expired(self, members: Sequence[RestartPolicy], now_s: float) -> bool:
-        """Whether the job has to end. Call it periodically.
+        """Whether the job has to end. Call it periodically, with `clock.now()`.
 
         A retry that is running at the timeout may finish: a large model needs minutes to start.
         If too few members will ever be retried, there is nothing to wait for.
@@ -215,13 +215,13 @@ class Minimum:
         if self._enough([m for m in members if not m.parked]):
             self.reset()
             return False
-        self._below_since_s = min(self._below_since_s, now_s - pause.paused_s())
+        self._below_since_s = min(self._below_since_s, now_s)
         if self.timed_out(now_s):
             self._too_late.update(m for m in members if m.waiting)
         return not self._enough([m for m in members if not self._lost(m)])
 
     def timed_out(self, now_s: float) -> bool:
-        return now_s - pause.paused_s() - self._below_since_s >= self.timeout_s
+        return now_s - self._below_since_s >= self.timeout_s
 
     def _lost(self, member: RestartPolicy) -> bool:
         late = member.parked and member in self._too_late

@@ -14,6 +14,7 @@ from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.host.log_tail import last_lines
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.plugins.call_log import died_in_call
 from torchtitan_rl_ft.run_folder import START_NUMBER_ENV, RunFolder
 from torchtitan_rl_ft.storage import pause
@@ -268,7 +269,7 @@ class Role(SupervisedProcess):
         phase, how = EXIT_PHASES.get(verdict.action, "fault"), how_it_ended(process)
         reason = how if process.lost and verdict.action is Action.RESTART else verdict.reason
         if phase == "finished":
-            self.finished_s = time.monotonic()
+            self.finished_s = clock.now()
         elif phase == "fault":
             cause = f"{self.name}: {how} ({reason}); log: {process.log}"
             if returncode == ExitCode.NUMERIC and self.kind is RoleKind.WORKER:

@@ -10,8 +10,8 @@ from typing import Protocol
 
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.footprint import Footprint
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
-from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.supervisor.cleanup import Cleanup
 from torchtitan_rl_ft.supervisor.outcome import JobOutcome, with_leftovers
 from torchtitan_rl_ft.supervisor.role import Role
@@ -56,7 +56,7 @@ class Shutdown:
         return present
 
     async def grace(
-        self, done: Callable[[], bool], limit_s: float, clock: Callable[[], float] = pause.clock
+        self, done: Callable[[], bool], limit_s: float, clock: Callable[[], float] = clock.now
     ) -> None:
         deadline_s = clock() + limit_s
         while not (done() or self.hurry) and clock() < deadline_s:

@@ -19,6 +19,7 @@ from collections.abc import Callable
 
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.platform.patching import patch
 from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder
@@ -45,6 +46,7 @@ def import_libraries(*more: str) -> None:
 def main() -> int:
     output.relay_native_errors()
     heartbeat.begin_early()
+    clock.watch()
     import_libraries()
     import torchtitan.train
 

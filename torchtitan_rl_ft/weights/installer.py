@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Protocol
 
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.weights.proof import ChecksumHistory, Checksums, Proof
 from torchtitan_rl_ft.weights.transports.base import (
     NumberedVersion,
@@ -80,14 +80,14 @@ class Installer:
         errors of the engine and the transport. If the engine was paused by then, it stays paused
         and its weights are unknown.
         """
-        left_s = self._countdown()
+        left_s = clock.Deadline(self._timeout_s).left_s
         path = await self._transport.fetch(numbered, left_s())
-        fetched = time.monotonic()
+        fetched = clock.real()
         has_cache, blank = not engine.released, WEIGHTS in engine.released
         history = history or ChecksumHistory()
         await engine.resume_memory((WEIGHTS,), left_s())
         await engine.pause(self._pause_mode, left_s())
-        paused = time.monotonic()
+        paused = clock.real()
         before = await engine.checksums(left_s()) if proof.kind == "witness" else []
         if blank:  # compare with the weights that it has released
             history.blank, before, digest_before = before, history.proved, history.digest
@@ -95,15 +95,15 @@ class Installer:
         await engine.resume_memory(tuple(engine.released), left_s())
         if self.flushes:
             await engine.flush(left_s())
-        loaded = time.monotonic()
+        loaded = clock.real()
         try:
             await _prove(engine, numbered.number, proof, before, digest_before, left_s, history)
         except InstallFailed:
             await self._transport.verify(numbered, left_s())  # raises if the bytes are to blame
             raise
-        proved = time.monotonic()
+        proved = clock.real()
         await engine.resume(left_s())
-        return Installed(loaded - paused, proved - loaded, time.monotonic() - fetched)
+        return Installed(loaded - paused, proved - loaded, clock.real() - fetched)
 
     async def verify(self, numbered: NumberedVersion) -> None:
         """Raises WeightsInvalid or TransportFailed if the version's bytes are damaged."""
@@ -117,30 +117,26 @@ class Installer:
 
         Raises as `install`, also if the expected checksums are not known yet.
         """
-        start, left_s = time.monotonic(), self._countdown()
+        start, left_s = clock.real(), clock.Deadline(self._timeout_s).left_s
         await engine.abort_all(left_s())
         # `abort` would wait for requests to end, which a paused engine cannot do.
         await engine.pause("retract", left_s())
-        paused = time.monotonic()
+        paused = clock.real()
         if not proof.settled:
             raise InstallFailed("no engine has reported the checksums of this version yet")
         if self.flushes:
             await engine.flush(left_s())
         await _prove(engine, numbered.number, proof, [], None, left_s)
-        proved = time.monotonic()
+        proved = clock.real()
         await engine.resume(left_s())
-        return Installed(0.0, proved - paused, time.monotonic() - start)
+        return Installed(0.0, proved - paused, clock.real() - start)
 
     async def prove_own(self, engine: WeightTarget, proof: Proof) -> None:
         """Check that an engine still holds the checkpoint that it was started from. It takes back
         any memory that it has freed, and is not paused. Raises as `install`."""
-        left_s = self._countdown()
+        left_s = clock.Deadline(self._timeout_s).left_s
         await engine.resume_memory(tuple(engine.released), left_s())
         await _prove(engine, None, proof, [], None, left_s)
-
-    def _countdown(self) -> Callable[[], float]:
-        end = time.monotonic() + self._timeout_s
-        return lambda: max(0.001, end - time.monotonic())
 
 
 async def _prove(

@@ -19,12 +19,13 @@ from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.published import configured_dtype
 from torchtitan_rl_ft.export.writer import ExportError, Weights, write_export
 from torchtitan_rl_ft.host import parent_bound
+from torchtitan_rl_ft.liveness.clock import Deadline
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy, pause
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.rpc.serving import WEIGHTS_ROUTE
 from torchtitan_rl_ft.run_folder import RunFolder
-from torchtitan_rl_ft.storage.pause import clock, patiently
+from torchtitan_rl_ft.storage.pause import patiently
 from torchtitan_rl_ft.weights.manifest import WeightsInvalid
 from torchtitan_rl_ft.weights.messages import Location
 from torchtitan_rl_ft.weights.version_reader import open_version
@@ -64,7 +65,7 @@ class PolicyExporter:
         versions, so training must not advance meanwhile. Raises ExportError."""
         record = {**(extra or {}), "run": str(self.run.path), "version": policy.number}
         record |= policy.version.to_json()
-        deadline, failures = clock() + self.timeout_s, 0
+        deadline, failures = Deadline(self.timeout_s), 0
         while True:
             try:
                 return await asyncio.to_thread(
@@ -72,7 +73,7 @@ class PolicyExporter:
                 )
             except (RoleRefused, RoleUnreachable, WeightsInvalid, OSError) as e:
                 final = isinstance(e, RoleRefused) and e.status != 503
-                if final or clock() >= deadline:
+                if final or deadline.expired():
                     raise ExportError(f"cannot export step {policy.version.step}: {e}") from e
             await pause(failures, longest_s=REQUEST_TIMEOUT_S)
             failures += 1

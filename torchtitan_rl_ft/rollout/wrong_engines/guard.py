@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections import deque
 from collections.abc import Iterable
 from statistics import fmean
@@ -17,6 +16,7 @@ from torchtitan_rl_ft.config.derived.windows import in_windows
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.scoring import Reviewer
 from torchtitan_rl_ft.journal.specimens import UNKNOWN, Origins, Specimen, engine_names
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.group_pool import GroupPool
@@ -131,13 +131,13 @@ class EngineGuard(Reviewer):
     # Judging --------------------------------------------------------------------------------
 
     async def _probe(self, specimens: list[Specimen], routine: bool) -> None:
-        began_s, tip = time.monotonic(), self._journal.tip
+        began_s, tip = clock.real(), self._journal.tip
         if specimens:
             await self._judge(self._dated(specimens), tip)
         if not self._scoring.holders(tip):
             self._probed = 0  # their successors will be asked
         elif specimens and self._verdict is None:
-            self._probes.charge(len(specimens), time.monotonic() - began_s)
+            self._probes.charge(len(specimens), clock.real() - began_s)
         if routine and self._verdict is None and (prompt := self._groups.last_prompt_ids):
             async with self._one_at_a_time:
                 await self._hear([], [prompt], tip)

@@ -19,10 +19,10 @@ from torchtitan_rl_ft.journal.specimens import (
     Specimen,
     allowed_gap,
 )
+from torchtitan_rl_ft.liveness.clock import Deadline
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, ServingUnavailable
 from torchtitan_rl_ft.rpc.serving import Examine
-from torchtitan_rl_ft.storage.pause import clock
 from torchtitan_rl_ft.version import Version
 
 SAMPLES, TOKENS = 8, 16
@@ -113,8 +113,8 @@ async def hear(
         timeout_s=min(ANSWER_TIMEOUT_S, rollout.request_timeout_s),
     )
     finding, heard = None, set()
-    end_s = clock() + rollout.engine_start_timeout_s
-    while context.journal.tip == tip and scoring.holders(tip) and clock() < end_s:
+    deadline = Deadline(rollout.engine_start_timeout_s)
+    while context.journal.tip == tip and scoring.holders(tip) and not deadline.expired():
         context.ledger.note_progress()
         try:
             examined = await context.serving.examine(request)

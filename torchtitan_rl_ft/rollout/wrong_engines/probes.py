@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Sequence
 
 from torchtitan_rl_ft.config.derived.evaluation import Sampling
 from torchtitan_rl_ft.journal.specimens import Specimen
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.rollout.wrong_engines.origins import GroupOrigin, spans_of, specimen_of
 from torchtitan_rl_ft.samples import logprob_temperature
@@ -20,7 +20,7 @@ WORST_ANSWERS = 2
 
 
 class BatchProbes:
-    def __init__(self, optional: bool, mono_s: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, optional: bool, mono_s: Callable[[], float] = clock.real) -> None:
         self._optional, self._mono_s, self._began_s = optional, mono_s, mono_s()
         self._spent_s, self._each_s = 0.0, FIRST_ALLOWANCE_S
         self._lowest, self._highest = math.inf, -math.inf

@@ -6,7 +6,6 @@ import asyncio
 import os
 import secrets
 import sys
-import time
 import uuid
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
@@ -20,6 +19,7 @@ from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.external import EXTERNAL_API_KEY_ENV, external_key
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
 from torchtitan_rl_ft.serving.gateway.client import GatewayClient, GatewayError
 from torchtitan_rl_ft.serving.gateway.process import KEY_ENV
@@ -155,8 +155,8 @@ class Gateway(Sidecar):
         return {e.client.url for e in self._wanted()}
 
     async def _wait_until_up(self, client: GatewayClient) -> bool:
-        end = time.monotonic() + START_LIMIT_S
-        while time.monotonic() < end:
+        deadline = clock.Deadline(START_LIMIT_S)
+        while not deadline.expired():
             try:
                 await client.workers(CALL_LIMIT_S)
                 return True
@@ -180,7 +180,7 @@ class Gateway(Sidecar):
         if ready != self._ready:
             self._ready = ready
             self._changes.notify()
-        now = time.monotonic()
+        now = clock.now()
         added = self._added.items()
         self._added = {u: at for u, at in added if u not in self._ids and now - at < RETRY_S}
         surplus = self._ids.keys() - wanted
@@ -227,7 +227,7 @@ class Gateway(Sidecar):
 
     async def _ask_for(self, client: GatewayClient, url: str) -> None:
         if await client.add(url, CALL_LIMIT_S):
-            self._added[url] = time.monotonic()
+            self._added[url] = clock.now()
 
     async def _try(self, what: str, url: str, call: Any) -> bool:
         try:

@@ -8,11 +8,11 @@ copy is used only if all its checksums equal the publisher's.
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Collection
 from dataclasses import dataclass
 from weakref import WeakKeyDictionary
 
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.serving.policy.weight_server import WeightServer
 
 SKEW_S = 2.0
@@ -44,13 +44,13 @@ class LocalCopies:
 
     def publish_begins(self, step: int, servers: Collection[WeightServer]) -> None:
         self.step, self._publishers = step, servers
-        self._began_s, self._written_s = time.monotonic(), math.inf
+        self._began_s, self._written_s = clock.now(), math.inf
         if len(servers) == 1:
             self.offered.update(dict.fromkeys(servers, step))
 
     def publish_written(self, step: int) -> None:
         if step == self.step:
-            self._written_s = min(self._written_s, time.monotonic())
+            self._written_s = min(self._written_s, clock.now())
 
     def lacks_writer(self, server: WeightServer, step: int) -> bool:
         if step != self.step or server in self._publishers:
@@ -64,7 +64,7 @@ class LocalCopies:
         the publisher took. One that is writing gets at least as long as a transfer would take."""
         if step != self.step or self._written_s == math.inf:
             return False
-        late_s = time.monotonic() - self._written_s
+        late_s = clock.now() - self._written_s
         limit_s = SKEW_S + self._written_s - self._began_s
         if (writing := self.writing.get(server)) and writing.step == step:
             return late_s < max(limit_s, self.transfer_s.get(server, 0.0))

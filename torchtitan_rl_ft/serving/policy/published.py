@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -14,6 +13,7 @@ from torchtitan_rl_ft.config.derived.published import common_dtype
 from torchtitan_rl_ft.engines.pool import EnginePool
 from torchtitan_rl_ft.engines.shared import Shared, Target
 from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.liveness.clock import Deadline
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.serving.policy.incoming import (
     Incoming,
@@ -164,7 +164,7 @@ class PublishedVersions:
 
     async def publish(self, request: PublishRequest, permit: Permit) -> Published:
         """See `PublishRequest`. Raises PublishRefused, PublishLate, and what `permit` raises."""
-        end_s = time.monotonic() + request.deadline_s
+        deadline = Deadline(request.deadline_s)
         answer: asyncio.Future[NumberedVersion] = asyncio.get_running_loop().create_future()
         # A separate task, so that a file system that hangs does not block the caller. The task
         # continues after the deadline, and a repeated request finds its result.
@@ -182,14 +182,14 @@ class PublishedVersions:
         numbered = (task if task.done() else answer).result()
         servers = None if request.path else self._servers
         if servers is not None and request.wait_relays == "all":
-            await servers.wait_for_all(numbered.manifest_digest, end_s - time.monotonic())
+            await servers.wait_for_all(numbered.manifest_digest, deadline.left_s(0))
         number, pool = numbered.number, self._pool
         reached = {
             "none": lambda: True,
             "first": lambda: bool(pool.serving(number)),
             "all": lambda: self._shared.version > number or pool.all_current(number),
         }
-        await self._shared.changes.wait_until(reached[request.wait], end_s - time.monotonic())
+        await self._shared.changes.wait_until(reached[request.wait], deadline.left_s(0))
         holders = servers.holders(numbered.manifest_digest) if servers is not None else None
         return Published(number, sorted(e.slot for e in pool.serving(number)), holders)
 

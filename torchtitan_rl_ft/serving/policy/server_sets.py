@@ -6,7 +6,6 @@ import asyncio
 import itertools
 import math
 import socket
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine, Iterable
 from typing import Any
@@ -14,6 +13,7 @@ from typing import Any
 from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.shared import Shared
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.serving.policy.transfers import RECHECK_S, Transfers
 from torchtitan_rl_ft.serving.policy.weight_server import NAME_PREFIX, ServerSetup, WeightServer
 from torchtitan_rl_ft.supervisor.launchers.base import Place
@@ -67,7 +67,7 @@ class ServerSet(ABC):
             await changes.wait_until(lambda: self._all_parked, math.inf)
             minimum = Minimum(1, self._shared.parking.below_minimum_timeout_s)
             while self._all_parked:
-                if minimum.expired([server.policy for server in self.all], time.monotonic()):
+                if minimum.expired([server.policy for server in self.all], clock.now()):
                     raise WeightServersFailed(
                         f"after {minimum.timeout_s:g} s (recovery.below_minimum_timeout_s), no "
                         f"weight server is left: {self.all[0].parked_reason}"

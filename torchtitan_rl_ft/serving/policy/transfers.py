@@ -11,7 +11,6 @@ servers then do, and so offer it a detour. A node whose own group writes it rece
 from __future__ import annotations
 
 import contextlib
-import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -21,6 +20,7 @@ from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.serving.policy.local_copies import LocalCopies
 from torchtitan_rl_ft.serving.policy.weight_server import WeightServer
 from torchtitan_rl_ft.weights.limits import scaled_s
@@ -54,10 +54,10 @@ class Failure:
 
     @property
     def active(self) -> bool:
-        return time.monotonic() < self.at_s + self.pause_s
+        return clock.now() < self.at_s + self.pause_s
 
     def repeated(self) -> Failure:
-        return Failure(time.monotonic(), min(MAX_BACKOFF_S, 2 * self.pause_s or FIRST_BACKOFF_S))
+        return Failure(clock.now(), min(MAX_BACKOFF_S, 2 * self.pause_s or FIRST_BACKOFF_S))
 
 
 class Transfers:
@@ -141,14 +141,14 @@ class Transfers:
             if (transfer := self._next(receiver)) is None:
                 await self._changes.next(RECHECK_S)
                 continue
-            manifest, began_s = transfer.manifest, time.monotonic()
+            manifest, began_s = transfer.manifest, clock.real()
             if digest != manifest.digest:
                 digest, seconds, bytes_from = manifest.digest, 0.0, Counter[str]()
             self.running[receiver] = transfer
             self._sent[transfer.sender] += 1
             try:
                 copy = await self._receive(receiver, transfer)
-                seconds += time.monotonic() - began_s
+                seconds += clock.real() - began_s
                 arrived = manifest.bytes_in(copy.chunks & transfer.chunks)
                 bytes_from += {transfer.sender.name: arrived}
                 receiver.record(copy, seconds, bytes_from)

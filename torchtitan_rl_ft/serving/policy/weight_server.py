@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import math
 import socket
-import time
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,6 +16,7 @@ from torchtitan_rl_ft.concurrency.tasks import race
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, Process, ProcessSpec
@@ -99,7 +99,7 @@ class WeightServer(Sidecar):
         self.problem = ""
         """Why the last transfer to this server failed, until one succeeds."""
 
-        self.answered_s = time.monotonic()
+        self.answered_s = clock.now()
         self._starting_url = self._failure = self._gone = ""
         self._stored_bytes = 0
         self._down = asyncio.Event()  # replaced for each process
@@ -152,7 +152,7 @@ class WeightServer(Sidecar):
             return f"no answer within {limit_s:g} s of its start"
         self.copies = {copy.id: copy for copy, _ in found.copies}
         self.inherited = {copy.digest: manifest for copy, manifest in found.copies}
-        self.client, self.answered_s, self._down = client, time.monotonic(), asyncio.Event()
+        self.client, self.answered_s, self._down = client, clock.now(), asyncio.Event()
         self.ready(client.url)
         self._shared.changes.notify()
         while not await self.changes.wait_until(lambda: self.client is None, PING_S):
@@ -162,8 +162,8 @@ class WeightServer(Sidecar):
         return self._failure
 
     async def _describe(self, client: ServerClient, limit_s: float) -> Description | None:
-        end_s = time.monotonic() + limit_s
-        while time.monotonic() < end_s:
+        deadline = clock.Deadline(limit_s)
+        while not deadline.expired():
             with contextlib.suppress(ServerError):
                 return await client.call(Describe(), Description, SILENT_LIMIT_S)
             await asyncio.sleep(0.05)
@@ -191,7 +191,7 @@ class WeightServer(Sidecar):
     @property
     def responsive(self) -> bool:
         """False as soon as a ping is overdue, long before a frozen process is replaced."""
-        return self.client is not None and time.monotonic() - self.answered_s < 2 * PING_S
+        return self.client is not None and clock.now() - self.answered_s < 2 * PING_S
 
     # Requests -------------------------------------------------------------------------------
 
@@ -206,7 +206,7 @@ class WeightServer(Sidecar):
                 self._failure = str(e)
                 self.on_down()
             raise ServerError(f"{self.name}: {e}", e.status) from e
-        self.answered_s = time.monotonic()
+        self.answered_s = clock.now()
         return result
 
     async def call_across_restarts(
@@ -283,7 +283,7 @@ class WeightServer(Sidecar):
             }
             for copy in self.copies.values()
         ]
-        silent_s = round(time.monotonic() - self.answered_s, 3)
+        silent_s = round(clock.now() - self.answered_s, 3)
         where = {"kind": "relay", "host": self.node or socket.gethostname()}
         return {**self.to_json(), **where, "silent_s": silent_s, "held": held}
 

@@ -6,13 +6,13 @@ import asyncio
 import contextlib
 import math
 import shutil
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.engines.shared import Shared
+from torchtitan_rl_ft.liveness.clock import Deadline
 from torchtitan_rl_ft.serving.policy.local_copies import SKEW_S, Writing
 from torchtitan_rl_ft.serving.policy.server_sets import HostServers, NodeServers
 from torchtitan_rl_ft.serving.policy.transfers import RECHECK_S, Transfers, chunks_on
@@ -304,8 +304,8 @@ class WeightServers:
             stuck = failing or not server.responsive or not self.is_coming(digest, server)
             return bool(stuck or not server.has_engines or server.holds(digest))
 
-        end_s = time.monotonic() + deadline_s
-        while not all(map(done, self.all)) and time.monotonic() < end_s:
+        deadline = Deadline(deadline_s)
+        while not all(map(done, self.all)) and not deadline.expired():
             await self._changes.next(RECHECK_S)
 
     def directory(self) -> dict[str, Any]:
@@ -366,7 +366,7 @@ class NodeTransport:
     async def _wait_for_copies(
         self, numbered: NumberedVersion, limit_s: float
     ) -> list[tuple[WeightServer, Copy]]:
-        digest, end_s = numbered.manifest_digest, time.monotonic() + limit_s
+        digest, deadline = numbered.manifest_digest, Deadline(limit_s)
         while True:
             if not (servers := self._servers.of_engine(self._slot)):
                 raise TransportFailed("the engine's node was lost")
@@ -378,7 +378,7 @@ class NodeTransport:
             self._check_not_lost(numbered)
             if server.node and server.policy.parked:  # no other server can stand in
                 raise TransportFailed(server.parked_reason)
-            if time.monotonic() >= end_s:
+            if deadline.expired():
                 why = server.problem or ("it is still arriving" if server.client else "it is down")
                 raise TransportFailed(
                     f"{server.name} did not get {numbered.version} within {limit_s:.3g} s: {why}"

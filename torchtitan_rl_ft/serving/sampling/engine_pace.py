@@ -21,6 +21,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.liveness.pace import NORMAL, Effort, Finding, Pace, Round
 from torchtitan_rl_ft.serving.sampling.lanes import LaneRequest
+from torchtitan_rl_ft.storage import pause
 
 LONGEST_STEP_S = 600.0
 """Without new versions, a step is taken to last this long."""
@@ -81,6 +82,7 @@ class _Meter:
 class EnginePace:
     def __init__(self, events: EventSink, clock: Callable[[], float]) -> None:
         self._events, self._clock = events, clock
+        self._paused_s = pause.paused_s()
         self._meters: dict[str, _Meter] = {}
         self._numbers = itertools.count()
         named = slow_parts.still_named(events)
@@ -140,8 +142,11 @@ class EnginePace:
     def _end_step(self) -> None:
         self._step_s = self._clock()
         self._meters = {n: m for n, m in self._meters.items() if not m.engine.gone.is_set()}
+        before_s, self._paused_s = self._paused_s, pause.paused_s()
         for name, meter in self._meters.items():
-            if meter.tokens:
+            if self._paused_s != before_s:  # the engines worked while the clock stood still
+                meter.take()
+            elif meter.tokens:
                 self._paces[meter.engine.group.name].add(name, meter.number, meter.take())
         spared = [name for name, meter in self._meters.items() if self.weight(meter.engine) > 1]
         for judged in filter(None, [pace.judge(spared) for pace in self._paces.values()]):

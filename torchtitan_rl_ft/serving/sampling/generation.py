@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
 from aiohttp import web
 
 from torchtitan_rl_ft.concurrency.fairness import turn
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rpc.server import RequestError
 from torchtitan_rl_ft.samples import (
     FROZEN_VERSION,
@@ -96,13 +96,13 @@ class Responder:
         """Stream chunks until the task is done. The last caller to disconnect cancels it."""
         generation, task, view = self._generation, self._generation.task, self._view
         generation.callers += 1
-        beat_s, tokens = time.monotonic(), count_tokens(generation.progress.drafts)
+        beat_s, tokens = clock.real(), count_tokens(generation.progress.drafts)
         began_s = beat_s
         try:
             if self._packed and tokens > MANY_HELD_TOKENS:
                 await self._send_line(encode({"partial": None}))
             while not task.done():
-                age_s = time.monotonic() - began_s
+                age_s = clock.real() - began_s
                 poll_s = min(max(DISCONNECT_POLL_S, age_s / 4), LONGEST_POLL_S)
                 if view is None:
                     await asyncio.wait({task}, timeout=poll_s)
@@ -113,10 +113,10 @@ class Responder:
                     raise RequestError(DISCONNECTED, "the caller disconnected")
                 if view is not None and view.due and not task.done():
                     await self._send_chunks(view)
-                if self._packed and time.monotonic() - beat_s >= HEARTBEAT_S:
+                if self._packed and clock.real() - beat_s >= HEARTBEAT_S:
                     before, tokens = tokens, count_tokens(generation.progress.drafts)
                     await self._send_line(encode({"partial": [] if tokens > before else None}))
-                    beat_s = time.monotonic()
+                    beat_s = clock.real()
         finally:
             generation.callers -= 1
             if not generation.callers:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -22,6 +21,7 @@ from torchtitan_rl_ft.engines.samples import AnswerInvalid, Draft, Leg, NotFinit
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.liveness.stall_limit import stall_limit
 from torchtitan_rl_ft.samples import (
     GenerateRequest,
@@ -124,7 +124,7 @@ class Router:
         interval_tokens: int,
         stops: Mapping[str, Collection[int]],
         gateway: Gateway | None = None,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = clock.now,
         installing: Callable[[str], bool] = lambda group: False,
     ) -> None:
         self._pool, self._events, self._stops, self._clock = pool, events, stops, clock

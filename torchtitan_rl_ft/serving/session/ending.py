@@ -8,10 +8,10 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
-import time
 from dataclasses import dataclass
 
 from torchtitan_rl_ft.engines.records import EngineRecords, end_recorded
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.session_folder import SessionFolder
 from torchtitan_rl_ft.weights.server.leftovers import remove_leftovers
@@ -73,7 +73,7 @@ async def _free_places(address: str, owner: str, deadline_mono_s: float) -> str 
             subprocess.run,
             [sys.executable, "-m", "torchtitan_rl_ft.serving.session.free_places", address, owner],
             capture_output=True,
-            timeout=max(0.0, deadline_mono_s - time.monotonic()),
+            timeout=max(0.0, deadline_mono_s - clock.real()),
         )
     except subprocess.TimeoutExpired:
         return "does not answer"

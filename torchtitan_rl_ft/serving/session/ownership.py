@@ -7,7 +7,6 @@ stores them in session.json.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
@@ -19,6 +18,7 @@ from torchtitan_rl_ft.engines.health_times import HealthTimes
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rpc import RouteRefusal
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.serving.session.admission import Admission
@@ -263,7 +263,7 @@ class Ownership:
     async def _end(self, orphans: Iterable[Trainer]) -> None:
         """End trainers that their job has left behind on this host."""
         found = [t for t in orphans if self._alive(t)]
-        await process.kill_until_gone([t.id for t in found], time.monotonic() + ORPHANS_END_S)
+        await process.kill_until_gone([t.id for t in found], clock.real() + ORPHANS_END_S)
         for trainer in found:
             cause = f"ended {trainer.name} (process {trainer.pid}): its job is gone"
             ev.emit(self._events, ev.Warn, cause=cause)

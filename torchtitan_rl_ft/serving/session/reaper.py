@@ -19,6 +19,8 @@ import sys
 import time
 from pathlib import Path
 
+from torchtitan_rl_ft.liveness import clock
+
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 
@@ -100,11 +102,11 @@ def end(folder: SessionFolder, record: SessionRecord) -> bool:
     """Kill the session's processes and remove it. Returns False if a new serving role has taken it
     over meanwhile. Raises SessionBusy, SessionUnreadable."""
     if record.serving.alive():  # it hangs
-        asyncio.run(process.kill_sessions([record.serving.id], time.monotonic() + KILL_TIMEOUT_S))
+        asyncio.run(process.kill_sessions([record.serving.id], clock.real() + KILL_TIMEOUT_S))
     with folder.serving_lock():
         if folder.read() != record:
             return False
-        ended = asyncio.run(end_engines(folder, time.monotonic() + END_TIMEOUT_S))
+        ended = asyncio.run(end_engines(folder, clock.real() + END_TIMEOUT_S))
         if ended.problem is not None:
             print(ended.problem, flush=True)
         remove(folder)

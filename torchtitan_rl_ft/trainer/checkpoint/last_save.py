@@ -8,8 +8,8 @@ from pathlib import Path
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.checkpoints import MARKER, Marker, folder_name
+from torchtitan_rl_ft.liveness.clock import Deadline
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
-from torchtitan_rl_ft.storage.pause import clock
 from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator
 from torchtitan_rl_ft.trainer.checkpoint.folder import WriteLock
 from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager
@@ -58,13 +58,13 @@ class _LockCoordinator(LedgerCoordinator):
     wait_s: float
 
     def claim(self) -> bool:
-        deadline_s = clock() + self.wait_s
-        while (granted := self.ledger.link.ask(lambda: self._try_claim(deadline_s))) is None:
+        deadline = Deadline(self.wait_s)
+        while (granted := self.ledger.link.ask(lambda: self._try_claim(deadline))) is None:
             self.ledger.phases.enter("checkpoint")  # this wait has its own limit
             time.sleep(POLL_S)
         return granted
 
-    def _try_claim(self, deadline_s: float) -> bool | None:
+    def _try_claim(self, deadline: Deadline) -> bool | None:
         """None while another group is writing."""
         try:
             locked = self.lock.acquire(self.path)
@@ -72,7 +72,7 @@ class _LockCoordinator(LedgerCoordinator):
             locked = False
         if any(self.path.parent.glob(f"{self.path.name}*/{MARKER}")):
             return False
-        return locked if locked or clock() > deadline_s else None
+        return locked if locked or deadline.expired() else None
 
     def saved(self, marker: Marker, path: str) -> list[str]:
         events = self.ledger.events

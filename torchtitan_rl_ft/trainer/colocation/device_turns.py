@@ -19,11 +19,11 @@ from torchtitan_rl_ft.config.derived.handover import POLL_S, handover_timeout_s
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
+from torchtitan_rl_ft.liveness.clock import Deadline
 from torchtitan_rl_ft.liveness.device_claims import DeviceClaim
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable, call
 from torchtitan_rl_ft.rpc.serving import ReleaseRequest
 from torchtitan_rl_ft.run_folder import RunFolder
-from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.trainer.colocation.offload import Offload
 from torchtitan_rl_ft.trainer.errors import JobFailed
 from torchtitan_rl_ft.trainer.process import addresses, heartbeat, identity
@@ -112,8 +112,8 @@ class ColocatedTurns(Turns):
 
     def _wait_for_engines(self, timeout_s: float) -> None:
         request = ReleaseRequest(self._rollout.install_timeout_s, POLL_S, self._claim.id)
-        end_s, why = pause.clock() + timeout_s, ""
-        while pause.clock() < end_s:
+        deadline, why = Deadline(timeout_s), ""
+        while not deadline.expired():
             self._on_wait()
             try:
                 if not call(self._serving, request, 2 * POLL_S).pending:

@@ -26,7 +26,7 @@ import numpy as np
 
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events.types import Verdict
-from torchtitan_rl_ft.storage import pause
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.fingerprints import COLUMNS, EXACT, GROSS, ROUNDED, Fingerprint
 from torchtitan_rl_ft.trainer.guards.plausibility import (
@@ -319,8 +319,8 @@ class Rerun:
         mere_spike = norm < max(10 * self.limit(), ORDINARY[1])  # no reason to stall a job
         if quorum.participants > 1 or not self._has_peers or mere_spike:
             return 0.0
-        self._waiting_since_s = min(self._waiting_since_s, pause.clock())
-        waited_s = self.link.ask(lambda: pause.clock() - self._waiting_since_s)
+        self._waiting_since_s = min(self._waiting_since_s, clock.now())
+        waited_s = self.link.ask(lambda: clock.now() - self._waiting_since_s)
         return min(1.0 + waited_s / 2, 10.0) if waited_s < self._patience_s else 0.0
 
     def on_commit(self, quorum: Quorum) -> Case:

@@ -10,11 +10,11 @@ import contextlib
 import os
 from collections.abc import Sequence
 
+from torchtitan_rl_ft.liveness.clock import Deadline
 from torchtitan_rl_ft.liveness.epochs import EPOCH_ENV
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.rpc.serving import STATUS_ROUTE
 from torchtitan_rl_ft.run_folder import RunFolder
-from torchtitan_rl_ft.storage.pause import clock
 from torchtitan_rl_ft.supervisor import fatal
 from torchtitan_rl_ft.trainer.process.addresses import role_client
 
@@ -36,8 +36,8 @@ class Fence:
     def confirm(self) -> None:
         """Return once the head has accepted this process's epoch, or has told it that the job has
         failed. Exits if the epoch is revoked. Raises RoleUnreachable, RoleRefused."""
-        deadline_s = clock() + CONFIRM_TIMEOUT_S
-        while clock() < deadline_s:
+        deadline = Deadline(CONFIRM_TIMEOUT_S)
+        while not deadline.expired():
             for role, route in _ROUTES.items():
                 with contextlib.suppress(RoleUnreachable):
                     self._clients[role].get(route, deadline_s=REQUEST_TIMEOUT_S)

@@ -31,6 +31,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.journal.client import BatchWaitTimeout
 from torchtitan_rl_ft.liveness import regroup
+from torchtitan_rl_ft.liveness.clock import Deadline
 from torchtitan_rl_ft.platform.patching import patch
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.run_folder import REPLICA_ENV, RunFolder
@@ -136,8 +137,8 @@ def _next_generation(run: RunFolder, group: str) -> regroup.Regrouping:
         with socket.socket() as s:
             s.bind((own_address(), 0))
             return regroup.Regrouping(current + 1, s.getsockname()[1])
-    deadline_s = time.monotonic() + REGROUP_TIMEOUT_S
-    while time.monotonic() < deadline_s:
+    deadline = Deadline(REGROUP_TIMEOUT_S)
+    while not deadline.expired():
         found = regroup.read(run.phases, group)
         if found is not None and found.generation > current:
             return found

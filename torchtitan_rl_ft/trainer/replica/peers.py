@@ -12,8 +12,8 @@ import time
 from collections.abc import Callable, Generator, Iterable, Mapping
 from typing import Any
 
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
-from torchtitan_rl_ft.storage import pause
 
 POLL_S = 0.5
 LONG_POLL_S = 5.0
@@ -80,7 +80,7 @@ class QuorumDeadline:
     step without this one."""
 
     def __init__(
-        self, peers: Peers, timeout_s: float, mono_s: Callable[[], float] = pause.clock
+        self, peers: Peers, timeout_s: float, mono_s: Callable[[], float] = clock.now
     ) -> None:
         self._peers, self._timeout_s, self._mono_s = peers, timeout_s, mono_s
         self._since_s = self._asked_s = mono_s()

@@ -24,8 +24,8 @@ from torchtitan_rl_ft.journal.messages import Donor
 from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE, AttachAnswer, BatchRef
 from torchtitan_rl_ft.journal.records import CommitRecord, Decision, SealedBatch
 from torchtitan_rl_ft.journal.specimens import Question
+from torchtitan_rl_ft.liveness.clock import Deadline
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
-from torchtitan_rl_ft.storage.pause import clock
 from torchtitan_rl_ft.trainer.errors import JobFailed, RunStopped
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.replica.group import Quorum
@@ -83,7 +83,7 @@ class GroupLedger:
         died after its commit. `on_publish` is called when the ledger gives this group that duty,
         and `on_save` when it must replace a checkpoint whose writer has died.
         """
-        deadline_s = clock() + self.batch_wait_timeout_s
+        deadline = Deadline(self.batch_wait_timeout_s)
         published = False
         self.phases.enter("waiting_for_batch")
         while True:
@@ -98,22 +98,22 @@ class GroupLedger:
                 case Offer(question=Question() as question):
                     return question
                 case Offer(progressed=True):
-                    deadline_s = clock() + self.batch_wait_timeout_s
+                    deadline.restart()
                     self.phases.enter("waiting_for_batch")  # progress, for the hang detector
                 case Offer(duties=duties) if SAVE in duties:
                     on_save()
-                    deadline_s = clock() + self.batch_wait_timeout_s
+                    deadline.restart()
                     self.phases.enter("waiting_for_batch")
                 case Offer(duties=duties) if PUBLISH in duties:
                     if self.claim_duty(PUBLISH):
                         on_publish()
                         if not published:  # a slow publish is progress, but its repetition is not
-                            deadline_s = clock() + self.batch_wait_timeout_s
+                            deadline.restart()
                         published = True
                     else:
                         time.sleep(RETRY_DELAY_S)
                     self.phases.enter("waiting_for_batch")
-            if self.link.ask(lambda end_s=deadline_s: clock() > end_s):
+            if self.link.ask(deadline.expired):
                 raise BatchWaitTimeout(
                     f"no batch was sealed for step {self.state.step + 1}, and rollout received no "
                     f"samples for recovery.batch_wait_timeout_s = {self.batch_wait_timeout_s:g}"

@@ -12,6 +12,7 @@ import msgspec
 
 from torchtitan_rl_ft.compat.holders.app import HolderApp
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.run_folder import SECRET_ENV
 from torchtitan_rl_ft.storage import pause
@@ -33,7 +34,7 @@ def main() -> int:
     pause.follow(None)  # if shared memory is full, the trainers publish to the disk instead
     settings = msgspec.json.decode(sys.argv[1], type=ServerSettings)
     try:
-        asyncio.run(serve(settings, os.environ[SECRET_ENV]))
+        clock.run(serve(settings, os.environ[SECRET_ENV]))
     except (NixlUnavailable, NixlError, OSError) as e:
         print(f"torchtitan: error: weight server {settings.name}: {e}", file=sys.stderr, flush=True)
         return ExitCode.CONFIG if isinstance(e, NixlUnavailable) else ExitCode.FAILED

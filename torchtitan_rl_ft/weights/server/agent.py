@@ -22,6 +22,7 @@ from typing import Any
 
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.host.ports import free_of
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.weights.image import Range
 
 logger = logging.getLogger(__name__)
@@ -235,8 +236,8 @@ class Agent:
         UCX first needs some calls to close its connections. Without them it aborts the process
         (assertion ucs_arbiter_group_is_empty) if a peer died between two writes.
         """
-        end_s = time.monotonic() + DRAIN_S
-        while time.monotonic() < end_s:
+        end_s = clock.real() + DRAIN_S
+        while clock.real() < end_s:
             with contextlib.suppress(NixlError):
                 self.notes()
             time.sleep(DRAIN_S / 50)

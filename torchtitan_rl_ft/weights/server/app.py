@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import errno
 import functools
-import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -15,6 +14,7 @@ import aiohttp
 import msgspec
 from aiohttp import web
 
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rpc.server import RequestError
 from torchtitan_rl_ft.weights.engine_hashes import ENGINE_HASHES
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, merge
@@ -136,7 +136,7 @@ class WeightServerApp:
 
         async with self._receiving:
             buffer = await asyncio.to_thread(prepare)
-            began_s, buffer.no_memory = time.monotonic(), ""
+            began_s, buffer.no_memory = clock.real(), ""
             try:
                 received = await self._receiver.receive(request, buffer.memory, sender)
             except OSError as e:
@@ -144,7 +144,7 @@ class WeightServerApp:
                     raise
                 buffer.no_memory = str(e)
                 return buffer.describe(str(e))
-            buffer.transfer_s += time.monotonic() - began_s
+            buffer.transfer_s += clock.real() - began_s
             buffer.bytes_from[request.sender] += manifest.bytes_in(received.chunks)
             return store.commit(buffer.id, manifest, received.chunks).describe(received.problem)
 

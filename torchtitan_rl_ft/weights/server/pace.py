@@ -6,6 +6,8 @@ import ctypes
 import time
 from collections.abc import Callable
 
+from torchtitan_rl_ft.liveness import clock
+
 BUSY_S = 50e-6
 """A call that takes more CPU time than this has moved bytes. Idle calls take much less."""
 
@@ -34,7 +36,7 @@ class Pace:
         nap_s: float,
         sleep: Callable[[float], object] = time.sleep,
         give_way: Callable[[], None] = give_way,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = clock.real,
         cpu_clock: Callable[[], float] = time.thread_time,
     ) -> None:
         self.nap_s = nap_s

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import secrets
 import threading
-import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 
 from torchtitan_rl_ft.compat.holders.messages import Push
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.weights.image import merge
 from torchtitan_rl_ft.weights.manifest import HASH_THREADS, Chunk
 from torchtitan_rl_ft.weights.server.agent import Agent, NixlError, NixlUnavailable
@@ -71,12 +71,12 @@ class Receiver:
         sent = asyncio.create_task(sender.call(send, dict, self._weights.fetch_timeout_s))
         answered = threading.Event()
         sent.add_done_callback(lambda _: answered.set())
-        pace, began_s = Pace(POLL_S, sleep=answered.wait), time.monotonic()
+        pace, began_s = Pace(POLL_S, sleep=answered.wait), clock.real()
         try:
             received = await asyncio.to_thread(self._collect, memory, pieces, sent, pace)
         finally:
             sent.cancel()
-        self._fit_pieces(request.manifest.bytes_in(received.chunks), time.monotonic() - began_s)
+        self._fit_pieces(request.manifest.bytes_in(received.chunks), clock.real() - began_s)
         return received
 
     def _fit_pieces(self, nbytes: int, seconds: float) -> None:
@@ -113,14 +113,14 @@ class Receiver:
                 checks.append((index, chunk, self._hashers.submit(chunk.matches, memory.data)))
 
         problem, stall_s = "", self._weights.stall_timeout_s
-        agent, end_s = self._windows[memory].agent, time.monotonic() + stall_s
+        agent, silence = self._windows[memory].agent, clock.Deadline(stall_s)
         try:
             while not sent.done():
                 pace.begin()
                 for note in (notes := agent.notes()):
                     check(pieces.pop(note.decode(), {}))
-                    end_s = time.monotonic() + stall_s
-                if time.monotonic() > end_s:
+                    silence.restart()
+                if silence.expired():
                     raise NixlError(f"nothing arrived for {stall_s:g} s (weights.stall_timeout_s)")
                 if not notes:
                     pace.wait()

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.weights.image import Range
 from torchtitan_rl_ft.weights.server.agent import Agent, NixlError
 from torchtitan_rl_ft.weights.server.memory import MappedFile
@@ -78,7 +78,7 @@ class Sender:
 
     def check_progress(self) -> None:
         """Raises TimeoutError if a call into the library hangs. Only a new process helps then."""
-        if self.busy and time.monotonic() - self._progress_s > HANG_S + self._stall_timeout_s:
+        if self.busy and clock.now() - self._progress_s > HANG_S + self._stall_timeout_s:
             raise TimeoutError("a call into NIXL does not return")
 
     async def send(self, request: Send, memory: MappedFile, held: list[Range]) -> None:
@@ -88,7 +88,7 @@ class Sender:
         lanes = min(LANES, 1 + nbytes // LANE_BYTES)
         run = asyncio.get_running_loop().run_in_executor
         async with self._turn:
-            self._progress_s = time.monotonic()
+            self._progress_s = clock.now()
             errors = await asyncio.gather(
                 *(
                     run(self._threads, self._run_lane, index, request, memory, held, pieces)
@@ -128,7 +128,7 @@ class Sender:
         self, agent: Agent, peer: str, request: Send, memory: MappedFile, pieces: deque[Piece]
     ) -> None:
         """NIXL has no timeout of its own. Raises NixlError."""
-        pace, progress_s = Pace(POLL_S), time.monotonic()
+        pace, progress_s = Pace(POLL_S), clock.now()
         stall_s = request.stall_timeout_s or self._stall_timeout_s
         handles: deque[Any] = deque()
         try:
@@ -143,8 +143,8 @@ class Sender:
                     return
                 if agent.is_done(handles[0]):
                     agent.release(handles.popleft())
-                    self._progress_s = progress_s = time.monotonic()
-                elif time.monotonic() - progress_s > stall_s:
+                    self._progress_s = progress_s = clock.now()
+                elif clock.now() - progress_s > stall_s:
                     raise NixlError(f"the receiver took nothing for {stall_s:g} s")
                 else:
                     pace.wait()

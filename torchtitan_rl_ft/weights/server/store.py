@@ -29,6 +29,7 @@ from pathlib import Path
 
 from torchtitan_rl_ft import files
 from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rpc import RouteRefusal
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.weights.folder import copy_assets
@@ -236,7 +237,7 @@ class Store:
 def _claim(folder: Path, owner: ProcessId) -> int:
     """Create and lock a server's folder, and return the lock. The previous process may still be
     dying, and `remove_leftovers` may remove the folder at any time until it is locked."""
-    user_memory, end_s = folder.parents[1], time.monotonic() + LOCK_TIMEOUT_S
+    user_memory, end_s = folder.parents[1], clock.real() + LOCK_TIMEOUT_S
     while True:
         with contextlib.suppress(FileNotFoundError):
             user_memory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -252,6 +253,6 @@ def _claim(folder: Path, owner: ProcessId) -> int:
                 remove_leftovers(user_memory)
                 return lock
             os.close(lock)
-        if time.monotonic() > end_s:
+        if clock.real() > end_s:
             raise OSError(f"another weight server uses {folder}")
         time.sleep(0.05)

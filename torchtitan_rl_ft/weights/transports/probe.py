@@ -12,7 +12,6 @@ import os
 import re
 import secrets
 import tempfile
-import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -22,6 +21,7 @@ from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.host.ports import HOST, free_ports
 from torchtitan_rl_ft.host.process import Child, describe
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.image import Image
@@ -51,12 +51,12 @@ def probe(weights: WeightsSection, limit_s: float = LIMIT_S) -> Probe:
         nixl_version()
     except NixlUnavailable as e:
         return Probe(str(e))
-    began_s = time.monotonic()
+    began_s = clock.real()
     try:
         with tempfile.TemporaryDirectory() as folder:
             trial = _trial(replace(weights, holders=2, host=HOST), Path(folder), limit_s)
             ucx = asyncio.run(asyncio.wait_for(trial, limit_s))
-        return Probe(None, round(time.monotonic() - began_s, 3), ucx)
+        return Probe(None, round(clock.real() - began_s, 3), ucx)
     except TimeoutError:
         problem = f"a trial transfer did not end within {limit_s:g} s"
     except (ServerError, OSError) as e:
