@@ -2,6 +2,7 @@
 
 import signal
 import sys
+import time
 
 import httpx
 import pytest
@@ -10,6 +11,7 @@ from job_run import SUPERVISOR, Job
 from torchtitan_rl_ft.chaos import broken_disk
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.reports.alerts import watch
 from torchtitan_rl_ft.storage.board import Board
 
 pytestmark = pytest.mark.skipif(not broken_disk.can_build(), reason="needs cc")
@@ -60,6 +62,7 @@ def start(job, *keys, until_up=True):
     if until_up:
         job.wait_for((job.folder.path / "checkpoint" / "file").exists, "the roles")
         job.wait_for(lambda: job.folder.role_url(SUPERVISOR), "the status page")
+        time.sleep(2 * watch.POLL_S)  # alerts begin once their thread has read the log
 
 
 def wait_for_alert(job):
