@@ -21,14 +21,8 @@ TEMPLATE = Path(__file__).with_suffix(".template")
 WIDTH = 110
 CODE_WIDTH = 88
 
-UNPINNED = (
-    "config.resolve:Resolved.extra",
-    "models.float32_head:Float32Head",
-    "rewards.judge:Judge",
-    "rewards.judge:JudgeError",
-    "trainer.model_spec:build_model_spec",
-)
-"""Public names in submodules that tests/compat/ does not list."""
+DESCRIBED_ELSEWHERE = ("", "config.markers")
+"""Pinned modules that `@modules` leaves out. The first is the top of the package."""
 
 _LISTS = {"Args": "Arguments", "Attributes": "Attributes", "Raises": "Raises"}
 
@@ -113,10 +107,11 @@ def _released() -> dict[str, dict[str, list[str]]]:
     """module -> name -> members. An empty member stands for a call of the name itself."""
     pins = (json.loads(path.read_bytes()) for path in ROOT.glob("tests/compat/*/python.json"))
     found: dict[str, dict[str, list[str]]] = {}
-    for pin in sorted(set(UNPINNED).union(*pins)):
+    for pin in sorted(set().union(*pins)):
         module, _, path = pin.partition(":")
         name, _, member = path.partition(".")
-        found.setdefault(module, {}).setdefault(name, []).append(member)
+        if module not in DESCRIBED_ELSEWHERE:
+            found.setdefault(module, {}).setdefault(name, []).append(member)
     return found
 
 

@@ -32,7 +32,8 @@ EXTENDED = {
     # Whole jobs.
     "test_main_job.py": 60,
     "test_api_job.py": 130,
-    "test_released_job.py": 205,
+    "test_released_job.py": 285,
+    "test_released_mirror.py": 130,
     "test_main_job_faults.py": 270,
     "test_real_size.py": 40,
     "test_lost_save_job.py": 45,

@@ -16,7 +16,8 @@ from pathlib import Path
 
 import psutil
 
-from .releases import FIRST
+from . import stored_mirror
+from .releases import FIRST, FOURTH
 
 PLUGIN = Path(__file__).with_name("plugin")
 COMMAND = (sys.executable, "-m", "torchtitan_rl_ft")
@@ -26,26 +27,60 @@ PLACEHOLDERS = ("/WORKSPACE", "released.invalid")
 
 
 def unpack(folder, release=FIRST):
-    """Extract the killed job: run/, session/, job.toml and its inputs. Returns the run folder."""
-    with tarfile.open(release.folder / "killed_run.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
-        archive.extractall(folder)
+    """Extract the killed job: run/, session/, job.toml, its inputs, and mirror/ if it had one.
+    Returns the run folder."""
+    extract(release.folder / "killed_run.tar.xz", folder)
     relocate(folder, release, PLACEHOLDERS, (str(folder.resolve()), socket.gethostname()))
     return folder / "run"
+
+
+def unpack_mirror(folder, release=FOURTH, *, same_path=False, completed=False):
+    """Extract what a new machine has: job.toml, its inputs and mirror/. Returns the mirror.
+
+    Another host wrote it a day ago, and was killed in step 6 or has `completed` the run. With
+    `same_path`, that host's working folder was `folder` too.
+    """
+    extract(release.folder / "killed_run.tar.xz", folder)
+    for lost in ("run", "session"):
+        shutil.rmtree(folder / lost)
+    if completed:
+        shutil.rmtree(folder / "mirror")
+        extract(release.folder / "completed_mirror.tar.xz", folder)
+    if same_path:
+        relocate(folder, release, PLACEHOLDERS, (str(folder.resolve()), PLACEHOLDERS[1]))
+    for file in folder.glob("mirror/*.json"):
+        os.utime(file, (time.time() - 86400,) * 2)
+    return folder / "mirror"
+
+
+def extract(file, folder):
+    with tarfile.open(file) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(folder)
+
+
+def copies_of_the_run(folder):
+    """The folders with a run/ to edit: this one, and the content of its mirror."""
+    if (folder / "run").exists():
+        yield folder
+    if (folder / "mirror").exists():
+        with stored_mirror.opened(folder / "mirror") as content:
+            yield content
 
 
 def relocate(folder, release, old, new):
     """Rewrite what a job stored, from one (working folder, host name) to another."""
     (old_path, old_host), (path, host) = old, new
-    rewrite(
-        folder, lambda x: re.sub(rf"\b{re.escape(old_host)}\b", host, x).replace(old_path, path)
-    )
-    edit_journal(folder, "UPDATE checkpoints SET path = replace(path, ?, ?)", old_path, path)
-    edit_journal(folder, "UPDATE members SET host = ?", host)
-    if (history := folder / "run/plugins/history.json").exists():
-        before, after = (plugin_fingerprint(folder, release, at) for at in (old_path, path))
-        assert before in history.read_text()
-        history.write_text(history.read_text().replace(before, after))
+    for copy in copies_of_the_run(folder):
+        rewrite(
+            copy, lambda x: re.sub(rf"\b{re.escape(old_host)}\b", host, x).replace(old_path, path)
+        )
+        edit_journal(copy, "UPDATE checkpoints SET path = replace(path, ?, ?)", old_path, path)
+        edit_journal(copy, "UPDATE members SET host = ?", host)
+        if (history := copy / "run/plugins/history.json").exists():
+            before, after = (plugin_fingerprint(folder, release, at) for at in (old_path, path))
+            assert before in history.read_text()
+            history.write_text(history.read_text().replace(before, after))
 
 
 def rewrite(folder, change):
@@ -56,13 +91,14 @@ def rewrite(folder, change):
         cut.write_text(str(len(change(before.decode()).encode())))
     patterns = ("*/**/*.json*", "run/leases/*", "session/memory")
     for file in (file for pattern in patterns for file in folder.glob(pattern)):
-        file.write_text(change(file.read_text()))
+        if not file.is_relative_to(folder / "mirror"):
+            file.write_text(change(file.read_text()))
 
 
 def plugin_fingerprint(folder, release, path):
     """How a release identifies the plug-ins of its job, if that is in `path`."""
-    source = Path(release.plugins[0].partition(":")[0].format(folder)).read_text()
-    text = "".join(spec.format(path) + source for spec in release.plugins)
+    files = {spec: folder / f"{Path(spec.partition(':')[0]).stem}.py" for spec in release.plugins}
+    text = "".join(spec.format(path) + file.read_text() for spec, file in files.items())
     return hashlib.sha256(text.encode()).hexdigest()
 
 
@@ -132,10 +168,10 @@ class Workspace:
     def json(self, *words):
         return json.loads(self.output(*words, "--json"))
 
-    def start(self, *words):
+    def start(self, *words, program=COMMAND):
         with open(self.path / "job.log", "ab") as log:
             self.job = subprocess.Popen(
-                [*COMMAND, *(str(self.path if x == PLACEHOLDERS[0] else x) for x in words)],
+                [*program, *(str(self.path if x == PLACEHOLDERS[0] else x) for x in words)],
                 env=self.env,
                 cwd=self.path,
                 stdin=subprocess.DEVNULL,

@@ -3,6 +3,7 @@
 PYTHONPATH=RELEASE_CHECKOUT:tests python -P -m compat.record COMMIT [run] [interface] [outputs]
 """
 
+import itertools
 import json
 import re
 import shutil
@@ -15,8 +16,17 @@ from pathlib import Path
 import torchtitan_rl_ft
 
 from . import surface
-from .harness import PLACEHOLDERS, Workspace, edit_journal, read_lines, relocate, rewrite, unpack
-from .releases import FIRST, RELEASES, THIRD
+from .harness import (
+    PLACEHOLDERS,
+    Workspace,
+    copies_of_the_run,
+    edit_journal,
+    read_lines,
+    relocate,
+    rewrite,
+    unpack,
+)
+from .releases import FIRST, FOURTH, RELEASES, THIRD
 from .resumed_job import resume
 
 # Fields of a live job whose presence depends on timing, or whose names are messages.
@@ -27,22 +37,28 @@ VOLATILE = re.compile(
 # In the other documents of a live job a value may be null for a moment, so only names are pinned.
 TYPED = (".jsonl", ".json", "serving /v1/generate")
 CHAT_TEMPLATE = "{% for m in messages %}{{ m.content }}{% endfor %}>"
+LOCAL = shutil.ignore_patterns(
+    *("logs", "phases", "serving", "state", "__pycache__", "*.lock", "*.log", "token"),
+    *("snapshots", "*-closed", "torchtitan_rl_ft-*"),
+)
 
 
 def record_run(workspace):
     """Kill a job that has a checkpoint, a commit after it and an untrained or unfinished batch."""
     write_inputs(workspace)
     workspace.start(*workspace.release.job)
-    if workspace.release is THIRD:
+    if workspace.release in (THIRD, FOURTH):
         workspace.wait_for(lambda: holds_episodes(workspace))
         (workspace.path / "hold").unlink()
     else:
         workspace.wait_for((workspace.run / "rollouts/6.safetensors").exists)
+    if workspace.release is FOURTH:
+        workspace.wait_for(lambda: any(workspace.path.glob("mirror/manifest-*.json")))
     workspace.job.kill()
     workspace.job.wait()
     workspace.wait_for_session("kept")
-    with tempfile.TemporaryDirectory() as folder:
-        archive(workspace, Path(folder))
+    shutil.copytree(workspace.sessions / "released", workspace.path / "session", ignore=LOCAL)
+    archive(workspace, ".", "killed_run")
 
 
 def holds_episodes(workspace):
@@ -61,26 +77,33 @@ def write_inputs(workspace):
         shutil.copytree(Path(__file__).with_name("episode_job"), workspace.path, dirs_exist_ok=True)
         (workspace.path / "reward.py").unlink()
         (workspace.path / "hold").touch()
-    with tempfile.TemporaryDirectory() as folder:
-        shutil.move(unpack(Path(folder)) / "model", workspace.path)
+    if workspace.release is FOURTH:
+        from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
+
+        shutil.copytree(Path(__file__).with_name("agent_job"), workspace.path, dirs_exist_ok=True)
+        (workspace.path / "hold").touch()
+        for seed, name in enumerate(("model", "teacher")):
+            make_tiny_model(workspace.path / name, seed, TinySpec(layers=1, intermediate_size=64))
+    else:
+        with tempfile.TemporaryDirectory() as folder:
+            shutil.move(unpack(Path(folder)) / "model", workspace.path)
     (workspace.path / "model/chat_template.jinja").write_text(CHAT_TEMPLATE)
 
 
-def archive(workspace, copy):
-    """Store the run and its session without logs, caches, keys, paths or the host name."""
-    scratch = ("logs", "phases", "serving", "state", "__pycache__", "*.lock", "*.log", "token")
-    local = shutil.ignore_patterns(*scratch, "snapshots", "*-closed", "torchtitan_rl_ft-*")
-    shutil.copytree(workspace.path, copy, ignore=local, dirs_exist_ok=True)
-    shutil.copytree(workspace.sessions / "released", copy / "session", ignore=local)
+def archive(workspace, part, name):
+    """Store a part of the workspace without logs, caches, keys, paths or the host name."""
     installed = sys.prefix, sys.base_prefix, str(Path(torchtitan_rl_ft.__file__).parents[1])
-    code = "|".join(map(re.escape, installed))
-    rewrite(copy, lambda text: re.sub(r'("(?:admin|api)_key": ")[^"]+', r"\1removed", text))
-    rewrite(copy, lambda text: re.sub(code, "/INSTALLED", text))
-    relocate(copy, workspace.release, (str(workspace.path), socket.gethostname()), PLACEHOLDERS)
-    relocate_origins(copy, str(workspace.path), PLACEHOLDERS[0])
-    edit_journal(copy, "VACUUM")
-    with tarfile.open(workspace.release.folder / "killed_run.tar.xz", "w:xz") as tar:
-        tar.add(copy, ".", filter=without_owner)
+    code, release = "|".join(map(re.escape, installed)), workspace.release
+    with tempfile.TemporaryDirectory() as temporary:
+        folder = shutil.copytree(workspace.path, Path(temporary, "copy"), ignore=LOCAL)
+        relocate(folder, release, (str(workspace.path), socket.gethostname()), PLACEHOLDERS)
+        for copy in copies_of_the_run(folder):
+            rewrite(copy, lambda text: re.sub(r'("(?:admin|api)_key": ")[^"]+', r"\1removed", text))
+            rewrite(copy, lambda text: re.sub(code, "/INSTALLED", text))
+            relocate_origins(copy, str(workspace.path), PLACEHOLDERS[0])
+            edit_journal(copy, "VACUUM")
+        with tarfile.open(release.folder / f"{name}.tar.xz", "w:xz") as tar:
+            tar.add(folder / part, part, filter=without_owner)
 
 
 def relocate_origins(folder, old, new):
@@ -107,6 +130,8 @@ def record_interface(workspace):
     if release is not FIRST:  # which had neither message types nor clusters
         store(release, "messages", {n: surface.message(n) for n in release.pinned("messages")})
         record_cluster_plan(release)
+    if "nodes" in release.commands:
+        record_nodes(release)
 
 
 def record_cluster_plan(release):
@@ -123,6 +148,20 @@ def record_cluster_plan(release):
     ).write(RunFolder(release.folder))
 
 
+def record_nodes(release):
+    """Every kind of entry. A node has the name of its last one."""
+    from torchtitan_rl_ft.run_folder import RunFolder
+    from torchtitan_rl_ft.supervisor.launchers.node_record import Entry, NodeRecord
+
+    record, times_s = NodeRecord(RunFolder(release.folder)), itertools.count(1.7e9, 60)
+    record.path.unlink(missing_ok=True)
+    avoided = ("fault fault fault", "wrong", "slow", "unhealthy")
+    for kinds in map(str.split, (*avoided, "wrong cleared", "slow fast", "unhealthy healthy")):
+        for kind in kinds:
+            record.add(Entry(f"node-{kinds[-1]}", kind, next(times_s), "engine-0", "a cause", 2))
+    record.sync()
+
+
 def record_outputs(workspace):
     release = workspace.restore().release
     stored = surface.documents(workspace)
@@ -133,6 +172,8 @@ def record_outputs(workspace):
     occasional = re.compile("time_(publish|checkpoint|attach|starting|heal)")
     metrics = {name: kind for name, kind in job.prometheus.items() if not occasional.search(name)}
     store(release, "prometheus", metrics)
+    if (workspace.path / "mirror").exists():
+        archive(workspace, "mirror", "completed_mirror")
 
 
 def stable(title, paths):

@@ -29,7 +29,7 @@ class Release:
     """The number of batches that the job had sealed when it was killed."""
 
     plugins: tuple[str, ...] = ()
-    """What its plug-in history depends on, all in one file. `{}` is the working folder."""
+    """What its plug-in history depends on. `{}` is the working folder."""
 
     def __str__(self):
         return self.commit
@@ -45,19 +45,23 @@ class Release:
 RUN = (
     *("run", "job.toml", "--job.dump_folder", "run"),
     *("--training.steps", "100000", "--checkpoint.interval", "4"),
-    *("--rollout.engines", "1", "--rollout.session_id", "released"),
+    *("--rollout.session_id", "released"),
     *("--rollout.save_debug_rollout_data", "rollouts/{rollout_id}.safetensors"),
     *("--rollout.save_debug_train_data", "trained/{rollout_id}.safetensors"),
     "--recovery.auto_continue_train",
     "--recovery.exit_signal_handler",
     "--recovery.run_workload_inspector_server",
 )
+ONE_ENGINE = ("--rollout.engines", "1")
+# The weights stay in the workspace, so that two tests cannot meet.
+NIXL = ("--rollout.weight_transport", "nixl", "--weights.memory_folder", "/WORKSPACE")
 
 FIRST = Release(
     commit="5b6c6ea",
     folder=Path(__file__).with_name("release"),
     job=(
         *RUN,
+        *ONE_ENGINE,
         *("--rl.data_source", "released_plugin:Questions"),
         *("--rl.reward", "released_plugin:Score?offset=10"),
         *("--rl.filter", "released_plugin:every_fifth"),
@@ -86,8 +90,7 @@ FIRST = Release(
 SECOND = Release(
     commit="1501a2d",
     folder=Path(__file__).with_name("release_1501a2d"),
-    # The job of data_job/. Its weights stay in the workspace, so that two tests cannot meet.
-    job=(*RUN, "--rollout.weight_transport", "nixl", "--weights.memory_folder", "/WORKSPACE"),
+    job=(*RUN, *ONE_ENGINE, *NIXL),  # with the files of data_job/
     commands=(*FIRST.commands, "init", "preview", "scale", "export"),
     json_commands={**FIRST.json_commands, "preview": "job.toml --response 01"},
     json_files=(
@@ -125,4 +128,20 @@ THIRD = Release(
     plugins=("{}/game.py:reward", "{}/game.py:TwoDigits"),
 )
 
-RELEASES = (FIRST, SECOND, THIRD)
+FOURTH = Release(
+    commit="9a07da2",
+    folder=Path(__file__).with_name("release_9a07da2"),
+    job=(*RUN, *NIXL),  # with the files of agent_job/
+    commands=(*THIRD.commands, "nodes", "rollback"),
+    json_commands={
+        **THIRD.json_commands,
+        "preview": "job.toml --response 0 --response 1 --response 2",
+    },
+    json_files=(*SECOND.json_files, "transcripts.jsonl", "mirror.json"),
+    json_routes=THIRD.json_routes,
+    other_routes=THIRD.other_routes,
+    sealed=5,
+    plugins=("{}/reward.py:reward", "{}/agent.py:play"),
+)
+
+RELEASES = (FIRST, SECOND, THIRD, FOURTH)

@@ -3,7 +3,9 @@
 import inspect
 import pkgutil
 import re
+import types
 from pathlib import Path
+from typing import Protocol
 
 import msgspec
 
@@ -12,9 +14,10 @@ PLANS = {"qwen3_30b_a3b_math.toml": ("--nodes", "8", "--gpus", "8")}  # instead 
 
 def flags(output, command):
     """The flags of a command, and the choices that they take. `output` runs a command."""
-    usage = output(command, "--help").split("\n\n")[0]
+    usage, _, details = output(command, "--help").partition("\n\n")
+    pairs = re.findall(r"^  (-\w), (--[\w-]+)", details, re.M)  # the usage has only the first
     choices = [word for group in re.findall(r"{(.*?)}", usage) for word in group.split(",")]
-    return sorted({*re.findall(r"--[\w-]+", usage), *choices})
+    return sorted({*re.findall(r"--[\w-]+", usage), *choices}.union(*pairs))
 
 
 def keys(output, section):
@@ -28,7 +31,7 @@ def values(workspace, *arguments):
     plan = PLANS.get(Path(arguments[0]).name, ())
     done = workspace.command("check", "--quick", *arguments, *plan)
     assert done.stdout, done.stderr
-    found = dict(line.split("\t")[:2] for line in done.stdout.splitlines() if "\t" in line)
+    found = dict(re.findall(r"^([\w.]+)\t([^\t]*)\t", done.stdout, re.M))  # a value may span lines
     del found["job.config_file"]
     return found
 
@@ -51,16 +54,26 @@ def documents(workspace):
     }
 
 
+def find(name):
+    """The object `module:name`. The module is empty for a name at the top of the package."""
+    return pkgutil.resolve_name(f"torchtitan_rl_ft.{name}".replace(".:", ":"))
+
+
 def message(name):
     """The JSON fields of the message type `module:name`, and whether each is required."""
-    kind = msgspec.inspect.type_info(pkgutil.resolve_name(f"torchtitan_rl_ft.{name}"))
+    kind = msgspec.inspect.type_info(find(name))
     return {field.encode_name: field.required for field in kind.fields}
 
 
 def parameters(name):
     """Parameters of `module:name` as [name, kind, default]; None if it is not callable."""
-    found = pkgutil.resolve_name(f"torchtitan_rl_ft.{name}")
-    if not callable(found) or (inspect.isclass(found) and issubclass(found, Exception)):
+    owner, _, member = name.rpartition(".")
+    if ":" in owner and member in inspect.get_annotations(find(owner)):
+        return None  # only instances have it
+    found = find(name)
+    is_error = inspect.isclass(found) and issubclass(found, Exception)
+    is_hint = isinstance(found, types.GenericAlias) or Protocol in getattr(found, "__bases__", ())
+    if not callable(found) or is_error or is_hint:
         return None
     return [
         [p.name, p.kind.name, _default(p)] for p in inspect.signature(found).parameters.values()

@@ -1,11 +1,15 @@
 """What the releases stored still opens. Each one's job was killed in step 6, with step 4 saved."""
 
 import json
+import re
+import shutil
+import time
 
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
+from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.journal.audit import audit
@@ -18,10 +22,11 @@ from torchtitan_rl_ft.trainer.train_dumps import load_train_dump
 
 from . import surface
 from .harness import Workspace, edit_journal, read_lines
-from .releases import FIRST, RELEASES, SECOND, THIRD
+from .releases import FIRST, FOURTH, RELEASES, SECOND, THIRD
 
 of_the_data_job = pytest.mark.parametrize("killed", [SECOND], indirect=True, ids=str)
 of_the_episode_job = pytest.mark.parametrize("killed", [THIRD], indirect=True, ids=str)
+of_the_agent_job = pytest.mark.parametrize("killed", [FOURTH], indirect=True, ids=str)
 
 
 @pytest.fixture(params=RELEASES, ids=str)
@@ -71,7 +76,8 @@ def test_the_serving_session(killed):
     (listed,) = killed.json("status")
     assert (listed["session"], listed["run_folder"]) == ("released", str(killed.run))
     assert listed["serving"]["alive"] is False
-    assert [(engine["slot"], engine["state"]) for engine in listed["engines"]] == [(0, "dead")]
+    dead = [(0, "dead"), (1, "dead")] if killed.release is FOURTH else [(0, "dead")]
+    assert [(engine["slot"], engine["state"]) for engine in listed["engines"]] == dead
     killed.output("stop", "released")
     assert killed.json("status") == []
 
@@ -122,13 +128,38 @@ def test_the_cluster_plan_is_read_and_written_as_before(tmp_path, release):
     assert release.pinned("cluster").items() <= written.items()
 
 
+@of_the_agent_job
+def test_the_record_of_nodes_is_read_and_continued(killed, monkeypatch, capsys):
+    def avoided(*words):
+        assert cli.main(["nodes", str(killed.run), *words]) == 0
+        assert "unreadable" not in (said := capsys.readouterr().out)
+        return re.findall(r"node-(\w+) is avoided", said)
+
+    released = read_lines(shutil.copy(FOURTH.folder / "nodes.jsonl", killed.run / "nodes.jsonl"))
+    monkeypatch.setattr(time, "time", lambda: released[-1]["wall_s"] + 60)  # entries expire
+    assert avoided() == ["fault", "slow", "unhealthy", "wrong"]
+    assert avoided("--clear", "node-wrong") == ["fault", "slow", "unhealthy"]
+    assert read_lines(killed.run / "nodes.jsonl")[:-1] == released
+
+
+@of_the_agent_job
+def test_dumps_have_rows_and_the_teachers_scores(killed):
+    rollout = load_dump(killed.run / "rollouts/5.safetensors")
+    batch, trained = rollout.batch.arrays, load_train_dump(killed.run / "trained/5.safetensors")
+    rows = [(episode, row) for _ in rollout.prompts for episode in range(4) for row in range(2)]
+    assert [(sample.episode, sample.row) for sample in rollout.samples()] == rows
+    np.testing.assert_equal(trained.arrays["episode_of"], batch["episode_of"])
+    kl = (trained.arrays["policy_logprobs"] - batch["teacher_logprobs"])[batch["loss_mask"] == 1]
+    assert kl.mean() == pytest.approx(killed.metrics()[4]["kl/mean"], abs=1e-5)
+
+
 def test_dumps(killed):
     rollout = load_dump(killed.run / "rollouts/5.safetensors")
     trained = load_train_dump(killed.run / "trained/5.safetensors")
     assert (trained.step, trained.batch_digest) == (5, rollout.digest)
     assert trained.arrays["policy_logprobs"].shape == rollout.batch.arrays["tokens"].shape
     samples = list(rollout.samples())
-    assert sum(sample.reward for sample in samples) / 16 == killed.metrics()[4]["reward/mean"]
+    assert sum(s.reward for s in samples if s.row == 0) / 16 == killed.metrics()[4]["reward/mean"]
     for sample in samples:
         answer = "".join(sorted(sample.prompt["text"][-3:-1]))
         assert sample.prompt["answer"] == (

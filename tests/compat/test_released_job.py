@@ -1,15 +1,17 @@
 """The run that each release left resumes with its plug-ins, routes and metrics."""
 
 import json
+from collections import Counter
 
 import pytest
 
 from torchtitan_rl_ft.rollout.dumps import load_dump
 
 from . import surface
-from .harness import Workspace, read_lines
-from .releases import FIRST, SECOND, THIRD
+from .harness import Workspace, read_lines, unpack_mirror
+from .releases import FIRST, FOURTH, SECOND, THIRD
 from .resumed_job import resume
+from .stored_mirror import manifest_of
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -149,3 +151,30 @@ class TestEpisodeJob(ResumedDataJob):
                 for run in (released, workspace.run)
             )
             assert after[: len(before)] == before != after
+
+
+class TestAgentJob(ResumedDataJob):
+    release = FOURTH
+
+    def test_episodes_continue_with_the_replies_of_both_rows(self, workspace, job):
+        held = Counter(tuple(turn["said"]) for turn in read_lines(workspace.path / "turns.jsonl"))
+        replays = [e["data"] for e in events(workspace, "partial") if e.get("phase") == "recover"]
+        assert [(e["recovery"], e["turns"]) for e in replays[:12]] == [("replay", 1)] * 12
+        groups = {sample.group_id for sample in dump_of(workspace, 6).samples()}
+        trained = Counter(
+            tuple(row["messages"][0]["content"] for row in episode["rows"])
+            for episode in read_lines(workspace.run / "transcripts.jsonl")
+            if episode["group"] in groups
+        )
+        assert held.total() == 12 and held <= trained
+        assert workspace.json("report", "run", "--ledger")["dropped"] == {}
+
+    def test_every_row_has_the_teachers_scores(self, workspace, job):
+        samples = samples_of(workspace, job)
+        assert [sample.row for sample in samples] == [0, 1] * 16 * job.steps
+        for sample in samples:
+            assert [logprob < 0 for logprob in sample.teacher_logprobs] == sample.mask
+
+    def test_the_run_keeps_its_mirror(self, workspace, job, tmp_path):
+        before, after = map(manifest_of, (unpack_mirror(tmp_path), workspace.path / "mirror"))
+        assert (after["run"], after["step"]) == (before["run"], job.steps)

@@ -1,11 +1,11 @@
-"""New runs clip against the trainer. A run of an earlier release keeps the loss that it had."""
+"""New runs clip against the trainer. A run of 0.2.0 or earlier keeps the loss that it had."""
 
 import json
 import shutil
 
 import pytest
 from compat.harness import unpack
-from compat.releases import RELEASES
+from compat.releases import FIRST, SECOND, THIRD
 
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.job.resuming import changed_keys
@@ -25,7 +25,7 @@ def store(run, section, **values):
     path.write_text(json.dumps(stored))
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=str)
+@pytest.mark.parametrize("release", [FIRST, SECOND, THIRD], ids=str)
 def test_every_resume_keeps_the_clip_of_a_release(tmp_path, release):
     run = unpack(tmp_path, release)
     store(run, "lora", rank=0)

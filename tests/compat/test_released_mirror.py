@@ -1,0 +1,78 @@
+"""An empty machine continues from the mirror that a release wrote on another host."""
+
+import json
+import sys
+
+import pytest
+
+from .harness import Workspace, unpack_mirror
+from .releases import FOURTH
+from .stored_mirror import manifest_of
+
+pytestmark = pytest.mark.timeout(300)
+
+SCRIPT = """
+import dataclasses, json, sys, torchtitan_rl_ft
+result = torchtitan_rl_ft.run(sys.argv[1], sys.argv[2:])
+with open("result.json", "w") as file:
+    json.dump(dataclasses.asdict(result) | {"ok": result.ok}, file, default=str)
+"""
+
+
+def content(folder):
+    return {file.name: file.read_bytes() for file in folder.iterdir()}
+
+
+@pytest.mark.parametrize(
+    ("same_path", "changes"),
+    [(False, []), (True, []), (True, ["--optimizer.lr=1e-3"])],
+    ids=["another_path", "same_path", "same_path_and_changed_key"],
+)
+def test_the_killed_run_continues_and_is_uploaded(workspace, tmp_path_factory, same_path, changes):
+    lost = Workspace(tmp_path_factory.mktemp("lost"), FOURTH).restore().metrics()
+    mirror = unpack_mirror(workspace.path, same_path=same_path)
+    released = manifest_of(mirror)
+    workspace.start(*FOURTH.job, "--training.steps=8", *changes)
+    assert workspace.exit_code() == 0, workspace.log()
+
+    metrics = workspace.metrics()
+    assert metrics[:3] == lost[:3]
+    for name in ("reward/mean", "kl/mean", "grad_norm"):  # the mirror lacked step 5
+        assert metrics[4][name] == pytest.approx(lost[4][name], rel=1e-3), name
+    assert metrics[-1]["eval/series"] == 0
+    ledger = workspace.json("report", "run", "--ledger")
+    assert ledger["ok"] and [commit["step"] for commit in ledger["history"]] == [*range(1, 9)]
+    assert ledger["history"][3]["token"] == released["history_id"]
+
+    uploaded = manifest_of(mirror)
+    assert (uploaded["run"], uploaded["step"]) == (released["run"], 8)
+    (export,) = mirror.glob("export-step-8-*")
+    assert content(export) == content(workspace.run / "export")
+
+
+def test_another_experiment_is_refused(workspace):
+    released = manifest_of(mirror := unpack_mirror(workspace.path))
+    workspace.start(*FOURTH.job, "--optimizer.lr=1e-3")
+    assert workspace.exit_code() == 2 and "optimizer.lr" in workspace.log()
+    assert manifest_of(mirror) == released
+
+
+def test_a_script_gets_the_result_of_the_completed_run(workspace):
+    mirror = unpack_mirror(workspace.path, completed=True)
+    steps = manifest_of(mirror)["tip"]
+    (weights,) = map(content, mirror.glob("export-step-*"))
+    script = (sys.executable, "-c", SCRIPT)
+    workspace.start(*FOURTH.job[1:], "--training.steps", steps, program=script)
+    assert workspace.exit_code() == 0, workspace.log()
+
+    result = json.loads((workspace.path / "result.json").read_text())
+    expected = {"ok": True, "outcome": "completed", "exit_code": 0, "steps": steps, "ettr": None}
+    expected |= {"export_path": f"{workspace.run}/export", "adapter_path": None}
+    expected |= {"best_export_path": f"{workspace.run}/export_best"}
+    assert {name: result[name] for name in expected} == expected
+    assert [row["step"] for row in result["metrics"]] == [*range(1, steps + 1)]
+    scores = {"step", "reward", "accuracy", "prompts", "unjudged", "k", "pass_at_k"}
+    assert result["evaluations"][-1].keys() >= scores
+    assert result["faults"][-1].keys() >= {"role", "parts", "cause", "step", "lost_s", "recovered"}
+    for export in (workspace.run / "export", max(mirror.glob("export-step-*"))):
+        assert content(export)["model.safetensors"] == weights["model.safetensors"]
