@@ -6,7 +6,7 @@ and environments (docs/reference/python-api.md). Each is imported on first use, 
 
 import os
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 __all__ = [
     "AdvantageFunction",

@@ -1,7 +1,7 @@
 """Adapters that exist only for programs and files of earlier releases.
 
-The releases are commits 5b6c6ea and 1501a2d (both 0.1.0), and 41bc0ae (0.2.0). `pyproject.toml`
-lists the few modules that may import this package.
+The releases are commits 5b6c6ea and 1501a2d (both 0.1.0), 41bc0ae (0.2.0) and 9a07da2 (0.3.0).
+`pyproject.toml` lists the few modules that may import this package.
 
     adapter              for                                                       needed by
     holders/             users' processes that offer or fetch weights over HTTP    5b6c6ea, 41bc0ae
