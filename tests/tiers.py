@@ -137,6 +137,8 @@ EXTENDED = {
     "test_split_rows.py": 80,
     "test_context_trainers.py": 90,
     "test_context_job.py": 60,
+    "test_out_of_memory.py": 130,
+    "test_stuck_job.py": 200,
     "test_packed_trainers.py": 95,
     "test_trainer_checkpoints.py": 80,
     "test_replica_loss.py": 70,

@@ -28,3 +28,12 @@ class ExitCode(IntEnum):
 
     INTERRUPTED = 130
     """Stopped by Ctrl-C or SIGTERM. Nothing is left running."""
+
+
+class MemoryExit(IntEnum):
+    """How a supervised trainer ends after a pass ran out of memory. No job exits with these."""
+
+    ADAPTED = 5
+    """Its successor will need less."""
+
+    NO_REMEDY = 6

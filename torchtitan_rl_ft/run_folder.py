@@ -14,6 +14,7 @@ Layout (`job.dump_folder` is the run folder itself):
     weights/               published policies, newest last
     adapters/              the LoRA adapters of the newest policies
     model/                 the tiny model directory, when the job makes its own
+    memory/                settings that were changed for lack of memory
     profiles/              traces of profilers, step_N/ (observability.profile_steps)
     phases/                each rank's phase (see liveness/phase_file.py), and learned limits
     plugins/               reward and filter calls in progress, and quarantined prompts
@@ -48,6 +49,7 @@ START_NUMBER_ENV = "TORCHTITAN_RL_FT_ATTEMPT"
 REPLICA_ENV = "TORCHTITAN_RL_FT_REPLICA_ID"
 STANDBY_ENV = "TORCHTITAN_RL_FT_STANDBY"  # NAME:FORM of a standby trainer
 STANDBY_PORT_ENV = "TORCHTITAN_RL_FT_STANDBY_PORT"  # the rendezvous port of its ranks
+SAVE_STEPS_ENV = "TORCHTITAN_RL_FT_SAVE_STEPS"  # which a group that keeps failing must save
 LIVE_ENV = "TORCHTITAN_RL_FT_LIVE_FOLDER"  # see RunFolder.live
 LIGHTHOUSE_ENV = "TORCHFT_LIGHTHOUSE"  # torchft's own
 

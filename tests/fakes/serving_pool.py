@@ -82,6 +82,9 @@ class FakeCommands:
             nodes, (env,) * len(nodes), url, scratch, bootstrap if prefill else None
         )
 
+    def adapt(self, slot, shortage, tries):
+        return tries < 2, "a fake has two other settings"
+
     def fingerprint(self, slot: int) -> str:
         return fingerprint(self._command(slot))
 

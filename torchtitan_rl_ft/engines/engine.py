@@ -38,9 +38,10 @@ class Incident:
     can move on before the verdict."""
 
     fatal: bool | None = None
-    """Set at retirement. False if no request can be the cause: a planned stop or a lost node."""
+    """Set at retirement. False if no request can be the cause: a planned stop, a lost node or a
+    lack of memory."""
     excused: bool = False
-    """A prompt is the likely cause, so the death counts against neither slot nor node."""
+    """It counts against neither slot nor node: the cause is a prompt, or has been remedied."""
 
 
 _ROUTINE = frozenset({EngineState.STALE, EngineState.INSTALLING, EngineState.SERVING})

@@ -10,6 +10,7 @@ from typing import Any
 from torchtitan_rl_ft.engines.client import EngineRefused, EngineUnreachable
 from torchtitan_rl_ft.engines.drain import preempt
 from torchtitan_rl_ft.engines.engine import Engine
+from torchtitan_rl_ft.engines.out_of_memory import shortage_in
 from torchtitan_rl_ft.engines.roles import STANDS_BY, EngineRole, RefillGate
 from torchtitan_rl_ft.engines.samples import AnswerInvalid
 from torchtitan_rl_ft.engines.shared import Shared, Target
@@ -19,7 +20,7 @@ from torchtitan_rl_ft.engines.workers import WorkerGone
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.supervisor.launchers.base import Place, PlaceLost
-from torchtitan_rl_ft.supervisor.process import SupervisedProcess
+from torchtitan_rl_ft.supervisor.process import KERNEL_KILL, SupervisedProcess
 
 READY_POLL_S = 0.1
 OBSERVE_S = 1.0
@@ -34,6 +35,7 @@ class Incarnation:
         self.engine, self._shared, self._slot = engine, shared, slot
         self.ending = False
         """The retirement was requested, so it is not a fault."""
+        self.lacked_memory = False
         self._on_trial = slot.policy.parked
         self.lost: RefillGate | None = None
         """Set at retirement: what the replacement must wait for."""
@@ -64,15 +66,41 @@ class Incarnation:
             reason = next(t for t in tasks if t.done()).result()
             if (ended := engine.process.ended) is not None:  # its workers end with it
                 reason = f"{ended} while {engine.state}"
+            if engine.incident.fatal is None and not (self.ending or engine.evicted):
+                reason = await self._adapt_to_memory() or reason
         finally:
             for task in tasks:
                 task.cancel()
             if engine.incident.fatal is None:  # or its unit has decided
                 lost = any(place.lost for place in engine.process.places)
-                engine.incident.fatal = not (self.ending or engine.evicted or lost)
+                engine.incident.fatal = not (
+                    self.ending or engine.evicted or lost or self.lacked_memory
+                )
             await _uninterrupted(self._retire(reason))
             await asyncio.gather(*tasks, return_exceptions=True)
         return reason
+
+    async def _adapt_to_memory(self) -> str:
+        """Return the reason for the engine's end if that was a lack of memory."""
+        engine, since = self.engine, self._slot.policy.standstill
+        if any(place.lost for place in engine.process.places):
+            return ""
+        if await self._slot.killed_by_kernel(self._returncode):
+            self.lacked_memory = True
+            return KERNEL_KILL
+        if (shortage := shortage_in(p.log for p in engine.process.processes)) is None:
+            return ""
+        changed, how = self._shared.commands.adapt(engine.slot, shortage, since.changes)
+        since.changes += changed
+        self.lacked_memory, engine.incident.excused = True, changed
+        reason = f"ran out of GPU memory ({shortage.error})"
+        cause = f"{engine.name} {reason}: {how}"
+        ev.emit(self._shared.events, ev.Warn, cause=cause, subject=engine.name)
+        return reason if changed else f"{reason}: {how}"
+
+    @property
+    def _returncode(self) -> int | None:
+        return self._worker.returncode if self._worker else self.engine.process.returncode
 
     async def _join_when_up(self) -> str:
         """A retry that fails to start must not end the other engines of its unit."""
@@ -206,7 +234,7 @@ class Incarnation:
         engine.client.fence()
         await shared.deregistration.forget(engine)
         # Read the return code before the kill below changes it.
-        code = self._worker.returncode if self._worker else engine.process.returncode
+        code = self._returncode
         left = await engine.process.end(shared.rollout.cleanup_timeout)
         await asyncio.to_thread(shared.records.remove, engine.slot)
         self._slot.exited(

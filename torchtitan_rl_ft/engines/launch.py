@@ -27,10 +27,18 @@ from torchtitan_rl_ft.engines.environment import (
     preview_host,
 )
 from torchtitan_rl_ft.engines.groups import SlotPlan, slot_plan
+from torchtitan_rl_ft.engines.out_of_memory import LOWEST, Fraction, Shortage, StaticFraction
 from torchtitan_rl_ft.host.gpus import expects_gpus
 from torchtitan_rl_ft.host.ports import HOST
 from torchtitan_rl_ft.models.size import read_dimensions
-from torchtitan_rl_ft.planning.engine_options import EngineOptions
+from torchtitan_rl_ft.planning.engine_options import (
+    GIB,
+    GPU_CONTEXT,
+    LARGE_GPU,
+    STATIC_FRACTION,
+    EngineOptions,
+)
+from torchtitan_rl_ft.planning.memory_changes import MemoryChanges
 from torchtitan_rl_ft.planning.placement import engine_ranks
 from torchtitan_rl_ft.platform import (
     sglang_cpu,
@@ -43,6 +51,7 @@ from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
 from torchtitan_rl_ft.supervisor.launchers.base import Place, Preload
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash
 from torchtitan_rl_ft.weights.engine_parameters import layout_arguments
+from torchtitan_rl_ft.weights.manifest import stored_parameters
 from torchtitan_rl_ft.weights.proof import EngineLayout
 
 
@@ -58,6 +67,7 @@ class EngineCommand:
     scratch: dict[str, Path]
     bootstrap_port: int | None = None
     preload: Preload | None = None
+    warning: str = ""
 
 
 class EngineCommands(Protocol):
@@ -68,6 +78,11 @@ class EngineCommands(Protocol):
 
     async def prepare(self, slot: int, places: Sequence[Place]) -> EngineCommand:
         """Raises OSError."""
+        ...
+
+    def adapt(self, slot: int, shortage: Shortage, tries: int) -> tuple[bool, str]:
+        """The slot's engine has met `shortage`, after `tries` changes within this step. Returns
+        whether its next start differs, and how or why not."""
         ...
 
     def fingerprint(self, slot: int) -> str: ...
@@ -105,6 +120,8 @@ class SGLangCommands:
         self._rollout, self._model_path, self._folder = rollout, model_path, folder
         self.on_cpu, self._load = on_cpu, load
         self._forked = forked and on_cpu and not rollout.engine_python
+        self._fractions: dict[tuple[str, int], StaticFraction] = {}  # by group and size of GPU
+        self._started: dict[int, tuple[StaticFraction, float]] = {}  # by slot
 
     def layout(self, group: EngineGroup) -> EngineLayout:
         fixed = self._fixed(group)
@@ -144,11 +161,19 @@ class SGLangCommands:
         shared += wider
         colocated = self._rollout.placement == "colocated"
         hosts = await hosts_of(places, self._folder, slot, self._rollout.engine_python, colocated)
+        gpu_bytes = 0 if self.on_cpu else min(host.gpu_bytes for host in hosts.values())
         if not self.on_cpu:
             derived = EngineOptions(self._rollout, plan.group, read_dimensions(model), self._load)
-            shared += derived.arguments(min(host.gpu_bytes for host in hosts.values()))
+            shared += derived.arguments(gpu_bytes)
             shared += layout_arguments(model, self._fixed(plan.group))
             variables |= derived.variables()
+        warning = ""
+        if (fraction := self._fractions.get(key := (plan.group.name, gpu_bytes))) is None:
+            fraction = self._fractions[key] = self._fraction(plan.group, gpu_bytes)
+            warning = fraction.recall()
+        self._started[slot] = fraction, fraction.value
+        if fraction.value != fraction.configured:  # after the user's, so that it wins
+            shared.append(f"{STATIC_FRACTION}={fraction.value}")
         if len(hosts) > 1:
             variables[sglang_stages.FOLDER_ENV] = str(self._folder.path)
         elif first.node and len(places) == 1:  # keeps the store on loopback
@@ -168,7 +193,26 @@ class SGLangCommands:
         url = f"http://{first.address}:{ports[0]}"
         scratch = {node: host.scratch for node, host in hosts.items()}
         preload = self._preload(model) if self._forked else None
-        return EngineCommand(tuple(nodes), tuple(envs), url, scratch, bootstrap_port, preload)
+        return EngineCommand(
+            tuple(nodes), tuple(envs), url, scratch, bootstrap_port, preload, warning
+        )
+
+    def adapt(self, slot: int, shortage: Shortage, tries: int) -> tuple[bool, str]:
+        if slot not in self._started:
+            return True, "restarting it, because an earlier serving role chose its settings"
+        fraction, failed = self._started[slot]
+        return fraction.adapt(failed, shortage, tries)
+
+    def _fraction(self, group: EngineGroup, gpu_bytes: int) -> StaticFraction:
+        model, fixed = self.model_path(group), self._fixed(group)
+        options = EngineOptions(self._rollout, group, read_dimensions(model), self._load, fixed)
+        value, floor = options.static_fraction(gpu_bytes or LARGE_GPU), LOWEST
+        if gpu_bytes:
+            weights = stored_parameters(model) * options.item_bytes / options.sharding.shards
+            cache = options.token_bytes * self._rollout.longest_sample
+            floor = (weights + cache + 2 * GPU_CONTEXT) / gpu_bytes
+        conditions = group.name, group.model, round(gpu_bytes / GIB), fixed
+        return StaticFraction(MemoryChanges(self._folder, Fraction, conditions), value, floor)
 
     def fork_server_env(self, base: Mapping[str, str]) -> dict[str, str] | None:
         """The environment of the first group's fork server on this host, if serving has `base`.

@@ -171,7 +171,10 @@ class EnginePool:
     def require(self, targets: Mapping[str, Target]) -> None:
         """Set the version that each group's engines must hold. Engines with another version take no
         more requests."""
-        self._shared.targets.update(targets)
+        shared = self._shared
+        shared.targets.update(targets)
+        if shared.target and (step := shared.target.numbered.version.step) > shared.highest_step:
+            shared.highest_step, shared.progress = step, shared.progress + 1
         if any(t.numbered.number > 0 for t in targets.values()):
             self.take_memory_back()
         for engine in self.engines:
@@ -310,7 +313,7 @@ class EnginePool:
         minimum, now_s = self._minimum, clock.now()
         minimum.timeout_s = self._shared.parking.below_minimum_timeout_s
         policies = [s.policy for s in self.members]
-        if (missing := self._shortage({p for p in policies if not p.parked})) is None:
+        if (missing := self._shortage({p for p in policies if not p.missing})) is None:
             minimum.reset()
             return math.inf
         kinds = {s.plan.takes_versions for s in self.members if s.policy.parked}
@@ -318,8 +321,8 @@ class EnginePool:
         never_up = bool(alike) and not any(s.can_serve or s.waits_for_node for s in alike)
         if not (never_up or minimum.expired(policies, now_s)):
             return FLOOR_CHECK_S
-        last = max((s for s in self.members if s.parked_reason), key=lambda s: s.parked_mono_s)
-        cause = f"{missing}: {last.parked_reason}"
+        last = max((s for s in self.members if s.policy.missing), key=lambda s: s.parked_mono_s)
+        cause = f"{missing}: {last.parked_reason or last.last_failure}"
         if never_up:
             cause = f"the engines have never served, and {cause}"
         elif minimum.timed_out(now_s):

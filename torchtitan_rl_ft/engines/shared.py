@@ -71,6 +71,9 @@ class Shared:
     damaged: int | None = None
     """A version whose files cannot be installed any more, as the last engine to try has found."""
 
+    progress: int = 0
+    """Rises with the highest step that was published, and for each job that attaches."""
+    highest_step: int = 0
     parking: ParkingTimes = field(default_factory=ParkingTimes.of)
     process_launcher: ProcessLauncher = field(default_factory=LocalLauncher)
     units: dict[int, Unit] = field(default_factory=dict)

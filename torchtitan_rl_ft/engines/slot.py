@@ -58,6 +58,8 @@ class Slot(SupervisedProcess):
         )
         self.plan, self.index, self.role = plan, plan.slot, plan.role
         self._shared = shared
+        if plan.external_url is None:
+            self.policy.progress = lambda: shared.progress
         self.parked_reason: str | None = None
         """Why the slot is parked. It stays parked until an engine serves or stands by in it."""
         self.parked_mono_s = 0.0
@@ -67,7 +69,7 @@ class Slot(SupervisedProcess):
         self._incarnation: Incarnation | None = None
         self._forking = False  # the start waits for a fork server
         self._refused = False  # the last engine rejected its command line
-        self._excused = False  # the last engine has left a draining node, or met a suspect prompt
+        self._excused = False  # the last engine has left a draining node, or its death is excused
         self._served = False  # an engine that has ended did, or one was adopted
         self._futile_starts = 0  # engines in a row that did not start, or could not take weights
         self._charged: list[tuple[float, Incident]] = []  # deaths that counted as restarts
@@ -117,7 +119,8 @@ class Slot(SupervisedProcess):
     def take_back(self) -> None:
         """Return a lent slot to service, with a full restart budget."""
         self.lent, self._lost, self.last_failure = None, None, ""
-        self.policy, self._futile_starts = RestartPolicy(self.policy.limits), 0
+        self.policy = RestartPolicy(self.policy.limits, self.policy.progress)
+        self._futile_starts = 0
         self._shared.changes.notify()
 
     @property
@@ -271,6 +274,8 @@ class Slot(SupervisedProcess):
         shared = self._shared
         for _ in range(ADDRESS_TRIES):
             command = await shared.commands.prepare(self.index, self.places)
+            if command.warning:
+                ev.emit(self, ev.Warn, cause=command.warning)
             if self.wanted and command.url not in shared.deregistration.pending_urls:
                 break
             for place in self.places:
@@ -294,8 +299,8 @@ class Slot(SupervisedProcess):
 
     async def watch(self, process: Process) -> str:
         assert self._incarnation is not None
-        engine = self._incarnation.engine
-        reason = await self._run_incarnation(self._incarnation)
+        incarnation, engine = self._incarnation, self._incarnation.engine
+        reason = await self._run_incarnation(incarnation)
         self._refused = engine.process.returncode == ExitCode.CONFIG and not self.was_ready
         self._excused = (engine.evicted or engine.incident.excused) and not engine.convicted
         self._served |= engine.has_served
@@ -304,7 +309,7 @@ class Slot(SupervisedProcess):
             return reason
         if engine.has_served or (engine.up.is_set() and not engine.install_failures):
             self._futile_starts = 0
-        elif engine.incident.fatal:
+        elif engine.incident.fatal or (incarnation.lacked_memory and not self._excused):
             self._futile_starts += 1
         if not self._excused:
             self._charged.append((clock.real(), engine.incident))
@@ -346,7 +351,7 @@ class Slot(SupervisedProcess):
 
     def _blame_nodes(self, cause: str) -> None:
         incident = self.engine.incident if self.engine is not None else Incident()
-        if not (incident.fatal and incident.excused):
+        if not incident.excused or any(place.lost for place in self.places):
             super()._blame_nodes(cause)
 
     def park(self, cause: str, delay_s: float | None) -> None:

@@ -13,16 +13,20 @@ _TAIL_BYTES = 16 * 1024
 _LINE_CHARS = 400
 
 
-def last_lines(log: Path, n: int = 8) -> list[str]:
-    """The last `n` non-empty lines of `log`. Empty if it cannot be read."""
+def tail(log: Path, nbytes: int = _TAIL_BYTES) -> str:
+    """The end of `log`. Empty if it cannot be read."""
     try:
         with open(log, "rb") as f:
             f.seek(0, 2)
-            f.seek(max(0, f.tell() - _TAIL_BYTES))
-            text = _CONTROL_SEQUENCE.sub("", f.read().decode(errors="replace"))
+            f.seek(max(0, f.tell() - nbytes))
+            return _CONTROL_SEQUENCE.sub("", f.read().decode(errors="replace"))
     except OSError:
-        return []
-    lines = [line.rstrip()[:_LINE_CHARS] for line in text.splitlines() if line.strip()]
+        return ""
+
+
+def last_lines(log: Path, n: int = 8) -> list[str]:
+    """The last `n` non-empty lines of `log`. Empty if it cannot be read."""
+    lines = [line.rstrip()[:_LINE_CHARS] for line in tail(log).splitlines() if line.strip()]
     return lines[-n:]
 
 

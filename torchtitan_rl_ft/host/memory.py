@@ -11,6 +11,12 @@ import psutil
 
 HELD_MEMORY_ENV = "TORCHTITAN_RL_FT_HELD_MEMORY"
 
+FAILED_ALLOCATION = (
+    r"(?i)(CUDA|HIP)\b.{0,16}out of memory|CU[A-Z]+_STATUS_ALLOC_FAILED|CUDA_ERROR_OUT_OF_MEMORY"
+    r"|DefaultCPUAllocator: can't allocate memory"
+)
+"""Matches the errors of PyTorch and of the libraries below it."""
+
 _CGROUPS = {
     "": ("memory.max", "memory.current", ""),
     "memory": ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
@@ -49,18 +55,22 @@ def available_bytes(root: Path = Path("/")) -> int:
     return min([psutil.virtual_memory().available, *_room_in_cgroups(root)])
 
 
-def _room_in_cgroups(root: Path) -> Iterator[int]:
+def cgroup_folders(root: Path) -> Iterator[tuple[str, Path]]:
+    """The controller and folder of this process's memory cgroup, and of its ancestors."""
     lines = []
     with contextlib.suppress(OSError):
         lines = (root / "proc/self/cgroup").read_text().splitlines()
     for _, controller, own in (line.split(":", 2) for line in lines):
-        if controller not in _CGROUPS:
-            continue
+        if controller in _CGROUPS:
+            for group in (path := Path(own.lstrip("/")), *path.parents):
+                yield controller, root / "sys/fs/cgroup" / controller / group
+
+
+def _room_in_cgroups(root: Path) -> Iterator[int]:
+    for controller, folder in cgroup_folders(root):
         *files, prefix = _CGROUPS[controller]
-        for group in (path := Path(own.lstrip("/")), *path.parents):
-            folder = root / "sys/fs/cgroup" / controller / group
-            with contextlib.suppress(OSError, ValueError, KeyError):  # it has no limit
-                limit, used = (int((folder / name).read_text()) for name in files)
-                words = (folder / "memory.stat").read_text().split()
-                stat = dict(zip(words[::2], map(int, words[1::2]), strict=True))
-                yield limit - used + stat[f"{prefix}active_file"] + stat[f"{prefix}inactive_file"]
+        with contextlib.suppress(OSError, ValueError, KeyError):  # it has no limit
+            limit, used = (int((folder / name).read_text()) for name in files)
+            words = (folder / "memory.stat").read_text().split()
+            stat = dict(zip(words[::2], map(int, words[1::2]), strict=True))
+            yield limit - used + stat[f"{prefix}active_file"] + stat[f"{prefix}inactive_file"]

@@ -36,12 +36,13 @@ def misfit(needs: Memory, gpu_bytes: int, *, colocated: bool) -> Misfit | None:
     return None
 
 
-def trainer_remedy(job: Resolved, model: Dimensions | None) -> str:
-    """The ways that are left to lower a rank's GPU memory. A run can resume with each."""
+def trainer_remedy(job: Resolved, model: Dimensions | None, *, adapted: bool = False) -> str:
+    """The ways that are left to lower a rank's GPU memory. A run can resume with each. A job that
+    has `adapted` has tried the first two by itself."""
     ways = ["lower training.local_batch_size"] * (job.get("training.local_batch_size") > 1)
     if job.get("activation_checkpoint.mode") != "full":
         ways.append('set activation_checkpoint.mode = "full"')
-    ways.append("raise fault_tolerance.ranks_per_group")
+    ways = [*([] if adapted else ways), "raise fault_tolerance.ranks_per_group"]
     if model and (flags := flags_to_split(job, model)):
         ways.append(f"split long samples with {flags}")
     return listed(ways, "or")

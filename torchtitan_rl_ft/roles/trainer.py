@@ -24,10 +24,11 @@ from torchtitan_rl_ft.config.derived.debug_mode import roles_of_trainers
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventLog
-from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.exit_codes import ExitCode, MemoryExit
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.host.forking.server import execute, fork_own_server
+from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.host.ports import free_ports
 from torchtitan_rl_ft.liveness import clock, regroup
 from torchtitan_rl_ft.liveness.loop_beats import beating
@@ -301,6 +302,9 @@ class RankGroup:
                     f"{process.describe(lost[rank])}; log: {self._ranks[rank].log}",
                     flush=True,
                 )
+                if lost[rank] in list(MemoryExit):  # the supervisor takes the cause from this log
+                    print(*last_lines(self._ranks[rank].log, 3), sep="\n", flush=True)
+                    return lost[rank]
                 regrouping = None if finished else self._regrouping
                 if regrouping is None or not regrouping.may_restart(rank, lost[rank]):
                     return _exit_code(lost[rank])

@@ -12,6 +12,7 @@ from typing import Any
 import aiohttp
 
 from torchtitan_rl_ft.concurrency.changes import Changes
+from torchtitan_rl_ft.config.derived.debug_mode import debug_mode
 from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.engines.adoption import Inheritance, highest_held, inherit
@@ -201,6 +202,7 @@ class ServingService:
     async def begin_job(self, job_id: str, parking: ParkingTimes | None) -> None:
         """A job has attached: it gets its configured number of engines. Raises OSError."""
         self._shared.parking = parking or self._shared.parking
+        self._shared.highest_step, self._shared.progress = 0, self._shared.progress + 1
         await self._scaling.drained()
         self._scaling.reset(job_id)
         self._retry_parked()
@@ -275,6 +277,8 @@ class ServingService:
 
     async def check(self, timeout_s: float, recent_s: float = 0.0) -> dict[str, Any]:
         """Probe all serving engines now. This is the answer of `/v1/check`."""
+        if not debug_mode(self._rollout).trains:  # it publishes nothing, but checks for each batch
+            self._shared.progress += 1
         checked, retired = await self.pool.check(timeout_s, recent_s)
         return {"checked": checked, "retired": retired}
 

@@ -132,7 +132,6 @@ class JobSupervisor:
 
     async def _end_when_stuck(self) -> None:
         job, limit_s = self.job, self._worker_end_timeout_s
-        first_step = job.next_step()
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
             if job.outcome.done():
@@ -141,7 +140,8 @@ class JobSupervisor:
                 continue
             job.end_if_fatal()
             now_s, workers = clock.now(), job.workers
-            if role := self._minimums.culprit(job.roles.values(), now_s, trained=first_step.seen()):
+            trained = job.progress.highest_step() > 0
+            if role := self._minimums.culprit(job.roles.values(), now_s, trained=trained):
                 role.fail_job()
             if workers and all(now_s - (w.finished_s or now_s) > limit_s for w in workers):
                 raise TimeoutError(

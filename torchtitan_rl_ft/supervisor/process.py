@@ -11,6 +11,8 @@ and how to watch it. This class emits the events, from which ETTR is computed.
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -20,6 +22,7 @@ from typing import Any
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.host import oom_kills
 from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.storage import pause
@@ -27,6 +30,7 @@ from torchtitan_rl_ft.supervisor.launchers.base import (
     Needs,
     NoRoom,
     Place,
+    PlaceLost,
     Process,
     ProcessLauncher,
 )
@@ -35,6 +39,10 @@ from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy, R
 ROOM_RETRY_S = 1.0
 ROOM_GRACE_S = 5.0
 """A process is parked after this long without room. Released devices take a moment to be free."""
+
+KERNEL_KILL = "killed by the kernel: out of host memory"
+_KILL_DELAYS_S = {-9: 5.0, 137: 15.0}
+"""How late the news of a SIGKILL may be, by return code. A launcher first stops its other ranks."""
 
 
 class SupervisedProcess(ABC):
@@ -172,6 +180,7 @@ class SupervisedProcess(ABC):
         """Make `process` the current incarnation."""
         self.process, self.log = process, process.log
         self.starts += 1
+        self.policy.at_work = self.policy.node_lost = False
         self.launcher.assign(self.places, self.needs)
 
     def spawned(self, phase: str | None = None) -> None:
@@ -188,8 +197,20 @@ class SupervisedProcess(ABC):
 
     def ready(self, url: str, **fields: Any) -> None:
         """Report that the current incarnation answers at `url`."""
-        self.was_ready = True
+        self.was_ready = self.policy.at_work = True
         ev.emit(self, ev.Ready, url=url, **fields)
+
+    async def killed_by_kernel(self, returncode: int | None) -> bool:
+        """Whether that has just happened to the current incarnation, or to one of its workers."""
+        if self.process is None or (delay_s := _KILL_DELAYS_S.get(returncode or 0)) is None:
+            return False
+        remote = [place for place in self.places if place.node]
+        ages_s = [] if remote else [oom_kills.seconds_since_last()]
+        with contextlib.suppress(PlaceLost, TimeoutError):
+            async with asyncio.timeout(1.0):
+                ages_s += [await p.call(oom_kills.seconds_since_last) for p in remote]
+        uptime_s = time.monotonic() - self.process.started_mono_s
+        return any(age_s < min(delay_s, uptime_s) for age_s in ages_s)
 
     def exited(self, phase: str, cause: str, returncode: int | None, **fields: Any) -> None:
         """Report the end of the current incarnation. `phase` is "fault" unless it was expected."""
@@ -198,6 +219,7 @@ class SupervisedProcess(ABC):
             if any(place.lost for place in self.places) or not pause.excuses_failure():
                 self._blame_nodes(cause)
             if lost := [place for place in self.places if place.lost]:
+                self.policy.node_lost = True
                 silent_s = round(time.monotonic() - lost[0].heard_mono_s, 3)
                 fields |= {
                     "lost_node": lost[0].node,

@@ -74,7 +74,8 @@ class Regrouping:
     _killed: set[int] = field(default_factory=set)
 
     def __post_init__(self) -> None:
-        self._policy = RestartPolicy(self.limits)
+        self._step = 0
+        self._policy = RestartPolicy(self.limits, lambda: self._step)
 
     def may_restart(self, rank: int, returncode: int) -> bool:
         """Whether a dead rank is restarted alone. Otherwise its group ends."""
@@ -140,4 +141,5 @@ class Regrouping:
         record = phase_file.read(phase_file.path_of(self.folder.phases, child.id.pid))
         if record is None or record.start_time != child.id.start_time:
             return RankState(alive=True, phase="starting", generation=self.generation)
+        self._step = max(self._step, record.step or 0)
         return RankState(True, record.phase, record.generation)

@@ -3,6 +3,10 @@
 A failed process is restarted while its budget lasts. After that it is parked: the job continues
 without it and retries it with growing pauses until it works again. The job ends only when parked
 processes keep it below a minimum for too long.
+
+Failures count within a time window, and also since the run's highest step last rose, however far
+apart they are. A process that keeps getting back to work and failing again at that step is *stuck*:
+the job does not wait for its retries.
 """
 
 from __future__ import annotations
@@ -102,11 +106,28 @@ class Retry:
     """Why the process is parked."""
 
 
+@dataclass
+class Standstill:
+    """What has happened to one process since the run reached `progress`."""
+
+    progress: int
+    failures: int = 0
+    failures_at_work: int = 0
+    changes: int = 0
+    """Restarts with a remedy, which are free."""
+    hopeless: bool = False
+
+
 class RestartPolicy:
     """The restart history of one process. All times are on one monotonic clock."""
 
-    def __init__(self, limits: RestartLimits) -> None:
-        self.limits = limits
+    def __init__(self, limits: RestartLimits, progress: Callable[[], int] | None = None) -> None:
+        """`progress` rises to a new high when the run advances. Without it, only the window
+        counts."""
+        self.limits, self.progress = limits, progress
+        self.at_work = self.node_lost = False
+        """For the next `failed`: the process had completed its start, or went with its node."""
+
         self.parked = False
         """True from the failure that exceeds the budget until `recovered`, retries included."""
 
@@ -118,10 +139,35 @@ class RestartPolicy:
         self._times_parked = 0
         self._wrong_s = -math.inf
         self._wake: asyncio.Event | None = None
+        self._standstill = Standstill(0)
+
+    @property
+    def standstill(self) -> Standstill:
+        if self.progress is None:
+            return Standstill(0)
+        if (progress := self.progress()) > self._standstill.progress:
+            self._standstill = Standstill(progress)
+        return self._standstill
+
+    @property
+    def stuck(self) -> bool:
+        """Its restarts, and one retry after a pause, have all met the fault again."""
+        since = self._standstill
+        stuck = since.hopeless or since.failures_at_work > self.limits.max_restarts + 1
+        return stuck and self.standstill is since
+
+    @property
+    def missing(self) -> bool:
+        """It does not count towards a minimum."""
+        return self.parked or self.stuck
 
     def failed(self, now_s: float) -> Retry:
         """Record a failure and decide on the next start. One that the storage explains is free."""
-        limits = self.limits
+        limits, since = self.limits, self.standstill
+        if not (self.node_lost or pause.excuses_failure()):
+            since.failures += 1
+            since.failures_at_work += self.at_work
+        self.at_work = self.node_lost = False
         if limits.max_restarts and not self.parked and pause.excuses_failure():
             return Retry(limits.backoff_s)
         recent = limits.recent(now_s, self._restarts_s)
@@ -129,9 +175,12 @@ class RestartPolicy:
         in_a_row, self._failures_in_a_row = self._failures_in_a_row, self._failures_in_a_row + 1
         if not self.parked and not recent:
             self._times_parked = 0
-        if not self.parked and recent < limits.max_restarts:
+        if not self.parked and max(recent, since.failures - 1) < limits.max_restarts:
             return Retry(limits.delay_s(min(recent, in_a_row)))
         reason = limits.exhausted()
+        if self.stuck or recent < limits.max_restarts < since.failures:
+            times = since.failures_at_work if self.stuck else since.failures
+            reason = f"failed {times} times without the run reaching a new step"
         if limits.max_restarts == 0:
             return self.give_up(reason)
         return self.park(reason)
@@ -155,6 +204,9 @@ class RestartPolicy:
         at = bisect.bisect_left(self._restarts_s, failed_s)
         if at < len(self._restarts_s) and self._restarts_s[-1] - failed_s <= self.limits.window_s:
             del self._restarts_s[at]
+        since = self.standstill
+        since.failures = max(0, since.failures - 1)
+        since.failures_at_work = max(0, since.failures_at_work - 1)
 
     def give_up(self, reason: str) -> Retry:
         """Park the process after a failure that every restart would repeat."""
@@ -162,8 +214,8 @@ class RestartPolicy:
         return Retry(None, parked=True, reason=reason)
 
     def worked(self) -> None:
-        """The process has completed a step, so it is in no crash loop and its next restart needs no
-        pause. Its earlier restarts still count against the budget."""
+        """The process has completed a new step, so it is in no crash loop and its next restart
+        needs no pause. Its earlier restarts still count against the budget."""
         self._failures_in_a_row = 0
 
     def recovered(self) -> bool:
@@ -212,7 +264,7 @@ class Minimum:
         A retry that is running at the timeout may finish: a large model needs minutes to start.
         If too few members will ever be retried, there is nothing to wait for.
         """
-        if self._enough([m for m in members if not m.parked]):
+        if self._enough([m for m in members if not m.missing]):
             self.reset()
             return False
         self._below_since_s = min(self._below_since_s, now_s)
@@ -225,7 +277,7 @@ class Minimum:
 
     def _lost(self, member: RestartPolicy) -> bool:
         late = member.parked and member in self._too_late
-        return late or (member.waiting and member.on_request)
+        return late or member.stuck or (member.waiting and member.on_request)
 
     def _enough(self, members: Sequence[RestartPolicy]) -> bool:
         needed = self._needed

@@ -11,12 +11,12 @@ from pathlib import Path
 from torchtitan_rl_ft.concurrency.tasks import race
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.exit_codes import ExitCode, MemoryExit
 from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.plugins.call_log import died_in_call
-from torchtitan_rl_ft.run_folder import START_NUMBER_ENV, RunFolder
+from torchtitan_rl_ft.run_folder import SAVE_STEPS_ENV, START_NUMBER_ENV, RunFolder
 from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.supervisor import fatal
 from torchtitan_rl_ft.supervisor.borrowing import EngineDevices
@@ -43,8 +43,8 @@ from torchtitan_rl_ft.supervisor.lifecycle import (
     rung_of,
 )
 from torchtitan_rl_ft.supervisor.outcome import JobOutcome
-from torchtitan_rl_ft.supervisor.process import ROOM_RETRY_S, SupervisedProcess
-from torchtitan_rl_ft.supervisor.progress import FirstCommit
+from torchtitan_rl_ft.supervisor.process import KERNEL_KILL, ROOM_RETRY_S, SupervisedProcess
+from torchtitan_rl_ft.supervisor.progress import FirstCommit, RunProgress
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, Retry
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 from torchtitan_rl_ft.supervisor.standby import Standbys
@@ -56,6 +56,9 @@ EXIT_PHASES = {
     Action.MOVE: "stopped",
 }
 """The `phase` of the EXIT event. It is "fault" for all other actions."""
+
+MAX_CHANGES = 24
+"""Free restarts within one step. No micro-batch can be halved this often."""
 
 
 @dataclass(frozen=True)
@@ -92,6 +95,9 @@ class Job:
     roles: dict[str, Role] = field(default_factory=dict)
     outcome: asyncio.Future[JobOutcome] = field(default_factory=asyncio.Future)
 
+    def __post_init__(self) -> None:
+        self.progress = RunProgress(self.folder.events, lambda: bool(self.workers))
+
     @property
     def workers(self) -> list[Role]:
         return [r for r in self.roles.values() if r.kind is RoleKind.WORKER]
@@ -102,9 +108,6 @@ class Job:
 
     def places(self) -> list[Place]:
         return [place for role in self.roles.values() for place in role.places]
-
-    def next_step(self, group: str = "") -> FirstCommit:
-        return FirstCommit(self.folder.events, group, trainers=bool(self.workers))
 
     def end(self, outcome: JobOutcome) -> None:
         """End the job. The first outcome wins."""
@@ -136,6 +139,8 @@ class Role(SupervisedProcess):
             spec.name, launcher, lambda: job.folder, job.events, lambda: job.limits, needs
         )
         self.spec, self.kind, self._job = spec, spec.kind, job
+        if not self.kind.optional:
+            self.policy.progress = job.progress.highest_step
         self._verdict: ExitVerdict | None = None  # of the last exit
         self.finished_s: float | None = None
         """When it completed its part or left at a step boundary."""
@@ -148,10 +153,10 @@ class Role(SupervisedProcess):
 
     @property
     def wanted(self) -> bool:
-        """A trainer group is not restarted during a graceful exit, but other roles are."""
-        if self.kind is RoleKind.WORKER:
-            return not (self._job.ending or self.leaving)
-        return not self._job.outcome.done()
+        """A job that saves and exits restarts only its driver, which has the ledger."""
+        if self.kind is RoleKind.DRIVER:
+            return not self._job.outcome.done()
+        return not (self._job.ending or self.leaving)
 
     @property
     def on_draining_node(self) -> bool:
@@ -195,7 +200,7 @@ class Role(SupervisedProcess):
 
     async def _promote_standby(self) -> bool:
         """Take over a standby's process and places instead of restarting a trainer group."""
-        if self.kind is not RoleKind.WORKER or not self.wanted:
+        if self.kind is not RoleKind.WORKER or not self.wanted or self._steps_to_save():
             return False
         if (promoted := await self._job.standbys.promote(self.name, self.last_failure)) is None:
             return False
@@ -214,15 +219,26 @@ class Role(SupervisedProcess):
             # A job that completes still waits for its trainers (see `JobSupervisor.run`).
             if self.leaving or (outcome.done() and outcome.result().exit_code not in COMPLETE):
                 return None
+            if self._job.graceful is not None and self._job.graceful.asked:
+                return None
         return await super().start()
 
     async def launch(self, log: Path) -> Process:
         env = {**self._job.env, **self.spec.env, **self._job.devices.env(self.name)}
         env[START_NUMBER_ENV] = str(self.start_number)
+        if self.kind is RoleKind.WORKER and (steps := self._steps_to_save()):
+            env[SAVE_STEPS_ENV] = " ".join(map(str, steps))
         spec = ProcessSpec(
             self.spec.argv, env, log, self.spec.outlives_parent, preload=self._preload
         )
         return await SpanningProcess.start(self.launcher, self.places, spec, COMPLETE)
+
+    def _steps_to_save(self) -> list[int]:
+        """A fault that returns may leave no group to save at the job's end. So the next start saves
+        the highest step as soon as it has restored or repeated it. Later ones also save the step
+        before, in case the fault comes between a commit and its save."""
+        since = self.policy.standstill
+        return [since.progress, since.progress - 1][: max(0, since.failures - 1)]
 
     async def wait_for_room(self) -> None:
         cluster = self._job.cluster
@@ -254,20 +270,27 @@ class Role(SupervisedProcess):
         return await process.wait()
 
     async def _note_recovery(self) -> None:
-        """A required role has recovered when a step completes with it, and an optional role when
-        it stays up."""
+        """A required role has recovered when a new step completes with it, and an optional role
+        when it stays up."""
         if self.kind.optional:
             await asyncio.sleep(self._job.limits.parked_retry_s)
         else:
-            await self._job.next_step(self.name if self.kind is RoleKind.WORKER else "").wait()
+            highest = self._job.progress.highest_step()
+            if self.kind is RoleKind.WORKER:
+                await FirstCommit(self._job.folder.events, self.name).wait()
+            await self._job.progress.until_above(highest)
         self.policy.worked()
         self.unpark()
 
     async def _handle_exit(self, process: Process, returncode: int | None) -> str:
+        how = KERNEL_KILL if await self.killed_by_kernel(returncode) else how_it_ended(process)
+        if self._lacks_memory(returncode):
+            how = "out of memory"
         self._job.end_if_fatal()
         verdict = self._verdict = self._judge(process, returncode)
-        phase, how = EXIT_PHASES.get(verdict.action, "fault"), how_it_ended(process)
-        reason = how if process.lost and verdict.action is Action.RESTART else verdict.reason
+        phase = EXIT_PHASES.get(verdict.action, "fault")
+        named = process.lost or how == KERNEL_KILL
+        reason = how if named and verdict.action is Action.RESTART else verdict.reason
         if phase == "finished":
             self.finished_s = clock.now()
         elif phase == "fault":
@@ -294,9 +317,31 @@ class Role(SupervisedProcess):
         if not ending and job.limits.max_restarts > 0 and died_in_call(job.folder, process.id):
             # Not charged to the budget: the next start finds the prompt and drops it.
             return ExitVerdict(Action.RESTART, "it died in a reward or filter call")
+        if not ending and job.limits.max_restarts > 0 and self._lacks_memory(returncode):
+            return self._judge_memory(process, returncode)
+        self.policy.at_work = job.progress.got_to_work(self.name, self.start_number)
+        self.policy.node_lost = any(place.lost for place in self.places)
         if returncode == ExitCode.CONFIG and pause.excuses_failure():
             returncode = ExitCode.FAILED  # it may have taken an unreadable file for a wrong one
         return after_exit(self.kind, returncode, self.policy, ending=ending, now_s=time.monotonic())
+
+    def _lacks_memory(self, returncode: int | None) -> bool:
+        return self.kind is RoleKind.WORKER and returncode in list(MemoryExit)
+
+    def _judge_memory(self, process: Process, returncode: int | None) -> ExitVerdict:
+        """Even without a remedy, a group gets one new process, whose memory is not fragmented."""
+        since = self.policy.standstill
+        if since.changes < (MAX_CHANGES if returncode == MemoryExit.ADAPTED else 1):
+            since.changes += 1
+            return ExitVerdict(Action.RESTART, "out of memory")
+        said = [line for line in last_lines(process.log) if " ran out of " in line]
+        reason = said[-1].removeprefix("torchtitan: error: ") if said else "one sample does not fit"
+        since.hopeless = True
+        return ExitVerdict(Action.PARK, reason, self.policy.park(reason).delay_s, ExitCode.CONFIG)
+
+    def _blame_nodes(self, cause: str) -> None:
+        if self.process is None or self.process.returncode != MemoryExit.ADAPTED:
+            super()._blame_nodes(cause)
 
 
 class StandbyRole(Role):

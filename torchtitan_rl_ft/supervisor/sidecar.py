@@ -11,7 +11,7 @@ from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, Process, ProcessLauncher, how_it_ended
-from torchtitan_rl_ft.supervisor.process import SupervisedProcess
+from torchtitan_rl_ft.supervisor.process import KERNEL_KILL, SupervisedProcess
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 
 MAX_STARTS = 5
@@ -73,6 +73,8 @@ class Sidecar(SupervisedProcess):
         failure = None
         try:
             failure = await race(exit_reason(), self.monitor(process))
+            if await self.killed_by_kernel(process.returncode):
+                failure = KERNEL_KILL
         finally:
             self.on_down()
             returncode = process.returncode  # before the kill below

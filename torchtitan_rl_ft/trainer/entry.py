@@ -18,11 +18,11 @@ import traceback
 from collections.abc import Callable
 
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.exit_codes import ExitCode, MemoryExit
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.platform.patching import patch
-from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder
+from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder, is_supervised
 from torchtitan_rl_ft.storage import output
 from torchtitan_rl_ft.trainer.process import heartbeat
 
@@ -78,6 +78,10 @@ def main() -> int:
     except errors.HealFailed:
         traceback.print_exc()
         os._exit(ExitCode.FAILED)  # the same thread may be waiting for a lost donor
+    except errors.PassTooLarge as e:
+        print(f"torchtitan: error: {e}", file=sys.stderr, flush=True)
+        code = MemoryExit.ADAPTED if e.adapted else MemoryExit.NO_REMEDY
+        os._exit(code if is_supervised() else ExitCode.FAILED)  # its process groups may be broken
     except errors.NumericStop as e:
         print(f"torchtitan: numeric stop: {e}", file=sys.stderr)
         return ExitCode.NUMERIC
@@ -102,12 +106,13 @@ def _skip_argument_parser() -> None:
 
 def _train(train: Callable[[], None]) -> None:
     """Train, with in-process restarts if `recovery.inprocess_restart` is on."""
-    from torchtitan_rl_ft.trainer.process import out_of_memory, standby
+    from torchtitan_rl_ft.trainer.memory.advice import advising
+    from torchtitan_rl_ft.trainer.process import standby
 
     if RUN_ENV in os.environ:
         run = RunFolder(os.environ[RUN_ENV])
         job = Resolved.read(run.path)
-        recovery, train = job.sections.recovery, out_of_memory.advising(job)(train)
+        recovery, train = job.sections.recovery, advising(job)(train)
         # The launcher of a multi-rank standby never learns its replica id, so it cannot regroup.
         multi_rank_standby = standby.is_standby() and os.environ.get("WORLD_SIZE", "1") != "1"
         if recovery.inprocess_restart and not multi_rank_standby:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import TypeVar
+
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.journal.checkpoints import CheckpointUnusable
 from torchtitan_rl_ft.journal.client import BatchWaitTimeout
@@ -9,6 +12,8 @@ from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.trainer.group_link import PeerRankFailed
 from torchtitan_rl_ft.weights.shards import ShardsUnclear
+
+T = TypeVar("T")
 
 
 class RunStopped(Exception):
@@ -58,6 +63,26 @@ class NumericStop(Exception):
 
 class WrongResult(Exception):
     """This group computed a wrong result twice and must not train any more."""
+
+
+class PassTooLarge(MemoryError):
+    """A pass ran out of memory. If the run has `adapted`, the next one needs less. That takes a
+    new process, unless the caller `can_repeat` all passes since its gradients were empty."""
+
+    def __init__(self, cause: str, adapted: bool = False, can_repeat: bool = False) -> None:
+        super().__init__(cause)
+        self.adapted, self.can_repeat = adapted, can_repeat
+
+
+def until_it_fits(passes: Callable[[], T], reseed: Callable[[], None] = lambda: None) -> T:
+    """Run `passes`, which begin without gradients, again after each halving of the micro-batch."""
+    while True:
+        try:
+            return passes()
+        except PassTooLarge as e:
+            if not e.can_repeat:
+                raise
+        reseed()
 
 
 CONFIG_ERRORS = (

@@ -21,6 +21,7 @@ from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.specimens import Origins
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
+from torchtitan_rl_ft.trainer.errors import until_it_fits
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
@@ -128,9 +129,12 @@ class ModelCheck:
 
     def logprobs(self, batch: SealedBatch, samples: np.ndarray) -> np.ndarray:
         """[T], 0 outside the trained tokens of `samples`."""
+        return until_it_fits(lambda: self._logprobs(batch, samples))
+
+    def _logprobs(self, batch: SealedBatch, samples: np.ndarray) -> np.ndarray:
         recorder = PolicyLoss(PolicyLoss.Config(temperature=self.temperature, record=True))
         logprobs, lengths = np.zeros(batch.n_tokens, np.float32), batch.lengths()
-        for branches in plan_rows(batch, samples, self.batcher.seq_len):
+        for branches in plan_rows(batch, samples, self.batcher.limited(self.batcher.seq_len)):
             size = sum(int(lengths[sample]) - 1 - shared for sample, shared in branches)
             row = pack(batch, branches, self.batcher.row_length(size))
             self.forward(row, recorder)

@@ -37,6 +37,7 @@ from torchtitan_rl_ft.models.wrapper import parallelize_wrapped
 from torchtitan_rl_ft.planning.host_copies import CopyUses
 from torchtitan_rl_ft.platform import compiling, torchtitan_cpu
 from torchtitan_rl_ft.platform.heap import keep_heap, trim_heap
+from torchtitan_rl_ft.run_folder import SAVE_STEPS_ENV
 from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator, layout_of, model_id
 from torchtitan_rl_ft.trainer.checkpoint.host_copy import HostCopy
 from torchtitan_rl_ft.trainer.checkpoint.last_save import save_after_failure
@@ -47,7 +48,7 @@ from torchtitan_rl_ft.trainer.colocation.device_turns import first_turn
 from torchtitan_rl_ft.trainer.context_parallel.layout import GroupLayout, with_split_rows
 from torchtitan_rl_ft.trainer.diagnostics import flight_record
 from torchtitan_rl_ft.trainer.diagnostics.step_profiles import StepProfiles
-from torchtitan_rl_ft.trainer.errors import RunStopped, leaves_state_intact
+from torchtitan_rl_ft.trainer.errors import PassTooLarge, RunStopped, leaves_state_intact
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.engine_witness import EngineWitness
 from torchtitan_rl_ft.trainer.guards.logprob_watch import build_watch
@@ -68,6 +69,9 @@ from torchtitan_rl_ft.trainer.losses.reference import (
 from torchtitan_rl_ft.trainer.losses.row_shapes import build_batcher
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
 from torchtitan_rl_ft.trainer.losses.warm_up import warm_up_rows
+from torchtitan_rl_ft.trainer.memory import alarm
+from torchtitan_rl_ft.trainer.memory.advice import lacks_memory
+from torchtitan_rl_ft.trainer.memory.savings import MemorySaver
 from torchtitan_rl_ft.trainer.model_check import check_model, trainer_precision
 from torchtitan_rl_ft.trainer.process import addresses, heartbeat, identity, signals, standby
 from torchtitan_rl_ft.trainer.process.fence import Fence
@@ -76,7 +80,7 @@ from torchtitan_rl_ft.trainer.replica import nccl
 from torchtitan_rl_ft.trainer.replica.group import GroupHooks, ReplicaGroup, epochs_of
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
 from torchtitan_rl_ft.trainer.replica.peers import Peers
-from torchtitan_rl_ft.trainer.replica.shards import share_tied_shards
+from torchtitan_rl_ft.trainer.replica.shards import reset_fsdp, share_tied_shards
 from torchtitan_rl_ft.trainer.sealed_batches import SealedBatchLoader
 from torchtitan_rl_ft.trainer.semi_sync.outer_optimizer import outer_optimizer
 from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
@@ -101,6 +105,7 @@ from torchtitan_rl_ft.trainer.train_state import TrainState
 logger = logging.getLogger(__name__)
 
 PEERS_DEADLINE_S = 1.0
+PHASES_THAT_OVERWRITE = ("attach", "quorum", "optimizer")
 EXIT_DELAY_S = 2.0  # as in TorchTitan: rank 0 serves the store, so the other ranks finish first
 
 
@@ -142,6 +147,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         training = dataclasses.replace(config.training, global_batch_size=-1)
         config = with_split_rows(dataclasses.replace(unsharded, metrics=metrics, training=training))
         self._job = Resolved.read(self.run_folder.path)
+        self._memory = MemorySaver(self._job, self._abandon_pass)
+        config = self._memory.applied_to(config)
         lora = job_lora(self._job, Path(config.hf_assets_path))
         self._lora = None if lora is None else Adapter(lora)
         super().__init__(config if self._lora is None else self._lora.added_to(config))
@@ -170,6 +177,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self._frozen = frozen_parameters(self.model_parts, self._reference)
         self._batcher = build_batcher(config, self.model_config, self.parallel_dims.asked)
         self._throughput = self._build_throughput()
+        self._memory.catch_up(self._batcher, self.link)
         self._warm_up()
 
         if standby.is_standby():
@@ -179,6 +187,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             self.config.fault_tolerance.replica_id = promotion.replica_id
             self.ft_manager.set_replica_id(promotion.replica_id)
             self._handle_signals(self.config)
+            self._memory.catch_up(self._batcher, self.link)
         self._fence = Fence.of_this_process(self.run_folder)
         self.loop = self._build_loop(self._connect())
         self._bind_checkpoints()
@@ -236,10 +245,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         compiles = config.compile.enable or self.device.type != "cpu"  # FlexAttention always does
         random_state = RandomState(self.link.rank, self.device)
         before = random_state.state_dict()
-        models = [*self.model_parts, *([self._reference.model] if self._reference else [])]
         with (
             # The dummy tokens are equal, so they would all go to the experts of one rank.
-            balanced_routing(models, self.device, compiled=config.compile.enable),
+            balanced_routing(self._models(), self.device, compiled=config.compile.enable),
             contextlib.nullcontext() if self._batcher.fixed else compiling.any_length(),
             long_work(self.link, compiling.finished_stages),
         ):
@@ -469,6 +477,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
     def _colocated(self) -> bool:
         return self.config.rollout.placement == "colocated"
 
+    def _models(self) -> list[torch.nn.Module]:
+        return [*self.model_parts, *([self._reference.model] if self._reference else [])]
+
     def _parameters(self) -> list[torch.nn.Parameter]:
         return [p for part in self.model_parts for p in part.parameters() if p.requires_grad]
 
@@ -492,11 +503,16 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         if self.link.is_leader:
             self._heartbeat.start(state.version, self.loop.phases.phase)
         try:
-            with self._flight.recording() if self._flight else contextlib.nullcontext():
+            with (
+                self._flight.recording() if self._flight else contextlib.nullcontext(),
+                alarm.listening(spared=self.checkpointer.enable and self.checkpointer.pg),
+            ):
                 stopped = self._run_loop()
                 assert stopped is not None  # @record returns None after SystemExit(0)
         except Exception as e:
-            if leaves_state_intact(e):
+            if lacks_memory(e) or alarm.has_sounded():
+                self._save_after_lack_of_memory(e)
+            elif leaves_state_intact(e):
                 self._save_after_failure()
             raise
         finally:
@@ -548,6 +564,30 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self._take_turn_to_save()
         wait_s = self.config.recovery.batch_wait_timeout_s
         save_after_failure(self.checkpointer, self._coordinator, self.ft_manager.replica_id, wait_s)
+
+    def _save_after_lack_of_memory(self, error: Exception) -> None:
+        """The same batch may end all groups. If a rank has met PassTooLarge, all raise that."""
+        errors = [error if isinstance(error, PassTooLarge) else None]
+        intact = self.loop.phases.phase not in PHASES_THAT_OVERWRITE
+        if self.loop.window is not None and lacks_memory(error) and not errors[0]:
+            intact = False  # putting its base back takes memory too
+        try:
+            self._leave_quorum()
+            alarm.reconnect(self.link)
+            errors = self.link.gather(errors[0])
+            if self.link.all_agree(intact) and self.train_state.step > 0:
+                self._abandon_pass()
+                self.loop.state_check.refused()
+                self._save_for_successor()
+        except Exception:  # it must not hide the cause
+            logger.exception("step %d was not saved", self.train_state.step)
+        if errors := [e for e in errors if e is not None]:
+            raise max(errors, key=lambda e: e.adapted) from None
+
+    def _save_for_successor(self) -> None:
+        if self.config.recovery.save_optimizer:  # or it could not load the checkpoint
+            self._take_turn_to_save()
+            self.checkpointer.save_for_exit(self.train_state.step)
 
     def _take_turn_to_save(self) -> None:
         if self.checkpointer.enable and self.train_state.step > 0:
@@ -609,12 +649,18 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         return row
 
     def _logprobs(self, row: MicroBatch) -> torch.Tensor:
+        return self._memory.run(row, self._batcher, lambda: self._row_logprobs(row))
+
+    def _row_logprobs(self, row: MicroBatch) -> torch.Tensor:
         row, labels_BAC = self._parallelized(row), row.labels_BAC.to(self.device)
         with self.train_context():
             return row_logprobs(self.model_parts[0], row, labels_BAC, self.loss_fn.recorder)
 
     def run_row(self, row: MicroBatch, loss_fn: BaseLoss) -> torch.Tensor:
         """The forward pass of one row, and its backward pass if gradients are enabled."""
+        return self._memory.run(row, self._batcher, lambda: self._run_row(row, loss_fn))
+
+    def _run_row(self, row: MicroBatch, loss_fn: BaseLoss) -> torch.Tensor:
         row, labels_BAC = self._parallelized(row), row.labels_BAC.to(self.device)
         if self._reference is not None and loss_fn is self.loss_fn:
             self._reference.fill(row, labels_BAC)
@@ -625,6 +671,13 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         if self._lora is not None:
             self._lora.release()
         return loss
+
+    def _abandon_pass(self) -> None:
+        reset_fsdp(self._models())
+        if self._lora is not None:
+            self._lora.release()
+        self.discard()
+        self.loss_fn.reset()
 
     def clip_grad_norm(self, max_norm: float | None = None) -> torch.Tensor:
         return dist_utils.clip_grad_norm_(
@@ -670,6 +723,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
 
     def save_if_due(self) -> None:
         self.checkpointer.save(self.step, last_step=self.step == self.config.training.steps)
+        if str(self.step) in os.environ.get(SAVE_STEPS_ENV, "").split():
+            self._save_for_successor()
 
     def save_now(self) -> None:
         step = self.train_state.step  # `self.step` already counts the step that is awaited

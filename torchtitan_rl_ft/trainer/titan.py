@@ -25,6 +25,7 @@ from torchtitan.components.optimizer.utils import init_optim_state
 from torchtitan.config import TORCH_DTYPE_MAP, CommConfig, CompileConfig, Configurable
 from torchtitan.distributed import ParallelDims, full_dtensor
 from torchtitan.distributed import utils as dist_utils
+from torchtitan.distributed.activation_checkpoint import FullAC
 from torchtitan.distributed.spmd_types import current_spmd_mesh, spmd_mesh_size
 from torchtitan.distributed.utils import SpmdContext
 from torchtitan.experiments.torchft.manager import TorchFTManager
@@ -50,6 +51,7 @@ __all__ = [
     "Configurable",
     "DATALOADER",
     "FaultTolerantTrainer",
+    "FullAC",
     "IGNORE_INDEX",
     "LRSchedulersContainer",
     "MODEL",

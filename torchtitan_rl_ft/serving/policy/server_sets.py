@@ -59,7 +59,7 @@ class ServerSet(ABC):
 
     @property
     def _all_parked(self) -> bool:
-        return bool(self.all) and all(server.policy.parked for server in self.all)
+        return bool(self.all) and all(server.policy.missing for server in self.all)
 
     async def _require_one(self) -> None:
         changes = self._changes
@@ -68,10 +68,11 @@ class ServerSet(ABC):
             minimum = Minimum(1, self._shared.parking.below_minimum_timeout_s)
             while self._all_parked:
                 if minimum.expired([server.policy for server in self.all], clock.now()):
-                    raise WeightServersFailed(
-                        f"after {minimum.timeout_s:g} s (recovery.below_minimum_timeout_s), no "
-                        f"weight server is left: {self.all[0].parked_reason}"
-                    )
+                    cause = f"no weight server is left: {self.all[0].parked_reason}"
+                    if not all(server.policy.stuck for server in self.all):
+                        key = "recovery.below_minimum_timeout_s"
+                        cause = f"after {minimum.timeout_s:g} s ({key}), {cause}"
+                    raise WeightServersFailed(cause)
                 await changes.next(RECHECK_S)
 
 

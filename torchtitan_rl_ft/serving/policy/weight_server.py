@@ -80,6 +80,7 @@ class WeightServer(Sidecar):
             lambda: shared.parking,
             Needs(name, on=node or None),
         )
+        self.policy.progress = lambda: shared.progress
         self.was_ready = bool(node)  # one bad node must not end serving: its server is parked
         self.has_engines = not node
         """Whether it has to receive every version."""

@@ -11,7 +11,7 @@ from pathlib import Path
 from signal import Signals
 from typing import Any
 
-from torchtitan_rl_ft.host import ports, process
+from torchtitan_rl_ft.host import oom_kills, ports, process
 from torchtitan_rl_ft.host.footprint import mapped_shared_memory
 from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.host.forking.early import EarlyStart, take_server
@@ -156,6 +156,7 @@ class LocalLauncher:
         await asyncio.gather(*(p.end(RELEASE_TIMEOUT_S) for p in left))
 
     async def start(self, place: Place, spec: ProcessSpec) -> Process:
+        oom_kills.watch()
         own = _local(place)
         child = None
         if forks := self._server(spec.preload, spec) if spec.preload else self._forks:

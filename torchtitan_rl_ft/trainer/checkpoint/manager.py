@@ -366,7 +366,7 @@ class RLCheckpointManager(CheckpointManager):
         assert not to_hf, "`_save_in_hf` converts a finished checkpoint"
         writer = storage.Writer(checkpoint_id)
         if async_mode == AsyncMode.DISABLED:
-            dcp.save(state_dict, storage_writer=writer)
+            dcp.save(state_dict, storage_writer=writer, process_group=self._link.group)
             gc.collect(1)
             return None
         start: Any = partial(

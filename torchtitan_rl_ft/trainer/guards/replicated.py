@@ -10,7 +10,7 @@ from torchtitan_rl_ft.trainer.guards.state_check import Replicated, Tensors
 from torchtitan_rl_ft.trainer.guards.update_rehearsal import Expected, rehearse
 from torchtitan_rl_ft.trainer.losses.reference import ReferencePolicy
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
-from torchtitan_rl_ft.trainer.replica.shards import local_shard
+from torchtitan_rl_ft.trainer.replica.shards import local_shard, plain_name
 from torchtitan_rl_ft.trainer.semi_sync.outer_optimizer import OuterOptimizer
 from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
 
@@ -23,7 +23,7 @@ def frozen_parameters(
     if reference is not None and reference.model not in model_parts:
         models["reference"] = reference.model
     return {
-        name: parameter
+        plain_name(name): parameter
         for prefix, model in models.items()
         for name, parameter in model.named_parameters(prefix)
         if not parameter.requires_grad

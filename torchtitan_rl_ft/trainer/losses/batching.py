@@ -16,13 +16,14 @@ Plan = list[list[Branch]]
 """The rows of one rank."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(kw_only=True)
 class MicroBatcher:
     rows: int  # a micro-batch has room for this many samples of the batch's greatest length
     seq_len: int
     multiple: int = 8  # of a row's length
     shortest: int = 8
     fixed: bool = False  # pad every row to the same length
+    limit: int = 0  # on the tokens of a row with several samples, after a lack of memory
 
     def split(self, batch: SealedBatch, views: list[np.ndarray], rank: int) -> Iterator[MicroBatch]:
         """The micro-batches of `views[rank]`. All data-parallel ranks get the same number, because
@@ -48,8 +49,17 @@ class MicroBatcher:
 
     def row_length(self, tokens: int) -> int:
         """The length of a row that holds `tokens` tokens."""
-        least = self.rows * self.seq_len if self.fixed else self.shortest
+        least = self.limited(self.rows * self.seq_len) if self.fixed else self.shortest
         return round_up(max(tokens, least), self.multiple)
+
+    def limited(self, tokens: int) -> int:
+        return min(tokens, self.limit or tokens)
+
+    def half_of(self, row: MicroBatch) -> int:
+        """The `limit` that halves `row`, or 0 if it cannot be divided."""
+        if self.fixed:
+            return self.limited(self.rows * self.seq_len) // self.seq_len // 2 * self.seq_len
+        return row.n_tokens // 2 if len(row.samples) > 1 else 0
 
     def _capacity(self, batch: SealedBatch, longest: int) -> int:
         """At most rows x seq_len. Short samples do not make a micro-batch grow to that bound."""
@@ -59,7 +69,7 @@ class MicroBatcher:
                 f"{self.seq_len} allows at most {self.seq_len + 1}"
             )
         room = self.seq_len if self.fixed else min(self.seq_len, round_up(longest, 8))
-        return max(self.seq_len, self.rows * room)
+        return self.limited(max(self.seq_len, self.rows * room))
 
 
 def _first_fit(batch: SealedBatch, view: np.ndarray, inputs: np.ndarray, capacity: int) -> Plan:
@@ -68,6 +78,6 @@ def _first_fit(batch: SealedBatch, view: np.ndarray, inputs: np.ndarray, capacit
     sizes, used = inputs[view], np.zeros(len(view), np.int64)
     row_of = np.empty_like(used)
     for i in np.argsort(-sizes, kind="stable"):
-        row_of[i] = np.argmax(used + sizes[i] <= capacity)
+        row_of[i] = np.argmax((used + sizes[i] <= capacity) | (used == 0))
         used[row_of[i]] += sizes[i]
-    return [plan_rows(batch, view[row_of == row], capacity)[0] for row in np.unique(row_of)]
+    return [row for i in np.unique(row_of) for row in plan_rows(batch, view[row_of == i], capacity)]

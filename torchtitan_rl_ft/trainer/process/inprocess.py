@@ -30,7 +30,7 @@ from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.journal.client import BatchWaitTimeout
-from torchtitan_rl_ft.liveness import regroup
+from torchtitan_rl_ft.liveness import phase_file, regroup
 from torchtitan_rl_ft.liveness.clock import Deadline
 from torchtitan_rl_ft.platform.patching import patch
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
@@ -73,7 +73,7 @@ def fault_of(error: BaseException) -> RoleFault:
 def run_with_restarts(train: Callable[[], None], run: RunFolder, config: RecoverySection) -> None:
     """Raises an error that an in-process restart cannot fix, or that exceeds the restart limit."""
     limits = RestartLimits(config.inprocess_max_restarts, config.role_restart_window_s)
-    policy = RestartPolicy(limits)
+    policy = RestartPolicy(limits, lambda: _step(run))
     for restart in itertools.count(1):
         try:
             return train()
@@ -86,6 +86,11 @@ def run_with_restarts(train: Callable[[], None], run: RunFolder, config: Recover
             # The frames keep the trainer alive: model, process groups and manager.
             traceback.clear_frames(e.__traceback__)
         _regroup(run, f"trainer-{replica_id}")
+
+
+def _step(run: RunFolder) -> int:
+    record = phase_file.read(phase_file.path_of(run.phases, os.getpid()))
+    return record.step or 0 if record else 0
 
 
 def _may_restart(

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 import torch
 
-from torchtitan_rl_ft.trainer.replica.shards import local_shard
+from torchtitan_rl_ft.trainer.replica.shards import local_shard, plain_name
 from torchtitan_rl_ft.trainer.titan import (
     LRSchedulersContainer,
     OptimizersContainer,
@@ -52,7 +52,7 @@ class LiveState:
             buffers = [(n, b) for n, b in part.named_buffers() if id(b) in persistent]
             trained = [(n, p) for n, p in part.named_parameters() if p.requires_grad]
             for name, tensor in [*trained, *buffers]:
-                self._parameters[f"{i}.{name}"] = local_shard(tensor.detach())
+                self._parameters[f"{i}.{plain_name(name)}"] = local_shard(tensor.detach())
         self.device = next(model_parts[0].parameters()).device
         self._optimizers = list(optimizers)
         for optimizer in self._optimizers:

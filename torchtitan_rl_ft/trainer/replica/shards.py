@@ -10,6 +10,8 @@ import torch.distributed as dist
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
+WRAPPERS = ("_orig_mod.", "_checkpoint_wrapped_module.", "_fsdp_wrapped_module.")
+
 
 @dataclass(frozen=True)
 class DataParallel:
@@ -51,6 +53,26 @@ def share_tied_shards(model_parts: Iterable[torch.nn.Module]) -> None:
             record._sharded_param_data = buffers.get(key, record._sharded_param_data)
             record.reset_sharded_param()  # leaves a shard alone that is in the record's buffer
             buffers[key] = record._sharded_param_data
+
+
+def plain_name(name: str) -> str:
+    """A parameter's name, whether or not its group uses activation checkpointing."""
+    for wrapper in WRAPPERS:
+        name = name.replace(wrapper, "")
+    return name
+
+
+def reset_fsdp(models: Iterable[torch.nn.Module]) -> None:
+    """Undo what an unfinished pass has left in FSDP. No collective."""
+    sharded = [m for model in models for m in model.modules() if isinstance(m, FSDPModule)]
+    for module in sharded:
+        if (state := module._get_fsdp_state())._is_root:
+            module.reset_iter_state()
+        # That keeps the gradients which were not reduced yet.
+        for record in (r for group in state._fsdp_param_groups for r in group.fsdp_params):
+            record.unsharded_accumulated_grad = None
+            if hasattr(record, "_unsharded_param"):
+                record.unsharded_param.grad = None
 
 
 def all_finite(tensors: Iterable[torch.Tensor]) -> bool:

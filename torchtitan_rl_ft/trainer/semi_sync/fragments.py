@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 import torch
 
-WRAPPERS = ("_orig_mod.", "_checkpoint_wrapped_module.", "_fsdp_wrapped_module.")
+from torchtitan_rl_ft.trainer.replica.shards import plain_name
 
 
 def named_trainable(
@@ -20,7 +20,7 @@ def named_trainable(
         for name, p in part.named_parameters():
             if p.requires_grad and id(p) not in seen:
                 seen.add(id(p))
-                found[_plain(name)] = p
+                found[plain_name(name)] = p
     return found
 
 
@@ -74,9 +74,3 @@ def _by_size(sizes: dict[str, int], count: int) -> list[list[str]]:
         found[-1].append(name)
         size += elements
     return found
-
-
-def _plain(name: str) -> str:
-    for wrapper in WRAPPERS:
-        name = name.replace(wrapper, "")
-    return name

@@ -26,6 +26,7 @@ import numpy as np
 import torch
 
 from torchtitan_rl_ft.journal.records import SealedBatch
+from torchtitan_rl_ft.trainer.errors import until_it_fits
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.fingerprints import fingerprint
 from torchtitan_rl_ft.trainer.guards.numeric import Comparison
@@ -234,7 +235,10 @@ class WindowAttempt:
         # Weights that sum to 1 give the gradient the same scale as in synchronous training.
         arrays = {**batch.arrays, "weights": batch.arrays["weights"] / weight}
         views = work.views(samples, attempt.dp.degree)
-        loss, logprobs = attempt.accumulate(dataclasses.replace(batch, arrays=arrays), views)
+        loss, logprobs = until_it_fits(
+            lambda: attempt.accumulate(dataclasses.replace(batch, arrays=arrays), views),
+            lambda: attempt.model.seed_step(inner_step),
+        )
         stats = attempt.loss.take_stats()
         assert stats is not None
         norm = float(attempt.model.clip_grad_norm())

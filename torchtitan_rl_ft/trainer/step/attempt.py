@@ -12,6 +12,7 @@ import torch
 
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.views import prefix_views
+from torchtitan_rl_ft.trainer.errors import until_it_fits
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.fingerprints import (
     Fingerprint,
@@ -347,6 +348,14 @@ class Attempt:
     ) -> tuple[np.ndarray, float, np.ndarray | None]:
         """Compute the gradients of `shares`. Returns this data-parallel rank's samples, and the
         result of `accumulate` for them."""
+        return until_it_fits(
+            lambda: self._compute_once(work, shares, stop),
+            lambda: self.model.seed_step(work.update.index),
+        )
+
+    def _compute_once(
+        self, work: Work, shares: list[Views], stop: Callable[[], bool]
+    ) -> tuple[np.ndarray, float, np.ndarray | None]:
         first, *others = shares
         loss, logprobs = self._reuse(first) or self.accumulate(work.batch, first, work.update, stop)
         for share in others:

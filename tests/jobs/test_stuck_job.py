@@ -1,0 +1,77 @@
+"""Real jobs adapt to their memory, and save and end at a fault that always returns."""
+
+import json
+
+import pytest
+from job_run import FAKES, Job
+from small_device import LOSS, limit
+
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.exit_codes import ExitCode
+
+pytestmark = pytest.mark.timeout(480)
+
+KEYS = f"""
+    --rollout.engines 1 --rl.eval_prompts 0 --checkpoint.interval 1000 --rl.entropy_coef 0.01
+    --rl.loss_function {LOSS} --recovery.parked_retry_s 1 --recovery.auto_continue_train
+""".split()
+LONE = "--fault_tolerance.replica_groups", "1"
+
+
+def steps(job):
+    return [event.step for event in job.events(Kind.COMMIT)]
+
+
+def warned(job, text):
+    return [event.cause for event in job.events(Kind.WARN) if text in event.cause]
+
+
+@pytest.fixture
+def job(tmp_path):
+    with Job(tmp_path / "run") as job:
+        job.import_from(FAKES)
+        yield job
+
+
+def test_a_colocated_group_tries_everything_and_its_resume_remembers(job):
+    keys = *KEYS, *LONE, "--rollout.placement", "colocated"
+    rules = {"step": 2, "tokens": 20}, {"step": 3, "tokens": 0, "unless_checkpointed": True}
+    limit(job.folder.path, *rules, {"step": 5, "tokens": 0})
+    assert job.start(*keys).end(timeout_s=240) == ExitCode.CONFIG, job.story()
+    assert "raise fault_tolerance.ranks_per_group" in job.error_lines()[0]
+    assert steps(job) == [1, 2, 3, 4] and job.newest_checkpoint() == 4
+    console = job.out() + job.err()
+    assert "halving the micro-batch" in console and "turning on full activation" in console
+
+    errors = len(warned(job, "out of GPU memory"))
+    limit(job.folder.path, *rules)
+    assert job.start(*keys).end() == ExitCode.DONE, job.story()
+    assert "earlier in this run" in job.out() + job.err()
+    assert len(warned(job, "out of GPU memory")) == errors and steps(job) == [1, 2, 3, 4, 5, 6]
+    job.assert_whole()
+
+
+def test_groups_that_always_die_in_one_step_save_the_step_before_and_end(job):
+    limit(job.folder.path, {"step": 4, "tokens": 0, "kill": True})
+    job.start(*KEYS, "--recovery.role_restart_window_s", "0.01")  # every fault is a slow one
+    assert job.end(timeout_s=240) == ExitCode.FAILED, job.story()
+    assert "SIGKILL" in job.error_lines()[0] and "new step" in job.error_lines()[0]
+    assert max(steps(job)) == job.newest_checkpoint() == 3
+
+
+def test_an_engine_that_always_runs_out_ends_the_job_without_dropping_a_prompt(job, tmp_path):
+    config = {"while_exists": str(tmp_path / "full")}
+    hook = {"target_modules": ["model.embed_tokens"], "hook_factory": "small_device:engine_hook"}
+    words = [
+        "--mem-fraction-static=0.2",
+        "--forward-hooks",
+        json.dumps([hook | {"config": config}]),
+    ]
+    keys = "--training.steps", "900", "--rollout.engine_max_restarts", "1"
+    job.start(*KEYS, *LONE, *keys, "--rollout.engine_args", json.dumps(words))
+    job.wait_step(2)
+    (tmp_path / "full").touch()
+    assert job.end(timeout_s=240) == ExitCode.FAILED, job.story()
+    assert warned(job, "--mem-fraction-static=0.18 instead of 0.2")
+    assert "ran out of GPU memory" in job.error_lines()[0]
+    assert job.newest_checkpoint() == job.step() and not job.events(Kind.DROP)

@@ -1,0 +1,38 @@
+"""The settings that a run has changed for lack of memory, in `memory/` of its folder."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+from typing import Generic, TypeVar
+
+import msgspec
+
+from torchtitan_rl_ft.files import read_if_exists, write_atomic
+from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.storage.pause import patiently
+
+FOLDER = "memory"
+
+T = TypeVar("T")
+
+
+class MemoryChanges(Generic[T]):
+    """The records that were made under equal `conditions`: the devices, and the user's settings.
+    Each writer has its own file, so none needs a lock. Methods raise OSError."""
+
+    def __init__(self, run: RunFolder, kind: type[T], conditions: object) -> None:
+        self.folder, self._kind = run.path / FOLDER, kind
+        text = json.dumps(conditions, sort_keys=True, default=str)
+        self._suffix = f".{hashlib.sha256(text.encode()).hexdigest()[:12]}.json"
+
+    def read(self) -> list[T]:
+        found = []
+        for path in patiently(self.folder, lambda: list(self.folder.glob(f"*{self._suffix}"))):
+            with contextlib.suppress(msgspec.DecodeError):  # the job finds the change again
+                found.append(msgspec.json.decode(read_if_exists(path) or b"", type=self._kind))
+        return found
+
+    def write(self, writer: str, record: T) -> None:
+        write_atomic(self.folder / f"{writer}{self._suffix}", msgspec.json.encode(record))

@@ -1,0 +1,1 @@
+"""What a replica group does when a rank runs out of memory."""
