@@ -8,6 +8,7 @@
 |----------|-------------------------------------------------------------|
 | generate | each forward pass of an engine, and so to each token        |
 | compute  | each pass over a rank's share, spread over its rows         |
+| score    | each row of old log-probs or of the KL reference            |
 | heal     | each transfer of a donor's state, spread over its tensors   |
 | publish  | each version that a rank writes, spread over its tensors    |
 | save     | each checkpoint that a rank writes, spread over its entries |
@@ -29,7 +30,7 @@ import time
 from pathlib import Path
 from types import SimpleNamespace
 
-WORKS = ("generate", "compute", "heal", "publish", "save", "restore")
+WORKS = ("generate", "compute", "score", "heal", "publish", "save", "restore")
 RUN_ENV, CONSTANTS_ENV = "STRETCHED_RUN", "STRETCHED_CONSTANTS"
 EVERYONE = "all"
 
@@ -156,6 +157,7 @@ _PATCHES = {
     "torchtitan_rl_ft.trainer.publishing.uploads": lambda m: _count(
         m.Uploader, "write", "publish", list
     ),
+    "torchtitan_rl_ft.trainer.losses.logprobs": lambda m: _slow(m, "row_logprobs", "score"),
     "torchtitan_rl_ft.trainer.replica.state_transport": _patch_heals,
     "torchtitan_rl_ft.trainer.step.attempt": lambda m: _before(
         m.Attempt, "accumulate", _count_rows

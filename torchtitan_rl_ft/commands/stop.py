@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import sys
 import time
 from urllib.parse import urlsplit
 
@@ -13,6 +14,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.job.session import SERVING, end_if_abandoned, end_session
+from torchtitan_rl_ft.liveness.phase_file import anyone_saves
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR, host_on_cluster, require_head
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.serving.session.ending import is_listening
@@ -68,8 +70,11 @@ def _stop_job(target: CommandTarget) -> tuple[list[str], list[ProcessId]]:
     supervisor = _supervisor(target)
     if supervisor is None:
         return [], []
+    folder, saves = target.run_folder, target.end_signal == signal.SIGINT
+    if saves:
+        print("torchtitan: the job saves first; a second `stop` ends it at once", file=sys.stderr)
     for signum, limit_s in (
-        (target.end_signal, target.cleanup_timeout_s + HURRY_S),
+        (target.end_signal, target.cleanup_timeout_s + target.upload_timeout_s + HURRY_S),
         (target.end_signal, HURRY_S),  # a second signal ends the grace period
         (signal.SIGKILL, HURRY_S),
     ):
@@ -78,6 +83,8 @@ def _stop_job(target: CommandTarget) -> tuple[list[str], list[ProcessId]]:
         while time.monotonic() < end:
             if not supervisor.alive():
                 return [f"ended the job (process {supervisor.pid})"], []
+            if saves and folder is not None and anyone_saves(folder.phases):
+                end = time.monotonic() + limit_s  # the job ends a save that does not advance
             time.sleep(0.05)
     return [], [supervisor]
 

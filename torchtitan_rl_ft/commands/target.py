@@ -26,7 +26,8 @@ class CommandTarget:
     run_folder: RunFolder | None
     rule: str
     cleanup_timeout_s: float
-    end_signal: signal.Signals = signal.SIGTERM  # ends the job at once
+    end_signal: signal.Signals = signal.SIGTERM  # SIGINT if the job saves first
+    upload_timeout_s: float = 0.0
     note: str | None = None  # a warning about its configuration
 
     @classmethod
@@ -58,9 +59,11 @@ class CommandTarget:
         return cls(session, job.run_folder, identity.rule, *_end_of(job), job.version_note)
 
 
-def _end_of(job: Resolved) -> tuple[float, signal.Signals]:
-    """How long the job may take to end, and the signal that ends it. SIGTERM is preferred, because
-    shells start background jobs with SIGINT ignored."""
+def _end_of(job: Resolved) -> tuple[float, signal.Signals, float]:
+    """How long the job may take to clean up, the signal that ends it, and how long it may upload.
+    SIGTERM is preferred, because shells start background jobs with SIGINT ignored."""
     graceful = job.sections.recovery.exit_signal_handler  # such a job always handles SIGINT
     end_signal = signal.SIGINT if graceful else signal.SIGTERM
-    return job.sections.rollout.cleanup_timeout, end_signal
+    uploads = graceful and job.get("checkpoint.mirror")
+    upload_s = job.sections.recovery.mirror_timeout_s if uploads else 0.0
+    return job.sections.rollout.cleanup_timeout, end_signal, upload_s

@@ -274,7 +274,7 @@ def resolve_overrides(
     draft.keep_run_folder()
     for path, value, origin in released_values(draft.job()):
         draft.put(path, value, origin)
-    draft.drop_graceful_exit()
+    draft.drop_extra_saves()
     anchor_paths(draft.values, Path.cwd())
     draft.put_conditional_defaults()
     if draft.values["cluster"]["launcher"] == "ray":
@@ -313,11 +313,10 @@ class _Draft:
         for override in overrides:
             self.put(override.path, override.value, Origin(Source.COMMAND_LINE))
 
-    def drop_graceful_exit(self) -> None:
-        """A command line that turns off saving also overrides a file's save on SIGTERM."""
-        handler = "recovery.exit_signal_handler"
-        if not self.get(handler) or self.origins[handler].source is Source.COMMAND_LINE:
-            return
+    def drop_extra_saves(self) -> None:
+        """A command line that turns off saving also overrides a file's saves on SIGTERM and by
+        time."""
+        off = {"recovery.exit_signal_handler": False, "recovery.checkpoint_interval_in_mins": 0.0}
         for path, saving in {
             "checkpoint.enable": True,
             "checkpoint.load_only": False,
@@ -325,9 +324,10 @@ class _Draft:
             "rollout.load_debug_rollout_data": "",
         }.items():
             if self.origins[path].source is Source.COMMAND_LINE and self.get(path) != saving:
-                self.put(
-                    handler, False, Origin(Source.CHOSEN, f"nothing is saved with this {path}")
-                )
+                origin = Origin(Source.CHOSEN, f"nothing is saved with this {path}")
+                for key, value in off.items():
+                    if self.get(key) and self.origins[key].source is not Source.COMMAND_LINE:
+                        self.put(key, value, origin)
 
     def keep_run_folder(self) -> None:
         """Earlier releases ignored a registry function's `dump_folder`, so its run may be in the

@@ -105,7 +105,7 @@ class Faults:
                 self._run(event)
             case ev.Commit():
                 self._commit(event)
-            case ev.Stop(replica_id=None):
+            case ev.Stop(replica_id=None) | ev.Phase(phase="exiting"):
                 self._stop_s = min(self._stop_s, event.mono_s)
                 for record in self.of_last_segment():
                     if record.down or record in self._joins.values():

@@ -181,10 +181,18 @@ class LedgerClient:
         return self._post("live", request, m.HeartbeatResponse, deadline_s).recalled
 
     def ask_exit(self, reason: str, deadline_s: float) -> Literal["exit", "leave"]:
-        """Report that this group was told to end. At the next step boundary the whole job stops
-        ("exit"), or only this group ("leave")."""
+        """Report that this group was told to end. The whole job then stops ("exit"), or only this
+        group, after its step ("leave")."""
         request = m.ExitRequest(reason, self.member.replica_id)
         return self._post("exit", request, m.ExitResponse, deadline_s).action
+
+    def exit_notice(self) -> str:
+        """Wait a few seconds for a request to stop the job. Returns its reason, if there is one."""
+        return self._rpc.get("/v1/ledger/notice", deadline_s=1.5 * m.NOTICE_POLL_S)["reason"]
+
+    def give_up(self, reason: str) -> None:
+        """Report that this group has abandoned its step after that notice."""
+        self._post("give_up", m.ExitNotice(reason), dict)
 
     def status(self) -> dict[str, Any]:
         return self._rpc.get("/v1/ledger/status", deadline_s=self._deadline_s)

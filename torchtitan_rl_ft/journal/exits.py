@@ -1,6 +1,7 @@
-"""Decides when a job stops early, at a step boundary, so that it can be started again.
+"""Decides when a job stops early, so that it can be started again.
 
-The ledger decides once for all ranks. A rank that gets a signal only asks the ledger.
+The ledger decides once for all ranks. A rank that gets a signal only asks the ledger. A planned
+exit lets the current step finish. After a signal, the trainers give it up.
 """
 
 from __future__ import annotations
@@ -122,7 +123,7 @@ class Exits:
     ) -> None:
         self.rules = rules or ExitRules()
         self.asked: str | None = None
-        self._elapsed_s, self._request, self._note = elapsed_s, request, note
+        self.elapsed_s, self._request, self._note = elapsed_s, request, note
         self._leaving: dict[str, str] = {}  # uuid -> reason
         self._in_step: set[str] = set()  # uuids that got a batch and have not returned
         self._has_trained = False
@@ -139,7 +140,7 @@ class Exits:
             self.rules,
             step=step,
             last_step=last_step,
-            elapsed_s=self._elapsed_s(),
+            elapsed_s=self.elapsed_s(),
             asked=self.asked,
             requested=lambda: self._request is not None and self._request.exists(),
         )
@@ -152,7 +153,7 @@ class Exits:
             ExitRules(duration_s=duration_s),
             step=step,
             last_step=last_step,
-            elapsed_s=self._elapsed_s(),
+            elapsed_s=self.elapsed_s(),
             asked=self.asked,
             requested=lambda: False,
         )

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import math
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal
@@ -78,6 +79,7 @@ class Ledger:
         find_checkpoints: Callable[[], Sequence[CheckpointFolder]] = tuple,
         keep_checkpoints: int = 0,
         lasting_interval: int = 0,
+        save_interval_s: float | None = None,
         last_step: int | None = None,
         max_numeric_refusals: int = 3,
         at_numeric_limit: Literal["drop", "stop"] = "stop",
@@ -95,7 +97,8 @@ class Ledger:
     ) -> None:
         """`why_incomplete` and `find_checkpoints` inspect the checkpoint folders (checkpoints.py).
         The newest `keep_checkpoints` are kept; 0 keeps all. One in every `lasting_interval` steps
-        stays for good. No step after `last_step` begins. Set
+        stays for good. A commit is due to be saved if the last save was `save_interval_s` ago.
+        No step after `last_step` begins. Set
         `publishes` to False if nothing serves policies. `exits` decides when the job stops early.
         With `copies`, groups that do not publish a commit write it for their own nodes' engines.
         A quorum waits `join_timeout_s` for a group that has been given its batch.
@@ -111,6 +114,8 @@ class Ledger:
             lasting_interval=lasting_interval,
         )
         self._checkpoints.begin_after_newest()
+        self._save_interval_s = save_interval_s or math.inf
+        self._saved_s = 0.0  # the job's age when a save last began or ended
         self._max_numeric_refusals = max_numeric_refusals
         self._at_numeric_limit: Literal["drop", "stop"] = at_numeric_limit
         self._max_drops_in_a_row = max_drops_in_a_row
@@ -180,18 +185,36 @@ class Ledger:
 
     @property
     def exit_asked(self) -> bool:
-        """Whether the job was asked to stop at the next step boundary."""
+        """Whether the job was asked to save and exit."""
         return self._exits.asked is not None
 
     def ask_exit(self, reason: str, replica_id: int | None = None) -> Literal["exit", "leave"]:
-        """Stop the job at the next step boundary, or only the group `replica_id` if enough others
-        hold the weights. Idempotent. Raises JournalError, OSError."""
+        """Stop the job as a whole, or only the group `replica_id` if enough others hold the
+        weights. Idempotent. Raises JournalError, OSError."""
         if replica_id is not None and self.ask_leave(replica_id, reason):
             return "leave"
         self._exits.ask(reason)
         self.try_exit()
         self._notify()
         return "exit"
+
+    async def exit_notice(self, timeout_s: float) -> str:
+        """Long poll for the reason of `ask_exit`. Empty after `timeout_s`, or if the run has ended
+        in another way."""
+
+        async def wait() -> None:
+            while self._outcome is None and not self.exit_asked:
+                await self.changed(timeout_s)
+
+        await wait_up_to(wait(), timeout_s)
+        requeued = self._outcome is None or self._outcome.kind == REQUEUE
+        return (requeued and self._exits.asked) or ""
+
+    def give_up(self, reason: str) -> None:
+        """A group has abandoned its step after that notice, so wait for no other group."""
+        self._exits.ask(reason)
+        if self._outcome is None:
+            self._requeue(reason)
 
     def ask_leave(self, replica_id: int, reason: str) -> bool:
         """Let a group leave at its next step boundary. False if too few others hold the tip."""
@@ -225,6 +248,8 @@ class Ledger:
             reason = self._exits.due(self.journal.tip.step, self._last_step)
             if reason is not None:
                 self._requeue(reason)
+        elif self._outcome.kind == REQUEUE:  # its sum was complete when another group gave up
+            self._requeue(self._outcome.reason)
 
     def _requeue(self, reason: str) -> None:
         step = self.journal.tip.step
@@ -518,13 +543,15 @@ class Ledger:
         if status == "committed":
             self._exit_if_due()
         continues = self._outcome is None or self._outcome.kind != REQUEUE
+        save_due = self._exits.elapsed_s() - self._saved_s >= self._save_interval_s
+        save_due &= state.step != self._last_step  # that one has its own rules
         if self._publishes and continues:
             if self.duty(member, PUBLISH, state)[0]:
-                return CommitAnswer(status, reason, (PUBLISH,))
+                return CommitAnswer(status, reason, (PUBLISH,), save_due)
             if self._copies and state == self.journal.tip:
                 self._members.set_busy(member.uuid, True)
-                return CommitAnswer(status, reason, (COPY,))
-        return CommitAnswer(status, reason, ())
+                return CommitAnswer(status, reason, (COPY,), save_due)
+        return CommitAnswer(status, reason, (), save_due)
 
     def duty(self, member: Member, kind: str, state: Version) -> tuple[bool, str]:
         """Lease a duty to the member if it is free. Returns (granted, reason)."""
@@ -532,6 +559,8 @@ class Ledger:
         granted, reason = protocol.decide_duty(self.view(), kind, state, member.uuid, known)
         if granted:
             self._duties.grant(kind, state, member.uuid)
+            if kind == SAVE:
+                self._saved_s = self._exits.elapsed_s()
         return granted, reason
 
     def duty_done(
@@ -551,6 +580,7 @@ class Ledger:
             path = msgspec.convert(result, SaveResult).path
             checkpoint = CheckpointRef(state.step, state.history_id, path)
             self.journal.add_checkpoint(checkpoint, saved_by=member.replica_id)
+            self._saved_s = self._exits.elapsed_s()
             removable = self._checkpoints.removable(self._duties.leased(SAVE) - {state})
             self._checkpoints.free_covered(removable)
         else:

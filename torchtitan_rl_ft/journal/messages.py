@@ -139,6 +139,7 @@ class CommitAnswer(Struct, frozen=True):
     status: CommitStatus
     reason: str
     duties: tuple[str, ...]  # granted to the caller
+    save_due: bool = False  # by recovery.checkpoint_interval_in_mins
 
 
 class CompareRequest(VersionRequest):
@@ -250,6 +251,13 @@ class ExitRequest(Struct):
 
 class ExitResponse(Struct):
     action: Literal["exit", "leave"]
+
+
+NOTICE_POLL_S = 3.0
+
+
+class ExitNotice(Struct):
+    reason: str  # why the whole job was asked to exit; empty if it was not
 
 
 class Epochs(Struct):

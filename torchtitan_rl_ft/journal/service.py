@@ -95,6 +95,9 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
         with _http_errors(ledger):
             return _json(m.CompareResponse(await ledger.compare(body, COMPARE_POLL_S)))
 
+    async def notice(request: web.Request) -> web.Response:
+        return _json(m.ExitNotice(await ledger.exit_notice(m.NOTICE_POLL_S)))
+
     async def status(request: web.Request) -> web.Response:
         with _http_errors(ledger):
             return _json(ledger.status())
@@ -139,6 +142,8 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
         post(
             "leave", m.LeaveRequest, lambda r: {"granted": ledger.ask_leave(r.replica_id, r.reason)}
         ),
+        web.get("/v1/ledger/notice", notice),
+        post("give_up", m.ExitNotice, lambda r: ledger.give_up(r.reason)),
         post("revoked", m.Epochs, revoked),
         web.get("/v1/ledger/next", next_batch),
         web.get("/v1/ledger/status", status),

@@ -67,6 +67,8 @@ def _checkpoints(job: Resolved, model: ModelSize) -> DiskUse:
     whole_last = not (recovery.disable_last_saving or job.get("checkpoint.last_save_model_only"))
     # A job that keeps all its checkpoints may be stopped, or pruned by hand.
     fewest = min(before_last + whole_last, (keep or 1) + 1)
+    if recovery.checkpoint_interval_in_mins and keep:  # any step may be saved
+        before_last = len(saved) + steps - 1 - start
     lasting = 0
     if every := recovery.keep_every_nth_checkpoint:
         lasting = max(0, ((steps - 1) // interval - keep) // every)

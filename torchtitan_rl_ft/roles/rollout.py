@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import aiohttp
 
+from torchtitan_rl_ft.concurrency.tasks import race
 from torchtitan_rl_ft.config.derived import homes
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode, journaling
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
@@ -36,9 +37,8 @@ from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.exits import REQUEUE
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.journal.store import Journal
-from torchtitan_rl_ft.liveness import clock
+from torchtitan_rl_ft.liveness import clock, phase_file
 from torchtitan_rl_ft.liveness.loop_beats import beating
-from torchtitan_rl_ft.liveness.phase_file import SAVING
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.preflight.rules.evaluation import require_context
 from torchtitan_rl_ft.reports.ettr_metrics import EttrMetrics
@@ -85,6 +85,7 @@ if TYPE_CHECKING:
 
 NAME = "rollout"
 _LINGER_POLL_S = 0.1
+_LOOP_END_S = 2.5
 
 
 def main(resolved: Resolved) -> int:
@@ -189,7 +190,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
         await _drive(driver, ledger, folder)
         if profiles is not None:
             await profiles.finish(sections.rollout.cleanup_timeout)
-        await _linger(ledger, sections.recovery.batch_wait_timeout_s)
+        await _linger(ledger, resolved)
         code = _exit_code(ledger)
         if code == ExitCode.DONE:
             await RunExports(resolved, events).replace_rounded(journal.tip)
@@ -207,12 +208,19 @@ async def _drive(driver: RolloutLoop | DumpReplay, ledger: Ledger, folder: RunFo
         return await driver.run()
     watching = asyncio.create_task(stop_trainers_when_fatal(folder, ledger))
     try:
-        await driver.run()
+        await race(driver.run(), _after_preemption(ledger))
     except Exception as e:
         end_job_if_deterministic(folder, e, ledger.journal.tip.step)
         raise
     finally:
         watching.cancel()
+
+
+async def _after_preemption(ledger: Ledger) -> None:
+    """Ends a loop that waits for a serving role which the signal has ended."""
+    while not (ledger.exit_asked and ledger.outcome):
+        await ledger.changed(_LOOP_END_S)
+    await asyncio.sleep(_LOOP_END_S)
 
 
 def _journal(resolved: Resolved, events: EventLog) -> Journal:
@@ -242,6 +250,7 @@ def _ledger(
         keep_checkpoints=int(resolved.get("checkpoint.keep_latest_k")),
         lasting_interval=sections.recovery.keep_every_nth_checkpoint
         * resolved.get("checkpoint.interval"),
+        save_interval_s=60 * sections.recovery.checkpoint_interval_in_mins,
         last_step=int(resolved.get("training.steps")),
         max_numeric_refusals=sections.recovery.max_numeric_refusals,
         at_numeric_limit="drop" if sections.recovery.drop_non_finite_batches else "stop",
@@ -329,12 +338,25 @@ def _loop(
     return RolloutLoop(context, groups, batches, evaluator, drain_note)
 
 
-async def _linger(ledger: Ledger, timeout_s: float) -> None:
+async def _linger(ledger: Ledger, resolved: Resolved) -> None:
     """Wait until all trainers have exited, because they report their last checkpoint to the
-    ledger. A trainer without heartbeats counts as exited."""
+    ledger. A trainer without heartbeats counts as exited. After a signal, only the checkpoint is
+    awaited, and the supervisor ends the trainers that are left."""
+    folder, timeout_s = resolved.run_folder, resolved.sections.recovery.batch_wait_timeout_s
+
+    def awaited() -> list[str]:
+        phases = [m["phase"] for m in ledger.status()["members"] if m["alive"]]
+        if not (ledger.exit_asked and is_supervised()):
+            return phases
+        if ledger.tip_saved():  # the last step's writer may still convert it
+            return phases if ledger.journal.tip.step == resolved.get("training.steps") else []
+        # A group that is restarting may find the tip in its memory snapshot.
+        ranks = (r for r in phase_file.records(folder.phases) if r.name.startswith("trainer-"))
+        return phases or [r.phase for r in ranks if r.phase in ("starting", "warm_up", "attach")]
+
     deadline = clock.Deadline(timeout_s)
-    while phases := [m["phase"] for m in ledger.status()["members"] if m["alive"]]:
-        if SAVING.intersection(phases):  # the hang detector bounds a save
+    while phases := awaited():
+        if phase_file.SAVING.intersection(phases):  # the hang detector bounds a save
             deadline.restart()
         if deadline.expired():
             return

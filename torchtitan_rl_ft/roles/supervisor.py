@@ -236,7 +236,7 @@ async def _supervise(
     try:
         async with Scaler(resolved, supervisor, env[SECRET_ENV]).listening():
             outcome = await supervisor.run(specs)
-        if outcome.planned and not pause.cause():
+        if outcome.planned and outcome.exit_code == ExitCode.REQUEUE and not pause.cause():
             reason = exits.reason_of(folder, session.owner)
             outcome = replace(outcome, cause=reason or outcome.cause)
         return await mirror.finish(outcome, supervisor.wait_after_end) if mirror else outcome

@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from torchtitan_rl_ft.concurrency.tasks import wait_up_to
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.exits import ExitNote
 from torchtitan_rl_ft.rollout import schedule
@@ -31,6 +32,8 @@ from torchtitan_rl_ft.rollout.group_pool import GroupPool
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled
 from torchtitan_rl_ft.rollout.wrong_engines.guard import EngineGuard
 from torchtitan_rl_ft.storage import pause
+
+FLUSH_S = 1.0
 
 
 class RolloutLoop:
@@ -71,6 +74,8 @@ class RolloutLoop:
                 if self._ledger.outcome is None:
                     await asyncio.sleep(0)  # `wait` does not yield if this pass changed anything
                     await background.wait()
+            if self._ledger.exit_asked:
+                await wait_up_to(self._groups.partials.flush(), FLUSH_S)
 
     def _check_waits(self) -> None:
         context = self._context

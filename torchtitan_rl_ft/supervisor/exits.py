@@ -1,4 +1,4 @@
-"""Early exits of a job: the configured stop conditions, and the graceful exit on SIGTERM."""
+"""Early exits of a job: the configured stop conditions, and the graceful exit on a signal."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from collections.abc import Callable
 from torchtitan_rl_ft.concurrency.tasks import cancel_and_wait
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.journal.exits import AUTORESUME_FILE, ExitNote, ExitRules, Exits, RequestFile
-from torchtitan_rl_ft.liveness.phase_file import anyone_saves
+from torchtitan_rl_ft.liveness.phase_file import anyone_saves, mirrored_records, records
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.session_folder import Owner, boot_s
@@ -22,6 +22,8 @@ logger = logging.getLogger(__name__)
 ASK_TIMEOUT_S = 5.0
 ASK_AGAIN_S = 1.0
 
+IN_STEP = frozenset({"forward_backward", "reduce", "commit", "optimizer", "dump", "report"})
+
 HURRY_SHARE = 0.5
 """The share of rollout.cleanup_timeout that a save still gets after a second SIGTERM."""
 
@@ -29,9 +31,12 @@ SAME_SIGNAL_S = 2.0
 """A SIGTERM that repeats within this time is ignored: schedulers signal both a process and its
 process group."""
 
+SAME_INTERRUPT_S = 0.1
+"""Likewise for SIGINT, which a wrapper may forward. A second key press takes longer."""
+
 
 class GracefulExit:
-    """Asks the ledger to stop at a step boundary, until the run ends or the time is up."""
+    """Asks the ledger to have the last commit saved, until the run ends or the time is up."""
 
     def __init__(
         self,
@@ -40,13 +45,16 @@ class GracefulExit:
         limit_s: float,
         hurry_limit_s: float,
         saving: Callable[[], bool] = lambda: False,
+        training: Callable[[], bool] = lambda: True,
     ) -> None:
         """`ask(reason, timeout_s)` blocks, and raises RoleUnreachable or RoleRefused. `limit_s`
         bounds the time to reach a step boundary, and starts anew while a rank is `saving`.
-        `hurry_limit_s` replaces it after a second SIGTERM."""
-        self._ask, self._saving = ask, saving
+        `hurry_limit_s` replaces it after a second SIGTERM. `training` says whether a rank is in a
+        step, which may still commit."""
+        self._ask, self._saving, self.training = ask, saving, training
         self._limit_s, self._hurry_limit_s = limit_s, hurry_limit_s
         self._asked_mono_s: float | None = None
+        self._interrupted_mono_s: float | None = None
         self.deadline_mono_s = math.inf
         """Set by a second SIGTERM."""
 
@@ -57,18 +65,32 @@ class GracefulExit:
     def asked(self) -> bool:
         return self._asked_mono_s is not None
 
+    @property
+    def interrupted(self) -> bool:
+        return self._interrupted_mono_s is not None
+
+    def on_sigint(self, give_up: Callable[[str], None]) -> bool:
+        """The first SIGINT starts the exit. Returns False for a second one."""
+        if not self.asked:
+            self._begin("SIGINT", give_up)
+        self._interrupted_mono_s = self._interrupted_mono_s or time.monotonic()
+        return time.monotonic() - self._interrupted_mono_s < SAME_INTERRUPT_S
+
     def on_sigterm(self, give_up: Callable[[str], None]) -> None:
         """The first SIGTERM starts the exit, and a second shortens its time limit. Calls
         `give_up(why)` at the limit."""
-        loop, now_s = asyncio.get_running_loop(), time.monotonic()
+        now_s = time.monotonic()
         if self._asked_mono_s is None:
-            self._asked_mono_s = now_s
-            self._task = loop.create_task(self._keep_asking())
-            self._wait_for_boundary(give_up)
+            self._begin("SIGTERM", give_up)
         elif now_s - self._asked_mono_s > SAME_SIGNAL_S:
             why = f"no checkpoint within {self._hurry_limit_s:g} s of the second SIGTERM"
             self.deadline_mono_s = now_s + self._hurry_limit_s
             self._set_timer(self._hurry_limit_s, why, give_up)
+
+    def _begin(self, name: str, give_up: Callable[[str], None]) -> None:
+        self._asked_mono_s = time.monotonic()
+        self._task = asyncio.create_task(self._keep_asking(f"{name} to the supervisor"))
+        self._wait_for_boundary(give_up)
 
     def _wait_for_boundary(self, give_up: Callable[[str], None]) -> None:
         def at_limit(why: str) -> None:
@@ -85,11 +107,11 @@ class GracefulExit:
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(limit_s, give_up, why)
 
-    async def _keep_asking(self) -> None:
+    async def _keep_asking(self, reason: str) -> None:
         """A restarted ledger forgets the request, so repeat it."""
         while True:
             try:
-                await asyncio.to_thread(self._ask, "SIGTERM to the supervisor", ASK_TIMEOUT_S)
+                await asyncio.to_thread(self._ask, reason, ASK_TIMEOUT_S)
             except (RoleUnreachable, RoleRefused) as e:
                 logger.warning("cannot ask the ledger to stop the run: %s", e)
             await asyncio.sleep(ASK_AGAIN_S)
@@ -106,9 +128,15 @@ def graceful_exit(resolved: Resolved, secret: str) -> GracefulExit | None:
     if not sections.recovery.exit_signal_handler:
         return None
 
-    def url() -> str | None:
-        role = folder.role("rollout")
-        return role.url if role is not None and role.alive() else None
+    def url() -> str:
+        """Raises at once, because this process cannot exit while a request is being retried."""
+        if (role := folder.role("rollout")) is None or not role.alive():
+            raise RoleUnreachable("rollout is not running")
+        return role.url
+
+    def training() -> bool:
+        ranks = (*records(folder.phases), *mirrored_records(folder.phases))
+        return any(rank.phase in IN_STEP for rank in ranks)
 
     client = RoleClient("rollout", url, secret)
     return GracefulExit(
@@ -118,6 +146,7 @@ def graceful_exit(resolved: Resolved, secret: str) -> GracefulExit | None:
         limit_s=sections.recovery.batch_wait_timeout_s,
         hurry_limit_s=HURRY_SHARE * sections.rollout.cleanup_timeout,
         saving=lambda: anyone_saves(folder.phases),
+        training=training,
     )
 
 

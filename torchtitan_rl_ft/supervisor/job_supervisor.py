@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import signal
+import sys
 import time
 from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import replace
 from typing import Any
 
 from torchtitan_rl_ft.events import types as ev
@@ -31,6 +34,9 @@ INSPECT_INTERVAL_S = 5.0
 EXIT_PAUSE_S = 10.0
 """How long a job that was asked to save and exit waits for its storage."""
 
+LEAVE_S = 1.0
+"""How long it waits, after its save, for trainers that are still busy."""
+
 
 class JobSupervisor:
     def __init__(
@@ -53,6 +59,7 @@ class JobSupervisor:
         stop_signal = signal.SIGTERM if job.graceful is None else signal.SIGINT
         self._shutdown = Shutdown(job.folder, session, job.cleanup_timeout_s, stop_signal, spared)
         self._tasks: set[asyncio.Task[None]] = set()
+        self._forking: asyncio.Task[None] | None = None
 
     async def run(self, specs: Sequence[RoleSpec]) -> JobOutcome:
         """Start the roles, wait for the job's end, and stop them. A role's fault never raises."""
@@ -63,7 +70,7 @@ class JobSupervisor:
                 loop.add_signal_handler(signum, self._on_signal, signum)
         fatal.clear(job.folder)
         if job.forks is not None:
-            forking = self.start_task(job.forks.run())
+            forking = self._forking = self.start_task(job.forks.run())
             job.outcome.add_done_callback(lambda _: forking.cancel())
         for spec in specs:
             self.add(spec)
@@ -81,6 +88,9 @@ class JobSupervisor:
         finally:
             if job.graceful is not None:
                 await job.graceful.close()
+                if job.graceful.interrupted and outcome.exit_code == ExitCode.REQUEUE:
+                    cause = "stopped by SIGINT" + ("" if outcome.planned else f": {outcome.cause}")
+                    outcome = replace(outcome, exit_code=ExitCode.INTERRUPTED, cause=cause)
             outcome = await self._shutdown.run([*job.roles.values()], [*self._tasks], outcome)
             fatal.clear(job.folder)
         return outcome
@@ -139,6 +149,10 @@ class JobSupervisor:
             if pause.cause():
                 continue
             job.end_if_fatal()
+            graceful = job.graceful
+            if graceful and graceful.asked and not (graceful.training() or first_step.seen()):
+                cause = "stopped before its first step: start it again"  # nothing to save
+                return job.end(JobOutcome(ExitCode.REQUEUE, cause, planned=True))
             now_s, workers = clock.now(), job.workers
             trained = job.progress.highest_step() > 0
             if role := self._minimums.culprit(job.roles.values(), now_s, trained=trained):
@@ -162,13 +176,28 @@ class JobSupervisor:
 
     def _on_signal(self, signum: signal.Signals) -> None:
         job = self.job
-        if signum == signal.SIGTERM and job.graceful is not None and not job.outcome.done():
-            job.graceful.on_sigterm(self._abandon_graceful_exit)
+        if self._saves_on(signum):
+            if self._forking is not None:  # no trainer is started any more
+                self._forking.cancel()
             caller.report(saving=True)
             return
         # A second signal ends the grace period.
-        self._shutdown.hurry = job.outcome.done() or bool(pause.cause())
+        self._shutdown.hurry = job.ending or bool(pause.cause())
         job.end(JobOutcome(ExitCode.INTERRUPTED, f"stopped by {signum.name}"))
+
+    def _saves_on(self, signum: signal.Signals) -> bool:
+        """Start the graceful exit, unless this signal must end the job at once."""
+        if (graceful := self.job.graceful) is None or signum == signal.SIGHUP:
+            return False
+        if signum == signal.SIGTERM:
+            graceful.on_sigterm(self._abandon_graceful_exit)
+            return True
+        if pause.cause():
+            return False
+        if not graceful.interrupted:
+            with contextlib.suppress(OSError):  # Ctrl-C has also ended the reader of a pipe
+                print("torchtitan: saving; press Ctrl-C again to stop at once", file=sys.stderr)
+        return graceful.on_sigint(self._abandon_graceful_exit)
 
     def _abandon_graceful_exit(self, why: str) -> None:
         """The job can still resume from its journal and newest checkpoint, so it is requeued."""
@@ -193,8 +222,12 @@ class JobSupervisor:
         """Wait for the trainers after the driver's exit. One finished group is enough, because a
         group that was restarting at that moment cannot finish."""
         workers, shutdown = self.job.workers, self._shutdown
-        await shutdown.grace(lambda: all(w.gone.is_set() for w in workers), shutdown.timeout_s)
+        saved = self.job.graceful is not None and outcome.exit_code == ExitCode.REQUEUE
+        limit_s = LEAVE_S if saved else shutdown.timeout_s
+        await shutdown.grace(lambda: all(w.gone.is_set() for w in workers), limit_s)
         await shutdown.grace(lambda: not pause.cause(), math.inf)  # for the last events
+        if saved:
+            return outcome
         late = [w for w in workers if w.finished_s is None]
         # A requeued job has already reported which step was saved.
         if len(late) < len(workers) or not workers or outcome.exit_code == ExitCode.REQUEUE:

@@ -20,7 +20,7 @@ class JobOutcome:
     """Whether the serving session stays for another job."""
 
     planned: bool = False
-    """Whether the job stopped early at a step boundary, as it was asked to. That is no error."""
+    """Whether the job has saved and stopped early, as it was asked to. That is no error."""
 
 
 def with_leftovers(

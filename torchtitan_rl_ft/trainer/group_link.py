@@ -34,6 +34,10 @@ class GroupLink:
         has_gloo = self._alone or group is not None or "gloo" in dist.get_backend()
         self.group: Any = group if has_gloo else dist.new_group(backend="gloo")
 
+    def for_thread(self) -> GroupLink:
+        """A link whose messages cannot mix with this one's. Collective over the group."""
+        return self if self._alone else GroupLink(dist.new_group(backend="gloo"))
+
     def ask(self, call: Callable[[], T]) -> T:
         """Run `call` on rank 0 and return its result on all ranks. If it raises, rank 0 re-raises
         and the other ranks raise PeerRankFailed."""

@@ -18,7 +18,8 @@
 
 A refused attempt changes neither the parameters, the optimizer, the scheduler, the random numbers
 nor the data position. If it lost a group, the next one reuses its gradients. A colocated group
-gives its devices to the engines while it waits for a batch or a quorum.
+gives its devices to the engines while it waits for a batch or a quorum. A preempted job gives up
+its quorum, pass, sum or publish, and saves the last commit (process/preemption.py).
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from torchtitan_rl_ft.trainer.guards.engine_witness import EngineWitness
 from torchtitan_rl_ft.trainer.guards.logprob_watch import LogprobWatch
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
 from torchtitan_rl_ft.trainer.guards.state_check import StateCheck, StateCorrupt
+from torchtitan_rl_ft.trainer.process import preemption
 from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
 from torchtitan_rl_ft.trainer.step.attempt import Attempt, Result, Work
 from torchtitan_rl_ft.trainer.step.commit import commit_record, step_metrics
@@ -62,6 +64,7 @@ class LoopTrainer(Protocol):
     def update(self) -> dict[str, float]: ...
     def committed(self, metrics: dict[str, float]) -> None: ...
     def save_if_due(self) -> None: ...
+    def make_save_due(self) -> None: ...
     def save_now(self) -> None: ...
     def drop_state(self) -> None: ...
 
@@ -93,6 +96,11 @@ class Loop:
                 with self.trainer.around_step():
                     self.trainer.train_step(data_iterator)  # TorchTitan's hook; it calls step()
                     self.trainer.save_if_due()
+        except preemption.Preempted as preempted:
+            self.trainer.discard()
+            self.state_check.refused()
+            self.ledger.give_up(str(preempted))
+            return preempted
         except RunStopped as stopped:
             return stopped
         return RunStopped("done", "should_continue_training() returned False")
@@ -165,6 +173,7 @@ class Loop:
             if result.committed:
                 self._commit(work, result)
                 return
+            preemption.check(self.ledger.link)  # it may be why the sum has failed
             self.trainer.discard()
             self.state_check.refused()
             if self.witness is not None and self.witness.report_suspects(batch):
@@ -244,6 +253,8 @@ class Loop:
         if reply.status == "refused":  # the run has continued on another history
             self.recovery.request_heal()
         else:
+            if reply.save_due:
+                self.trainer.make_save_due()
             self.publisher.after_commit(reply)
             if self.snapshots is not None:
                 self.snapshots.after_commit()

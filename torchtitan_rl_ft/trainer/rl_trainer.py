@@ -20,6 +20,7 @@ from typing import Any
 
 import torch
 from torch.distributed.elastic.multiprocessing.errors import record
+from torch.distributed.fsdp import FSDPModule
 from typing_extensions import override
 
 from torchtitan_rl_ft.config.derived.lora import job_lora
@@ -73,7 +74,14 @@ from torchtitan_rl_ft.trainer.memory import alarm
 from torchtitan_rl_ft.trainer.memory.advice import lacks_memory
 from torchtitan_rl_ft.trainer.memory.savings import MemorySaver
 from torchtitan_rl_ft.trainer.model_check import check_model, trainer_precision
-from torchtitan_rl_ft.trainer.process import addresses, heartbeat, identity, signals, standby
+from torchtitan_rl_ft.trainer.process import (
+    addresses,
+    heartbeat,
+    identity,
+    preemption,
+    signals,
+    standby,
+)
 from torchtitan_rl_ft.trainer.process.fence import Fence
 from torchtitan_rl_ft.trainer.process.long_work import long_work
 from torchtitan_rl_ft.trainer.replica import nccl
@@ -213,6 +221,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         reason = f"SIGTERM to trainer-{member.replica_id} (rank {os.environ.get('RANK', '0')})"
         handler = signals.SignalWatch(lambda: client.ask_exit(reason, signals.ASK_TIMEOUT_S))
         self._cleanup.callback(handler.close)
+        self._cleanup.enter_context(preemption.watching(client.exit_notice))
 
     def _build_adapter(self) -> Any:
         spec = self.config.model_spec
@@ -458,10 +467,12 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         state.add_reader(self.checkpointer.maybe_wait_for_staging)
 
     def _hooks(self) -> GroupHooks:
+        link = self.link.for_thread()  # torchft's thread continues after a quorum is abandoned
+
         def any_replaced(members: list[str]) -> bool:
             if (fence := self._fence) is None:
                 return False
-            return self.link.ask(lambda: fence.any_revoked(epochs_of(members)))
+            return link.ask(lambda: fence.any_revoked(epochs_of(members)))
 
         return GroupHooks(
             while_waiting=lambda: addresses.raise_if_job_failed(self.run_folder),
@@ -470,7 +481,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             before_overwrite=self.checkpointer.maybe_wait_for_staging,
             dead_groups=self.loop.recovery.dead_groups,
             any_replaced=any_replaced,
-            is_complete=self.loop.ledger.is_complete,
+            is_complete=dataclasses.replace(self.loop.ledger, link=link).is_complete,
         )
 
     @property
@@ -487,7 +498,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
 
     @override
     def train(self) -> None:
-        """Train until the ledger ends the run. Raises SystemExit if it failed or is requeued."""
+        """Train until the ledger ends the run. Exits the process if it failed or is requeued."""
         # A heal does not carry frozen parameters.
         all_trained = all(p.requires_grad for part in self.model_parts for p in part.parameters())
         self.loop.recovery.attach(may_skip=all_trained)
@@ -522,6 +533,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             raise SystemExit(ExitCode.FAILED)
         if stopped.outcome in (REQUEUE, LEFT):
             self.close()
+            if stopped.outcome == REQUEUE:
+                signals.exit_now(ExitCode.REQUEUE)
             raise SystemExit(ExitCode.REQUEUE)
 
     @record
@@ -536,7 +549,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
                 self.save_if_due()
             stopped = self.loop.run(self.batch_generator(self.dataloader))
             self._leave(stopped.outcome)
-        if self.link.is_leader:
+        if stopped.outcome == REQUEUE:
+            self.link.gather(None)  # a barrier
+        elif self.link.is_leader:
             time.sleep(EXIT_DELAY_S)
         return stopped
 
@@ -544,6 +559,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         """Leave the quorum, and save the last commit if the run will be resumed."""
         self._copy_counters()
         self._leave_quorum()
+        for module in self.model_parts[0].modules():
+            if isinstance(module, FSDPModule):
+                module.reshard()  # a pass without gradients leaves some parameters gathered
         if outcome == "failed":
             self._save_after_failure()
         self.checkpointer.finish(wait=True)
@@ -631,7 +649,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         seed_all(self.config.debug.seed or 0, self.train_state.step, rank, inner_step)
 
     def forward_backward(self, rows: MicroBatch) -> torch.Tensor:
-        """Accumulate the gradients of one micro-batch and return its loss."""
+        """Accumulate the gradients of one micro-batch and return its loss. Raises Preempted."""
+        preemption.check(self.link)
         self._throughput.count(rows)
         with self.loss_fn.watching() as logprobs:
             loss = self.run_row(rows, self.loss_fn)
@@ -725,6 +744,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self.checkpointer.save(self.step, last_step=self.step == self.config.training.steps)
         if str(self.step) in os.environ.get(SAVE_STEPS_ENV, "").split():
             self._save_for_successor()
+
+    def make_save_due(self) -> None:
+        self.checkpointer.due_step = self.train_state.step
 
     def save_now(self) -> None:
         step = self.train_state.step  # `self.step` already counts the step that is awaited

@@ -31,18 +31,20 @@ def write_shards(
     image: memoryview | None,
     buffer_bytes: int,
     on_progress: Callable[[], None] = lambda: None,
+    abandoned: Callable[[], bool] = lambda: False,
 ) -> Written:
     """Write this rank's parts into `image`, several chunks at a time.
 
     Collective over the tensors' meshes: without an image, the rank only joins the all-gathers. At
     most `buffer_bytes` of gathered tensors exist at a time, or one tensor if that is larger. The
-    threads read on the device's default stream, where the optimizer has written.
+    threads read on the device's default stream, where the optimizer has written. Chunks are left
+    out once the version is `abandoned`.
     """
     with ThreadPoolExecutor(HASH_THREADS, thread_name_prefix="write") as threads:
 
         def write(part: Part, source: torch.Tensor) -> list[Future[tuple[Chunk, bool]]]:
             values = source.reshape(-1)[part.local : part.local + part.run[1] - part.run[0]]
-            if image is None or not values.numel():
+            if image is None or not values.numel() or abandoned():
                 return []
             dtype = _TORCH_DTYPES[plan.image.tensors[part.name].dtype]
             pieces = values.split(CHUNK_BYTES // dtype.itemsize)
@@ -60,6 +62,9 @@ def write_shards(
             on_progress()
         results = []
         for chunk in writes:
+            if abandoned():
+                threads.shutdown(cancel_futures=True)
+                break
             results.append(chunk.result())
             on_progress()
     non_finite = {chunk.tensor for chunk, finite in results if not finite}

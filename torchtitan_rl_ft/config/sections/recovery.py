@@ -85,8 +85,8 @@ class RecoverySection:
 
     batch_wait_timeout_s: Annotated[PositiveFloat, Default(3600.0, Case.REAL_SIZE)] = 600.0
     """Seconds that a trainer waits for its next batch while rollout receives no samples, before it
-    fails. It also limits the wait for an unreachable serving role, and for a step boundary after
-    SIGTERM."""
+    fails. It also limits the wait for an unreachable serving role, and for the start of the save
+    after SIGTERM."""
 
     save_optimizer: Annotated[bool, SELECTS_OPTIMIZER] = True
     """Include the optimizer state in checkpoints. False is allowed only for SGD without
@@ -115,8 +115,9 @@ class RecoverySection:
 
     # Early exit -------------------------------------------------------------------------
     exit_signal_handler: bool = False
-    """On SIGTERM, save at the next step boundary and exit with code 75, which asks the scheduler to
-    requeue the job (docs/reference/schedulers.md). False: SIGTERM stops the job immediately."""
+    """On SIGTERM, give up the current step, save the last one and exit with code 75, which asks the
+    scheduler to requeue the job (docs/reference/schedulers.md). Ctrl-C and `torchtitan stop` then
+    save too, and the job exits with 130. False: all three stop the job without a save."""
 
     exit_duration_in_mins: Annotated[float | None, POSITIVE_OR_NONE] = None
     """After this many minutes, save at the next step boundary and exit with code 75. None: no
@@ -136,6 +137,11 @@ class RecoverySection:
 
     autoresume_file: Annotated[str, Needs("recovery.adlr_autoresume")] = ""
     """File whose existence asks the job to exit. Empty: autoresume.request in the run folder."""
+
+    checkpoint_interval_in_mins: Annotated[NonNegativeFloat, Needs("checkpoint.enable")] = 0.0
+    """Also save a step that ends this many minutes after the last checkpoint or the job's start.
+    This limits the loss if a preemption leaves too little time to save. 0: save only every
+    checkpoint.interval steps."""
 
     keep_every_nth_checkpoint: Annotated[NonNegativeInt, Needs("checkpoint.enable")] = 0
     """Keep one checkpoint in every N x checkpoint.interval steps for `torchtitan rollback`, besides

@@ -142,7 +142,8 @@ def _fault_tolerance(job: CheckedJob) -> Iterator[str]:
         )
     if sections.recovery.role_max_restarts == 0:
         yield job.broken("no role is ever restarted", "recovery.role_max_restarts")
-    if journaling(rollout) and get("checkpoint.interval") > get("training.steps"):
+    by_time = sections.recovery.checkpoint_interval_in_mins
+    if journaling(rollout) and not by_time and get("checkpoint.interval") > get("training.steps"):
         yield job.broken(
             "the first periodic checkpoint would come after the last step",
             "checkpoint.interval",

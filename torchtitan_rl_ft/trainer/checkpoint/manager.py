@@ -155,6 +155,8 @@ class RLCheckpointManager(CheckpointManager):
         """Says why the state must not be saved, if it is corrupt. Collective."""
         self.host_copy = HostCopy(dict)
         """What an asynchronous save writes, as far as it covers the state."""
+        self.due_step: int | None = None
+        """A step that is saved even if it is off the interval."""
         self._without_rng = False
         self._in_flight: _Save | None = None
         self._saves_last = True
@@ -337,7 +339,7 @@ class RLCheckpointManager(CheckpointManager):
 
     @override
     def _should_save(self, curr_step: int, last_step: bool = False) -> bool:
-        if self._forced:
+        if self._forced or curr_step == self.due_step:
             return not self.load_only
         return super()._should_save(curr_step, last_step)
 

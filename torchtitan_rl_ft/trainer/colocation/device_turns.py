@@ -26,7 +26,7 @@ from torchtitan_rl_ft.rpc.serving import ReleaseRequest
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.colocation.offload import Offload
 from torchtitan_rl_ft.trainer.errors import JobFailed
-from torchtitan_rl_ft.trainer.process import addresses, heartbeat, identity
+from torchtitan_rl_ft.trainer.process import addresses, heartbeat, identity, preemption
 
 logger = logging.getLogger(__name__)
 
@@ -119,6 +119,8 @@ class ColocatedTurns(Turns):
                 if not call(self._serving, request, 2 * POLL_S).pending:
                     return
                 why = "an engine is still starting, installing or draining"
+            except preemption.Preempted:  # the signal has ended serving and its engines too
+                return
             except RoleUnreachable as e:
                 why = str(e)
             except RoleRefused as e:

@@ -19,6 +19,7 @@ from torchtitan_rl_ft.run_folder import (
 )
 from torchtitan_rl_ft.supervisor import fatal
 from torchtitan_rl_ft.trainer.errors import JobFailed, RunNotUp
+from torchtitan_rl_ft.trainer.process import preemption
 
 
 def find_run(dump_folder: str, rollout: RolloutSection) -> RunFolder:
@@ -49,13 +50,16 @@ def set_lighthouse(run: RunFolder) -> None:
 
 def role_client(run: RunFolder, role: str, *, fail_with_job: bool = False) -> RoleClient:
     """A client that follows the role through restarts. With `fail_with_job`, its requests raise
-    JobFailed instead of waiting for a dead role of a failed job."""
+    JobFailed instead of waiting for a dead role of a failed job. Likewise they raise Preempted for
+    serving, which a job that exits does not restart."""
 
     def url() -> str | None:
         try:
             if fail_with_job:
                 raise_if_job_failed(run)
-        except JobFailed:
+                if role == "serving":
+                    preemption.raise_if_noticed()
+        except (JobFailed, preemption.Preempted):
             if (address := run.role(role)) is None or not address.alive():
                 raise
         return _url_from_environment(role) or run.role_url(role)

@@ -1,15 +1,18 @@
-"""`recovery.exit_signal_handler`: on SIGTERM, ask the ledger to stop at the next step boundary.
+"""`recovery.exit_signal_handler`: on SIGTERM, ask the ledger to stop this group or the job.
 
 Without that option, SIGTERM ends the rank at once.
 """
 
 from __future__ import annotations
 
+import atexit
 import logging
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable
+from typing import NoReturn
 
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 
@@ -19,6 +22,16 @@ ASK_TIMEOUT_S = 5.0
 ASK_AGAIN_S = 2.0  # a ledger that restarts forgets the request
 
 _signalled = threading.Event()  # global, so that it outlives in-process restarts
+
+
+def exit_now(code: int) -> NoReturn:
+    """Exit without the interpreter's teardown, which takes seconds, and would wait for the threads
+    of an abandoned quorum or sum."""
+    try:
+        atexit._run_exitfuncs()
+        sys.stdout.flush()
+    finally:
+        os._exit(code)
 
 
 class SignalWatch:
@@ -52,7 +65,7 @@ class SignalWatch:
         while not _signalled.is_set():
             if signal.SIGTERM in os.read(self._read_fd, 64):
                 _signalled.set()
-                logger.warning("SIGTERM: asking to stop at the next step boundary")
+                logger.warning("SIGTERM: asking the ledger to stop")
             elif self._closed.is_set():
                 return
         while not self._closed.is_set():

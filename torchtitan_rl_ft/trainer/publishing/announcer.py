@@ -18,7 +18,7 @@ from torchtitan_rl_ft.rpc.client import (
 from torchtitan_rl_ft.rpc.serving import STATUS_ROUTE
 from torchtitan_rl_ft.session_folder import Owner
 from torchtitan_rl_ft.trainer.group_link import GroupLink
-from torchtitan_rl_ft.trainer.process import heartbeat
+from torchtitan_rl_ft.trainer.process import heartbeat, preemption
 from torchtitan_rl_ft.trainer.publishing.waiting import ask_slowly
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.limits import scaled_s
@@ -37,8 +37,8 @@ ANSWER_S = 5.0
 
 
 class Announcer:
-    """All methods raise RoleUnreachable on all ranks, and RoleRefused. `nbytes` is the size of the
-    version, with which the deadlines grow."""
+    """All methods raise RoleUnreachable and Preempted on all ranks, and RoleRefused. `nbytes` is
+    the size of the version, with which the deadlines grow."""
 
     def __init__(self, serving: RoleClient, link: GroupLink) -> None:
         self._serving, self._link = serving, link
@@ -96,10 +96,11 @@ class Announcer:
                     return None, None
                 raise
 
-        # The request has its own deadline, so the phase limit must not end the wait.
-        answer, problem = ask_slowly(
-            self._link, send_once, heartbeat.report_progress, time.monotonic
-        )
+        def after_poll() -> None:
+            heartbeat.report_progress()  # the request has its own deadline
+            preemption.check(self._link)
+
+        answer, problem = ask_slowly(self._link, send_once, after_poll, time.monotonic)
         if problem is not None:
             raise RoleUnreachable(problem)
         return answer

@@ -27,6 +27,7 @@ from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.storage.pause import patiently
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.lora import Adapter, without_adapter
+from torchtitan_rl_ft.trainer.process import preemption
 from torchtitan_rl_ft.trainer.publishing.announcer import Announcer
 from torchtitan_rl_ft.trainer.publishing.uploads import Merge, Uploader
 from torchtitan_rl_ft.trainer.publishing.waiting import ask_slowly
@@ -189,6 +190,7 @@ class PolicyPublisher:
         on_progress: Callable[[], None],
     ) -> dict[str, Any]:
         def on_writer(call: Callable[[], Any]) -> Any:
+            preemption.check(self._link)
             return ask_slowly(self._link, call, on_progress)
 
         name = f"step-{version.step}-{version.history_id[:8]}"

@@ -13,7 +13,7 @@ import torch
 
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.trainer.group_link import GroupLink
-from torchtitan_rl_ft.trainer.process import heartbeat
+from torchtitan_rl_ft.trainer.process import heartbeat, preemption
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights import publisher
 from torchtitan_rl_ft.weights.manifest import Manifest
@@ -53,7 +53,7 @@ class Uploader:
     ) -> tuple[Manifest, list[tuple[Upload, list[int]]]]:
         """Write into `uploads`, one per rank. When this returns, no rank writes any more.
 
-        Returns the manifest and the chunks in each upload. Raises NonFiniteWeights and
+        Returns the manifest and the chunks in each upload. Raises NonFiniteWeights, Preempted and
         RoleUnreachable (try again) on all ranks.
         """
         plan, image, problem = self.plan(tensors, dtype), None, ""
@@ -62,6 +62,7 @@ class Uploader:
         except OSError as e:
             problem = f"rank {self._link.rank} cannot write to its weight server: {e}"
         written = self._write_shards(plan, tensors, image, merge)
+        preemption.check(self._link)
         by_rank, problems = zip(*self._link.gather((written, problem)), strict=True)
         for rank, written in enumerate(by_rank):
             if written.non_finite:
@@ -90,6 +91,7 @@ class Uploader:
             image=image,
             buffer_bytes=self._buffer_bytes,
             on_progress=heartbeat.report_progress,
+            abandoned=preemption.noticed,
         )
         if merge is None:
             return write(plan, tensors)

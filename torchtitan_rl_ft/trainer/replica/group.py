@@ -26,6 +26,7 @@ from torchtitan_rl_ft.platform import loopback
 from torchtitan_rl_ft.platform.patching import patch
 from torchtitan_rl_ft.run_folder import LIGHTHOUSE_ENV, RUN_ENV, RunFolder
 from torchtitan_rl_ft.trainer.errors import HealFailed, MinimumMismatch, NoQuorum
+from torchtitan_rl_ft.trainer.process import preemption
 from torchtitan_rl_ft.trainer.replica.heal_barrier import HealBarrier
 from torchtitan_rl_ft.trainer.replica.idle_heal import IdleHeal
 from torchtitan_rl_ft.trainer.replica.lease_renewal import LeaseRenewal
@@ -280,6 +281,7 @@ class ReplicaGroup(TorchFTManager):
     def _while_waiting(self) -> None:
         self.hooks.while_waiting()
         if self._client is not None and self._client.latest is None:
+            preemption.raise_if_noticed()
             try:
                 self._deadline.check()
             except TimeoutError:
@@ -303,6 +305,8 @@ class ReplicaGroup(TorchFTManager):
 
     def _lost_members(self, waited_s: float) -> list[str]:
         """Names of the groups in the latest quorum that have died or left."""
+        if preemption.noticed():  # the save waits for no peer
+            return ["the job"]
         client = self._client
         if client is None or (latest := client.latest) is None:
             return []
@@ -378,7 +382,8 @@ class ReplicaGroup(TorchFTManager):
         assert self._transport is not None and self._heal_barrier is not None
         self._heal_barrier.wait()
         # If the barrier failed because another member was lost, a joiner can still finish.
-        self._transport.finish_transfers(self.config.process_group_timeout_ms / 1000)
+        if not preemption.noticed():
+            self._transport.finish_transfers(self.config.process_group_timeout_ms / 1000)
         self._transport.disallow_checkpoint()
 
     def _request_quorum(self) -> None:

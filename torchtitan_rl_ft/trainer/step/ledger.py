@@ -174,6 +174,10 @@ class GroupLedger:
             logger.warning("skipping this attempt (%s): %s", answer.decision, answer.reason)
         return answer, nonce
 
+    def give_up(self, reason: str) -> None:
+        """Report that this group has abandoned its step, because the job exits."""
+        self.link.ask(lambda: self.client.give_up(reason))
+
     def batch(self, ref: BatchRef) -> SealedBatch:
         return self.link.ask_large(lambda: self.client.batch(ref))
 

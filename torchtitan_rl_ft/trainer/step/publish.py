@@ -18,7 +18,7 @@ from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.lora import Adapter
-from torchtitan_rl_ft.trainer.process import heartbeat
+from torchtitan_rl_ft.trainer.process import heartbeat, preemption
 from torchtitan_rl_ft.trainer.process.addresses import role_client
 from torchtitan_rl_ft.trainer.publishing.publisher import (
     LiveWeights,
@@ -46,6 +46,8 @@ class WeightPublisher:
         self.ledger.phases.enter("publish")
         try:
             self.transport.copy(version)
+        except preemption.Preempted:
+            return
         except RoleUnreachable as e:
             cause = f"no local copy of step {version.step}, so engines get it by a transfer: {e}"
             ev.emit(self.ledger.events, ev.Warn, cause=cause, step=version.step)
@@ -56,6 +58,8 @@ class WeightPublisher:
         self.ledger.phases.enter("publish")
         try:
             number = self.transport.publish(version, heartbeat.report_progress)
+        except preemption.Preempted:  # the next job publishes it
+            return
         except RoleUnreachable as e:
             cause = f"publish failed: {e}"
             ev.emit(self.ledger.events, ev.Fault, cause=cause, step=version.step, subject="serving")

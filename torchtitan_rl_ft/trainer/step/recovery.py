@@ -21,6 +21,7 @@ from torchtitan_rl_ft.trainer.diagnostics.flight_record import FlightRecord
 from torchtitan_rl_ft.trainer.errors import HealFailed, JobFailed, NumericStop, TooManyRefusals
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
+from torchtitan_rl_ft.trainer.process import preemption
 from torchtitan_rl_ft.trainer.replica.group import Heal, Quorum, ReplicaGroup, trainer_name
 from torchtitan_rl_ft.trainer.replica.lost_members import LostMembers
 from torchtitan_rl_ft.trainer.step.attempt import RECALLED, Result, Work
@@ -98,15 +99,21 @@ class Recovery:
         self.group.set_step(self.state.step, self.state.batches_committed)
 
     def form_quorum(self, *, force_heal: bool) -> Quorum:
-        """Join the next quorum, and heal from a peer if this group is behind. Raises HealFailed."""
+        """Join the next quorum, and heal from a peer if this group is behind. Raises HealFailed,
+        Preempted."""
         if force_heal:
             self.request_heal()
         self.phases.enter("quorum")
         from_step = self.state.step
-        quorum = self.group.start_quorum()
+        try:
+            quorum = self.group.start_quorum()
+        except preemption.Preempted:
+            preemption.check(self.link)  # meets the call below on ranks that have their quorum
+            raise
         if quorum.must_heal and quorum.heal is None:
             error = self.group.errored()
             raise HealFailed(f"could not fetch the state of a peer: {error}") from error
+        preemption.check(self.link)
         if quorum.heal is not None:
             self._report_heal(quorum.heal, from_step)
             self._warn_if_slow(quorum.heal)

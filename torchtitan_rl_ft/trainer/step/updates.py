@@ -21,6 +21,7 @@ from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.trainer.checkpoint.host_copy import Buffer, HostCopy
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
+from torchtitan_rl_ft.trainer.process import preemption
 from torchtitan_rl_ft.trainer.step.attempt import Attempt, Result, Update, Work
 
 
@@ -76,6 +77,7 @@ class Updates:
         """Each rank runs the rows that it will train, so nothing is exchanged."""
         if (old := part.update.old_logprobs) is not None:
             for rows in self._attempt.micro_batches(part):
+                preemption.check(self._link)
                 rows.scatter(part.batch, self._logprobs(rows), old)
                 self._attempt.phases.enter("forward_backward")  # reports progress
 
