@@ -82,6 +82,7 @@ EXTENDED = {
     "test_debug_modes.py": 150,
     "test_wheel.py": 90,
     "test_semi_sync_job.py": 70,
+    "test_short_notice.py": 600,
     "test_preempted_job.py": 130,
     "test_one_engine_job.py": 120,
     "test_long_job.py": 50,

@@ -3,7 +3,7 @@
 #   kubectl apply -f examples/kubernetes/job.yaml
 #
 # On eviction, preemption or drain, SIGTERM goes to the container's first process, the supervisor.
-# It saves at the next step boundary and exits with 75. No preStop hook is needed. If the image
+# It saves its last complete step and exits with 75. No preStop hook is needed. If the image
 # starts a shell first, the shell must `exec` the command, or the supervisor gets no signal.
 apiVersion: batch/v1
 kind: Job
@@ -30,7 +30,7 @@ spec:
   template:
     spec:
       restartPolicy: Never
-      terminationGracePeriodSeconds: 900   # one step, and a checkpoint of 98 GB
+      terminationGracePeriodSeconds: 300   # a checkpoint of 98 GB, at 0.4 GB/s or more
       containers:
         - name: job
           image: registry.example/torchtitan-rl-ft:latest   # from the Dockerfile

@@ -36,7 +36,7 @@ spec:
         disable-usage-stats: "true"
       template:
         spec:
-          terminationGracePeriodSeconds: 960     # a step and a save
+          terminationGracePeriodSeconds: 960     # longer than a save, and than the drain
           containers:
             - name: ray-head
               # Build it from the Dockerfile in the root of the repository.

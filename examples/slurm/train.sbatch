@@ -6,7 +6,7 @@
 # It asks for a whole node of eight GPUs. Options of sbatch win: --gres=gpu:4, --time=24:00:00.
 #
 # Before the time limit, and on preemption (docs/reference/schedulers.md), Slurm signals this shell, which
-# forwards the signal. The job saves at the next step boundary and exits with 75. Only that code is
+# forwards the signal. The job saves its last complete step and exits with 75. Only that code is
 # requeued; an invalid configuration (2) or a stop on NaN (3) is not.
 #SBATCH --job-name=torchtitan-rl-ft
 #SBATCH --nodes=1
@@ -18,7 +18,7 @@
 #SBATCH --time=08:00:00
 #SBATCH --requeue
 # Time to finish a step and to save an 8B model with its optimizer (98 GB).
-#SBATCH --signal=B:TERM@900
+#SBATCH --signal=B:TERM@300
 #SBATCH --open-mode=append
 #SBATCH --output=%x-%j.log
 

@@ -18,7 +18,7 @@
 # Keep the allocation if a node fails.
 #SBATCH --no-kill
 #SBATCH --requeue
-#SBATCH --signal=B:TERM@900
+#SBATCH --signal=B:TERM@300
 #SBATCH --open-mode=append
 #SBATCH --output=%x-%j.log
 

@@ -65,6 +65,7 @@ def test_a_manual_layout_that_does_not_fit_is_told_of_the_automatic_one(check):
 def test_it_saves_on_sigterm_and_resumes_and_still_takes_debug_flags(check, file):
     recovery = resolve(["--job.config_file", file]).sections.recovery
     assert recovery.exit_signal_handler and recovery.auto_continue_train
+    assert file != JOB or recovery.checkpoint_interval_in_mins == 10
     for flags in (
         "--rollout.debug_mode=rollout_only",
         "--checkpoint.no-enable --rollout.no-journal",

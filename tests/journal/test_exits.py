@@ -1,5 +1,6 @@
 """Early ends: the pure rule, and the ledger that applies it once for all."""
 
+import asyncio
 import json
 
 import pytest
@@ -63,7 +64,8 @@ def test_a_request_is_looked_for_at_the_interval_only():
 class Run:
     """A ledger on a file; the clock is the test's."""
 
-    def __init__(self, folder, rules=None, last_step=20):
+    def __init__(self, folder, rules=None, last_step=20, **keys):
+        self.keys = keys
         self.folder, self.rules, self.last_step = folder, rules or ExitRules(), last_step
         self.elapsed_s, self.dead, self.events = 0.0, set(), EventList()
         self.request = RequestFile(folder / "request")
@@ -84,6 +86,7 @@ class Run:
             exits=exits,
             last_step=self.last_step,
             gone=lambda m: m.uuid in self.dead,
+            **self.keys,
         )
 
     def reopen(self, attempt):
@@ -232,6 +235,46 @@ def test_asked_in_a_step_that_is_refused_or_dies_the_job_stops_before_it(make):
     run.dead.add("b")
     assert run.next(A).outcome == "requeue"  # back at the boundary, nobody else in the step
     assert run.ledger.refused(A, 1, "nan", numeric=True, attempt="x") == "retry"
+
+
+async def test_only_a_signal_for_the_whole_job_tells_the_groups_to_give_up(make):
+    run = make(ExitRules(duration_s=6.0)).attached(A, B)
+    run.commit(A, B)
+    seal(run.journal)
+    run.next(A), run.next(B)
+    run.elapsed_s = 60.0
+    assert run.ledger.ask_exit("SIGTERM to one group", 1) == "leave"
+    waiting = asyncio.create_task(run.ledger.exit_notice(600))
+    assert await run.ledger.exit_notice(0.01) == ""
+    run.ledger.ask_exit("SIGTERM")
+    assert await waiting == "SIGTERM"
+
+
+def test_one_group_that_gives_up_stops_the_job_and_a_late_commit_still_counts(make, tmp_path):
+    run = make().attached(A, B)
+    seal(run.journal)
+    run.next(A), run.next(B)
+    run.ledger.give_up("SIGTERM")
+    assert run.ledger.outcome.kind == "requeue" and run.ledger.tip_saved()
+    run.commit(B)
+    assert not run.ledger.tip_saved() and run.ledger.duty(B, SAVE, run.tip())[0]
+    assert json.loads((tmp_path / "exit.json").read_text())["step"] == 1
+
+
+def test_a_save_is_due_by_the_time_since_the_last_one(make):
+    run = make(save_interval_s=600, last_step=6).attached(A)
+
+    def due_at(elapsed_s):
+        run.elapsed_s = elapsed_s
+        seal(run.journal)
+        return run.ledger.committed(A, record(run.journal), {}).save_due
+
+    assert not due_at(599) and due_at(600)
+    run.ledger.duty(A, SAVE, saved := run.tip())
+    assert not due_at(900), "the save is under way"
+    run.ledger.duty_done(A, SAVE, saved, {"path": "step-2"})
+    assert not due_at(1499) and due_at(1500)
+    assert not due_at(9000), "recovery.disable_last_saving decides on the last step"
 
 
 def test_a_commit_whose_report_was_lost_counts(make):

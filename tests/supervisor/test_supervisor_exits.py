@@ -6,10 +6,11 @@ import time
 
 import pytest
 from stand_in_job import Job, end_all, sh
+from waiting import wait_for
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.supervisor.exits import SAME_SIGNAL_S, GracefulExit
+from torchtitan_rl_ft.supervisor.exits import SAME_INTERRUPT_S, SAME_SIGNAL_S, GracefulExit
 
 STUBBORN = sh("trap '' TERM; while :; do sleep 0.05; done")
 
@@ -81,11 +82,28 @@ def test_a_second_sigterm_leaves_a_save_a_bounded_time(start):
     assert "s of the second SIGTERM" in cause
 
 
-def test_ctrl_c_is_the_end_at_once_all_the_same(start):
-    job = start(sh("exec sleep 600"), sh("exec sleep 600"), graceful=[60.0, 60.0])
-    job.process.send_signal(signal.SIGTERM)
+def test_the_first_ctrl_c_saves_and_keeps_its_exit_code(start, tmp_path):
+    job = start(*[ends_when_asked(tmp_path, 75)] * 2, graceful=[600, 600])
     job.process.send_signal(signal.SIGINT)
     assert job.outcome()[:2] == (ExitCode.INTERRUPTED, "stopped by SIGINT")
+    assert [e.phase for e in job.events(Kind.EXIT)] == ["finished", "finished"]
+
+
+def test_a_second_ctrl_c_waits_for_nothing(start, tmp_path):
+    deaf = sh("trap '' TERM INT; while :; do sleep 0.05; done")
+    job = start(deaf, deaf, graceful=[600, 600], cleanup_timeout_s=600)
+    job.process.send_signal(signal.SIGINT)
+    wait_for((tmp_path / "asked").exists)
+    time.sleep(2 * SAME_INTERRUPT_S)
+    assert job.process.poll() is None
+    job.process.send_signal(signal.SIGINT)
+    assert job.outcome()[:2] == (ExitCode.INTERRUPTED, "stopped by SIGINT")
+
+
+def test_after_the_save_no_trainer_is_awaited(start, tmp_path):
+    job = start(ends_when_asked(tmp_path, 75), STUBBORN, graceful=[600, 600], cleanup_timeout_s=600)
+    job.process.send_signal(signal.SIGTERM)
+    assert job.outcome()[0] == ExitCode.REQUEUE and not job.events(Kind.WARN)
 
 
 def test_a_group_that_has_left_is_not_started_again_and_the_run_goes_on(start):
