@@ -149,12 +149,12 @@ class JobSupervisor:
             if pause.cause():
                 continue
             job.end_if_fatal()
-            graceful = job.graceful
-            if graceful and graceful.asked and not (graceful.training() or first_step.seen()):
+            idle_exit = job.graceful and job.graceful.asked and not job.graceful.training()
+            trained = job.progress.highest_step() > 0  # read second, so that no commit is missed
+            if idle_exit and not trained:
                 cause = "stopped before its first step: start it again"  # nothing to save
                 return job.end(JobOutcome(ExitCode.REQUEUE, cause, planned=True))
             now_s, workers = clock.now(), job.workers
-            trained = job.progress.highest_step() > 0
             if role := self._minimums.culprit(job.roles.values(), now_s, trained=trained):
                 role.fail_job()
             if workers and all(now_s - (w.finished_s or now_s) > limit_s for w in workers):

@@ -13,12 +13,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import torch
 
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.trainer.checkpoint.host_copy import Buffer, HostCopy
+from torchtitan_rl_ft.trainer.errors import until_it_fits
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
 from torchtitan_rl_ft.trainer.process import preemption
@@ -59,7 +61,7 @@ class Updates:
         attempt.phases.enter("forward_backward")
         parts = split(work, self._count)
         for part in parts:
-            self._fill_old_logprobs(part)
+            until_it_fits(partial(self._fill_old_logprobs, part))
         for part in parts:
             if results:
                 self._apply_gradients()
