@@ -1,15 +1,21 @@
 """An engine restarts with the memory setting that its error calls for."""
 
+import asyncio
+import signal
+
 import pytest
 from engine_commands import prepared
 from policies import tiny_model
+from serving_pool import open_pool
 
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.engines.launch import SGLangCommands
 from torchtitan_rl_ft.engines.out_of_memory import Fraction, Shortage, StaticFraction, shortage_in
+from torchtitan_rl_ft.engines.pool import PoolFailed
 from torchtitan_rl_ft.planning.memory_changes import MemoryChanges
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 
 TOO_HIGH, TOO_LOW = Shortage("CUDA out of memory"), Shortage("no room for the KV cache", True)
 
@@ -79,3 +85,25 @@ def test_all_engines_and_a_resume_take_a_change_until_the_user_sets_another_valu
     resumed = prepared(commands("0.5"))
     assert fraction(resumed) == "0.45" and "0.45 instead of 0.5" in resumed.warning
     assert fraction(afresh := prepared(commands("0.6"))) == "0.6" and not afresh.warning
+
+
+async def test_slow_crashes_end_the_pool_only_if_no_new_step_lies_between_them(tmp_path):
+    keys = {"engines": 1, "engine_max_restarts": 1, "engine_restart_window_s": 1e-3}
+    model, parking = tiny_model(tmp_path / "model"), ParkingTimes(0.01, 600)
+    async with open_pool(tmp_path, model, parking=parking, **keys) as pool:
+        (slot,) = pool.service.pool.slots
+
+        async def crash():
+            (engine := slot.engine).process.main.signal(signal.SIGKILL)
+            await pool.until(lambda: slot.engine is not engine and pool.states() == ["serving"])
+
+        failing = asyncio.create_task(pool.service.run_until_failed())
+        for step in range(1, 5):
+            await pool.publish(step)
+            await crash()
+        assert not pool.seen("park")
+        await crash()
+        assert not failing.done()
+        await crash()
+        with pytest.raises(PoolFailed, match="failed 3 times without .*SIGKILL"):
+            await asyncio.wait_for(failing, 10)
