@@ -12,7 +12,7 @@ from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.memory import advice, savings
 
-BATCH = sealed([([n % 3, 1], [2] * n, 1.0, -1.0) for n in (1, 2, 3, 5, 8, 13, 21, 21)])
+BATCH = sealed([([n % 3, 1], [2] * n, 1.0, [-1.0] * n) for n in (1, 2, 3, 5, 8, 13, 21, 21)])
 
 
 @pytest.mark.parametrize("fixed", [False, True])

@@ -63,9 +63,9 @@ class RecoverySection:
     generate such batches again from the same prompts. False: refuse to resume."""
 
     role_max_restarts: NonNegativeInt = 3
-    """Restarts of one role allowed within role_restart_window_s. After that the role is parked: the
-    job continues without it and retries it later. 0: the first failure of a replica group or a
-    required role ends the job."""
+    """Restarts of one role allowed within role_restart_window_s, and also while the run reaches
+    no new step. After that the role is parked: the job continues without it and retries it later.
+    0: the first failure of a replica group or a required role ends the job."""
 
     role_restart_window_s: PositiveFloat = 600.0
     """Seconds over which role_max_restarts and inprocess_max_restarts are counted."""
@@ -77,7 +77,8 @@ class RecoverySection:
     below_minimum_timeout_s: NonNegativeFloat = 300.0
     """Seconds that the job waits while it has fewer groups than fault_tolerance.min_replica_size,
     fewer engines than rollout.min_engines, or lacks a required role, because the others ran out of
-    restarts or nodes. Then it saves and exits."""
+    restarts or nodes. Then it saves and exits. It does not wait for a part that starts, but keeps
+    failing at one step."""
 
     storage_timeout_s: NonNegativeFloat = 1800.0
     """Seconds that the job pauses while its storage fails or is full. Then it exits with code 75,
@@ -188,8 +189,8 @@ class RecoverySection:
     process, which is faster than starting a new one."""
 
     inprocess_max_restarts: NonNegativeInt = 3
-    """In-process restarts of a rank allowed within role_restart_window_s. After that its process
-    exits and is restarted."""
+    """In-process restarts of a rank allowed within role_restart_window_s, and also within one step.
+    After that its process exits and is restarted."""
 
     # Numeric guards ---------------------------------------------------------------------
     logprob_tolerance: NonNegativeFloat = 0.0
