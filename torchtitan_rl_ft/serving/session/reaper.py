@@ -19,12 +19,11 @@ import sys
 import time
 from pathlib import Path
 
-from torchtitan_rl_ft.liveness import clock
-
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 
 from torchtitan_rl_ft.host import process  # noqa: E402
+from torchtitan_rl_ft.liveness import clock  # noqa: E402
 from torchtitan_rl_ft.serving.session.ending import end_engines, remove  # noqa: E402
 from torchtitan_rl_ft.session_folder import (  # noqa: E402
     HostProcess,
