@@ -45,20 +45,3 @@ async def test_an_engine_is_observed_and_read_at_the_same_time(
         await asyncio.sleep(0)
     await observing
     assert root in engine.members
-
-
-async def test_a_build_below_an_engine_counts_as_compiling(tmp_path: Path) -> None:
-    (tmp_path / "build.ninja").write_text("rule nvcc\n  command = sleep 60\nbuild kernel: nvcc\n")
-    code = "import subprocess, sys; input(); subprocess.run(sys.argv[1:])"
-    argv = [sys.executable, "-c", code, Path(sys.executable).with_name("ninja"), "-C", tmp_path]
-    with subprocess.Popen(argv, stdin=subprocess.PIPE, start_new_session=True) as server:
-        root = await LocalLauncher().find(ProcessId.of(server.pid), Path(os.devnull))
-        engine = EngineProcess((root,), "", "")
-        try:
-            assert not (await engine.activity())[2]
-            os.write(server.stdin.fileno(), b"\n")
-            async with asyncio.timeout(20):
-                while not (await engine.activity())[2]:
-                    await asyncio.sleep(0.01)
-        finally:
-            await root.end(5.0)

@@ -10,9 +10,7 @@ from hypothesis import strategies as st
 
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.engines.verdict import (
-    BUSY_SHARE,
     PROBED,
-    Figures,
     Health,
     HealthLimits,
     HealthObservation,
@@ -20,6 +18,8 @@ from torchtitan_rl_ft.engines.verdict import (
     conclude,
     judge,
 )
+from torchtitan_rl_ft.liveness.activity import Activity
+from torchtitan_rl_ft.liveness.phase_file import PhaseRecord
 
 LIMITS = HealthLimits(first_wait_s=10, interval_s=5, timeout_s=2, start_s=30, install_s=20)
 S = EngineState
@@ -104,47 +104,39 @@ def test_after_a_check(
     assert reason in verdict.reason
 
 
-BEFORE = Figures(published_s=100.0, prefilled_tokens=40, worked_s=5.0, detokenized=70)
+def reading(phase, works=0, waits="", **activity):
+    fields = {"name": "engine-0", "pid": 1, "start_time": 1.0, "host": ""}
+    return PhaseRecord(**fields, phase=phase, works=works, waits=waits), Activity(**activity)
+
+
+BEFORE = {
+    "scheduler": reading("generate"),
+    "detokenizer": reading("detokenize", waits="others"),
+    "server": reading("serve"),
+}
+IN_A_PASS = BEFORE | {"scheduler": reading("generate", running_s=1), "server": reading("serve", 1)}
 
 
 @pytest.mark.parametrize(
-    ("after", "shown"),
+    ("changed", "overdue", "shown"),
     [
-        # Inside one forward pass: nothing is published, a core is used.
-        (Figures(100.0, 40, 5.0 + 1.0), "inside one forward pass, at work 100% of"),
-        (Figures(100.0, 40, 5.0 + 1.01 * BUSY_SHARE), "inside one forward pass, at work 5% of"),
-        # Prompts are read, pass after pass; what our probes add does not count.
-        (Figures(100.9, 2088, 5.9), "read 2048 prompt tokens in 1 s"),
-        (Figures(100.9, 43, None), "read 3 prompt tokens"),
-        (Figures(100.9, 42, 5.9), ""),
-        # Passes end and become text, too slowly for a message of the stream.
-        (Figures(100.9, 40, 5.5, 77), "7 runs of its detokenizer in 1 s"),
-        (Figures(100.9, 40, 5.5, 76), ""),
-        # Hung, stopped, idle.
-        (Figures(100.0, 40, 5.0), ""),
-        (Figures(100.0, 40, 5.01), ""),
-        (Figures(101.0, 40, 5.0), ""),
-        # Passes end but their tokens do not arrive: the detokenizer hangs, or an idle loop polls.
-        (Figures(100.9, 40, 6.0, 70), ""),
-        (Figures(100.9, 40, 6.0, None), ""),
-        # Not on this machine, or the server does not answer either.
-        (Figures(100.0, 40, None), ""),
-        (None, ""),
+        ({}, False, "works on a batch"),
+        ({}, True, ""),
+        ({"scheduler": reading("generate", 1, running_s=1)}, True, "works on a batch"),
+        ({"scheduler": reading("generate", queued_s=0.06)}, False, "works on a batch"),
+        ({"scheduler": reading("generate", children_s=1)}, True, "compiles"),
+        ({"scheduler": reading("generate", 1, running_s=0.01)}, False, ""),  # only our probes
+        ({"scheduler": reading("idle", 1, running_s=1)}, False, ""),  # it polls
+        ({"detokenizer": reading("detokenize", 1)}, False, "works on a batch"),
+        ({"detokenizer": reading("detokenize")}, False, ""),
+        ({"detokenizer": reading("detokenize", waits="others", stopped=True)}, False, ""),
+        ({"server": reading("serve")}, False, ""),
     ],
 )
-def test_what_shows_that_an_engine_computes(after: Figures | None, shown: str) -> None:
-    found = computes(BEFORE, after, elapsed_s=1.0, probes=2)
-    assert shown in found if shown else found == ""
+def test_what_shows_that_an_engine_computes(changed, overdue, shown):
+    found = computes(BEFORE, IN_A_PASS | changed, 1.0, pass_overdue=overdue)
+    assert shown in found and bool(found) == bool(shown)
 
 
-def test_without_first_figures_nothing_is_shown() -> None:
-    assert computes(None, BEFORE, 1.0, 2) == ""
-
-
-def test_an_overdue_pass_is_no_proof_but_other_work_is() -> None:
-    def shown(after: Figures) -> str:
-        return computes(BEFORE, after, 1.0, 2, pass_overdue=True)
-
-    assert shown(Figures(100.0, 40, 6.0, 70)) == ""
-    assert "prompt tokens" in shown(Figures(100.9, 2088, 6.0, 70))
-    assert "compiles" in shown(Figures(100.0, 40, 5.0, 70, compiling=True))
+def test_without_a_first_reading_nothing_is_shown():
+    assert computes({}, IN_A_PASS, 1.0, pass_overdue=False) == ""

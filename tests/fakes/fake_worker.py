@@ -10,11 +10,18 @@ import subprocess
 import sys
 import time
 import uuid
+from pathlib import Path
 from typing import Any
 
+PROGRAMS = Path(__file__).parents[2] / "torchtitan_rl_ft" / "platform"
 WORKER = """
 import hashlib, json, sys, time
-for line in sys.stdin:
+sys.path.insert(0, sys.argv[1])
+from sglang_pulse import GENERATE, IDLE, Reporter, pulse
+pulse.BEAT_S = 0.1
+reporter = Reporter(IDLE)
+for line in iter(pulse.waiting()(sys.stdin.readline), ""):
+    reporter.enter(GENERATE)
     asked = json.loads(line)
     end = time.monotonic() + asked["compute_s"]
     while time.monotonic() < end:
@@ -22,6 +29,7 @@ for line in sys.stdin:
     text = json.dumps(asked["key"])
     word = int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big")
     print(json.dumps({"id": asked["id"], "word": word}), flush=True)
+    reporter.enter(IDLE)
 """
 BOUND = """
 import ctypes, os, signal
@@ -34,7 +42,7 @@ class Worker:
 
     def __init__(self, outlives_parent: bool) -> None:
         self._process = subprocess.Popen(
-            ["sglang::scheduler", "-c", ("" if outlives_parent else BOUND) + WORKER],
+            ["sglang::scheduler", "-c", ("" if outlives_parent else BOUND) + WORKER, PROGRAMS],
             executable=sys.executable,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

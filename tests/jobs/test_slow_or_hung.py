@@ -76,7 +76,7 @@ def test_a_hung_group_is_killed_and_its_healthy_or_slow_peer_lives(job):
     job.wait_event(Kind.SPAWN, 2, subject="trainer-1")
     train(job, 2)
     (fault,) = job.events(Kind.FAULT)
-    assert fault.data["limit_of"] == "fault_tolerance.process_group_timeout_ms"
+    assert fault.data["limit_of"] == "learned" and " in obey: " in fault.cause
     assert [e.data["subject"] for e in job.events(Kind.EXIT)] == ["trainer-1"]
     assert not job.events(Kind.RESTORE)
     assert all(e.data["restarted"] for e in job.events(Kind.HEAL))

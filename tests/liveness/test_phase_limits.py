@@ -1,4 +1,4 @@
-"""When a rank is wedged, and what limits are learned: tables."""
+"""The fixed limits of phases, and the phase file."""
 
 import re
 import time
@@ -19,20 +19,20 @@ from torchtitan_rl_ft.liveness.phase_limits import (
     UNLIMITED,
     Observed,
     PhaseLimits,
-    calculate,
     judge,
     parse_phase_timeouts,
     waiting_limits,
 )
 from torchtitan_rl_ft.liveness.regroup import RESTARTING
 
-WAITING = waiting_limits(batch_wait_timeout_s=600, quorum_timeout_s=300, manager_timeout_s=60)
+WAITING = waiting_limits(
+    batch_wait_timeout_s=600, quorum_timeout_s=300, manager_timeout_s=60, silence_s=60
+)
 LIMITS = PhaseLimits(
     default_s=600,
     silence_s=60,
     waiting_s=WAITING,
     configured_s={"reduce": 20.0, "first_reduce": 90.0},
-    learned_s={"reduce": 5.0, "commit": 10.0, "first_commit": 50.0},
 )
 
 
@@ -46,8 +46,6 @@ def record(phase="reduce", **fields):
     [
         ("reduce", (20.0, "configured")),
         ("first_reduce", (90.0, "configured")),
-        ("commit", (10.0, "learned")),
-        ("first_commit", (50.0, "learned")),
         ("waiting_for_batch", (660.0, "of a wait")),
         ("first_waiting_for_batch", (660.0, "of a wait")),
         ("quorum", (480.0, "of a wait")),
@@ -86,29 +84,6 @@ def test_only_counters_that_stand_still_are_held_against_a_rank(marks, beats, st
     before = Observed(record(marks=1, beats=1), 2.0, 2.0)
     after = before.seen(record(marks=marks, beats=beats), 1.0)
     assert (after.still_s, after.silent_s) == (still_s, silent_s)
-
-
-@pytest.mark.parametrize(
-    ("longest_s", "count", "stretch", "limit_s"),
-    [
-        ({"reduce": 4.0}, 5, {}, {"reduce": 20.0}),
-        ({"reduce": 0.01}, 500, {}, {"reduce": 10.0}),  # the floor
-        ({"reduce": 4.0}, 4, {}, {}),  # seen too rarely
-        ({"reduce": 4.0}, 9, {"reduce": 2.0}, {"reduce": 40.0}),  # it has ended a rank before
-        ({"first_reduce": 30.0}, 1, {}, {"first_reduce": 150.0}),
-        ({"starting": 12.0}, 1, {}, {"starting": 60.0}),
-        ({"quorum": 0.01, "waiting_for_batch": 0.1}, 500, {}, {}),  # never of a legal wait
-        ({"first_quorum": 0.01, "standby": 3.0}, 500, {}, {}),
-        ({}, 0, {}, {}),
-    ],
-)
-def test_learned_limits(longest_s, count, stretch, limit_s):
-    counts = dict.fromkeys(longest_s, count)
-    assert calculate(longest_s, counts, waiting=WAITING, stretch=stretch) == limit_s
-
-
-def test_a_warm_up_from_the_cache_sets_no_limit_for_one_that_compiles():
-    assert calculate({"warm_up": 1.0}, {"warm_up": 9}, waiting=WAITING) == {}
 
 
 def test_configured_limits_are_phase_and_seconds():

@@ -79,13 +79,15 @@ sglang/srt/layers/moe/fused_moe_native.py F
 sglang/srt/layers/quantization/unquant.py apply
 sglang/srt/layers/rotary_embedding/base.py forward_native
 sglang/srt/layers/sampler.py multinomial_with_seed
+sglang/srt/managers/detokenizer_manager.py event_loop sock_recv
 sglang/srt/managers/load_snapshot.py shm_path_for
 sglang/srt/managers/schedule_batch.py _compute_max_prefix_len
 sglang/srt/managers/schedule_policy.py add_one_req
-sglang/srt/managers/scheduler.py on_idle
+sglang/srt/managers/scheduler.py on_idle process_input_requests run_batch run_event_loop
 sglang/srt/managers/scheduler_components/weight_updater.py check_weights _export_static_state
     _import_static_state
 sglang/srt/managers/tokenizer_control_mixin.py check_weights
+sglang/srt/managers/tokenizer_manager.py handle_loop
 sglang/srt/models/qwen3_5.py _GDN_FUSED_QKVZBA_RATIOS fused_sigmoid_mul forward
     forward_prepare_fused_gate _apply_qk_norm
 sglang/srt/utils/torch_memory_saver_adapter.py create
@@ -128,7 +130,7 @@ opentelemetry/exporter/otlp/proto/http/_log_exporter/__init__.py _log_exporter
 """)
 
 OF_PYTHON = {"_asdict", "_clear", "_exit", "_fields", "_lru_cache_wrapper", "_replace"}
-OF_PYTHON |= {"_run_exitfuncs", "set_start_method"}
+OF_PYTHON |= {"_current_frames", "_run_exitfuncs", "set_start_method"}
 
 
 @pytest.fixture(scope="module")

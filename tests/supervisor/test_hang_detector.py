@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import math
 import os
 import shutil
 import signal
@@ -17,27 +18,31 @@ import pytest_asyncio
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import EventList, EventLog, Kind
 from torchtitan_rl_ft.job.setup import role_specs
+from torchtitan_rl_ft.liveness import clock, stalls
 from torchtitan_rl_ft.liveness.loop_beats import beating
 from torchtitan_rl_ft.liveness.phase_file import PhaseRecord, records
-from torchtitan_rl_ft.liveness.phase_limits import PhaseLimits
 from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.roles import inspector
 from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
-from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, LearnedLimits
+from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, Learned, allowed_pause_s
 from torchtitan_rl_ft.supervisor.lifecycle import Action, after_exit
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 
 FAKE = Path(__file__).parents[1] / "fakes" / "watched_rank.py"
-LIMITS = PhaseLimits(
-    default_s=2.0, silence_s=4.0, waiting_s={"waiting_for_batch": 600.0, "standby": 600.0}
-)
+SILENCE_S = 4
+FIXED = ("--recovery.phase_timeout_s=2", f"--recovery.rank_silence_timeout_s={SILENCE_S}")
+
+
+def detector_of(folder, events, *keys, **options):
+    resolved = resolve([f"--job.dump_folder={folder.path}", "--fault_tolerance.enable", *keys])
+    return HangDetector(resolved, events, **options)
 
 
 class Rank:
-    def __init__(self, folder: RunFolder, rank: int, manner: str) -> None:
-        env = {**os.environ, "RANK": str(rank), "TORCHTITAN_RL_FT_REPLICA_ID": "1"}
-        self.log = folder.path / f"rank-{rank}.log"
+    def __init__(self, folder: RunFolder, rank: int, manner: str, group: int) -> None:
+        env = {**os.environ, "RANK": str(rank), "TORCHTITAN_RL_FT_REPLICA_ID": str(group)}
+        self.log = folder.path / f"rank-{group}.{rank}.log"
         command = [sys.executable, str(FAKE), str(folder.phases), manner]
         with open(self.log, "wb") as log:
             self.process = subprocess.Popen(command, env=env, stdout=log, stderr=log)
@@ -50,8 +55,9 @@ class Rank:
 def run(tmp_path):
     folder, ranks = RunFolder(tmp_path), []
 
-    def start(*manners):
-        ranks.extend(Rank(folder, i, manner) for i, manner in enumerate(manners))
+    def start(*manners, apart=False):
+        for i, manner in enumerate(manners):
+            ranks.append(Rank(folder, 0, manner, i) if apart else Rank(folder, i, manner, 1))
         end = time.monotonic() + 40
         while not all(b"entered" in r.log.read_bytes() for r in ranks):
             assert time.monotonic() < end, [r.log.read_text() for r in ranks]
@@ -70,7 +76,7 @@ async def test_what_hangs_is_ended_with_its_stacks_and_what_works_or_waits_is_no
     sleeps, holds, works, waits, stopped = ranks
     stopped.process.send_signal(signal.SIGSTOP)
     events = EventList()
-    detector = asyncio.create_task(HangDetector(folder, events, LIMITS, interval_s=0.2).run())
+    detector = asyncio.create_task(detector_of(folder, events, *FIXED).run())
     try:
         codes = [await r.returncode(60) for r in (sleeps, holds, stopped)]
     finally:
@@ -88,7 +94,7 @@ async def test_what_hangs_is_ended_with_its_stacks_and_what_works_or_waits_is_no
 
 async def test_a_removed_phase_folder_is_reported_once(tmp_path):
     folder, events = RunFolder(tmp_path), EventList()
-    detector = HangDetector(folder, events, LIMITS)
+    detector = detector_of(folder, events)
     async with beating(folder.phases, "rollout"):
         await detector.look(0.0)
         shutil.rmtree(folder.phases)
@@ -101,11 +107,12 @@ async def test_a_removed_phase_folder_is_reported_once(tmp_path):
 async def test_a_stalled_detector_kills_nobody(run):
     folder, (works,) = run("works")
     events = EventList()
-    detector = HangDetector(folder, events, LIMITS, interval_s=0.2)
+    detector = detector_of(folder, events, *FIXED)
+    clock.watch()
     task = asyncio.create_task(detector.run())
-    await asyncio.sleep(0.5)
+    await asyncio.sleep(1.2)
     works.process.send_signal(signal.SIGSTOP)
-    time.sleep(LIMITS.silence_s + 1)  # the loop of the detector stands still as well
+    time.sleep(SILENCE_S + 1)  # the loop of the detector stands still as well
     works.process.send_signal(signal.SIGCONT)
     await asyncio.sleep(0.5)
     task.cancel()
@@ -115,7 +122,7 @@ async def test_a_stalled_detector_kills_nobody(run):
 async def test_only_the_group_that_it_is_told_to_is_looked_at(run):
     folder, (sleeps,) = run("sleeps")
     events = EventList()
-    detector = HangDetector(folder, events, LIMITS, only="trainer-0")
+    detector = detector_of(folder, events, *FIXED, only="trainer-0")
     for _ in range(5):
         await detector.look(10.0)
     assert sleeps.process.poll() is None and not events.events
@@ -130,38 +137,85 @@ async def test_an_event_loop_beats_while_it_runs(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
-def seen(longest_s, counts):
-    fields = {"name": "trainer-0", "rank": "0", "pid": 1, "start_time": 1.0, "host": "h"}
-    return PhaseRecord(**fields, phase="reduce", longest_s=longest_s, counts=counts)
+def remember(folder, **longest_s):
+    """Write the file as an earlier job did, with the fields of release 9a07da2."""
+    job = resolve([f"--job.dump_folder={folder.path}", "--fault_tolerance.enable"])
+    stored = {
+        "layout": Learned.read(job).layout,
+        "longest_s": longest_s,
+        "counts": {},
+        "stretch": {},
+    }
+    folder.phases.mkdir(exist_ok=True)
+    (folder.phases / "limits.json").write_text(json.dumps(stored))
+    return job
 
 
-def test_what_was_learned_is_used_by_the_next_start_of_the_same_layout(tmp_path):
-    path = tmp_path / "phases" / "limits.json"
-    learned = LearnedLimits(path, {"ranks": 2}, {"quorum": 300.0})
-    learned.observe(seen({"reduce": 3.0, "first_reduce": 9.0}, {"reduce": 5, "first_reduce": 1}))
-    learned.observe(
-        seen({"reduce": 4.0, "quorum": 1.0}, {"reduce": 2, "quorum": 9})
-    )  # another rank
-    learned.save(100.0)
-    expected = {"reduce": 20.0, "first_reduce": 45.0}
-    assert learned.limits_s() == json.loads(path.read_text())["limits_s"] == expected
-    again = LearnedLimits(path, {"ranks": 2}, {"quorum": 300.0})
-    assert again.limits_s() == expected
-    again.was_too_short("reduce")
-    again.save(101.0)
-    assert LearnedLimits(path, {"ranks": 2}, {}).limits_s()["reduce"] == 40.0
-    assert LearnedLimits(path, {"ranks": 4}, {}).limits_s() == {}
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize(
+    ("hang", "line", "healthy"),
+    [
+        ("sleeps", "in main", ["traces", "downloads"]),
+        ("spins", "in spin", ["asks", "traces_in_a_thread"]),
+        ("polls", "in poll", ["works"]),
+        ("holds", "in hold_the_interpreter", []),
+        ("freezes", "in freeze", ["builds"]),
+    ],
+)
+async def test_a_hang_is_told_from_work_without_a_fixed_limit(
+    run, monkeypatch, hang, line, healthy
+):
+    monkeypatch.setattr(stalls, "SHORTEST_S", 5.0)
+    monkeypatch.setattr(stalls, "KILL_FACTOR", 1.0)
+    folder, (hung, *others) = run(hang, *healthy, apart=True)
+    remember(folder, reduce=0.0)
+    events, keys = EventList(), ("--recovery.enable_ft_package", "--recovery.calc_ft_timeouts")
+    task = asyncio.create_task(detector_of(folder, events, *keys).run())
+    try:
+        assert await hung.returncode(50) == -signal.SIGKILL
+        await asyncio.sleep(3 if others else 0)
+    finally:
+        task.cancel()
+    (fault,) = (e for e in events.events if e["kind"] == Kind.FAULT)
+    assert fault["limit_of"] == "learned" and fault["cause"].startswith("trainer-0 rank 0 at ")
+    assert line in fault["cause"] and line in hung.log.read_text()
+    assert next(e for e in events.events if e["subject"] == "trainer-0")["kind"] == Kind.STALL
+    assert all(rank.process.poll() is None for rank in others)
+
+
+def test_what_was_learned_is_read_only_under_the_same_layout(tmp_path):
+    folder = RunFolder(tmp_path)
+    job, path = remember(folder, reduce=4.0), folder.phases / "limits.json"
+    assert Learned.read(job).longest_s == {"reduce": 4.0}
     whole = json.loads(path.read_text())
-    for damaged in (
-        "{",
-        "[]",
-        "null",
-        json.dumps({**whole, "counts": None}),
-        json.dumps({**whole, "longest_s": {"reduce": "long"}}),
-        json.dumps({**whole, "counts": {"reduce": float("inf")}}),
-    ):
-        path.write_text(damaged)
-        assert LearnedLimits(path, {"ranks": 2}, {}).limits_s() == {}
+    changes = ({"layout": {"ranks": 4}}, {"longest_s": {"reduce": "long"}})
+    for text in ("{", "[]", "null", *(json.dumps(whole | change) for change in changes)):
+        path.write_text(text)
+        assert Learned.read(job).longest_s == {}
+
+
+@pytest.mark.parametrize(
+    ("keys", "blocked_s", "silent_s"),
+    [
+        ("", 0, 0),
+        ("--data.path=rows.jsonl --fault_tolerance.ranks_per_group=2", 0, 0),
+        ("--recovery.phase_timeout_s=600", math.inf, 0),
+        ("--recovery.rank_silence_timeout_s=90", 0, math.inf),
+        ('--recovery.enable_ft_package --recovery.phase_timeouts=["commit=99"]', math.inf, 0),
+        ('--recovery.enable_ft_package --recovery.phase_timeouts=["dump=99"]', 0, 0),
+        (
+            "--fault_tolerance.replica_groups=2 --fault_tolerance.process_group_timeout_ms=50000",
+            50,
+            0,
+        ),
+        ("--fault_tolerance.ranks_per_group=2 --comm.train_timeout_seconds=200", 200, 0),
+    ],
+)
+def test_a_limit_that_the_user_has_set_is_not_undercut(keys, blocked_s, silent_s):
+    job = resolve(["--fault_tolerance.enable", *keys.split()])
+    record = PhaseRecord(name="t", pid=1, start_time=1.0, host="h", phase="commit", settled=True)
+    assert allowed_pause_s(job, record, silent=False) == blocked_s
+    assert allowed_pause_s(job, record, silent=True) == silent_s
 
 
 @pytest_asyncio.fixture

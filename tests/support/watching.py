@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.run_folder import RunFolder
-from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, LearnedLimits, job_limits
+from torchtitan_rl_ft.supervisor.hang_detector import HangDetector
 
 
 @contextmanager
@@ -18,9 +18,7 @@ def watched(folder: RunFolder) -> Generator[None]:
     """Watch the ranks of the run while the body runs, by its configuration."""
     resolved = Resolved.read(folder.path)
     events = EventLog(folder.events, run=folder.path.name, role="supervisor", name="supervisor")
-    recovery = resolved.sections.recovery
-    learned = LearnedLimits.of(resolved) if recovery.calc_ft_timeouts else None
-    watcher = HangDetector(folder, events, job_limits(resolved), learned=learned)
+    watcher = HangDetector(resolved, events)
     loop = asyncio.new_event_loop()
     task = loop.create_task(watcher.run())
 

@@ -81,5 +81,10 @@ class Origin(str):
     def is_conditional_default(self) -> bool:
         return self.source in _CONDITIONAL
 
+    @property
+    def is_users(self) -> bool:
+        """Whether the user has written the value, in a file, a command or a registry function."""
+        return self.source in (Source.FILE, Source.COMMAND_LINE, Source.REGISTRY)
+
 
 DEFAULT = Origin(Source.DEFAULT)

@@ -177,15 +177,6 @@ class EngineClient:
         if found != rid:
             raise AnswerInvalid(f"{self.name}: probe {rid} got the answer of {found}")
 
-    async def load_figures(self, timeout_s: float) -> tuple[float, int]:
-        """The load that the scheduler last published, read without involving it. Returns the Unix
-        time of the oldest rank's figures, and the prompt tokens processed since the start."""
-        answer = await self._json("GET", "/v1/loads?include=core", timeout_s=timeout_s)
-        with self._parsing("load figures"):
-            loads = answer["loads"]
-            published_s = min(float(rank["timestamp"]) for rank in loads)
-            return published_s, sum(int(rank["total_prefill_uncached_tokens"]) for rank in loads)
-
     # Weights ------------------------------------------------------------------------------
 
     async def pause(self, mode: str, timeout_s: float) -> None:

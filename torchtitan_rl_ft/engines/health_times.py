@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.engines.verdict import LONGEST_GPU_PASS_S, LONGEST_PASS_S, HealthLimits
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.config.resolve import Resolved
+
+_TIMES = ("health_check_first_wait", "health_check_interval", "health_check_timeout")
+KEYS = (*_TIMES, "health_check_failure_threshold")
+LIMITS = (*_TIMES, "engine_start_timeout_s", "install_timeout_s")
 
 
 @dataclass(frozen=True)
@@ -16,13 +24,21 @@ class HealthTimes:
     health_check_interval: float
     health_check_timeout: float
     health_check_failure_threshold: int
+    set_keys: tuple[str, ...] = ()
+    """The `LIMITS` that the user has set. They apply instead of learned ones."""
 
     @classmethod
-    def of(cls, rollout: RolloutSection) -> HealthTimes:
-        return cls(**{f.name: getattr(rollout, f.name) for f in fields(cls)})
+    def of(cls, resolved: Resolved) -> HealthTimes:
+        set_keys = tuple(key for key in LIMITS if resolved.origins[f"rollout.{key}"].is_users)
+        return cls(**{key: resolved.get(f"rollout.{key}") for key in KEYS}, set_keys=set_keys)
+
+    def applied_to(self, rollout: RolloutSection) -> RolloutSection:
+        return replace(rollout, **{key: getattr(self, key) for key in KEYS})
 
 
-def limits_of(rollout: RolloutSection, *, on_cpu: bool) -> HealthLimits:
+def limits_of(
+    rollout: RolloutSection, *, on_cpu: bool, set_keys: tuple[str, ...] = ()
+) -> HealthLimits:
     return HealthLimits(
         first_wait_s=rollout.health_check_first_wait,
         interval_s=rollout.health_check_interval,
@@ -31,4 +47,5 @@ def limits_of(rollout: RolloutSection, *, on_cpu: bool) -> HealthLimits:
         start_s=rollout.engine_start_timeout_s,
         install_s=rollout.install_timeout_s,
         pass_s=LONGEST_PASS_S if on_cpu else LONGEST_GPU_PASS_S,
+        set_keys=set_keys,
     )

@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from dataclasses import replace
 from typing import Any
 
 from torchtitan_rl_ft.concurrency.tasks import wait_up_to
-from torchtitan_rl_ft.engines.client import EngineRefused, EngineTimeout, EngineUnreachable
+from torchtitan_rl_ft.engines.client import EngineRefused, EngineTimeout
 from torchtitan_rl_ft.engines.engine import Engine
-from torchtitan_rl_ft.engines.samples import AnswerInvalid
+from torchtitan_rl_ft.engines.pulses import EnginePulses, positions
 from torchtitan_rl_ft.engines.verdict import (
     PROBED,
-    Figures,
     Health,
     HealthLimits,
     HealthObservation,
     HealthVerdict,
+    Readings,
     computes,
     conclude,
     judge,
@@ -24,6 +25,8 @@ from torchtitan_rl_ft.engines.verdict import (
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.liveness import clock
+from torchtitan_rl_ft.liveness.pulse import BEAT_S
+from torchtitan_rl_ft.supervisor.stall_watch import keep_looking
 
 REFUSED_DELAY_S = 5.0
 """The longest wait after a refused probe. Tokens may still arrive in this time."""
@@ -31,13 +34,9 @@ REFUSED_DELAY_S = 5.0
 QUEUE_FULL = "queue is full"
 """In the refusal of a request for which SGLang has no room. Only a running scheduler sends it."""
 
-FIRST_FIGURES_S = 2.0
-"""The delay between the first probe and the first request for load figures, capped at a quarter of
-the timeout. A healthy engine answers before then, and a slow one has time to show a change."""
-
-LONGEST_FIGURES_S = 5.0
-"""The timeout of the second request for load figures. It is sent only if the first was answered, so
-a stopped server costs no extra time."""
+FIRST_READING_S = 2.0
+"""The delay between the first probe and the first reading of the pulse, capped at a quarter of the
+timeout. A healthy engine answers before then, and a slow one has time to show a change."""
 
 
 class Prober:
@@ -45,6 +44,18 @@ class Prober:
 
     def __init__(self, limits: HealthLimits, events: EventSink) -> None:
         self._limits, self._events = limits, events
+        self._watched: list[Engine] = []
+        self._pulses: dict[str, EnginePulses] = defaultdict(lambda: EnginePulses(events))
+
+    async def run(self) -> None:
+        """Follow the pulses of the watched engines, until cancelled."""
+        await keep_looking(self._look, BEAT_S)
+
+    async def _look(self, passed_s: float) -> None:
+        version = max((engine.version or -1 for engine in self._watched), default=-1)
+        for group in {*self._pulses, *(engine.group.name for engine in self._watched)}:
+            engines = [engine for engine in self._watched if engine.group.name == group]
+            await self._pulses[group].look(engines, version, self._limits.set_keys, passed_s)
 
     def judge_by(self, limits: HealthLimits) -> None:
         """Use `limits` for all later checks."""
@@ -52,6 +63,7 @@ class Prober:
 
     async def watch(self, engine: Engine) -> str:
         """Return the reason once the engine is found dead, by this task or by another check."""
+        self._watched.append(engine)
         try:
             while not engine.dead_reason:
                 engine.attention.clear()
@@ -64,6 +76,7 @@ class Prober:
                     await wait_up_to(engine.attention.wait(), verdict.again_s)
             return engine.dead_reason
         finally:
+            self._watched.remove(engine)
             if engine.checking is not None:
                 engine.checking.cancel()
 
@@ -83,7 +96,7 @@ class Prober:
         async with engine.lock:
             if engine.state not in PROBED or engine.dead_reason:
                 return HealthVerdict(Health.UNWATCHED, f"{engine.state} engines are not probed")
-            verdict = await _Check(engine, self._limits).run()
+            verdict = await _Check(engine, self._limits, self._pulses[engine.group.name]).run()
             engine.history.checked_mono_s = clock.now()
             if verdict.health is Health.ALIVE:
                 engine.clear_suspicion(verdict.reason)
@@ -110,18 +123,17 @@ class Prober:
 class _Check:
     """Probes that start one after the other and share one deadline."""
 
-    def __init__(self, engine: Engine, limits: HealthLimits) -> None:
-        self._engine, self._limits = engine, limits
+    def __init__(self, engine: Engine, limits: HealthLimits, pulses: EnginePulses) -> None:
+        self._engine, self._limits, self._pulses = engine, limits, pulses
         self._began = clock.now()
         self._probes: list[asyncio.Task[str]] = []
-        self._accepted = 0  # probes that the engine may be working on
-        self._before: Figures | None = None
+        self._before: Readings = {}
         self._before_mono_s = self._began
 
     async def run(self) -> HealthVerdict:
         self._engine.progressed.clear()
         progress = asyncio.create_task(self._engine.progressed.wait())
-        figures = asyncio.create_task(self._first_figures())
+        reading = asyncio.create_task(self._first_reading())
         try:
             for number in range(1, self._limits.failures + 1):
                 until = self._began + number * self._limits.share_s
@@ -132,14 +144,13 @@ class _Check:
                 self._engine.suspect(self._failures()[-1])
             return await self._conclude()
         finally:
-            for task in (progress, figures, *self._probes):
+            for task in (progress, reading, *self._probes):
                 task.cancel()
 
     async def _probe(self, progress: asyncio.Task[Any], until: float) -> str | None:
         """Send another probe, and return the first sign of life. Returns None at `until`, or sooner
         if all probes were refused."""
         left_s = self._began + self._limits.timeout_s - clock.now()
-        self._accepted += 1
         self._probes.append(asyncio.create_task(self._ask(max(0.001, left_s))))
         refused_until = float("inf")
         while True:
@@ -167,7 +178,6 @@ class _Check:
         except EngineTimeout:
             return self._silent()
         except EngineRefused as e:
-            self._accepted -= 1
             return "" if e.status == 429 or QUEUE_FULL in e.message else str(e)
         except Exception as e:  # no malformed answer counts as a sign of life
             return str(e) or type(e).__name__
@@ -179,32 +189,15 @@ class _Check:
     def _silent(self) -> str:
         return f"no answer in {clock.now() - self._began:.3g} s"
 
-    # Load figures -------------------------------------------------------------------------
-
-    async def _first_figures(self) -> None:
-        timeout_s = self._limits.timeout_s
-        delay_s = min(FIRST_FIGURES_S, timeout_s / 4)
-        await asyncio.sleep(delay_s)
-        self._before = await self._figures(timeout_s - delay_s)
+    async def _first_reading(self) -> None:
+        await asyncio.sleep(min(FIRST_READING_S, self._limits.timeout_s / 4))
+        self._before = await self._pulses.read(self._engine)
         self._before_mono_s = clock.now()
 
     async def _conclude(self) -> HealthVerdict:
-        after = None
-        if self._before is not None:
-            after = await self._figures(min(LONGEST_FIGURES_S, self._limits.timeout_s))
-        now = clock.now()
-        elapsed_s = now - self._before_mono_s
+        after, now = await self._pulses.read(self._engine), clock.now()
         silent_s = now - self._engine.history.progress_mono_s
         overdue = silent_s >= self._limits.pass_s
-        computing = computes(self._before, after, elapsed_s, self._accepted, pass_overdue=overdue)
+        computing = computes(self._before, after, now - self._before_mono_s, pass_overdue=overdue)
         verdict = conclude(self._failures(), silent_s, computing, self._limits)
-        if verdict.health is Health.DEAD and (stopped := await self._engine.process.stopped()):
-            return replace(verdict, reason=f"{verdict.reason}; stopped: {', '.join(stopped)}")
-        return verdict
-
-    async def _figures(self, limit_s: float) -> Figures | None:
-        try:
-            published_s, prefilled = await self._engine.client.load_figures(limit_s)
-        except (EngineUnreachable, EngineRefused, AnswerInvalid):
-            return None
-        return Figures(published_s, prefilled, *await self._engine.process.activity())
+        return replace(verdict, reason="; ".join([verdict.reason, *positions(after)]))

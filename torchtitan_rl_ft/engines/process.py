@@ -6,10 +6,10 @@ import asyncio
 import contextlib
 import secrets
 import signal
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlsplit
 
 from torchtitan_rl_ft.concurrency.tasks import race
@@ -28,13 +28,8 @@ from torchtitan_rl_ft.supervisor.launchers.base import (
     ProcessSpec,
 )
 
-T = TypeVar("T")
-
 HERE = ""
 """The `Place.node` of this host."""
-
-ANSWER_S = 2.0
-"""How long a health check waits for a node's /proc. The node may be silent, but not lost yet."""
 
 
 @dataclass
@@ -210,26 +205,6 @@ class EngineProcess:
         if exits and (gone := await race(*exits)) and not self.ended:
             return gone
         return await asyncio.Future()  # never: `wait` reports the exit of a server process
-
-    async def activity(self) -> tuple[float | None, int | None, bool]:
-        """The seconds that the schedulers were runnable, how often the detokenizers ran, and
-        whether it compiles a kernel. A number is None if there is no such process."""
-        nodes = await self._ask_nodes(workers.activity)
-        runnable_s = [s for node in nodes for s in node.scheduler_s]
-        runs = [n for node in nodes for n in node.detokenizer_runs]
-        compiling = any(node.compiling for node in nodes)
-        return sum(runnable_s) if runnable_s else None, sum(runs) if runs else None, compiling
-
-    async def stopped(self) -> list[str]:
-        """Processes that a signal has stopped."""
-        return [found for node in await self._ask_nodes(workers.stopped) for found in node]
-
-    async def _ask_nodes(self, function: Callable[[ProcessId], T]) -> list[T]:
-        """The answer of each node, or none at all if a node is silent."""
-        with contextlib.suppress(PlaceLost, TimeoutError):
-            async with asyncio.timeout(ANSWER_S if self.nodes else None):
-                return [await p.place.call(function, p.id) for p in self.processes]
-        return []
 
     async def end(self, timeout_s: float) -> list[ProcessId]:
         """Kill all processes of the engine and remove its files. Returns the survivors. A lost

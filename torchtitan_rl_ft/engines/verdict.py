@@ -14,18 +14,21 @@ Each engine state has its own time limit:
 
 First stage: a token within the last interval proves life. Second stage: a check, `failures` probes
 that start one after the other and share one deadline, `timeout_s` after the first. One answer, or
-one token of any request, proves life. When all have failed, the engine is dead, unless its own
-figures show that it computes (`computes`): then it has `busy_s` without a token. Its scheduler's
-CPU time counts for `pass_s` only.
+one token of any request, proves life. When all have failed, the engine is dead, unless its
+pulse shows that it computes (`computes`): then it has `busy_s` without a token. Its scheduler's
+CPU time counts for `pass_s` only. With the default limits, pulses.py finds a hang first.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
 from torchtitan_rl_ft.engines.states import EngineState
+from torchtitan_rl_ft.liveness.activity import Activity
+from torchtitan_rl_ft.liveness.phase_file import PhaseRecord
+from torchtitan_rl_ft.platform.sglang_pulse import DETOKENIZE, GENERATE, SERVE
 
 PROBED = frozenset({EngineState.SERVING, EngineState.STANDBY, EngineState.SUSPECT})
 """A paused or installing engine cannot answer a probe; a starting one has its own limit."""
@@ -43,12 +46,8 @@ LONGEST_GPU_PASS_S = 30.0
 """A scheduler spins while it waits for a GPU, even a hung one, so its CPU time counts only this
 long. SGLang prefills in chunks, which keeps a pass to seconds."""
 
-BUSY_SHARE = 0.05
-"""The least share of time for which a working scheduler is runnable. It is 0.5 for one that is
-stopped half of the time, however busy the host, and below 0.01 for a hung or idle one."""
-
-OWN_RUNS = 3
-"""Runs of the detokenizer that one probe may cause."""
+Readings = Mapping[str, tuple[PhaseRecord, Activity]]
+"""The pulse and the kernel's counters of an engine's processes, by title."""
 
 
 @dataclass(frozen=True)
@@ -63,23 +62,12 @@ class HealthLimits:
     install_s: float = 120.0
     busy_s: float = LONGEST_PASS_S
     pass_s: float = LONGEST_PASS_S
+    set_keys: tuple[str, ...] = ()  # see `HealthTimes`
 
     @property
     def share_s(self) -> float:
         """The time between two probes of a check."""
         return self.timeout_s / self.failures
-
-
-@dataclass(frozen=True)
-class Figures:
-    """Evidence of work that needs no generation. SGLang's scheduler publishes load figures after
-    each forward pass, and about once a second while it is idle."""
-
-    published_s: float  # Unix time of the scheduler's last load figures
-    prefilled_tokens: int  # of prompts, since the start
-    worked_s: float | None  # its schedulers were on a CPU or waiting for one; None: not known
-    detokenized: int | None = None  # how often its detokenizer was at work; None: not known
-    compiling: bool = False  # a scheduler waits for a kernel to be built
 
 
 @dataclass(frozen=True)
@@ -163,37 +151,17 @@ def conclude(
     return HealthVerdict(Health.DEAD, f"no token progress for {silent_s:.3g} s, {counted}")
 
 
-def computes(
-    before: Figures | None,
-    after: Figures | None,
-    elapsed_s: float,
-    probes: int,
-    *,
-    pass_overdue: bool = False,
-) -> str:
-    """Describe how two figures, `elapsed_s` apart, show that the engine computes, or return "".
-    `probes` is the number of prompt tokens that our own probes may have added.
-
-    There are four proofs: it prefills prompts; it compiles a kernel; its scheduler works inside one
-    long pass that is not overdue; or its detokenizer runs, but has too few tokens for a streamed
-    message yet. CPU time alone is no proof. A scheduler whose detokenizer hangs keeps generating
-    tokens that never arrive, and one without --sleep-on-idle polls.
-    """
-    if before is None or after is None:
-        return ""
-    prefilled = after.prefilled_tokens - before.prefilled_tokens
-    if prefilled > probes:
-        return f"read {prefilled} prompt tokens in {elapsed_s:.3g} s"
-    if before.compiling or after.compiling:
-        return "it compiles a kernel"
-    if before.worked_s is None or after.worked_s is None:
-        return ""
-    share = (after.worked_s - before.worked_s) / elapsed_s
-    if share < BUSY_SHARE:
-        return ""
-    if after.published_s == before.published_s and not pass_overdue:
-        return f"its scheduler is inside one forward pass, at work {share:.0%} of the time"
-    detokenized = (after.detokenized or 0) - (before.detokenized or 0)
-    if detokenized > OWN_RUNS * probes:
-        return f"it generates slowly: {detokenized} runs of its detokenizer in {elapsed_s:.3g} s"
-    return ""
+def computes(before: Readings, after: Readings, elapsed_s: float, *, pass_overdue: bool) -> str:
+    """Describe how two readings, `elapsed_s` apart, show that the engine computes, or return ""."""
+    found = ""
+    for title in before.keys() & after.keys():
+        (old, was), (new, now) = before[title], after[title]
+        works = new.works != old.works
+        if new.phase == GENERATE:
+            if now.children_worked(was, elapsed_s):
+                found = "it compiles a kernel"
+            elif now.was_runnable(was, elapsed_s) and (works or not pass_overdue):
+                found = "its scheduler works on a batch"
+        elif new.phase in (DETOKENIZE, SERVE) and not works and (now.stopped or not new.waits):
+            return ""  # the scheduler's tokens never arrive
+    return found

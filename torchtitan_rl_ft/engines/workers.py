@@ -3,20 +3,13 @@ server's host."""
 
 from __future__ import annotations
 
-import contextlib
 from dataclasses import dataclass
-from pathlib import Path
-
-import psutil
 
 from torchtitan_rl_ft.host import footprint, process
 from torchtitan_rl_ft.run_folder import ProcessId
 
 WORKER_PREFIX = "sglang::"
 """The prefix of the process titles of SGLang's schedulers and detokenizers."""
-
-SCHEDULER_PREFIX = WORKER_PREFIX + "scheduler"
-DETOKENIZER_PREFIX = WORKER_PREFIX + "detokenizer"
 
 
 @dataclass(frozen=True)
@@ -34,16 +27,6 @@ class WorkerGone:
         return f"{how}, the server process is up"
 
 
-@dataclass(frozen=True)
-class Activity:
-    scheduler_s: list[float]
-    """How long each scheduler has been runnable."""
-
-    detokenizer_runs: list[int]
-    compiling: bool
-    """It runs ninja, as SGLang and FlashInfer do at the first use of a GPU kernel."""
-
-
 def titles(server: ProcessId) -> dict[ProcessId, str]:
     """The first word of the title of each living descendant."""
     return {p: process.command_line(p.pid).partition(" ")[0] for p in process.descendants(server)}
@@ -53,31 +36,6 @@ async def exit_of(server: ProcessId, worker: ProcessId, title: str) -> WorkerGon
     """Wait until `worker` exits. Returns None if its server has exited too."""
     returncode = await process.wait_gone(worker)
     return WorkerGone(title, worker.pid, returncode) if server.alive() else None
-
-
-def activity(server: ProcessId) -> Activity:
-    below = titles(server)
-
-    def scheduled(prefix: str) -> list[tuple[float, int]]:
-        found = (process.scheduled(p) for p, title in below.items() if title.startswith(prefix))
-        return [done for done in found if done]
-
-    return Activity(
-        [runnable_s for runnable_s, _ in scheduled(SCHEDULER_PREFIX)],
-        [runs for _, runs in scheduled(DETOKENIZER_PREFIX)],
-        any(Path(title).name == "ninja" for title in below.values()),
-    )
-
-
-def stopped(server: ProcessId) -> list[str]:
-    """Describe the processes that a signal has stopped."""
-    found = []
-    for member, title in {server: "", **titles(server)}.items():
-        with contextlib.suppress(psutil.NoSuchProcess):
-            if psutil.Process(member.pid).status() == psutil.STATUS_STOPPED:
-                name = title if title.startswith(WORKER_PREFIX) else "its server"
-                found.append(f"{name} (pid {member.pid})")
-    return found
 
 
 def listens(server: ProcessId, port: int) -> bool:

@@ -42,6 +42,7 @@ class Kind(StrEnum):
     TRANSITION = "transition"
     ANOMALY = "anomaly"
     FAULT = "fault"
+    STALL = "stall"
     PHASE = "phase"
     ISSUE = "issue"
     PARTIAL = "partial"

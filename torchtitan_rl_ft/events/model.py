@@ -140,6 +140,7 @@ class RunModel:
         self.dumped, self._pace = StepSet(), Pace()
         self.training_began = False
         self.mirror = MirrorState()
+        self.stalls: dict[str, ev.Stall] = {}  # by part
         self.quorum: ev.Quorum | None = None
         self.quorum_since_mono_s = 0.0
 
@@ -158,6 +159,7 @@ class RunModel:
         self.outages.add(event)
         self.faults.add(event)
         self.mirror.add(event)
+        self._track_stalls(event)
         if self.whole is not None:
             self.whole.add(event)
         if self.for_report:
@@ -166,6 +168,14 @@ class RunModel:
             self._accounts.add(event)
             if isinstance(event, ev.Commit):
                 self._compact(self._accounts)
+
+    def _track_stalls(self, event: ev.TypedEvent) -> None:
+        if isinstance(event, ev.Stall) and event.phase == "begin":
+            self.stalls[event.subject] = event
+        elif isinstance(event, ev.Stall) or event.phase == "wedged":
+            self.stalls.pop(event.subject, None)
+        elif isinstance(event, ev.Exit):  # its successor would never end the stalls that it began
+            self.stalls = {part: s for part, s in self.stalls.items() if s.name != event.subject}
 
     def _compact(self, accounts: Accounts) -> None:
         if self._detail_s is None:

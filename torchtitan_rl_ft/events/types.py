@@ -169,7 +169,7 @@ class Verdict(StrEnum):
 
 
 class Fault(TypedEvent, frozen=True):
-    """Something was found broken. The phase is "wedged" for a rank that hangs, or a `Symptom`."""
+    """Something was found broken. The phase is "wedged" for a part that hangs, or a `Symptom`."""
 
     parts: list[str] = []  # those that the verdict names, such as "trainer-1" or "engine-0"
     verdict: str = ""  # a `Verdict`, if the phase is a `Symptom`
@@ -196,6 +196,10 @@ class Fault(TypedEvent, frozen=True):
 
 def name_parts(parts: Iterable[str], verdict: str) -> str:
     return (" or " if verdict == Verdict.UNDECIDED else ", ").join(parts)
+
+
+class Stall(TypedEvent, frozen=True):
+    """A part does no work, and may hang. Phase: begin, end. A fault of the part ends it too."""
 
 
 class Warn(TypedEvent, frozen=True):

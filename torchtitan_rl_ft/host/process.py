@@ -199,19 +199,6 @@ async def wait_gone(target: ProcessId) -> int | None:
         os.close(fd)
 
 
-def scheduled(target: ProcessId) -> tuple[float, int] | None:
-    """The seconds that the main thread has run or waited for a CPU, and how often it has run.
-
-    Both grow while the process works, however busy the host is. Neither grows while it is
-    stopped, hung or idle. Returns None if the process is gone or the kernel has no schedstat.
-    """
-    fields = proc_file(target.pid, "schedstat").split()
-    if len(fields) != 3 or not target.alive():
-        return None
-    on_ns, waited_ns, runs = fields
-    return (int(on_ns) + int(waited_ns)) / 1e9, int(runs)
-
-
 def descendants(root: ProcessId | None = None) -> list[ProcessId]:
     """The living descendants of `root`, which defaults to this process. Parents come first."""
     return descendants_of([root or ProcessId.current()])

@@ -70,7 +70,7 @@ def claim_of(resolved: Resolved, owner: Owner) -> Claim:
         identity.rule,
         frozen(resolved),
         retain_ttl_s(resolved),
-        HealthTimes.of(resolved.sections.rollout),
+        HealthTimes.of(resolved),
         ParkingTimes.of(resolved.sections.recovery),
     )
 

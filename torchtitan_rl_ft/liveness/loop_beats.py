@@ -8,14 +8,14 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from torchtitan_rl_ft.liveness.phase_file import PhaseFile
-
-BEAT_S = 1.0
+from torchtitan_rl_ft.liveness.pulse import BEAT_S
 
 
 @asynccontextmanager
 async def beating(folder: Path, name: str, rank: str = "") -> AsyncIterator[PhaseFile]:
     """Write heartbeats from the running loop while the body runs. Raises OSError."""
     file = PhaseFile(folder, name, rank)
+    file.start_pulse()
     task = asyncio.create_task(_beat(file))
     try:
         yield file
@@ -28,4 +28,4 @@ async def beating(folder: Path, name: str, rank: str = "") -> AsyncIterator[Phas
 async def _beat(file: PhaseFile) -> None:
     while True:
         file.enter("running")
-        await asyncio.sleep(BEAT_S)
+        await asyncio.sleep(BEAT_S / 2)

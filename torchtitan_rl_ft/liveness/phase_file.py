@@ -5,7 +5,8 @@
 
 Two counters distinguish a hung process from a waiting one. `marks` grows when the work makes
 progress. `beats` grows whenever a heartbeat thread or the event loop runs. Neither grows in a
-process that is stopped, or blocked in a native call that holds the GIL.
+process that is stopped, or blocked in a native call that holds the GIL. The pulse (pulse.py) adds
+what the process does between two marks.
 """
 
 from __future__ import annotations
@@ -24,12 +25,13 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.host.local_folder import mirror_folder
+from torchtitan_rl_ft.liveness import clock, progress, pulse
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.storage.errors import unless_storage_fails
 from torchtitan_rl_ft.storage.polling import names_in, read_small
 
-RECORD_BYTES = 2048
+RECORD_BYTES = 3072
 """Less than one page, so that a single write replaces the record."""
 
 LAST_OF_A_STEP = "report"
@@ -71,7 +73,7 @@ class PhaseRecord:
     """The content of a phase file."""
 
     name: str  # of the role: "trainer-1", "standby-0", "rollout"
-    rank: str = ""  # its number, "launcher", or "" for a role with one process
+    rank: str = ""  # its number, a title such as "launcher", or "" for a role's only process
     pid: int
     start_time: float
     host: str
@@ -80,6 +82,9 @@ class PhaseRecord:
     settled: bool = False  # it has committed a step
     marks: int = 0
     beats: int = 0
+    works: int = 0  # grows with any sign of work
+    waits: str = ""  # the kind of its declared wait
+    where: str = ""  # the line of its main thread
     since_mono_s: float = 0.0  # when the phase was entered, on the clock of its host
     generation: int = 0  # the number of in-process restarts of its group
     longest_s: dict[str, float] = field(default_factory=dict)  # phase (perhaps first_) -> seconds
@@ -96,7 +101,7 @@ class PhaseRecord:
 
     @property
     def who(self) -> str:
-        return f"{self.name} rank {self.rank}" if self.rank.isdigit() else self.name
+        return f"{self.name} {'rank ' * self.rank.isdigit()}{self.rank}".rstrip()
 
     def encode(self) -> bytes:
         return encode(asdict(self))
@@ -132,7 +137,7 @@ class PhaseFile:
         me = ProcessId.current()
         self._path = path_of(folder, me.pid)
         self._fd = pause.patiently(self._path, self._open)
-        self._paused_s = pause.paused_s()  # when the phase was entered
+        self._entered_s = self._marked_s = clock.now()
         self._lock = threading.Lock()
         self._closed = False
         self._now: dict[str, Any] = dict(
@@ -146,7 +151,6 @@ class PhaseFile:
             generation=generation,
         )
         self._marks = self._beats = 0
-        self._marked_mono_s = time.monotonic()
         self._settled = False
         self._longest_s: dict[str, float] = {}
         self._counts: dict[str, int] = {}
@@ -158,7 +162,7 @@ class PhaseFile:
         with self._lock:
             self._mark()
             if phase != self._now["phase"]:
-                self._leave(self._marked_mono_s)
+                self._leave()
                 self._now["phase"] = phase
             self._now["step"] = step
             self._write()
@@ -173,7 +177,7 @@ class PhaseFile:
         """Reset to the state after a start, for an in-process restart."""
         with self._lock:
             self._mark()
-            self._settled = False
+            self._settled, self._entered_s = False, self._marked_s
             self._now |= dict(
                 phase="starting", step=None, since_mono_s=time.monotonic(), generation=generation
             )
@@ -191,11 +195,27 @@ class PhaseFile:
             self._beats += 1
             self._write()
 
+    def pulses(self) -> Iterator[None]:
+        """Add the pulse to the record once per beat, until the file is closed. Iterate in a
+        separate thread."""
+        for fields in pulse.beats(lambda: self._marks + progress.count()):
+            with self._lock:
+                if self._closed:
+                    return
+                self._now |= fields
+                self._write()
+            yield
+
+    def start_pulse(self) -> None:
+        """For a process whose main loop writes the heartbeats."""
+        pulse.offer_stacks()
+        threading.Thread(target=lambda: any(self.pulses()), name="pulse", daemon=True).start()
+
     def now(self) -> tuple[str, float]:
         """The key of the current time limit, and the seconds since the last progress."""
         with self._lock:
             key = key_of(str(self._now["phase"]), self._settled)
-            return key, time.monotonic() - self._marked_mono_s
+            return key, clock.now() - self._marked_s
 
     def close(self) -> None:
         with self._lock:
@@ -211,17 +231,16 @@ class PhaseFile:
 
     def _mark(self) -> None:
         self._marks += 1
-        self._marked_mono_s = time.monotonic()
+        self._marked_s = clock.now()
 
-    def _leave(self, now_s: float) -> None:
+    def _leave(self) -> None:
         old = str(self._now["phase"])
         key = key_of(old, self._settled)
-        before_s, self._paused_s = self._paused_s, pause.paused_s()
-        took_s = now_s - self._now["since_mono_s"] - (self._paused_s - before_s)
+        took_s, self._entered_s = self._marked_s - self._entered_s, self._marked_s
         self._longest_s[key] = round(max(took_s, self._longest_s.get(key, 0.0)), 3)
         self._counts[key] = self._counts.get(key, 0) + 1
         self._settled |= old == LAST_OF_A_STEP
-        self._now["since_mono_s"] = now_s
+        self._now["since_mono_s"] = time.monotonic()
 
     def _write(self) -> None:
         if self._closed:

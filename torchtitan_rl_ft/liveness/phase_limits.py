@@ -1,4 +1,4 @@
-"""Time limits for each phase, and the decision that a process has exceeded one."""
+"""The fixed limits on the time without progress. Most hangs are found sooner, by stalls.py."""
 
 from __future__ import annotations
 
@@ -6,21 +6,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from torchtitan_rl_ft.liveness.phase_file import FIRST, ONCE, PhaseRecord
+from torchtitan_rl_ft.liveness.phase_file import FIRST, PhaseRecord
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.sections import FaultToleranceSection
     from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 
 
-LEARNED_FACTOR = 5.0
-"""A learned limit is this multiple of the longest observed duration."""
-
-LEARNED_FLOOR_S = 10.0
-"""The shortest learned limit. A busy host can delay a phase of milliseconds by seconds."""
-
-LEARNED_SAMPLES = 5
-"""Observations needed to learn a limit. A phase of the first step needs only one."""
+LEARNED = "learned"
+"""The origin of a limit of stalls.py."""
 
 WAIT_MARGIN_S = 60.0
 """Added to the timeout after which a waiting process gives up by itself."""
@@ -30,36 +24,41 @@ UNLIMITED = float("inf")
 
 @dataclass(frozen=True)
 class PhaseLimits:
-    """Time limits by phase. The precedence is: configured, learned, waiting, `default_s`."""
+    """Time limits by phase. The precedence is: configured, waiting, `default_s`."""
 
     default_s: float
     silence_s: float  # the limit without a heartbeat, in any phase
     waiting_s: Mapping[str, float] = field(default_factory=dict)
     configured_s: Mapping[str, float] = field(default_factory=dict)
-    learned_s: Mapping[str, float] = field(default_factory=dict)
-    sum_s: float = 0.0  # the timeout of a sum between replica groups
 
     def of(self, key: str) -> tuple[float, str]:
         """The limit for `key`, and its origin."""
         phase = key.removeprefix(FIRST)
         if key in self.configured_s:
             return self.configured_s[key], "configured"
-        if key in self.learned_s:  # the observed durations include no wait for a hung peer
-            return self.learned_s[key] + (self.sum_s if phase == "reduce" else 0.0), "learned"
         if phase in self.waiting_s:
             return self.waiting_s[phase], "of a wait"
         return self.default_s, "recovery.phase_timeout_s"
 
 
+def request_limit_s(silence_s: float) -> float:
+    """How long a trainer repeats a request to rollout: until a silent one has been replaced."""
+    return max(60.0, silence_s + 30.0)
+
+
 def waiting_limits(
-    *, batch_wait_timeout_s: float, quorum_timeout_s: float, manager_timeout_s: float
+    *,
+    batch_wait_timeout_s: float,
+    quorum_timeout_s: float,
+    manager_timeout_s: float,
+    silence_s: float,
 ) -> dict[str, float]:
     """Limits for the phases in which a trainer waits for others, under its own timeout."""
     return {
         "waiting_for_batch": batch_wait_timeout_s + WAIT_MARGIN_S,
         # This phase includes healing, which reports progress while its transfer advances.
         "quorum": quorum_timeout_s + 2 * manager_timeout_s + WAIT_MARGIN_S,
-        "report": 2 * WAIT_MARGIN_S,  # the request is repeated for a minute if rollout is down
+        "report": request_limit_s(silence_s) + WAIT_MARGIN_S,
         "standby": UNLIMITED,
     }
 
@@ -76,30 +75,6 @@ def parse_phase_timeouts(entries: Sequence[str]) -> dict[str, float]:
         if not phase.isidentifier() or not 0 < seconds < UNLIMITED:
             raise ValueError(f"{entry!r} is not PHASE=SECONDS, as in reduce=20")
         found[phase] = seconds
-    return found
-
-
-def calculate(
-    longest_s: Mapping[str, float],
-    counts: Mapping[str, int],
-    *,
-    waiting: Mapping[str, float],
-    stretch: Mapping[str, float] | None = None,
-) -> dict[str, float]:
-    """Learn limits from observed durations.
-
-    A limit is the phase's longest duration times `LEARNED_FACTOR` and its `stretch`, and at least
-    `LEARNED_FLOOR_S`. Waiting phases and rarely seen phases get no learned limit. Nor does the
-    warm-up, which takes seconds with the compiler's cache and minutes without it.
-    """
-    found = {}
-    for key, seconds in longest_s.items():
-        phase = key.removeprefix(FIRST)
-        needed = 1 if key.startswith(FIRST) or key in ONCE else LEARNED_SAMPLES
-        if phase in (*waiting, "warm_up") or counts.get(key, 0) < needed:
-            continue
-        factor = LEARNED_FACTOR * (stretch or {}).get(key, 1.0)
-        found[key] = round(max(LEARNED_FLOOR_S, seconds * factor), 1)
     return found
 
 
@@ -130,7 +105,6 @@ class Observed:
 class Overdue:
     """The limit that a process has exceeded."""
 
-    key: str
     limit_s: float
     origin: str
     reason: str
@@ -143,29 +117,28 @@ def judge(observed: Observed, limits: PhaseLimits) -> Overdue | None:
             f"no sign of life for {observed.silent_s:.1f} s in phase {record.phase} (limit "
             f"{limits.silence_s:g} s): the process is stopped, or blocked in a native call"
         )
-        return Overdue("silence", limits.silence_s, "recovery.rank_silence_timeout_s", reason)
+        return Overdue(limits.silence_s, "recovery.rank_silence_timeout_s", reason)
     limit_s, origin = limits.of(record.key)
     if observed.still_s > limit_s:
         reason = (
             f"no progress for {observed.still_s:.1f} s in phase {record.phase} (limit "
             f"{limit_s:g} s, {origin})"
         )
-        return Overdue(record.key, limit_s, origin, reason)
+        return Overdue(limit_s, origin, reason)
     return None
 
 
 def limits_of(recovery: RecoverySection, group: FaultToleranceSection) -> PhaseLimits:
-    """The limits without the learned ones."""
     return PhaseLimits(
         default_s=recovery.phase_timeout_s,
         silence_s=recovery.rank_silence_timeout_s,
         configured_s=parse_phase_timeouts(
             recovery.phase_timeouts if recovery.enable_ft_package else ()
         ),
-        sum_s=group.process_group_timeout_ms / 1000,
         waiting_s=waiting_limits(
             batch_wait_timeout_s=recovery.batch_wait_timeout_s,
             quorum_timeout_s=group.quorum_timeout_s,
             manager_timeout_s=group.manager_timeout_s,
+            silence_s=recovery.rank_silence_timeout_s,
         ),
     )

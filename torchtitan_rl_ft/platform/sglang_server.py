@@ -17,11 +17,12 @@ from collections.abc import Sequence
 from typing import Any
 
 if __package__:
-    from torchtitan_rl_ft.platform import sglang_keys, sglang_nixl, sglang_stages
+    from torchtitan_rl_ft.platform import sglang_keys, sglang_nixl, sglang_pulse, sglang_stages
     from torchtitan_rl_ft.platform.patching import patch
 else:  # run by path, by an interpreter that may lack this package
     import sglang_keys  # type: ignore[import-not-found]
     import sglang_nixl  # type: ignore[import-not-found]
+    import sglang_pulse  # type: ignore[import-not-found]
     import sglang_stages  # type: ignore[import-not-found]
     from patching import patch  # type: ignore[import-not-found]
 
@@ -58,6 +59,7 @@ def serve(argv: Sequence[str]) -> None:
         if api_key:
             sglang_keys.require_key(api_key, admin_key, for_gateway=GATEWAY_ENV in os.environ)
         sglang_stages.collect_from_stages(args.pp_size)  # type: ignore[attr-defined]
+        sglang_pulse.add_pulses()
         run_server(args)
     finally:
         kill_process_tree(os.getpid(), include_parent=False)
@@ -85,3 +87,4 @@ elif __name__ == "__mp_main__":  # a scheduler that SGLang spawned
     bind_stores_to_loopback()
     sglang_nixl.provide_package()
     sglang_stages.report_from_stages()
+    sglang_pulse.add_pulses()

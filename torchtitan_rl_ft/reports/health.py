@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.events.model import RunModel
 from torchtitan_rl_ft.storage import pause
 
@@ -20,6 +21,8 @@ def activity(model: RunModel) -> str:
         return "paused: the storage fails"
     if model.mirror.awaited:
         return "uploading to the mirror"
+    if model.stalls:
+        return f"stalled: {_stalls(model)}"
     waiting = _waiting_for_nodes(model)
     if model.under_way:
         work, parked = "training" if model.groups else "rolling out", model.processes.parked
@@ -38,6 +41,10 @@ def activity(model: RunModel) -> str:
     if not model.batches_sealed or not model.groups:
         return "rolling out the first batch" if model.engines else "loading the first dump"
     return "first step" if model.training_began else "first batch sealed, trainers starting"
+
+
+def _stalls(model: RunModel) -> str:
+    return "; ".join(first_line(stall.cause) for stall in model.stalls.values())
 
 
 def _waiting_for_nodes(model: RunModel) -> str:
@@ -84,6 +91,8 @@ def health(model: RunModel, now_mono_s: float, limits: HealthLimits) -> JobHealt
         reason = f"no progress for {idle_s:.0f} s, at step {model.step}"
     if min(idle_s, pause.since_s()) > limit_s:
         return JobHealth(False, "stalled", "; ".join([reason, *_missing(model)]))
+    if model.stalls:  # the job will mend it, so a liveness probe must not end the job
+        return JobHealth(True, "stalled", _stalls(model))
     lasting = [record.line() for record in model.faults.lasting]
     working = "degraded" if model.processes.parked or lasting else "ok"
     reason = "; ".join([activity(model), *lasting])

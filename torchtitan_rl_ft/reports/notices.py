@@ -70,6 +70,10 @@ def notice(event: ev.TypedEvent) -> str | None:
             return f"{state}: {ev.name_parts(event.parts, event.verdict) or event.phase}: {cause}"
         case ev.Fault():
             return f"fault: {subject}{where}: {cause}"
+        case ev.Stall(phase="begin"):
+            return f"stall: {cause}"
+        case ev.Stall():
+            return f"the stall of {subject} is over"
         case ev.Warn():
             return f"warning: {subject}{where or on_nodes([event.node])}: {cause}"
     return None

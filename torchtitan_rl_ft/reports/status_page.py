@@ -148,7 +148,7 @@ class StatusPage:
         """200 while the job starts or makes progress, else 503. `?strict` needs full strength."""
         verdict = self._check()
         strict = request.query.get("strict", "0") not in ("0", "false")
-        if strict and verdict.state in ("degraded", "paused"):
+        if strict and verdict.state in ("degraded", "paused", "stalled"):
             verdict = dataclasses.replace(verdict, ok=False)
         return _json(dataclasses.asdict(verdict), status=200 if verdict.ok else 503)
 

@@ -9,7 +9,6 @@ job's ranks. It listens on loopback and requires the run's secret.
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import json
 import signal
 import sys
@@ -24,8 +23,8 @@ from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import EventLog, parse_event
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.liveness.phase_file import PhaseRecord, mirrored_records, records
+from torchtitan_rl_ft.liveness.phase_limits import LEARNED
 from torchtitan_rl_ft.liveness.rank_stacks import (
-    STACKS_SIGNAL,
     NoStacksWritten,
     StacksUnavailable,
     read_stacks,
@@ -34,7 +33,7 @@ from torchtitan_rl_ft.liveness.rank_stacks import (
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.rpc.server import RequestError, make_app, start
 from torchtitan_rl_ft.run_folder import RunFolder, start_count
-from torchtitan_rl_ft.supervisor.hang_detector import LearnedLimits, job_limits
+from torchtitan_rl_ft.supervisor.hang_detector import Learned, allowed_pause_s, job_limits
 from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost
 from torchtitan_rl_ft.supervisor.launchers.node_calls import NodeCalls
 
@@ -89,7 +88,7 @@ def routes(resolved: Resolved, nodes: NodeCalls | None = None) -> list[web.Route
     async def stacks(request: web.Request) -> web.StreamResponse:
         record, node = _rank(folder, request.query.get("rank", ""))
         try:
-            text = await asyncio.to_thread(call, node, read_stacks, record, STACKS_SIGNAL)
+            text = await asyncio.to_thread(call, node, read_stacks, record)
         except StacksUnavailable as e:
             raise RequestError(504 if isinstance(e, NoStacksWritten) else 409, str(e)) from e
         except PlaceLost as e:
@@ -129,16 +128,18 @@ def _identity(record: PhaseRecord, node: str) -> dict[str, Any]:
 
 def phases_of(resolved: Resolved) -> list[dict[str, Any]]:
     """The phases of all watched processes."""
-    limits = job_limits(resolved)
-    if resolved.sections.recovery.calc_ft_timeouts:
-        limits = dataclasses.replace(limits, learned_s=LearnedLimits.of(resolved).limits_s())
+    limits, learned_s = job_limits(resolved), Learned.read(resolved).limits_s
     found = []
     for record, node in _watched(resolved.run_folder):
         limit_s, origin = limits.of(record.key)
+        allowed_s = allowed_pause_s(resolved, record, silent=not record.rank.isdigit())
+        pause_s = max(learned_s.get(record.phase, limit_s), allowed_s)
+        if pause_s < limit_s and not record.waits:
+            limit_s, origin = pause_s, LEARNED
         found.append(
             {
                 **_identity(record, node),
-                "state": "unknown" if node else state_of(record),
+                "state": "unknown" if node else state_of(record.id),
                 "phase": record.phase,
                 "step": record.step,
                 "first_step": not record.settled,
@@ -152,7 +153,6 @@ def phases_of(resolved: Resolved) -> list[dict[str, Any]]:
 
 
 def _rank(folder: RunFolder, name: str) -> tuple[PhaseRecord, str]:
-    # Only ranks handle the signal. It would kill any other process.
     ranks = {rank_name(r): (r, node) for r, node in _watched(folder) if r.rank.isdigit()}
     if name not in ranks:
         raise RequestError(404, f"rank is one of {', '.join(sorted(ranks)) or '(no rank is up)'}")

@@ -140,6 +140,7 @@ def main(resolved: Resolved) -> int:
     folder.register("lighthouse", url)
     ev.emit(events, ev.Ready, url=url)
     with contextlib.closing(PhaseFile(folder.phases, "lighthouse")) as phase:
+        phase.start_pulse()
         _send_heartbeats(url, LeaseWatch(Leases(folder), section), phase, stop)
     server.shutdown()
     return ExitCode.DONE

@@ -24,6 +24,7 @@ from torchtitan_rl_ft.config.markers import GROWS_WITH_MODEL
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.sections import Sections
+from torchtitan_rl_ft.engines.health_times import HealthTimes
 from torchtitan_rl_ft.engines.launch import (
     SGLangCommands,
     check_model_folder,
@@ -181,6 +182,7 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
             parking=ParkingTimes.of(sections.recovery),
             launcher=launcher,
         )
+        service.judge_by(HealthTimes.of(resolved))
         ownership = Ownership(session, events, service.admission)
         earlier = await ownership.open(claim(resolved), _this_process(folder), by_hand=_by_hand())
 

@@ -57,7 +57,7 @@ from torchtitan_rl_ft.storage.errors import unless_storage_fails
 from torchtitan_rl_ft.supervisor import exits, ray_job
 from torchtitan_rl_ft.supervisor.borrowing import BorrowedSlots
 from torchtitan_rl_ft.supervisor.devices import TrainerDevices
-from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, LearnedLimits, job_limits
+from torchtitan_rl_ft.supervisor.hang_detector import HangDetector
 from torchtitan_rl_ft.supervisor.job_supervisor import JobSupervisor
 from torchtitan_rl_ft.supervisor.launchers import selection as launchers
 from torchtitan_rl_ft.supervisor.launchers.local import FORK_SERVER_LOGS, LocalLauncher
@@ -226,10 +226,7 @@ async def _supervise(
         spared=notifier.processes,
         storage_outcome=lambda: storage.outcome,
     )
-    learned = LearnedLimits.of(resolved) if recovery.calc_ft_timeouts else None
-    detector = HangDetector(
-        folder, events, job_limits(resolved), learned=learned, places=state.places
-    )
+    detector = HangDetector(resolved, events, places=state.places)
     mirror = BackgroundMirror(resolved, events, env[SECRET_ENV]) if mirror_of(resolved) else None
     shown = asyncio.create_task(show(resolved, events))
     watching = asyncio.create_task(detector.run())

@@ -49,7 +49,7 @@ from torchtitan_rl_ft.run_folder import (
 )
 from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.supervisor import library_env
-from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, job_limits
+from torchtitan_rl_ft.supervisor.hang_detector import HangDetector
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, Place, Process, ProcessSpec
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 from torchtitan_rl_ft.supervisor.launchers.spanning import Span
@@ -187,7 +187,7 @@ def main(resolved: Resolved) -> int:
         )
         detector = None
         if not is_supervised():  # started by hand: no supervisor watches the ranks
-            detector = HangDetector(folder, events, job_limits(resolved), only=name)
+            detector = HangDetector(resolved, events, only=name)
         return asyncio.run(_launch(group, detector, forks))
 
 

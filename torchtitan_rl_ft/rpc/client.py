@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import ssl
+import threading
 from collections.abc import Callable
 from typing import Any, Protocol, TypeVar
 
 import httpx
 import msgspec
 
-from torchtitan_rl_ft.liveness import clock, epochs, progress
+from torchtitan_rl_ft.liveness import clock, epochs, progress, pulse
 from torchtitan_rl_ft.storage import pause
 
 Answer = TypeVar("Answer", covariant=True)
@@ -70,7 +72,13 @@ class RoleClient:
     def post(self, path: str, body: dict[str, Any], *, deadline_s: float) -> Any:
         return json.loads(self._request("POST", path, deadline_s, json=body))
 
-    def _request(
+    def _request(self, *args: Any, **kwargs: Any) -> Any:
+        """Requests of other threads, such as heartbeats, must not hide a hang of the main one."""
+        is_main = threading.current_thread() is threading.main_thread()
+        with pulse.waiting() if is_main else contextlib.nullcontext():
+            return self._repeat(*args, **kwargs)
+
+    def _repeat(
         self,
         method: str,
         path: str,

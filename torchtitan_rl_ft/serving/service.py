@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Container
-from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -142,7 +141,7 @@ class ServingService:
         self._scaling.restore(job_id)
         lent_slots = self._lent_slots.read()
         found = await self._inherit(lent_slots)
-        for part in (self.gateway, self.weight_servers):
+        for part in (self.gateway, self.weight_servers, self._shared.prober):
             if part is not None:
                 self._background.append(asyncio.create_task(part.run()))
         self._scaling.finish_removals(record.slot for record, _ in found.rejected)
@@ -209,9 +208,10 @@ class ServingService:
 
     def judge_by(self, health: HealthTimes) -> None:
         """Use the health-check settings of a job that has attached."""
-        changed = replace(self._rollout, **asdict(health))
+        changed = health.applied_to(self._rollout)
         self._rollout = self._shared.rollout = changed
-        self._shared.prober.judge_by(limits_of(changed, on_cpu=self._commands.on_cpu))
+        limits = limits_of(changed, on_cpu=self._commands.on_cpu, set_keys=health.set_keys)
+        self._shared.prober.judge_by(limits)
 
     def _retry_parked(self) -> None:
         self.pool.retry_parked()

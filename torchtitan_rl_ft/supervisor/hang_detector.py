@@ -1,4 +1,4 @@
-"""Kills processes that exceed the time limit of their phase (see liveness/phase_limits.py).
+"""Kills the roles and ranks that hang (see liveness/stalls.py and liveness/phase_limits.py).
 
 It runs in the supervisor, or in the launcher of a group that was started by hand. It cannot run
 inside a rank, where no Python code runs while the GIL is held. torchft's native heartbeat thread
@@ -11,16 +11,17 @@ import asyncio
 import contextlib
 import dataclasses
 import logging
+import math
 import signal
 import socket
-import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from torchtitan_rl_ft.config.loading.limit_order import SHARE
+from torchtitan_rl_ft.config.loading import limit_order
 from torchtitan_rl_ft.config.markers import SETS_PACE
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
@@ -30,106 +31,78 @@ from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.liveness.phase_file import PhaseRecord, mirrored_records, records
 from torchtitan_rl_ft.liveness.phase_limits import (
-    Observed,
     Overdue,
     PhaseLimits,
-    calculate,
     judge,
     limits_of,
 )
-from torchtitan_rl_ft.liveness.rank_stacks import STACKS_SIGNAL
-from torchtitan_rl_ft.liveness.stragglers import Stragglers
-from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
-from torchtitan_rl_ft.storage import pause
+from torchtitan_rl_ft.liveness.stalls import IDLE_PHASES, Part, PauseLimits
+from torchtitan_rl_ft.plugins.call_log import died_in_call
+from torchtitan_rl_ft.storage.errors import unless_storage_fails
 from torchtitan_rl_ft.supervisor.launchers.base import Place, PlaceLost
+from torchtitan_rl_ft.supervisor.stall_watch import StallWatch, keep_looking
 
 logger = logging.getLogger(__name__)
 
 INTERVAL_S = 0.5
 
-DUMP_S = 1.0
-"""The time that a rank gets to dump its stacks before it is killed."""
-
-SAVE_INTERVAL_S = 10.0
-"""The shortest time between two writes of the learned limits."""
+STEP_PHASES = ("quorum", "forward_backward", "reduce", "commit", "optimizer")
 
 MIN_SILENCE_S = 30.0
 """A derived limit on silence is at least this long."""
 
 
 def job_limits(resolved: Resolved) -> PhaseLimits:
-    """The job's limits, without the learned ones."""
+    """The job's fixed limits."""
     recovery = resolved.sections.recovery
     limits = limits_of(recovery, resolved.sections.fault_tolerance)
     if not resolved.is_set("recovery.rank_silence_timeout_s"):  # before others stop waiting
         waits_s = recovery.batch_wait_timeout_s, resolved.sections.fault_tolerance.quorum_timeout_s
-        silence_s = min(limits.silence_s, max(MIN_SILENCE_S, SHARE * min(waits_s)))
+        silence_s = min(limits.silence_s, max(MIN_SILENCE_S, limit_order.SHARE * min(waits_s)))
         limits = dataclasses.replace(limits, silence_s=silence_s)
     return limits
 
 
-class _Stored(msgspec.Struct):
-    layout: dict[str, Any]
-    longest_s: dict[str, float]
-    counts: dict[str, int]
-    stretch: dict[str, float]
-    limits_s: dict[str, float] = {}  # derived; written for people to read
+def allowed_pause_s(resolved: Resolved, record: PhaseRecord, *, silent: bool) -> float:
+    """The pause that the user's own limits allow. It is infinite if one of them ends the pause."""
+
+    def is_set(key: str) -> bool:
+        return resolved.origins[key].is_users
+
+    if silent:
+        if is_set(limit_order.SILENCE):
+            return math.inf
+    elif record.key in job_limits(resolved).configured_s or (
+        is_set(limit_order.PHASE) and not resolved.sections.recovery.calc_ft_timeouts
+    ):
+        return math.inf
+    groups, keys = resolved.sections.fault_tolerance, []
+    if not silent and record.phase in STEP_PHASES:  # the others were told to wait this long
+        keys += [limit_order.SUM] * (groups.replica_groups > 1)
+        keys += [limit_order.TRAIN] * (groups.ranks_per_group > 1)
+    return max((limit_order.seconds(resolved.get, key) for key in keys if is_set(key)), default=0.0)
 
 
-class LearnedLimits:
-    """Limits learned from the phase durations of all ranks and starts (phases/limits.json)."""
+class Learned(msgspec.Struct):
+    """The content of phases/limits.json."""
 
-    def __init__(self, path: Path, layout: dict[str, Any], waiting_s: dict[str, float]) -> None:
-        """`layout` holds the settings that affect durations. Durations that were stored under other
-        settings are ignored."""
-        self._path, self._layout, self._waiting_s = path, layout, waiting_s
-        self._longest_s: dict[str, float] = {}
-        self._counts: dict[str, int] = {}
-        self._stretch: dict[str, float] = {}
-        self._saved_s = float("-inf")
-        self._read()
+    layout: dict[str, Any]  # the settings that affect durations
+    longest_s: dict[str, float] = {}  # the longest pause of each phase
+    limits_s: dict[str, float] = {}
 
     @classmethod
-    def of(cls, resolved: Resolved) -> LearnedLimits:
+    def read(cls, resolved: Resolved) -> Learned:
+        """Empty if the file is unreadable, or was written under other settings."""
         layout = {key: resolved.get(key) for key in load_schema().marked(SETS_PACE)}
-        waiting_s = dict(job_limits(resolved).waiting_s)
-        return cls(resolved.run_folder.phases / "limits.json", layout, waiting_s)
+        with contextlib.suppress(OSError, msgspec.DecodeError):
+            found = msgspec.json.decode(_limits_file(resolved).read_bytes(), type=cls)
+            if found.layout == layout:
+                return found
+        return cls(layout)
 
-    def limits_s(self) -> dict[str, float]:
-        return calculate(
-            self._longest_s, self._counts, waiting=self._waiting_s, stretch=self._stretch
-        )
 
-    def observe(self, record: PhaseRecord) -> None:
-        for key, seconds in record.longest_s.items():
-            self._longest_s[key] = max(seconds, self._longest_s.get(key, 0.0))
-            self._counts[key] = max(record.counts.get(key, 0), self._counts.get(key, 0))
-
-    def was_too_short(self, key: str) -> None:
-        """Double a learned limit that has killed a rank, so that a phase that has really become
-        slower does not kill one rank after another."""
-        self._stretch[key] = 2.0 * self._stretch.get(key, 1.0)
-        self._saved_s = float("-inf")
-
-    def save(self, now_s: float) -> None:
-        """At most every `SAVE_INTERVAL_S`. Raises OSError."""
-        if now_s - self._saved_s < SAVE_INTERVAL_S:
-            return
-        self._saved_s = now_s
-        found = _Stored(self._layout, self._longest_s, self._counts, self._stretch, self.limits_s())
-        write_atomic(self._path, msgspec.json.format(msgspec.json.encode(found), indent=1))
-
-    def _read(self) -> None:
-        try:
-            found = msgspec.json.decode(self._path.read_bytes(), type=_Stored)
-        except FileNotFoundError:
-            return
-        except (OSError, msgspec.DecodeError) as e:
-            logger.warning("cannot read %s, so phase limits are learned again: %s", self._path, e)
-            return
-        if found.layout == self._layout:
-            self._longest_s, self._counts = found.longest_s, found.counts
-            self._stretch = found.stretch
+def _limits_file(resolved: Resolved) -> Path:
+    return resolved.run_folder.phases / "limits.json"
 
 
 class HangDetector:
@@ -138,94 +111,87 @@ class HangDetector:
 
     def __init__(
         self,
-        folder: RunFolder,
+        resolved: Resolved,
         events: EventSink,
-        limits: PhaseLimits,
         *,
-        learned: LearnedLimits | None = None,
         only: str | None = None,
-        interval_s: float = INTERVAL_S,
         places: Callable[[], Iterable[Place]] = tuple,
     ) -> None:
         """`only` restricts the detector to one group. `places` are the job's places."""
-        self._places = places
-        self._folder, self._events, self._limits = folder, events, limits
-        self._learned, self._only, self._interval_s = learned, only, interval_s
-        self._seen: dict[tuple[str, ProcessId], Observed] = {}
-        self._stragglers = Stragglers()
+        self._job, self._folder, self._limits = resolved, resolved.run_folder, job_limits(resolved)
+        self._events, self._only, self._places = events, only, places
+        self._stored = Learned.read(resolved)
+        earlier_s = self._stored.longest_s if resolved.sections.recovery.calc_ft_timeouts else {}
+        self._watch = StallWatch(events, self._call, PauseLimits(earlier_s))
 
     async def run(self) -> None:
         """Poll until cancelled."""
-        last_s = time.monotonic()
-        while True:
-            await asyncio.sleep(self._interval_s)
-            now_s = time.monotonic()
-            # If this process was stalled itself, do not count that time against the others.
-            passed_s, last_s = min(now_s - last_s, 2 * self._interval_s), now_s
-            if pause.cause():
-                continue
-            try:
-                await self.look(passed_s)
-            except OSError as e:  # a full disk; keep polling
-                logger.warning("cannot check the ranks for hangs: %s", e)
+        await keep_looking(self.look, INTERVAL_S)
 
     async def look(self, passed_s: float) -> None:
-        """Poll once, `passed_s` after the last poll."""
-        if self._seen and not self._folder.phases.is_dir():
+        """Poll once, `passed_s` after the last poll. Raises OSError."""
+        if self._watch.parts and not self._folder.phases.is_dir():
             cause = f"{self._folder.phases} was removed: hangs go undetected until a role restarts"
             ev.emit(self._events, ev.Warn, cause=cause)
-        seen: dict[tuple[str, ProcessId], Observed] = {}
+        parts: dict[tuple[str, ...], list[PhaseRecord]] = defaultdict(list)
+        step = 1
         for record in (*records(self._folder.phases), *mirrored_records(self._folder.phases)):
-            if self._only not in (None, record.name):
-                continue
-            before = self._seen.get(key := (record.host, record.id))
-            seen[key] = (before or Observed(record)).seen(record, passed_s if before else 0.0)
-        self._seen = seen
-        self._learn([o.record for o in seen.values()])
-        limits = self.limits()
-        overdue = [(o, late) for o in seen.values() if (late := judge(o, limits)) is not None]
-        overdue = overdue or list(self._stragglers.overdue(seen.values(), limits, passed_s))
-        # Concurrently: the ranks of a group wait for each other, so all of them are late.
-        await asyncio.gather(*(self._end(o.record, late) for o, late in overdue))
+            if self._only in (None, record.name):
+                own = () if record.rank.isdigit() else (record.host, str(record.pid))
+                parts[record.name, *own].append(record)
+                step = max(step, record.step or 0) if record.settled else step
+        await self._watch.look(parts, step, passed_s)
+        for part in sorted(self._watch.parts.values(), key=lambda p: -p.pause_s):
+            guilty, late = self._verdict(part)
+            if late is not None:
+                logger.warning("killing %s", await self._watch.report(part, guilty, late))
+                for record in guilty:
+                    await self._call(record, process.kill, record.id, signal.SIGKILL)
+                break  # the others may have been waiting for this one
+        if parts and self._only is None:
+            self._store()
 
-    def limits(self) -> PhaseLimits:
-        if self._learned is None:
-            return self._limits
-        return dataclasses.replace(self._limits, learned_s=self._learned.limits_s())
+    def _verdict(self, part: Part) -> tuple[list[PhaseRecord], Overdue | None]:
+        for observed in sorted(part.seen, key=lambda o: -o.silent_s):
+            if late := judge(observed, self._limits):
+                # The rank that expires first may only be waiting for another.
+                due = [o.record for o in part.seen if o.still_s > self._fixed_s(o.record) / 2]
+                return part.suspects(due if observed.record in due else [observed.record]), late
+        guilty = part.suspects()
+        if self._watch.overdue(part) is None or (not part.stopped and self._is_excused(part)):
+            return [], None
+        allowed_s = allowed_pause_s(self._job, guilty[0], silent=guilty[0] in part.silent)
+        return guilty, self._watch.overdue(part, allowed_s)
 
-    def _learn(self, found: list[PhaseRecord]) -> None:
-        if self._learned is not None:
-            for record in found:
-                if record.rank.isdigit():
-                    self._learned.observe(record)
-            self._learned.save(time.monotonic())
+    def _fixed_s(self, record: PhaseRecord) -> float:
+        return self._limits.of(record.key)[0]
 
-    async def _end(self, record: PhaseRecord, late: Overdue) -> None:
-        ev.emit(
-            self._events,
-            ev.Fault,
-            phase="wedged",
-            cause=f"{record.who}: {late.reason}",
-            step=record.step,
-            subject=record.name,
-            rank=record.rank,
-            pid=record.pid,
-            in_phase=record.phase,
-            limit_s=late.limit_s,
-            limit_of=late.origin,
+    def _is_excused(self, part: Part) -> bool:
+        """A rank that is out of sight may be working, and a reward function has its own limit."""
+        first = part.records[0]
+        if first.rank.isdigit():
+            return len(part.records) < self._job.sections.fault_tolerance.ranks_per_group
+        return died_in_call(self._folder, first.id)
+
+    def _store(self) -> None:
+        limits = self._watch.limits
+        phases = sorted(limits.known.difference(IDLE_PHASES))
+        learned = Learned(
+            self._stored.layout,
+            {phase: limits.longest_s.get(phase, 0.0) for phase in phases},
+            {phase: round(limits.of(phase), 0) for phase in phases},
         )
-        logger.warning("killing %s (process %d): %s", record.who, record.pid, late.reason)
-        if late.origin == "learned" and self._learned is not None:
-            self._learned.was_too_short(late.key)
-        if record.rank.isdigit():  # only ranks handle this signal
-            await self._signal(record, STACKS_SIGNAL)
-            await asyncio.sleep(DUMP_S)
-        await self._signal(record, signal.SIGKILL)
+        if learned != self._stored:
+            self._stored = learned
+            with unless_storage_fails():
+                write_atomic(
+                    _limits_file(self._job), msgspec.json.format(msgspec.json.encode(learned))
+                )
 
-    async def _signal(self, record: PhaseRecord, signum: signal.Signals) -> None:
+    async def _call(self, record: PhaseRecord, *call: Any) -> Any:
         there = (p for p in self._places() if p.node == record.host and not p.lost)
         if (place := next(there, None)) is not None:
             with contextlib.suppress(PlaceLost):
-                await place.call(process.kill, record.id, signum)
+                return await place.call(*call)
         elif record.host == socket.gethostname():
-            process.kill(record.id, signum)
+            return await asyncio.to_thread(*call)

@@ -32,7 +32,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.journal.client import LedgerClient, LiveBeats
 from torchtitan_rl_ft.journal.exits import LEFT, REQUEUE
 from torchtitan_rl_ft.journal.protocol import CheckpointRef
-from torchtitan_rl_ft.liveness.phase_limits import limits_of
+from torchtitan_rl_ft.liveness.phase_limits import limits_of, request_limit_s
 from torchtitan_rl_ft.models.titan_moe import balanced_routing
 from torchtitan_rl_ft.models.wrapper import parallelize_wrapped
 from torchtitan_rl_ft.planning.host_copies import CopyUses
@@ -298,7 +298,11 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             phases.enter,
         )
         return GroupLedger(
-            client=LedgerClient(addresses.role_client(run, "rollout", fail_with_job=True), member),
+            client=LedgerClient(
+                addresses.role_client(run, "rollout", fail_with_job=True),
+                member,
+                request_limit_s(config.recovery.rank_silence_timeout_s),
+            ),
             link=self.link,
             state=self.train_state,
             phases=phases,

@@ -17,7 +17,7 @@ SUM = "fault_tolerance.process_group_timeout_ms"
 SILENCE = "recovery.rank_silence_timeout_s"
 PHASE = "recovery.phase_timeout_s"
 PHASES = "recovery.phase_timeouts"
-_TRAIN = "comm.train_timeout_seconds"
+TRAIN = "comm.train_timeout_seconds"
 
 Get = Callable[[str], Any]
 
@@ -41,9 +41,9 @@ def seconds(get: Get, path: str) -> float:
 
 def collective_orders(get: Get) -> Iterator[Order]:
     if get("fault_tolerance.enable"):
-        yield Order(_TRAIN, "comm.init_timeout_seconds", "because startup takes longer than a step")
+        yield Order(TRAIN, "comm.init_timeout_seconds", "because startup takes longer than a step")
         why = "so that a lost group is noticed before the waiting ranks time out"
-        yield Order(SUM, _TRAIN, why)
+        yield Order(SUM, TRAIN, why)
         yield Order(SUM, "fault_tolerance.manager_timeout_s", why)
 
 

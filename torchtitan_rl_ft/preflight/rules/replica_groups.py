@@ -11,7 +11,7 @@ from torchtitan_rl_ft.config.markers import NoEffect
 from torchtitan_rl_ft.config.ranges import BELOW_ONE, NOT_NEGATIVE, ZERO_TO_ONE
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.host.ports import has_port
-from torchtitan_rl_ft.liveness.loop_beats import BEAT_S
+from torchtitan_rl_ft.liveness.pulse import BEAT_S
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob
 
 FT = "fault_tolerance"

@@ -17,10 +17,12 @@ from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.liveness import clock
+from torchtitan_rl_ft.liveness.rank_stacks import last_position
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.run_folder import ProcessId
-from torchtitan_rl_ft.supervisor.launchers.base import Needs, Process, ProcessSpec
+from torchtitan_rl_ft.supervisor.launchers.base import Needs, PlaceLost, Process, ProcessSpec
 from torchtitan_rl_ft.supervisor.sidecar import Sidecar
+from torchtitan_rl_ft.supervisor.stall_watch import ANSWER_S
 from torchtitan_rl_ft.weights.limits import scaled_s
 from torchtitan_rl_ft.weights.manifest import Manifest
 from torchtitan_rl_ft.weights.server import launch
@@ -160,6 +162,10 @@ class WeightServer(Sidecar):
             with contextlib.suppress(ServerError):
                 await self.call(Ping(), dict, SILENT_LIMIT_S)
         await asyncio.sleep(EXIT_GRACE_S)  # if it has died, its exit is the better reason
+        with contextlib.suppress(PlaceLost, TimeoutError):
+            async with asyncio.timeout(ANSWER_S):
+                if where := await process.place.call(last_position, process.id):
+                    return f"{self._failure}, at {where}"
         return self._failure
 
     async def _describe(self, client: ServerClient, limit_s: float) -> Description | None:

@@ -14,17 +14,12 @@ import threading
 from pathlib import Path
 
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.liveness import pulse
 from torchtitan_rl_ft.liveness.phase_file import PhaseFile
 from torchtitan_rl_ft.liveness.phase_limits import PhaseLimits
-from torchtitan_rl_ft.liveness.rank_stacks import STACKS_SIGNAL
 from torchtitan_rl_ft.liveness.regroup import GENERATION_ENV
 from torchtitan_rl_ft.run_folder import REPLICA_ENV, RUN_ENV, STANDBY_ENV, RunFolder
 from torchtitan_rl_ft.storage import pause
-
-BEAT_S = 1.0
-
-_STDERR_FD = 2
-
 
 GUARD_FACTOR = 1.5
 GUARD_MARGIN_S = 15.0
@@ -37,8 +32,7 @@ def begin(folder: Path) -> PhaseFile:
     """Start the heartbeat, once per process, and return its file. Raises OSError."""
     global _heartbeat
     if _heartbeat is None:
-        # Register first: a reader of the file may send this signal, which kills by default.
-        faulthandler.register(STACKS_SIGNAL, file=_STDERR_FD, all_threads=True)
+        pulse.offer_stacks()
         standby = os.environ.get(STANDBY_ENV, "").partition(":")[0]
         name = standby or f"trainer-{os.environ.get(REPLICA_ENV, '0')}"
         # A rank that restarts alone inherits its group's generation.
@@ -75,19 +69,17 @@ class Heartbeat(threading.Thread):
         self.limits: PhaseLimits | None = None
 
     def run(self) -> None:
-        never = threading.Event()
-        while True:
+        for _ in self.file.pulses():
             self.file.beat()
             if pause.cause():
                 self.file.progress()
             if (limits := self.limits) is not None:
                 self._enforce(limits)
-            never.wait(BEAT_S)
 
     def _enforce(self, limits: PhaseLimits) -> None:
         # If a held GIL keeps this call from being repeated, it dumps all stacks and exits with 1.
         silence_s = limits.silence_s * GUARD_FACTOR + GUARD_MARGIN_S
-        faulthandler.dump_traceback_later(silence_s, exit=True, file=_STDERR_FD)
+        faulthandler.dump_traceback_later(silence_s, exit=True, file=pulse.STDERR_FD)
         key, seconds = self.file.now()
         limit_s, _ = limits.of(key)
         if seconds > limit_s * GUARD_FACTOR + GUARD_MARGIN_S:
@@ -97,5 +89,5 @@ class Heartbeat(threading.Thread):
                 file=sys.stderr,
                 flush=True,
             )
-            faulthandler.dump_traceback(file=_STDERR_FD, all_threads=True)
+            faulthandler.dump_traceback(file=pulse.STDERR_FD, all_threads=True)
             os._exit(ExitCode.FAILED)

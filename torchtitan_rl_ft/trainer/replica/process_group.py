@@ -22,6 +22,7 @@ from torch.distributed.distributed_c10d import AllreduceOptions, AllToAllOptions
 from torchft.process_group import ProcessGroupGloo, ProcessGroupWrapper
 from typing_extensions import override
 
+from torchtitan_rl_ft.liveness import pulse
 from torchtitan_rl_ft.trainer.errors import BackendUnavailable
 from torchtitan_rl_ft.trainer.replica import nccl
 
@@ -56,6 +57,7 @@ class InterruptibleGroup(torchft.process_group.ProcessGroup):
         self._connection: _Connection | None = None
 
     @override
+    @pulse.waiting()
     def configure(self, *args: Any, **kwargs: Any) -> None:
         """Raises MemberEnded, or what the rendezvous raises."""
         self.shutdown()
@@ -131,6 +133,7 @@ class _Connection:
         watch.name = "collective-watch"
         watch.start()
 
+    @pulse.waiting()
     def start(self, launch: Callable[[ProcessGroupWrapper], Any]) -> Callable[[], None]:
         number, launched_s = next(self._numbers), time.monotonic()
         try:
@@ -163,6 +166,7 @@ class _Connection:
                 self._works[number] = work
             return self.error is None
 
+    @pulse.waiting()
     def _wait(self, number: int, launched_s: float) -> None:
         started_s = max(launched_s, time.monotonic() - POLL_S)
         try:

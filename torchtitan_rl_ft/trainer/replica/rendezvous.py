@@ -19,6 +19,8 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
+from torchtitan_rl_ft.liveness import pulse
+
 ID_BITS = 48
 ASK_AGAIN_S = 0.02
 
@@ -63,15 +65,17 @@ class RendezvousClient:
         # The lighthouse repeats its id while the members stay, so they count these repeats.
         seen: Counter[int] = Counter()
         while True:
-            result = self._client._quorum(**kwargs)
+            with pulse.waiting(pulse.FOR_ALL):
+                result = self._client._quorum(**kwargs)
             members = (tuple(result.replica_ids), result.quorum_id)
             if members != self._members and self._any_replaced(result.replica_ids):
                 continue
             new_id = rendezvous_id(result.replica_ids, result.quorum_id, result.max_step)
             seen[new_id] += 1
-            if self._is_complete(f"{new_id}.{seen[new_id]}", result.replica_ids):
-                break
-            time.sleep(ASK_AGAIN_S)
+            with pulse.waiting(pulse.FOR_ALL):
+                if self._is_complete(f"{new_id}.{seen[new_id]}", result.replica_ids):
+                    break
+                time.sleep(ASK_AGAIN_S)
         # If the others committed without this group, they were in another quorum meanwhile and
         # will rendezvous again, even if a restarted lighthouse has reused the old id. At step 0
         # this group has only asked to be healed, and the others keep their process group.

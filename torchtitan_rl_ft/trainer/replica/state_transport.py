@@ -32,6 +32,8 @@ from torch.utils._pytree import tree_flatten_with_path, tree_leaves, tree_map_on
 from torchft.checkpointing.transport import CheckpointTransport
 from typing_extensions import override
 
+from torchtitan_rl_ft.liveness import pulse
+
 logger = logging.getLogger(__name__)
 
 CHUNK_BYTES = 1 << 20
@@ -157,6 +159,7 @@ class StateTransport(CheckpointTransport[Any]):
         with self._changed:
             self._on_request = lambda: _offer_of(step, state_dict())
 
+    @pulse.waiting()
     def finish_transfers(self, stall_s: float) -> None:
         """Wait for the transfers in progress, until none has advanced for `stall_s`."""
         with self._changed:

@@ -12,7 +12,7 @@ import msgspec
 
 from torchtitan_rl_ft.compat.holders.app import HolderApp
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.liveness import clock
+from torchtitan_rl_ft.liveness import clock, pulse
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.run_folder import SECRET_ENV
 from torchtitan_rl_ft.storage import pause
@@ -32,6 +32,7 @@ async def serve(settings: ServerSettings, secret: str) -> None:
 def main() -> int:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     pause.follow(None)  # if shared memory is full, the trainers publish to the disk instead
+    pulse.offer_stacks()
     settings = msgspec.json.decode(sys.argv[1], type=ServerSettings)
     try:
         clock.run(serve(settings, os.environ[SECRET_ENV]))

@@ -1,0 +1,129 @@
+"""Retires the engines that hang, by the pulses of their processes (platform/sglang_pulse.py)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+from torchtitan_rl_ft.engines import workers
+from torchtitan_rl_ft.engines.engine import Engine
+from torchtitan_rl_ft.engines.verdict import PROBED, Readings
+from torchtitan_rl_ft.events.log import EventSink
+from torchtitan_rl_ft.liveness.activity import activity_of
+from torchtitan_rl_ft.liveness.phase_file import PhaseRecord
+from torchtitan_rl_ft.liveness.stalls import PauseLimits
+from torchtitan_rl_ft.platform.sglang_pulse import FILE_PREFIX, GENERATE
+from torchtitan_rl_ft.run_folder import ProcessId
+from torchtitan_rl_ft.storage.polling import read_small
+from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost
+from torchtitan_rl_ft.supervisor.stall_watch import ANSWER_S, StallWatch
+
+SERVER = "server"
+
+
+class EnginePulses:
+    """Watches the engines of one group, which share their limits."""
+
+    def __init__(self, events: EventSink) -> None:
+        self._watch = StallWatch(events, self._call, PauseLimits())
+        self._engines: dict[str, Engine] = {}
+        self._titles: dict[Engine, list[dict[ProcessId, str]]] = {}
+
+    async def look(
+        self, engines: list[Engine], version: int, set_keys: Collection[str], passed_s: float
+    ) -> None:
+        """`set_keys` are the limits of `[rollout]` that the user has set. They apply instead."""
+        self._engines = {engine.name: engine for engine in engines}
+        self._titles = {e: titles for e, titles in self._titles.items() if e in engines}
+        parts: dict[tuple[str, str], list[PhaseRecord]] = defaultdict(list)
+        for records in await asyncio.gather(*map(self._records, engines)):
+            for record in records:  # only the schedulers wait for each other
+                parts[record.name, record.rank.partition("_")[0]].append(record)
+        await self._watch.look(parts, version, passed_s)
+        for part in self._watch.parts.values():
+            engine, late = self._engines[part.records[0].name], self._watch.overdue(part)
+            if late and not engine.dead_reason and not _has_own_limit(engine, set_keys):
+                engine.mark_dead(await self._watch.report(part, part.suspects(), late))
+                return
+
+    async def read(self, engine: Engine) -> Readings:
+        """The pulse and the kernel's counters of each process that answers."""
+        found = {}
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(ANSWER_S):
+                for record in await self._records(engine):
+                    if activity := await _call(engine, record, activity_of, record.id):
+                        found[record.rank] = record, activity
+        return found
+
+    async def _records(self, engine: Engine) -> list[PhaseRecord]:
+        """Empty if a node is silent. Workers are looked up until the engine is up."""
+        found, servers, is_up = [], engine.process.processes, engine.up.is_set()
+        with contextlib.suppress(PlaceLost, TimeoutError):
+            async with asyncio.timeout(ANSWER_S):
+                titles = self._titles.get(engine)
+                titles = titles or [await s.place.call(workers.titles, s.id) for s in servers]
+                if is_up:
+                    self._titles[engine] = titles
+                for server, below in zip(servers, titles, strict=True):
+                    own = {p: t for p, t in below.items() if t.startswith(workers.WORKER_PREFIX)}
+                    members = own | ({server.id: SERVER} if server is servers[0] else {})
+                    place = server.place
+                    found += await place.call(read_pulses, engine.name, place.node, members)
+            return found if is_up else [replace(r, phase="starting") for r in found]
+        return []
+
+    async def _call(self, record: PhaseRecord, *call: Any) -> Any:
+        return await _call(self._engines[record.name], record, *call)
+
+
+def positions(readings: Readings) -> Iterator[str]:
+    """Describe the processes that are stopped or inside a batch."""
+    for title, (record, activity) in readings.items():
+        name = "its server" if title == SERVER else workers.WORKER_PREFIX + title
+        if activity.stopped:
+            yield f"stopped: {name} (pid {record.pid})"
+        elif record.phase == GENERATE:
+            yield f"{name} is at {record.where}"
+
+
+async def _call(engine: Engine, record: PhaseRecord, *call: Any) -> Any:
+    with contextlib.suppress(PlaceLost):
+        return await next(p for p in engine.process.places if p.node == record.host).call(*call)
+
+
+def _has_own_limit(engine: Engine, set_keys: Collection[str]) -> bool:
+    if engine.state in PROBED:
+        return any(key.startswith("health_check") for key in set_keys)
+    return ("install_timeout_s" if engine.up.is_set() else "engine_start_timeout_s") in set_keys
+
+
+def read_pulses(name: str, node: str, titles: Mapping[ProcessId, str]) -> list[PhaseRecord]:
+    """Runs on the engine's host. A process without a pulse counts as starting."""
+    return [
+        PhaseRecord(
+            name=name,
+            rank=title.removeprefix(workers.WORKER_PREFIX),
+            pid=member.pid,
+            start_time=member.start_time,
+            host=node,
+            settled=True,
+            **_pulse_of(member.pid),
+        )
+        for member, title in titles.items()
+    ]
+
+
+def _pulse_of(pid: int) -> dict[str, Any]:
+    with contextlib.suppress(OSError, ValueError), os.scandir(f"/proc/{pid}/fd") as files:
+        for file in files:
+            with contextlib.suppress(FileNotFoundError):  # closed meanwhile
+                if f"{FILE_PREFIX}{pid}-" in os.readlink(file):
+                    return json.loads(read_small(file.path))
+    return {"phase": "starting"}

@@ -1,0 +1,77 @@
+"""What the kernel can tell about a process that reports no progress, even while its GIL is held."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from dataclasses import dataclass
+
+import psutil
+
+from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.run_folder import ProcessId
+
+BUSY_SHARE = 0.05
+"""The least share of a core that counts as work. An idle process uses less than a fifth of it."""
+
+MAIN_BYTES_PER_S = 2**12
+BYTES_PER_S = 2**18
+"""The slowest transfer that counts. Other threads than the main one also write heartbeats."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Activity:
+    """The state of a process, and counters since its start."""
+
+    stopped: bool = False  # by a signal
+    in_storage: bool = False  # a thread is in an uninterruptible call, such as `fsync`
+    running_s: float = 0.0  # the main thread was on a CPU
+    queued_s: float = 0.0  # it waited for one
+    children_s: float = 0.0  # CPU time of its descendants
+    main_bytes: int = 0  # read and written by the main thread
+    all_bytes: int = 0
+    resident_bytes: int = 0
+
+    def moved_data(self, before: Activity, seconds: float) -> bool:
+        """Memory that grows counts, because mapped files and sockets have no counter."""
+        grown = max(0, self.resident_bytes - before.resident_bytes)
+        return (
+            self.in_storage
+            or self.main_bytes - before.main_bytes > MAIN_BYTES_PER_S * seconds
+            or self.all_bytes - before.all_bytes + grown > BYTES_PER_S * seconds
+        )
+
+    def children_worked(self, before: Activity, seconds: float) -> bool:
+        return self.children_s - before.children_s > BUSY_SHARE * seconds
+
+    def was_runnable(self, before: Activity, seconds: float) -> bool:
+        runnable_s = self.running_s + self.queued_s - before.running_s - before.queued_s
+        return runnable_s > BUSY_SHARE * seconds
+
+
+def activity_of(target: ProcessId) -> Activity | None:
+    """Returns None if the process is gone. A counter that the kernel lacks stays 0."""
+    try:
+        found = psutil.Process(target.pid)
+        threads = [process.proc_file(target.pid, f"task/{t.id}/stat") for t in found.threads()]
+        children_s = sum(found.cpu_times()[2:4])  # of those that have ended
+        for child in process.descendants(target):
+            with contextlib.suppress(psutil.Error):
+                children_s += sum(psutil.Process(child.pid).cpu_times()[:4])
+        running_ns, queued_ns = process.proc_file(target.pid, "schedstat").split()[:2] or (0, 0)
+        return Activity(
+            stopped=found.status() == psutil.STATUS_STOPPED,
+            in_storage=any(stat.rpartition(b") ")[2].startswith(b"D") for stat in threads),
+            running_s=int(running_ns) / 1e9,
+            queued_s=int(queued_ns) / 1e9,
+            children_s=children_s,
+            main_bytes=_transferred(target.pid, f"task/{target.pid}/io"),
+            all_bytes=_transferred(target.pid, "io"),
+            resident_bytes=found.memory_info().rss,
+        )
+    except psutil.Error:
+        return None
+
+
+def _transferred(pid: int, file: str) -> int:
+    return sum(map(int, re.findall(rb"[rw]char: (\d+)", process.proc_file(pid, file))))

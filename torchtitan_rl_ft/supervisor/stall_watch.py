@@ -1,0 +1,143 @@
+"""Applies liveness/stalls.py: reports a stall while it lasts, and finds the process that hangs. The
+supervisor watches the roles with it, and serving the engines."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from typing import Any
+
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
+from torchtitan_rl_ft.liveness import clock, stalls
+from torchtitan_rl_ft.liveness.activity import activity_of
+from torchtitan_rl_ft.liveness.phase_file import PhaseRecord
+from torchtitan_rl_ft.liveness.phase_limits import LEARNED, Observed, Overdue
+from torchtitan_rl_ft.liveness.rank_stacks import last_position
+from torchtitan_rl_ft.liveness.stalls import Part, PauseLimits
+from torchtitan_rl_ft.storage import pause
+
+logger = logging.getLogger(__name__)
+
+ANSWER_S = 2.0
+"""How long to wait for a node's /proc. The node may be silent, but not lost yet."""
+
+Call = Callable[..., Awaitable[Any]]
+"""`call(record, function, *args)` runs the function on the record's host. It returns None if that
+cannot be reached."""
+
+
+async def keep_looking(look: Callable[[float], Awaitable[None]], interval_s: float) -> None:
+    """Call `look` with the seconds since its last call, until cancelled."""
+    last_s = clock.now()
+    while True:
+        await asyncio.sleep(interval_s)
+        before_s, last_s = last_s, clock.now()
+        try:
+            if not pause.cause():
+                await look(last_s - before_s)
+        except OSError as e:  # a full disk
+            logger.warning("cannot check for hangs: %s", e)
+
+
+class StallWatch:
+    """Call `look` about once a second, then `overdue`, and `report` before a kill."""
+
+    def __init__(self, events: EventSink, call: Call, limits: PauseLimits) -> None:
+        self.limits = limits
+        self.parts: dict[Hashable, Part] = {}
+        self._events, self._call = events, call
+        self._shown: set[str] = set()
+
+    async def look(
+        self, found: Mapping[Any, Sequence[PhaseRecord]], step: int, passed_s: float
+    ) -> None:
+        """Add the records of all living parts, `passed_s` after the last ones."""
+        same = {key: part for key, part in self.parts.items() if part.has(found.get(key, ()))}
+        await asyncio.gather(*(self._update(same[key], found[key], passed_s) for key in same))
+        self.parts = {key: same.get(key) or Part([*map(Observed, found[key])]) for key in found}
+        self.limits.advance(step, (r for records in found.values() for r in records), passed_s)
+        building = {r.host for part in same.values() if part.builds for r in part.records}
+        for part in self.parts.values():
+            # It may be waiting for the lock of a kernel that another part compiles.
+            if any(r.host in building for r in part.records):
+                part.pause_s = 0.0
+            limit_s = max(self.limits.of(r.phase) for r in part.records)
+            part.limit_s = max(limit_s, part.limit_s if part.pause_s else 0.0)
+        self._show()
+
+    def overdue(self, part: Part, least_s: float = 0.0) -> Overdue | None:
+        """`least_s` is a pause that the user's settings allow."""
+        phase = part.suspects()[0].phase
+        limit_s = max(least_s, stalls.SHORTEST_S if part.stopped else part.limit_s)
+        if part.stopped_s > limit_s:
+            reason = f"no sign of life for {part.stopped_s:.1f} s in phase {phase}"
+            reason += f" (limit {limit_s:.0f} s): the process is stopped"
+        elif part.pause_s > limit_s and not part.stopped:
+            reason = f"no work for {part.pause_s:.1f} s in phase {phase} (limit {limit_s:.0f} s)"
+        else:
+            return None
+        return Overdue(limit_s, LEARNED, reason)
+
+    async def report(self, part: Part, guilty: Sequence[PhaseRecord], late: Overdue) -> str:
+        """Have the part log all its stacks, and emit the fault. Returns its cause."""
+        first, lines = guilty[0], []
+        if late.origin == LEARNED and not part.stopped:
+            self.limits.killed(first, late.limit_s)
+        for record in (*guilty, *(r for r in part.records if r not in guilty)):  # they share logs
+            where = await self._ask(record, last_position, record.id) or record.where
+            if record in guilty:
+                lines.append(f"{record.who} at {where}" if where else record.who)
+        cause = f"{' or '.join(lines)}: {late.reason}"
+        ev.emit(
+            self._events,
+            ev.Fault,
+            phase="wedged",
+            cause=cause,
+            step=first.step,
+            subject=first.name,
+            rank=first.rank,
+            pid=first.pid,
+            in_phase=first.phase,
+            limit_s=late.limit_s,
+            limit_of=late.origin,
+        )
+        self._shown.discard(first.name)
+        self.parts = {key: other for key, other in self.parts.items() if other is not part}
+        return cause
+
+    async def _update(self, part: Part, records: Sequence[PhaseRecord], passed_s: float) -> None:
+        activities, phases = {}, {r.phase for r in part.records}
+        if part.needs_activities:
+            found = await asyncio.gather(*(self._ask(r, activity_of, r.id) for r in records))
+            if None in found:  # it has ended, or its node's own limit applies
+                part.seen = [o.seen(r, passed_s) for o, r in zip(part.seen, records, strict=True)]
+                part.pause_s = part.stopped_s = 0.0
+                return
+            activities = dict(zip((r.rank for r in records), found, strict=True))
+        pause_s = part.update(records, activities, passed_s)
+        for phase in phases:
+            self.limits.survived(phase, pause_s)
+
+    async def _ask(self, record: PhaseRecord, *call: Any) -> Any:
+        with contextlib.suppress(TimeoutError):
+            return await asyncio.wait_for(self._call(record, *call), ANSWER_S)
+
+    def _show(self) -> None:
+        """A pause is a stall from half of its limit on."""
+        stalled = set()
+        for part in self.parts.values():
+            after_s = part.limit_s / 2 if part.limit_s < math.inf else 2 * self.limits.least_s
+            if part.pause_s > after_s or part.stopped_s > stalls.SHORTEST_S / 2:
+                record = part.suspects()[0]
+                if record.name not in self._shown | stalled:
+                    how = "is stopped" if part.stopped else f"does no work at {record.where}"
+                    cause = f"{record.who} {how}, in phase {record.phase}"
+                    ev.emit(self._events, ev.Stall, phase="begin", cause=cause, subject=record.name)
+                stalled.add(record.name)
+        for name in self._shown - stalled:
+            ev.emit(self._events, ev.Stall, phase="end", subject=name)
+        self._shown = stalled
