@@ -21,8 +21,7 @@ COMMON = """
     --recovery.exit_signal_handler --recovery.auto_continue_train --checkpoint.interval 1000
     --training.steps 1000 --training.local_batch_size 1 --optimizer.lr 1e-4 --rollout.engines 1
     --rl.groups_per_step 8 --rl.samples_per_prompt 6 --rl.reward token_rewards:graded_reward
-    --rl.eval_prompts 0 --fault_tolerance.process_group_timeout_ms 300000
-    --rollout.health_check_timeout 60
+    --rl.eval_prompts 0
 """
 
 

@@ -18,6 +18,7 @@ from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.engines.updates import Retire, update
 from torchtitan_rl_ft.engines.workers import WorkerGone
 from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.host.stop_signal import wait_if_terminated
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.supervisor.launchers.base import Place, PlaceLost
 from torchtitan_rl_ft.supervisor.process import KERNEL_KILL, SupervisedProcess
@@ -128,6 +129,7 @@ class Incarnation:
         """Return a reason when a worker process exits while the server process is up."""
         await self.engine.up.wait()
         gone = self._worker = await self.engine.process.worker_gone()
+        await wait_if_terminated(gone.returncode)
         ev.emit(self._shared.events, ev.Fault, cause=str(gone), subject=self.engine.name)
         return str(gone)
 

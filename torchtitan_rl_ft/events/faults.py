@@ -117,7 +117,7 @@ class Faults:
             case ev.Fault() if event.has_symptom:
                 self._verdict(event)
             case ev.Fault():
-                self._evidence(event)
+                self._excuse_if_signalled(self._evidence(event))
             case ev.Restart(phase="in_process") if outage is not None:
                 self._evidence(event)
                 del self._joins[name]
@@ -220,7 +220,9 @@ class Faults:
         del self._joins[outage.name]
 
     def _excuse_if_signalled(self, record: FaultRecord) -> None:
-        if record.ended and not (record.injected or record.symptom or record.role == "node"):
+        # Serving may end an engine that has failed a request before it sees the engine exit.
+        ended = record.ended or record.role == "engine"
+        if ended and not (record.injected or record.symptom or record.role == "node"):
             record.excused = record.mono_s >= self._stop_s - SIGNAL_S
 
     def _replaced(self, name: str) -> None:

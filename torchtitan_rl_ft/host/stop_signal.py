@@ -1,16 +1,25 @@
-"""SIGTERM and SIGINT as an event, for a process without an event loop."""
+"""Reactions to SIGTERM and SIGINT."""
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import threading
 
+SIGTERM_LAG_S = 2.0
 _SIGNALS = frozenset((signal.SIGTERM, signal.SIGINT))
 
 
+async def wait_if_terminated(returncode: int | None) -> None:
+    """Delay the reaction to a child's death by SIGTERM. A scheduler may be signalling every
+    process, and then the caller is about to be cancelled."""
+    if returncode == -signal.SIGTERM:
+        await asyncio.sleep(SIGTERM_LAG_S)
+
+
 def stop_event() -> threading.Event:
-    """An event that either signal sets. Call this once, from the main thread.
+    """An event that either signal sets, without an event loop. Call it once, on the main thread.
 
     A side thread sets it. A Python handler would not wake a wait that begins just after the
     signal, and would deadlock if it ran while the main thread holds the event's lock.

@@ -276,7 +276,14 @@ class Session:
         record = self.folder.read()
         if record is None or not record.serving.alive():
             return
-        client = client_of(self.folder, record.serving)
+
+        def url() -> str | None:
+            """It may still be starting, or be exiting because the signal has reached it too."""
+            if (now := self.folder.read()) is None or not now.serving.alive():
+                raise RoleUnreachable("serving has exited")
+            return now.serving.url or None
+
+        client = RoleClient("serving", url, self.folder.secret() or "")
         try:
             await asyncio.to_thread(
                 call, client, Detach(self.owner.attempt, "retain"), 0.9 * limit_s

@@ -191,7 +191,7 @@ class Ledger:
     def ask_exit(self, reason: str, replica_id: int | None = None) -> Literal["exit", "leave"]:
         """Stop the job as a whole, or only the group `replica_id` if enough others hold the
         weights. Idempotent. Raises JournalError, OSError."""
-        if replica_id is not None and self.ask_leave(replica_id, reason):
+        if replica_id is not None and not self.exit_asked and self.ask_leave(replica_id, reason):
             return "leave"
         self._exits.ask(reason)
         self.try_exit()

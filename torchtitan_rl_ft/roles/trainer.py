@@ -191,9 +191,13 @@ def main(resolved: Resolved) -> int:
         return asyncio.run(_launch(group, detector, forks))
 
 
-async def _launch(group: RankGroup, *helpers: HangDetector | ForkServer | None) -> int:
+async def _launch(group: RankGroup, detector: HangDetector | None, forks: ForkServer | None) -> int:
     clock.watch()
-    tasks = [asyncio.create_task(helper.run()) for helper in helpers if helper is not None]
+    tasks = [
+        asyncio.create_task(helper.run()) for helper in (forks, detector) if helper is not None
+    ]
+    if forks is not None:  # the signal may end it too, and it would import everything again
+        group.on_sigterm = tasks[0].cancel
     try:
         return await group.run()
     finally:
@@ -250,12 +254,13 @@ class RankGroup:
         regrouping: Regrouping | None = None,
         forks: ForkServer | None = None,
     ) -> None:
-        """With `graceful`, SIGTERM asks the ranks to exit at a step boundary, and SIGINT stops
+        """With `graceful`, SIGTERM asks the ranks to leave or save, and SIGINT stops
         them. With `regrouping`, a dead rank is restarted alone."""
         self._folder, self._name, self._command, self._env = folder, name, command, env
         self._graceful, self._regrouping = graceful, regrouping
         self._launcher = LocalLauncher(forks)
         self._ranks: dict[int, Process] = {}
+        self.on_sigterm: Callable[[], object] = lambda: None
 
     async def run(self) -> int:
         """Run the ranks. Returns 0 if all succeeded, REQUEUE if they stopped at a step boundary,
@@ -264,7 +269,7 @@ class RankGroup:
         for signum in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(signum, stop.set)
         if self._graceful:
-            loop.add_signal_handler(signal.SIGTERM, self._signal_ranks, signal.SIGTERM)
+            loop.add_signal_handler(signal.SIGTERM, self._ask_to_exit)
         async with beating(self._folder.phases, self._name, "launcher"):
             (place,) = await self._launcher.reserve(Needs(self._name))
             try:
@@ -321,6 +326,10 @@ class RankGroup:
                     await self._start(place, rank, env)
                 lost.clear()
         return None
+
+    def _ask_to_exit(self) -> None:
+        self._signal_ranks(signal.SIGTERM)
+        self.on_sigterm()
 
     def _signal_ranks(self, signum: signal.Signals) -> None:
         for rank in self._ranks.values():

@@ -9,6 +9,7 @@ from typing import Any
 from torchtitan_rl_ft.concurrency.tasks import race
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host.stop_signal import wait_if_terminated
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, Process, ProcessLauncher, how_it_ended
 from torchtitan_rl_ft.supervisor.process import KERNEL_KILL, SupervisedProcess
@@ -72,7 +73,9 @@ class Sidecar(SupervisedProcess):
 
         failure = None
         try:
-            failure = await race(exit_reason(), self.monitor(process))
+            reason = await race(exit_reason(), self.monitor(process))
+            await wait_if_terminated(process.returncode)
+            failure = reason
             if await self.killed_by_kernel(process.returncode):
                 failure = KERNEL_KILL
         finally:

@@ -15,6 +15,7 @@ from typing import IO
 
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.forking.server import OwnServer
+from torchtitan_rl_ft.host.stop_signal import wait_if_terminated
 
 IMPORT_WAIT_S = 120.0
 """How long after its start callers wait for a server that is still importing."""
@@ -144,7 +145,9 @@ class ForkServer:
         finally:
             patience.cancel()
         self._not_importing.set()
-        return f"has ended: {process.describe(await server.wait())}; log: {server.log}"
+        returncode, self._ready = await server.wait(), None
+        await wait_if_terminated(returncode)
+        return f"has ended: {process.describe(returncode)}; log: {server.log}"
 
 
 async def _request(control: socket.socket, log_fd: int, program: str) -> _Forked:

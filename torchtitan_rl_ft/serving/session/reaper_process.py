@@ -10,6 +10,7 @@ from typing import Any
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.host.stop_signal import wait_if_terminated
 from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
 from torchtitan_rl_ft.serving.session import reaper
 from torchtitan_rl_ft.serving.session.ownership import Ownership
@@ -62,7 +63,7 @@ class ReaperProcess(SupervisedProcess):
         """Raises FileNotFoundError if the reaper exited because the session folder is gone."""
         recovery = asyncio.get_running_loop().call_later(LIMITS.window_s, self.unpark)
         try:
-            await process.wait()
+            await wait_if_terminated(await process.wait())
         finally:
             recovery.cancel()
         if not (file := self._ownership.folder.record_file).exists():

@@ -18,6 +18,7 @@ from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 
 logger = logging.getLogger(__name__)
 
+OTHERS_FIRST_S = 0.2  # if the whole job has the signal, no group should leave it
 ASK_TIMEOUT_S = 5.0
 ASK_AGAIN_S = 2.0  # a ledger that restarts forgets the request
 
@@ -66,6 +67,7 @@ class SignalWatch:
             if signal.SIGTERM in os.read(self._read_fd, 64):
                 _signalled.set()
                 logger.warning("SIGTERM: asking the ledger to stop")
+                self._closed.wait(OTHERS_FIRST_S)
             elif self._closed.is_set():
                 return
         while not self._closed.is_set():
