@@ -12,16 +12,16 @@ import threading
 from pathlib import Path
 from unittest import mock
 
+import mirror_scene
 import pytest
 from compat import harness
-from compat.releases import RELEASES, THIRD
+from compat.releases import RELEASES
+from mirror_scene import END, both_stores, content, flip, killed_at, on_s3, state, tip
 from run_events import typed
-from s3_server import SECRET, URL, S3Server
+from s3_server import SECRET, URL
 from waiting import until, wait_for
 
-from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.events.log import EventList, Kind, read_events
 from torchtitan_rl_ft.events.model import JobRecord, Measured, RunModel
@@ -33,12 +33,9 @@ from torchtitan_rl_ft.job.mirror.restore import restore
 from torchtitan_rl_ft.job.mirror.store import MirrorError, Store
 from torchtitan_rl_ft.job.mirror.upload import Uploader
 from torchtitan_rl_ft.job.resuming import Resume
-from torchtitan_rl_ft.journal.audit import audit
 from torchtitan_rl_ft.journal.store import Journal, NewGroup
 from torchtitan_rl_ft.models.files import has_weights
 from torchtitan_rl_ft.models.hub import HubModel
-from torchtitan_rl_ft.preflight.rows.mirror import mirror as row
-from torchtitan_rl_ft.preflight.start import Command, Start
 from torchtitan_rl_ft.reports.alerts.selection import AlertSelection
 from torchtitan_rl_ft.reports.health import HealthLimits, health
 from torchtitan_rl_ft.reports.prometheus import exposition
@@ -49,100 +46,7 @@ from torchtitan_rl_ft.supervisor.outcome import JobOutcome
 
 pytestmark = pytest.mark.timeout(240)
 
-END = Ending("complete", 0)
-both_stores = pytest.mark.parametrize("scene", ["path", "s3"], indirect=True)
-on_s3 = pytest.mark.parametrize("scene", ["s3"], indirect=True)
-
-
-class Scene:
-    def __init__(self, run, url, files, server, capsys):
-        self.run, self.url, self.files, self.server, self._capsys = run, url, files, server, capsys
-        keys = {"checkpoint.mirror": url, "recovery.auto_continue_train": True}
-        self.job = Resolved.read(run).with_overrides([Override(*item) for item in keys.items()])
-        self.job.write()
-
-    def job_in(self, folder):
-        return self.job.with_choice("job.dump_folder", str(self.run.parent / folder), "test")
-
-    def uploader(self, folder="run"):
-        return Uploader(self.job_in(folder), Redactor())
-
-    def upload(self, folder="run"):
-        (uploader := self.uploader(folder)).update(END)
-        return uploader
-
-    def start(self, folder):
-        """What a job does about its mirror before it reads its folder."""
-        start = Start(self.job_in(folder), Command.RUN)
-        assert False not in [finding.ok for finding in row(start)]
-        if start.downloads:
-            restore(start.job)
-        return start.job.run_folder.path
-
-    def held(self):
-        return Manifests(Store(self.url)).newest
-
-    def command(self, *words, code=0):
-        self._capsys.readouterr()
-        found = cli.main(list(map(str, words)))
-        said = "".join(self._capsys.readouterr())
-        assert found == code, said
-        return said
-
-
-@pytest.fixture
-def release():
-    return THIRD
-
-
-@pytest.fixture
-def scene(tmp_path, monkeypatch, request, capsys, release):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    run = harness.unpack(tmp_path, release)
-    if getattr(request, "param", "path") == "s3":
-        with S3Server(tmp_path / "s3", monkeypatch) as server:
-            yield Scene(run, URL, server.files, server, capsys)
-    else:
-        yield Scene(run, str(tmp_path / "my mirror [1]"), tmp_path / "my mirror [1]", None, capsys)
-
-
-def content(folder, pattern="**/*"):
-    return {str(p.relative_to(folder)): p.read_bytes() for p in folder.glob(pattern) if p.is_file()}
-
-
-def state(run):
-    found = audit(run / "journal")
-    assert found.ok, found.problems
-    patterns = "checkpoint/step-4-*/*", "export*/*", "eval/*", "metrics.jsonl", "transcripts.jsonl"
-    return found.counts, [content(run, pattern) for pattern in patterns]
-
-
-def tip(run):
-    with Journal.open(run / "journal", events=EventList()) as journal:
-        return journal.tip.step
-
-
-def flip(path):
-    path.write_bytes(bytes([path.read_bytes()[0] ^ 1]) + path.read_bytes()[1:])
-
-
-class Killed(BaseException):
-    pass
-
-
-@contextlib.contextmanager
-def killed_at(nth, owner, name):
-    calls, original = itertools.count(1), getattr(owner, name)
-
-    def call(*arguments):
-        if next(calls) >= nth:
-            raise Killed
-        return original(*arguments)
-
-    with mock.patch.object(owner, name, call), contextlib.suppress(Killed):
-        yield
-    wait_for(lambda: "checkpoint.mirror" not in [t.name for t in threading.enumerate()])
+scene, release = mirror_scene.scene, mirror_scene.release
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=str)
@@ -439,14 +343,12 @@ def test_an_unreadable_mirror_is_not_an_empty_one(scene, monkeypatch, case, code
         said = scene.command("run", *words, code=code)
     finally:
         scene.server.thaw()
-        wait_for(lambda: "checkpoint.mirror" not in [t.name for t in threading.enumerate()], "", 60)
+        mirror_scene.wait_for_requests()
     assert message in said and "made-up" not in said and not Path("new").exists()
 
 
 def test_a_second_experiment_does_not_continue_the_first(scene):
-    def change(keys):
-        scene.job = scene.job.with_overrides([Override(*item) for item in keys.items()])
-
+    change = scene.change
     change({"rl.reward": "/home/a/task.py:score"})
     scene.upload()
     change({"rl.reward": "/b/task.py:score", "training.steps": 99, "rl.reward_timeout_s": 7.0})

@@ -6,10 +6,14 @@ import time
 
 import pytest
 from gated_job import STEPS, GatedJob
+from job_run import COMMAND
 from s3_server import SECRET, URL, S3Server
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.job.mirror.manifest import Manifests, block_name
+from torchtitan_rl_ft.job.mirror.store import Store
+from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.run_folder import ProcessId
 
 pytestmark = pytest.mark.timeout(900)
@@ -51,7 +55,10 @@ def test_a_host_that_is_lost_in_mid_upload_leaves_no_trace(tmp_path, server):
 
     with GatedJob(tmp_path / "lost", MIRRORED) as job:
         start(job, until_step=5).wait_step(4)
-        job.wait_for(lambda: any(e.step == 3 for e in job.events(Kind.MIRROR)), "the upload")
+        job.wait_for(
+            lambda: ("hold", 3) in [(e.phase, e.step) for e in job.events(Kind.MIRROR)],
+            "the upload",
+        )
         server.freeze()
         manifests, blocks = (set(server.files.glob(each)) for each in ("manifest-*", "blocks/*"))
         job.allow_half_of(8)
@@ -107,3 +114,47 @@ def test_a_preempted_and_a_complete_lora_run_with_episodes_come_back(tmp_path, s
     with GatedJob(host, keys) as job:
         assert start(job).end() == 0 and "this job trains nothing" in job.err(), job.story()
         assert exported(job.folder.path) == exported(server.files) == weights
+
+
+def test_an_async_run_of_a_hub_model_goes_back_on_an_empty_machine(tmp_path, server, monkeypatch):
+    cached = tmp_path / "hub/models--acme--tiny"
+    make_tiny_model(cached / "snapshots" / ("a" * 40), 0)
+    (cached / "refs").mkdir()
+    (cached / "refs/main").write_text("a" * 40)
+    monkeypatch.setenv("HF_HUB_CACHE", str(cached.parent))
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    keys = f"""{MIRRORED} --model.hf_assets_path acme/tiny --model.flavor hf --lora.rank 4
+        --rl.mode async --rl.max_policy_age 1
+        --checkpoint.interval 2 --recovery.keep_every_nth_checkpoint 1
+    """
+
+    def succeeds(*words):
+        done = job.command(*map(str, words))
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    with GatedJob(host := tmp_path / "host", keys) as job:
+        *_, first = result(start(job, until_step=99))
+    shutil.rmtree(host)
+    (cached / "refs/main").write_text("b" * 40)
+    files = Manifests(Store(URL)).newest.files
+    assert "model/hub.json" in files and "model/model.safetensors" not in files
+    Store(URL).remove(block_name(files[f"{log}.jsonl"].blocks[0]) for log in ("events", "metrics"))
+
+    with GatedJob(host, f"{keys} --training.steps 6 --optimizer.lr 1e-4") as job:
+        assert "2, 4, 6, 8, 10" in succeeds("download", URL, tmp_path / "look")
+        succeeds("export", tmp_path / "look", tmp_path / "out/export")
+        assert exported(tmp_path / "out")[0] in first
+        succeeds("download", URL, job.folder.path, "--step", 4)
+        *_, second = result(start(job, until_step=99))
+        assert job.events(Kind.RESTORE)[-1].step == 4
+    assert sorted(exported(server.files)) == sorted(first + second)
+    shutil.rmtree(host)
+
+    with GatedJob(host, keys) as job:
+        succeeds("download", URL, job.folder.path)
+        command = succeeds("rollback", job.folder.path, "--to-step", 2).splitlines()[-1].split()[2:]
+        job.allow_half_of(99)
+        job.spawn("supervisor", *COMMAND, *command)
+        assert result(job)[-1] == exported(server.files)
+        assert job.events(Kind.RESTORE)[-1].step == 2

@@ -7,7 +7,7 @@ import shlex
 import sys
 from pathlib import Path
 
-from torchtitan_rl_ft.config.derived.mirror import KEY, normalized, scheme_of
+from torchtitan_rl_ft.config.derived.mirror import KEY, normalized
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
@@ -24,8 +24,6 @@ def main(mirror: str, run: RunFolder, step: int | None) -> int:
     """Raises ConfigError."""
     if not (url := normalized(mirror, "MIRROR")):
         raise ConfigError(f"MIRROR is empty: name the job's {KEY}")
-    if not scheme_of(url) and Path(url).resolve().is_relative_to(run.path):
-        raise ConfigError(f"{run.path} contains the mirror: name a new or empty folder")
     store = Store(url)
 
     def download(held: Manifest) -> None:

@@ -111,9 +111,13 @@ class BackgroundMirror:
             if not self._problem:
                 self._emit("upload", f"uploading the checkpoint of step {step}")
 
+        def arrived() -> None:
+            if not self._problem:
+                self._emit("upload", None)
+
         def update() -> None:
             with self._uploader.store.unless(lambda: self._closed or self._ending is not ending):
-                self._uploader.update(ending, begins, lambda: bool(self._saved() - saved))
+                self._uploader.update(ending, begins, arrived, lambda: bool(self._saved() - saved))
 
         try:
             try:

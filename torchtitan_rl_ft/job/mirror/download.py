@@ -59,7 +59,10 @@ REPORT_EVERY_S = 30.0
 ATTEMPTS = 5
 """A running job may replace the upload that is being read."""
 
-_RESULTS = ("export", "eval", "events", "metrics", "transcripts", "snapshots/", "plugins/", "nodes")
+_RESULTS = (
+    *("export", "eval", "events", "metrics", "transcripts"),
+    *("snapshots/", "plugins/", "memory/", "nodes"),
+)
 """The names of the files that training does not need start with these."""
 
 

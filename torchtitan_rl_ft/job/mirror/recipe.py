@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import re
+from pathlib import Path
 
 import msgspec
 from xxhash import xxh32_hexdigest
 
+from torchtitan_rl_ft.config.derived.groups import takes_versions
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
 from torchtitan_rl_ft.config.loading.file_paths import marked_values
 from torchtitan_rl_ft.config.markers import (
@@ -51,6 +53,10 @@ class Recipe(msgspec.Struct):
             recipe.hashes[key.path] = xxh32_hexdigest(text.encode())
             if job.given(key.path) or job.origins[key.path].source is Source.REGISTRY:
                 recipe.chosen.append(key.path)
+        groups = job.sections.rollout.groups
+        frozen = sorted((g.name, Path(g.model).name) for g in groups if not takes_versions(g))
+        recipe.hashes["rollout.groups"] = xxh32_hexdigest(repr(frozen).encode())
+        recipe.chosen.append("rollout.groups")  # a teacher or a judge, but not the layout
         for path, specs in _plugins(job).items():
             code = [code_of(spec) for spec in map(PluginSpec.parse, specs) if spec.valid]
             if code and all(own for own, *_ in code):  # another check reports a missing file

@@ -57,10 +57,11 @@ class Uploader:
         self,
         ending: Ending | None = None,
         begins: Callable[[int], None] = lambda step: None,
+        arrived: Callable[[], None] = lambda: None,
         outdated: Callable[[], bool] = lambda: False,
     ) -> None:
         """Upload the newest checkpoint, unless the mirror has it and the job goes on. Once that has
-        arrived, raises Interrupted if a newer one makes the upload `outdated`."""
+        `arrived`, raises Interrupted if a newer one makes the upload `outdated`."""
         own, found = Lineage.settled_in(self._job.run_folder), Manifests(self.store)
         held, self._blocks.sent_bytes = found.newest, 0
         journal = self._journal_to_send(own, held, ending)
@@ -88,6 +89,7 @@ class Uploader:
             if held:
                 exports.inherit(manifest, held)
             self._commit(manifest, found)
+            arrived()
             skipped = self._settle_lasting(found)
             self._tidy(found)
             if ending and ending.exit_code == ExitCode.DONE:  # the result goes first

@@ -38,7 +38,7 @@ def files_to_copy(
     pinned = run.path.glob(f"frozen_models/[!.]*/{RECORD_FILE}")  # the hub has their weights
     paths = [
         *(run.resolved_config, run.path / run_date.FILE, run.path / series.FILE),
-        run.path / node_record.FILE,
+        *(run.path / node_record.FILE, *run.path.glob("memory/*.json")),
         *(run.model, converted_folder(job), metadata_folder(job)),
         *(run.journal / name for name in (FILE_NAME, f"{FILE_NAME}-wal", "resume.json")),
         *target.batch_files,
