@@ -96,7 +96,7 @@ class HubModel:
 
     def _download(self, patterns: Sequence[str], *, progress: bool) -> Path:
         import httpx
-        from huggingface_hub import errors, snapshot_download
+        from huggingface_hub import constants, errors, snapshot_download
         from huggingface_hub.utils.tqdm import tqdm
 
         class Silent(tqdm):
@@ -111,6 +111,8 @@ class HubModel:
                     self.name,
                     revision=revision,
                     allow_patterns=list(patterns),
+                    # For a commit, the library would ask for its list of files even when offline.
+                    local_files_only=bool(self.commit) and constants.is_offline_mode(),
                     tqdm_class=None if progress else Silent,
                 ),
             )
