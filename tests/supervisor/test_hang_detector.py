@@ -25,6 +25,7 @@ from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.roles import inspector
 from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
+from torchtitan_rl_ft.supervisor import stall_watch
 from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, Learned, allowed_pause_s
 from torchtitan_rl_ft.supervisor.lifecycle import Action, after_exit
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
@@ -166,7 +167,8 @@ async def test_a_hang_is_told_from_work_without_a_fixed_limit(
     run, monkeypatch, hang, line, healthy
 ):
     monkeypatch.setattr(stalls, "SHORTEST_S", 5.0)
-    monkeypatch.setattr(stalls, "KILL_FACTOR", 1.0)
+    monkeypatch.setattr(stalls.PauseLimits, "killed", lambda *_: None)  # it would shield the others
+    monkeypatch.setattr(stall_watch, "RELIEF_S", 0.0)
     folder, (hung, *others) = run(hang, *healthy, apart=True)
     remember(folder, reduce=0.0)
     events, keys = EventList(), ("--recovery.enable_ft_package", "--recovery.calc_ft_timeouts")
@@ -199,9 +201,13 @@ def test_what_was_learned_is_read_only_under_the_same_layout(tmp_path):
     [
         ("", 0, 0),
         ("--data.path=rows.jsonl --fault_tolerance.ranks_per_group=2", 0, 0),
-        ("--recovery.phase_timeout_s=600", math.inf, 0),
+        ("--recovery.phase_timeout_s=600", math.inf, math.inf),
         ("--recovery.rank_silence_timeout_s=90", 0, math.inf),
-        ('--recovery.enable_ft_package --recovery.phase_timeouts=["commit=99"]', math.inf, 0),
+        (
+            '--recovery.enable_ft_package --recovery.phase_timeouts=["commit=99"]',
+            math.inf,
+            math.inf,
+        ),
         ('--recovery.enable_ft_package --recovery.phase_timeouts=["dump=99"]', 0, 0),
         (
             "--fault_tolerance.replica_groups=2 --fault_tolerance.process_group_timeout_ms=50000",
@@ -213,7 +219,7 @@ def test_what_was_learned_is_read_only_under_the_same_layout(tmp_path):
 )
 def test_a_limit_that_the_user_has_set_is_not_undercut(keys, blocked_s, silent_s):
     job = resolve(["--fault_tolerance.enable", *keys.split()])
-    record = PhaseRecord(name="t", pid=1, start_time=1.0, host="h", phase="commit", settled=True)
+    record = PhaseRecord(name="t", pid=1, start_time=1.0, host="h", phase="commit")
     assert allowed_pause_s(job, record, silent=False) == blocked_s
     assert allowed_pause_s(job, record, silent=True) == silent_s
 

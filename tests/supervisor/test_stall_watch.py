@@ -87,7 +87,7 @@ async def test_work_that_was_killed_wrongly_survives_from_then_on():
 
 async def test_the_limit_rises_while_a_hang_returns_and_falls_after_it():
     group = await Group().train(3)
-    assert [await group.pause(999) for _ in range(3)] == [16, 61, 241]
+    assert [await group.pause(999) for _ in range(3)] == [16, 61, 121]
     await group.train()
     assert await group.pause(999) == 16
 
@@ -127,6 +127,7 @@ async def test_what_the_kernel_counts_as_work(activity, killed):
         ([{"where": "a.py"}, {"where": "b.py"}, {"where": "a.py"}], "trainer-0 rank 1 at b.py"),
         ([{"where": "a"}, {"where": "b"}], "trainer-0 rank 0 at a or trainer-0 rank 1 at b"),
         ([{"waits": FOR_ALL}, {"where": "a.py"}], "trainer-0 rank 1 at a.py"),
+        ([{"where": "filelock/_api.py:1 in acquire"}, {"where": COLLECTIVE}], None),
         ([{"waits": FOR_ALL}, {"waits": FOR_ALL}], None),
         ([{"waits": FOR_OTHERS}, {"where": COLLECTIVE}], None),
     ],

@@ -99,7 +99,7 @@ async def _call(engine: Engine, record: PhaseRecord, *call: Any) -> Any:
 
 
 def _has_own_limit(engine: Engine, set_keys: Collection[str]) -> bool:
-    if engine.state in PROBED:
+    if engine.state in PROBED or engine.in_flight and engine.loading is None:
         return any(key.startswith("health_check") for key in set_keys)
     return ("install_timeout_s" if engine.up.is_set() else "engine_start_timeout_s") in set_keys
 

@@ -157,7 +157,8 @@ def computes(before: Readings, after: Readings, elapsed_s: float, *, pass_overdu
     for title in before.keys() & after.keys():
         (old, was), (new, now) = before[title], after[title]
         works = new.works != old.works
-        if new.phase == GENERATE:
+        # A scheduler that an earlier release has started has no pulse.
+        if new.phase in (GENERATE, "starting") and title.startswith("scheduler"):
             if now.children_worked(was, elapsed_s):
                 found = "it compiles a kernel"
             elif now.was_runnable(was, elapsed_s) and (works or not pass_overdue):

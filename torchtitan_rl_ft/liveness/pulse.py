@@ -47,7 +47,7 @@ _waits: list[str] = []
 
 @contextlib.contextmanager
 def waiting(kind: str = FOR_OTHERS) -> Generator[None]:
-    """Declare a wait that is no hang of this process. It must have its own limit."""
+    """Declare a wait, or rare work of unknown length. Only the fixed limits apply to it."""
     _waits.append(kind)
     try:
         yield

@@ -26,8 +26,8 @@ PAUSE_FACTOR = 3.0
 STEP_SHARE = 0.5
 """A limit is at least these multiples of the phase's longest pause, and of the usual step."""
 
-KILL_FACTOR = 4.0
-"""A kill raises the limit by this factor. Three restarts then lead beyond the fixed limits."""
+AFTER_KILL_S = 60.0
+"""A kill doubles the limit, to at least this."""
 
 QUIET_S = 2.5
 """A pause or silence of this length is more than the time between two beats."""
@@ -38,6 +38,7 @@ IDLE_PHASES = ("starting", "standby", "restarting")
 _RUN_THE_MODEL = ("warm_up", "forward_backward", "waiting_for_batch")
 """They share their pauses. A group that waits may be asked to check an engine's log-probs."""
 
+_COMPILER_LOCKS = ("filelock/", "torch/utils/file_baton.py", "tvm_ffi/utils/lockfile.py")
 _COLLECTIVES = ("torch/distributed/", "torchft/", "sglang/srt/distributed/")
 
 
@@ -74,6 +75,7 @@ class Part:
     def waits(self) -> bool:
         records = self.records
         excuses = any(r.waits == pulse.FOR_OTHERS or r.phase in IDLE_PHASES for r in records)
+        excuses |= any(r.where.startswith(_COMPILER_LOCKS) for r in records)
         return excuses or all(r.waits for r in records)
 
     def has(self, records: Sequence[PhaseRecord]) -> bool:
@@ -148,7 +150,7 @@ class PauseLimits:
 
     def killed(self, record: PhaseRecord, limit_s: float) -> None:
         """If the kill was wrong, the same work gets more time, until a successor has done it."""
-        self._raised[record.phase] = KILL_FACTOR * limit_s, record
+        self._raised[record.phase] = max(AFTER_KILL_S, 2 * limit_s), record
 
     def advance(self, step: int, records: Iterable[PhaseRecord], passed_s: float) -> None:
         """Note the job's step, `passed_s` after the last call. It is -1 until that is known."""

@@ -8,10 +8,11 @@ Like sglang_server.py, this file also runs without this package.
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import importlib
 import json
 import os
-import tempfile
 import threading
 import types
 from functools import partialmethod
@@ -41,18 +42,24 @@ class Reporter:
     def __init__(self, phase: str) -> None:
         self.phase, self.marks, self.counts = phase, 0, {}
         pulse.offer_stacks()
-        self._fd, name = tempfile.mkstemp(prefix=f"{FILE_PREFIX}{os.getpid()}-", dir="/dev/shm")
-        os.unlink(name)
-        threading.Thread(target=self._write, name="pulse", daemon=True).start()
+        self._pulse: dict[str, Any] = {}
+        name = f"{FILE_PREFIX}{os.getpid()}-".encode()
+        self._fd = ctypes.CDLL(None).memfd_create(name, 1)  # some builds of Python lack that call
+        threading.Thread(target=self._beat, name="pulse", daemon=True).start()
 
     def enter(self, phase: str) -> None:
         self.counts[self.phase] = self.counts.get(self.phase, 0) + 1
         self.phase, self.marks = phase, self.marks + 1
 
-    def _write(self) -> None:
-        for beats, fields in enumerate(pulse.beats(lambda: self.marks)):
-            fields.update(phase=self.phase, marks=self.marks, beats=beats, counts=self.counts)
+    def write(self) -> None:
+        fields = dict(self._pulse, phase=self.phase, marks=self.marks, counts=self.counts)
+        with contextlib.suppress(OSError):  # the engine is then left to its probes
             os.pwrite(self._fd, json.dumps(fields).encode().ljust(RECORD_BYTES), 0)
+
+    def _beat(self) -> None:
+        for beats, fields in enumerate(pulse.beats(lambda: self.marks)):
+            self._pulse = dict(fields, beats=beats)
+            self.write()
 
 
 def add_pulses() -> None:
@@ -77,6 +84,8 @@ def _scheduler_loop(scheduler: Any, loop: Any) -> None:
         names = (type(request).__name__.partition("Req")[0] for request in requests)
         controls = (name for name in names if "Tokenized" not in name and name != "Abort")
         reporter.enter(next(controls, usual))
+        if reporter.phase != usual:  # the request may hold the GIL until its end
+            reporter.write()
         try:
             return handle(requests)
         finally:

@@ -36,6 +36,7 @@ from torchtitan_rl_ft.liveness.phase_limits import (
     judge,
     limits_of,
 )
+from torchtitan_rl_ft.liveness.pulse import FOR_OTHERS
 from torchtitan_rl_ft.liveness.stalls import IDLE_PHASES, Part, PauseLimits
 from torchtitan_rl_ft.plugins.call_log import died_in_call
 from torchtitan_rl_ft.storage.errors import unless_storage_fails
@@ -69,15 +70,15 @@ def allowed_pause_s(resolved: Resolved, record: PhaseRecord, *, silent: bool) ->
     def is_set(key: str) -> bool:
         return resolved.origins[key].is_users
 
-    if silent:
-        if is_set(limit_order.SILENCE):
-            return math.inf
-    elif record.key in job_limits(resolved).configured_s or (
-        is_set(limit_order.PHASE) and not resolved.sections.recovery.calc_ft_timeouts
+    learns, keys = resolved.sections.recovery.calc_ft_timeouts, []
+    if (
+        {record.key, record.phase} & job_limits(resolved).configured_s.keys()
+        or (is_set(limit_order.PHASE) and not learns)
+        or (is_set(limit_order.SILENCE) and silent)
     ):
         return math.inf
-    groups, keys = resolved.sections.fault_tolerance, []
-    if not silent and record.phase in STEP_PHASES:  # the others were told to wait this long
+    if record.phase in STEP_PHASES and not (silent or learns):  # the others may wait this long
+        groups = resolved.sections.fault_tolerance
         keys += [limit_order.SUM] * (groups.replica_groups > 1)
         keys += [limit_order.TRAIN] * (groups.ranks_per_group > 1)
     return max((limit_order.seconds(resolved.get, key) for key in keys if is_set(key)), default=0.0)
@@ -140,7 +141,7 @@ class HangDetector:
                 own = () if record.rank.isdigit() else (record.host, str(record.pid))
                 parts[record.name, *own].append(record)
                 step = max(step, record.step or 0) if record.settled else step
-        await self._watch.look(parts, step, passed_s)
+        await self._watch.look({k: self._with_excuse(v) for k, v in parts.items()}, step, passed_s)
         for part in sorted(self._watch.parts.values(), key=lambda p: -p.pause_s):
             guilty, late = self._verdict(part)
             if late is not None:
@@ -158,7 +159,7 @@ class HangDetector:
                 due = [o.record for o in part.seen if o.still_s > self._fixed_s(o.record) / 2]
                 return part.suspects(due if observed.record in due else [observed.record]), late
         guilty = part.suspects()
-        if self._watch.overdue(part) is None or (not part.stopped and self._is_excused(part)):
+        if self._watch.overdue(part) is None:
             return [], None
         allowed_s = allowed_pause_s(self._job, guilty[0], silent=guilty[0] in part.silent)
         return guilty, self._watch.overdue(part, allowed_s)
@@ -166,12 +167,13 @@ class HangDetector:
     def _fixed_s(self, record: PhaseRecord) -> float:
         return self._limits.of(record.key)[0]
 
-    def _is_excused(self, part: Part) -> bool:
+    def _with_excuse(self, found: list[PhaseRecord]) -> list[PhaseRecord]:
         """A rank that is out of sight may be working, and a reward function has its own limit."""
-        first = part.records[0]
-        if first.rank.isdigit():
-            return len(part.records) < self._job.sections.fault_tolerance.ranks_per_group
-        return died_in_call(self._folder, first.id)
+        if found[0].rank.isdigit():
+            waits = len(found) < self._job.sections.fault_tolerance.ranks_per_group
+        else:
+            waits = found[0].name == "rollout" and died_in_call(self._folder, found[0].id)
+        return [dataclasses.replace(r, waits=FOR_OTHERS) for r in found] if waits else found
 
     def _store(self) -> None:
         limits = self._watch.limits

@@ -8,6 +8,7 @@ import contextlib
 import logging
 import math
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from torchtitan_rl_ft.events import types as ev
@@ -25,6 +26,9 @@ logger = logging.getLogger(__name__)
 ANSWER_S = 2.0
 """How long to wait for a node's /proc. The node may be silent, but not lost yet."""
 
+RELIEF_S = 3.0
+"""Other parts get this much more time after a kill, in case they have waited for its victim."""
+
 Call = Callable[..., Awaitable[Any]]
 """`call(record, function, *args)` runs the function on the record's host. It returns None if that
 cannot be reached."""
@@ -38,9 +42,9 @@ async def keep_looking(look: Callable[[float], Awaitable[None]], interval_s: flo
         before_s, last_s = last_s, clock.now()
         try:
             if not pause.cause():
-                await look(last_s - before_s)
-        except OSError as e:  # a full disk
-            logger.warning("cannot check for hangs: %s", e)
+                await look(min(last_s - before_s, 2 * interval_s))  # a kill takes longer
+        except Exception:  # such as a full disk, which must end neither the watch nor its role
+            logger.exception("cannot check for hangs")
 
 
 class StallWatch:
@@ -84,13 +88,14 @@ class StallWatch:
 
     async def report(self, part: Part, guilty: Sequence[PhaseRecord], late: Overdue) -> str:
         """Have the part log all its stacks, and emit the fault. Returns its cause."""
-        first, lines = guilty[0], []
+        first, *others = guilty
         if late.origin == LEARNED and not part.stopped:
             self.limits.killed(first, late.limit_s)
-        for record in (*guilty, *(r for r in part.records if r not in guilty)):  # they share logs
-            where = await self._ask(record, last_position, record.id) or record.where
-            if record in guilty:
-                lines.append(f"{record.who} at {where}" if where else record.who)
+        where = await self._ask(first, last_position, first.id)  # alone, as they may share a log
+        rest = (self._ask(r, last_position, r.id) for r in part.records if r != first)
+        await asyncio.gather(*rest)
+        named = replace(first, where=where or first.where), *others
+        lines = (f"{r.who} at {r.where}" if r.where else r.who for r in named)
         cause = f"{' or '.join(lines)}: {late.reason}"
         ev.emit(
             self._events,
@@ -107,6 +112,8 @@ class StallWatch:
         )
         self._shown.discard(first.name)
         self.parts = {key: other for key, other in self.parts.items() if other is not part}
+        for other in self.parts.values():
+            other.pause_s = max(0.0, other.pause_s - RELIEF_S)
         return cause
 
     async def _update(self, part: Part, records: Sequence[PhaseRecord], passed_s: float) -> None:

@@ -32,6 +32,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.journal.client import LedgerClient, LiveBeats
 from torchtitan_rl_ft.journal.exits import LEFT, REQUEUE
 from torchtitan_rl_ft.journal.protocol import CheckpointRef
+from torchtitan_rl_ft.liveness import pulse
 from torchtitan_rl_ft.liveness.phase_limits import limits_of, request_limit_s
 from torchtitan_rl_ft.models.titan_moe import balanced_routing
 from torchtitan_rl_ft.models.wrapper import parallelize_wrapped
@@ -617,8 +618,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
 
     @override
     def close(self) -> None:
-        self._cleanup.close()
-        super().close()
+        with pulse.waiting():
+            self._cleanup.close()
+            super().close()
 
     # Called by the loop -----------------------------------------------------------------
 
@@ -633,9 +635,10 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self.step += 1
         self.gc_handler.run(self.step)
         yield
-        if self.config.validator.enable and self.validator.should_validate(self.step):
-            self.validator.validate(self.model_parts, self.step)
-        self._profiler.step()
+        with pulse.waiting():
+            if self.config.validator.enable and self.validator.should_validate(self.step):
+                self.validator.validate(self.model_parts, self.step)
+            self._profiler.step()
 
     @override
     def train_step(self, data_iterator: Iterator[Any]) -> None:

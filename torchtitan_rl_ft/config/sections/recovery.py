@@ -158,8 +158,8 @@ class RecoverySection:
     rank_silence_timeout_s apply either way."""
 
     calc_ft_timeouts: Annotated[bool, Needs("recovery.enable_ft_package")] = False
-    """Learn each phase's timeout from its observed durations, and store it in the run folder for
-    the next start."""
+    """Start with the limits that the run's last job has learned (docs/reference/hangs.md), and use
+    learned limits even if phase_timeout_s or a collective's timeout is set."""
 
     phase_timeouts: Annotated[list[str], Needs("recovery.enable_ft_package")] = field(
         default_factory=list
@@ -169,7 +169,8 @@ class RecoverySection:
 
     phase_timeout_s: PositiveFloat = 600.0
     """Seconds without progress in a phase after which a rank is killed. A rank that waits for a
-    batch or a quorum gets that wait's own timeout plus a minute instead."""
+    batch or a quorum gets that wait's own timeout plus a minute instead. If you do not set it, most
+    hangs are found much sooner (docs/reference/hangs.md)."""
 
     rank_silence_timeout_s: PositiveFloat = 60.0
     """Seconds without a heartbeat after which a rank or role is killed, in any phase. This catches

@@ -19,6 +19,7 @@ from torch.profiler import ProfilerActivity, profile
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
+from torchtitan_rl_ft.liveness import pulse
 
 logger = logging.getLogger(__name__)
 
@@ -49,10 +50,11 @@ class StepProfiles:
         activities = [ProfilerActivity.CPU]
         if torch.cuda.is_available():
             activities.append(ProfilerActivity.CUDA)
-        with profile(activities=activities, record_shapes=True) as profiler:
-            yield
-        self._enter("dump")
-        self._write(profiler, step)
+        with pulse.waiting():  # ending a profile is one long native call
+            with profile(activities=activities, record_shapes=True) as profiler:
+                yield
+            self._enter("dump")
+            self._write(profiler, step)
 
     def _write(self, profiler: profile, step: int) -> None:
         path = self.path(step)
