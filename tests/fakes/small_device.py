@@ -8,6 +8,7 @@ import json
 import os
 import signal
 import sys
+import threading
 from pathlib import Path
 
 from torchtitan_rl_ft.files import read_if_exists, write_atomic
@@ -18,7 +19,8 @@ LOSS = "small_device:loss"
 
 def limit(run: Path, *rules: dict) -> None:
     """From its `step` on, a rule fails rows of more than `tokens` tokens. Optional: `ranks` (such
-    as "0.1"), `forward` (not in the backward pass), `unless_checkpointed`, and `kill` (SIGKILL)."""
+    as "0.1"), `forward` (not in the backward pass), `unless_checkpointed`, and another
+    `fault`: kill, hang or error."""
     write_atomic(run / FILE, json.dumps(rules).encode())
 
 
@@ -63,8 +65,13 @@ def _patch(packed_loss) -> None:
     def hidden_states(model, row, device):
         if (rule := _broken_rule(model, row)) is None:
             return usual(model, row, device)
-        if rule.get("kill"):
-            os.kill(os.getpid(), signal.SIGKILL)
+        match rule.get("fault"):
+            case "kill":
+                os.kill(os.getpid(), signal.SIGKILL)
+            case "hang":
+                threading.Event().wait()
+            case "error":
+                raise ValueError("a bug in the model")
 
         def fail(module, inputs, output):
             if rule.get("forward") or not output.requires_grad:

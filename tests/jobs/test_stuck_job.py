@@ -37,7 +37,7 @@ def test_a_colocated_group_tries_everything_and_its_resume_remembers(job):
     keys = *KEYS, *LONE, "--rollout.placement", "colocated"
     rules = {"step": 2, "tokens": 20}, {"step": 3, "tokens": 0, "unless_checkpointed": True}
     limit(job.folder.path, *rules, {"step": 5, "tokens": 0})
-    assert job.start(*keys).end(timeout_s=240) == ExitCode.CONFIG, job.story()
+    assert job.start(*keys).end(timeout_s=240) == ExitCode.FAILED, job.story()
     assert "raise fault_tolerance.ranks_per_group" in job.error_lines()[0]
     assert steps(job) == [1, 2, 3, 4] and job.newest_checkpoint() == 4
     console = job.out() + job.err()
@@ -48,11 +48,12 @@ def test_a_colocated_group_tries_everything_and_its_resume_remembers(job):
     assert job.start(*keys).end() == ExitCode.DONE, job.story()
     assert "earlier in this run" in job.out() + job.err()
     assert len(warned(job, "out of GPU memory")) == errors and steps(job) == [1, 2, 3, 4, 5, 6]
+    assert job.attempts("engine-0") == 1
     job.assert_whole()
 
 
 def test_groups_that_always_die_in_one_step_save_the_step_before_and_end(job):
-    limit(job.folder.path, {"step": 4, "tokens": 0, "kill": True})
+    limit(job.folder.path, {"step": 4, "tokens": 0, "fault": "kill"})
     job.start(*KEYS, "--recovery.role_restart_window_s", "0.01")  # every fault is a slow one
     assert job.end(timeout_s=240) == ExitCode.FAILED, job.story()
     assert "SIGKILL" in job.error_lines()[0] and "new step" in job.error_lines()[0]
@@ -75,3 +76,20 @@ def test_an_engine_that_always_runs_out_ends_the_job_without_dropping_a_prompt(j
     assert warned(job, "--mem-fraction-static=0.18 instead of 0.2")
     assert "ran out of GPU memory" in job.error_lines()[0]
     assert job.newest_checkpoint() == job.step() and not job.events(Kind.DROP)
+
+
+def test_each_fault_of_one_rank_that_returns_ends_its_job_with_the_cause(job):
+    keys = *KEYS, *LONE, "--fault_tolerance.ranks_per_group", "2"
+    keys += "--recovery.role_max_restarts", "1", "--recovery.role_restart_window_s", "0.01"
+    in_process = "--recovery.inprocess_restart", "--recovery.inprocess_max_restarts", "1"
+    seconds = '["forward_backward=6", "first_forward_backward=6"]'
+    limits = "--recovery.enable_ft_package", "--recovery.phase_timeouts", seconds
+    for step, fault, more, cause in (
+        (2, None, in_process, "raise fault_tolerance.ranks_per_group"),
+        (3, "error", in_process, "a bug in the model"),
+        (5, "hang", limits, "small_device.py"),
+    ):
+        limit(job.folder.path, {"step": step, "tokens": 0, "ranks": ["0.1"], "fault": fault})
+        assert job.start(*keys, *more).end(timeout_s=240) == ExitCode.FAILED, job.story()
+        assert cause in job.err()
+        assert max(steps(job)) == job.newest_checkpoint() == step - 1

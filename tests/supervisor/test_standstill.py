@@ -102,7 +102,7 @@ def test_changes_for_memory_are_free_until_none_is_left(start, changes, starts):
     script = f"{adapts}; echo it ran out of memory: a remedy; exit {MemoryExit.NO_REMEDY}"
     job = start(("trainer-0", "worker", sh(script)), max_restarts=1)
     code, cause, _ = job.outcome()
-    assert code == ExitCode.CONFIG and "a remedy" in cause
+    assert code == ExitCode.FAILED and "a remedy" in cause
     assert len(job.events(Kind.SPAWN)) == starts
 
 

@@ -95,9 +95,9 @@ class Incarnation:
         since.changes += changed
         self.lacked_memory, engine.incident.excused = True, changed
         reason = f"ran out of GPU memory ({shortage.error})"
-        cause = f"{engine.name} {reason}: {how}"
+        cause = f"{reason}: {how}"
         ev.emit(self._shared.events, ev.Warn, cause=cause, subject=engine.name)
-        return reason if changed else f"{reason}: {how}"
+        return reason if changed else cause
 
     @property
     def _returncode(self) -> int | None:

@@ -307,10 +307,12 @@ class RankGroup:
                     f"{process.describe(lost[rank])}; log: {self._ranks[rank].log}",
                     flush=True,
                 )
-                if lost[rank] in list(MemoryExit):  # the supervisor takes the cause from this log
-                    print(*last_lines(self._ranks[rank].log, 3), sep="\n", flush=True)
-                    return lost[rank]
-                regrouping = None if finished else self._regrouping
+                if lost[rank] > 0:  # the supervisor takes the cause from this log
+                    for line in last_lines(self._ranks[rank].log, 4):
+                        print(line, flush=True)
+                regrouping = (
+                    None if finished or lost[rank] in list(MemoryExit) else self._regrouping
+                )
                 if regrouping is None or not regrouping.may_restart(rank, lost[rank]):
                     return _exit_code(lost[rank])
             if stop.is_set():

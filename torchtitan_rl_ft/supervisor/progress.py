@@ -13,7 +13,8 @@ from torchtitan_rl_ft.events.log import Event, Kind, parse_event, read_event
 
 _POLL_S = 0.25
 _WORK = ("forward_backward", "publish")
-_RELEVANT = re.compile("|".join([Kind.COMMIT, Kind.SEAL, Kind.READY, *_WORK]).encode())
+_HANG = "wedged"
+_RELEVANT = re.compile("|".join([Kind.COMMIT, Kind.SEAL, Kind.READY, _HANG, *_WORK]).encode())
 
 
 class FirstCommit:
@@ -41,13 +42,14 @@ class FirstCommit:
 
 
 class RunProgress:
-    """The highest step of this job, and the roles that have got to work. In a job without
-    trainers, a sealed batch counts as a step."""
+    """The highest step of this job, and the roles that have got to work or hung. In a job
+    without trainers, a sealed batch counts as a step."""
 
     def __init__(self, events: Path, has_trainers: Callable[[], bool]) -> None:
         self._tail = JsonlTail(events, from_end=True, parse=_parse_if_relevant)
         self._has_trainers, self._highest = has_trainers, 0
         self._at_work: set[tuple[str, int]] = set()
+        self._hangs: dict[object, str] = {}
 
     def highest_step(self) -> int:
         """Reads all new events, so call it periodically."""
@@ -57,11 +59,18 @@ class RunProgress:
                 self._highest = max(self._highest, event.step or 0)
             elif event.kind is Kind.READY or (event.kind is Kind.PHASE and event.phase in _WORK):
                 self._at_work.add((event.name, event.attempt))
+            elif event.kind is Kind.FAULT and event.phase == _HANG:
+                self._hangs[event.data.get("subject")] = event.cause or ""
         return self._highest
 
     def got_to_work(self, role: str, start_number: int) -> bool:
         self.highest_step()
         return (role, start_number) in self._at_work
+
+    def take_hang(self, role: str) -> str:
+        """Where the role hung, if it was killed for that since the last call."""
+        self.highest_step()
+        return self._hangs.pop(role, "")
 
     async def until_above(self, step: int) -> None:
         while self.highest_step() <= step:

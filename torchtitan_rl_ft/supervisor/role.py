@@ -294,7 +294,10 @@ class Role(SupervisedProcess):
         if phase == "finished":
             self.finished_s = clock.now()
         elif phase == "fault":
-            cause = f"{self.name}: {how} ({reason}); log: {process.log}"
+            hang = self._job.progress.take_hang(self.name)
+            cause = (
+                f"{self.name}: {f'hung: {hang}' if hang else how} ({reason}); log: {process.log}"
+            )
             if returncode == ExitCode.NUMERIC and self.kind is RoleKind.WORKER:
                 cause = reason  # this group is only the first to stop
             outcome = JobOutcome(verdict.exit_code, cause, last_lines(process.log))
@@ -337,7 +340,7 @@ class Role(SupervisedProcess):
         said = [line for line in last_lines(process.log) if " ran out of " in line]
         reason = said[-1].removeprefix("torchtitan: error: ") if said else "one sample does not fit"
         since.hopeless = True
-        return ExitVerdict(Action.PARK, reason, self.policy.park(reason).delay_s, ExitCode.CONFIG)
+        return ExitVerdict(Action.PARK, reason, self.policy.park(reason).delay_s, ExitCode.FAILED)
 
     def _blame_nodes(self, cause: str) -> None:
         if self.process is None or self.process.returncode != MemoryExit.ADAPTED:
