@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from torchtitan_rl_ft.files import read_if_exists, write_atomic
+from torchtitan_rl_ft.storage.pause import patiently
 
 GENERATION_ENV = "TORCHTITAN_RL_FT_GENERATION"
 """The group's generation when the rank was started. Unset if the rank has no launcher."""
@@ -34,6 +35,11 @@ def read(folder: Path, group: str) -> Regrouping | None:
     if (content := read_if_exists(_path(folder, group))) is None:
         return None
     return Regrouping(**json.loads(content))
+
+
+def forget(folder: Path, group: str) -> None:
+    """For a new launcher, whose ranks would take the last rendezvous for their next one."""
+    patiently(folder, lambda: _path(folder, group).unlink(missing_ok=True))
 
 
 def _path(folder: Path, group: str) -> Path:

@@ -74,6 +74,7 @@ class Regrouping:
     _killed: set[int] = field(default_factory=set)
 
     def __post_init__(self) -> None:
+        regroup.forget(self.folder.phases, self.name)
         self._step = 0
         self._policy = RestartPolicy(self.limits, lambda: self._step)
 
