@@ -41,6 +41,18 @@ def test_the_log_tells_which_way_to_go(tmp_path, line):
     assert shortage_in([tmp_path / "missing", log]) == LINES[line]
 
 
+def test_an_error_that_the_engine_has_survived_is_not_the_cause_of_its_end(tmp_path):
+    def found(*lines):
+        (log := tmp_path / "log").write_text("\n".join(lines))
+        return shortage_in([log])
+
+    error, batch = "Failed to update weights: CUDA out of memory.", "Decode batch, #running-req: 2"
+    fatal = "Scheduler hit an exception: Traceback"
+    assert found(batch, error) == found(fatal, next(iter(LINES)), f"[DP1] {batch}") == TOO_HIGH
+    assert found(error, batch) is None and found(error, fatal, "KeyError: 3") is None
+    assert found("[W] CUDA out of memory while tuning, so this kernel is skipped") is None
+
+
 def search(path, start, low, high, floor=0.01):
     """The fractions that are tried if only those from `low` to `high` work."""
     fraction = StaticFraction(MemoryChanges(RunFolder(path), Fraction, ""), start, floor)

@@ -78,7 +78,7 @@ def test_an_engine_that_always_runs_out_ends_the_job_without_dropping_a_prompt(j
     assert job.newest_checkpoint() == job.step() and not job.events(Kind.DROP)
 
 
-def test_each_fault_of_one_rank_that_returns_ends_its_job_with_the_cause(job):
+def test_each_fault_that_returns_ends_a_group_of_two_ranks_with_the_cause(job):
     keys = *KEYS, *LONE, "--fault_tolerance.ranks_per_group", "2"
     keys += "--recovery.role_max_restarts", "1", "--recovery.role_restart_window_s", "0.01"
     in_process = "--recovery.inprocess_restart", "--recovery.inprocess_max_restarts", "1"
@@ -87,9 +87,10 @@ def test_each_fault_of_one_rank_that_returns_ends_its_job_with_the_cause(job):
     for step, fault, more, cause in (
         (2, None, in_process, "raise fault_tolerance.ranks_per_group"),
         (3, "error", in_process, "a bug in the model"),
-        (5, "hang", limits, "small_device.py"),
+        (5, "hang", limits, "hung: trainer-0 rank 1"),
     ):
-        limit(job.folder.path, {"step": step, "tokens": 0, "ranks": ["0.1"], "fault": fault})
+        ranks = ["0.0", "0.1"] if fault == "error" else ["0.1"]
+        limit(job.folder.path, {"step": step, "tokens": 0, "ranks": ranks, "fault": fault})
         assert job.start(*keys, *more).end(timeout_s=240) == ExitCode.FAILED, job.story()
         assert cause in job.err()
         assert max(steps(job)) == job.newest_checkpoint() == step - 1

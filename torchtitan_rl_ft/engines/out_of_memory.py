@@ -36,13 +36,24 @@ class Shortage:
 
 
 def shortage_in(logs: Iterable[Path]) -> Shortage | None:
-    for line in (line for log in logs for line in tail(log, _TAIL_BYTES).splitlines()):
+    for line in (line for log in logs for line in _last_errors(log)):
         if found := re.search(_NO_CACHE, line):
             needed = re.search(r"--mem-fraction-static above (\d\.\d+)", line)
             return Shortage("no room for the KV cache", True, float(needed[1]) if needed else 0.0)
         if found := re.search(FAILED_ALLOCATION, line):
             return Shortage(found[0])
     return None
+
+
+def _last_errors(log: Path) -> list[str]:
+    """Those that ended a worker, or else those since the last batch, as of a failed update."""
+    earlier, _, fatal = tail(log, _TAIL_BYTES).partition("hit an exception")
+    text = fatal or re.split("Prefill batch|Decode batch", earlier)[-1]
+    return [
+        line
+        for line in text.splitlines()
+        if re.search("Error: |Exception: |[Ff]ail(ed to|ure)", line)
+    ]
 
 
 @dataclass(frozen=True)
