@@ -32,6 +32,10 @@ class Run(Job):
         stretching.prepare(self)
         self.keys = f"{COMMON} {keys}".split()
 
+    def step(self):
+        """A line of metrics may wait for its evaluation."""
+        return max((e.step for e in self.events(Kind.COMMIT)), default=0)
+
     def since(self, mono_s, kind):
         return [e for e in self.events(kind) if e.mono_s >= mono_s]
 
@@ -103,7 +107,7 @@ def test_three_groups(tmp_path):
     keys = "--fault_tolerance.replica_groups 3 --rl.kl_coef 0.01"
     with Run(tmp_path, keys) as job:
         job.train_a_step()
-        job.reach("forward_backward", compute=20)
+        job.reach("forward_backward", compute=6)
         job.preempt(sigterm)
 
         spawned = job.attempts("rollout")
@@ -129,7 +133,7 @@ def test_two_ranks_with_several_updates(tmp_path):
         job.preempt(sigterm)
 
         job.train_a_step()
-        job.reach("commit", "forward_backward", compute=8)  # the weights have had one update
+        job.reach("commit", "forward_backward", compute=6)  # the weights have had one update
         job.preempt(sigterm)
 
         job.train_a_step()
@@ -144,7 +148,7 @@ def test_a_colocated_lora_job(tmp_path):
         --rl.eval_prompts 8 --rl.eval_interval 1"""
     with Run(tmp_path, keys) as job:
         job.train_a_step()
-        job.reach("publish", publish=30)
+        job.reach("publish", publish=15)
         published = job.events(Kind.PUBLISH)
         job.preempt(sigterm)
         assert job.events(Kind.PUBLISH) == published

@@ -37,6 +37,9 @@ EXIT_PAUSE_S = 10.0
 LEAVE_S = 1.0
 """How long it waits, after its save, for trainers that are still busy."""
 
+ROLE_GRACE_S = 4.0
+"""How long its roles then get to exit. The last upload follows, and the notice is running out."""
+
 
 class JobSupervisor:
     def __init__(
@@ -179,6 +182,7 @@ class JobSupervisor:
         if self._saves_on(signum):
             if self._forking is not None:  # no trainer is started any more
                 self._forking.cancel()
+            self._shutdown.role_grace_s = min(self._shutdown.role_grace_s, ROLE_GRACE_S)
             caller.report(saving=True)
             return
         # A second signal ends the grace period.

@@ -45,6 +45,7 @@ class Shutdown:
         self._folder, self._session, self._stop_signal = folder, session, stop_signal
         self._footprint, self._spared = Footprint(), spared
         self.timeout_s = timeout_s
+        self.role_grace_s = TERM_GRACE_SHARE * timeout_s
         self.hurry = False
         """Set to end every grace period."""
 
@@ -76,7 +77,7 @@ class Shutdown:
         async def stop_roles(limit_s: float) -> None:
             for child in children:
                 child.signal(self._stop_signal)
-            grace_s = min(limit_s, TERM_GRACE_SHARE * self.timeout_s)
+            grace_s = min(limit_s, self.role_grace_s)
             await self.grace(lambda: all(c.ended for c in children), 0.95 * grace_s, time.monotonic)
 
         async def kill_the_rest(limit_s: float) -> None:

@@ -132,6 +132,7 @@ class Loop:
     def _attempt_until_committed(self) -> None:
         download = lru_cache(maxsize=1)(self.ledger.batch)  # once for all attempts
         while True:
+            preemption.check(self.ledger.link)  # while the state is still on its device
             self.phases.enter("waiting_for_batch")
             self.turns.release()
             with self.recovery.group.offering_state():
