@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.exit_codes import ExitCode
@@ -325,11 +326,8 @@ def test_a_group_that_is_started_by_hand_keeps_its_name(folder, monkeypatch):
             return 0
 
     monkeypatch.setattr(trainer, "RankGroup", Group)
-    sections = Sections()
-    sections.job.dump_folder = str(folder.path)
-    sections.fault_tolerance.replica_id = 1
-    sections.fault_tolerance.ranks_per_group = 2
-    assert trainer.main(SimpleNamespace(sections=sections, is_set=lambda key: False)) == 0
+    keys = ["--fault_tolerance.replica_id=1", "--fault_tolerance.ranks_per_group=2"]
+    assert trainer.main(resolve([f"--job.dump_folder={folder.path}", *keys])) == 0
     assert named == ["trainer-1"]
 
 

@@ -97,19 +97,20 @@ class StallWatch:
         named = replace(first, where=where or first.where), *others
         lines = (f"{r.who} at {r.where}" if r.where else r.who for r in named)
         cause = f"{' or '.join(lines)}: {late.reason}"
-        ev.emit(
-            self._events,
-            ev.Fault,
-            phase="wedged",
-            cause=cause,
-            step=first.step,
-            subject=first.name,
-            rank=first.rank,
-            pid=first.pid,
-            in_phase=first.phase,
-            limit_s=late.limit_s,
-            limit_of=late.origin,
-        )
+        for record in guilty:
+            ev.emit(
+                self._events,
+                ev.Fault,
+                phase="wedged",
+                cause=cause,
+                step=record.step,
+                subject=record.name,
+                rank=record.rank,
+                pid=record.pid,
+                in_phase=record.phase,
+                limit_s=late.limit_s,
+                limit_of=late.origin,
+            )
         self._shown.discard(first.name)
         self.parts = {key: other for key, other in self.parts.items() if other is not part}
         for other in self.parts.values():
