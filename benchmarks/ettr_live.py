@@ -11,6 +11,12 @@ work. Each kill is charged the extra time of its steps, against the undisturbed 
 after them, so a drift in the machine's speed cancels. The next kill follows at once. With a mean
 cost of c steps, the share kept is 10 / (10 + c). `--only kills` runs the series alone.
 
+`--only mixed` runs another arm on the series' load, with the time limits and restart budgets of
+`torchtitan init`. Kills, hangs and lack of memory take turns, one in every ten steps, during a
+training pass or a generation. Aim: 90 % of the fault-free throughput, which is measured
+before the first fault and afterwards in a fresh job. Its 60 steps (--steps) take about 15 minutes,
+and its result is ettr_mixed.json. --quick has three faults in a row.
+
 Separate jobs, the arms, compare the ways to recover, and validate the simulator.
 
 Every job has two trainer groups and two engines. Its learning rate is 1e-9, so that the load stays
@@ -51,6 +57,7 @@ commit is the same and the tree is clean. Otherwise the run replaces the file.
 
 from __future__ import annotations
 
+import argparse
 import itertools
 import os
 import platform
@@ -64,7 +71,7 @@ from typing import Any
 
 import psutil
 
-from benchmarks.common.live import kill_series, plots, tables
+from benchmarks.common.live import kill_series, mixed, plots, tables
 from benchmarks.common.live.accounts import account, key_of
 from benchmarks.common.live.arms import ENGINES, GROUPS, LOADS, Arm, config_hash, plan
 from benchmarks.common.live.driver import ArmFailed, Disturbed, run
@@ -75,7 +82,7 @@ from benchmarks.report import Aim, aims_json, finish, options
 ROOT = Path(__file__).parents[1]
 FULL = ROOT / "benchmarks" / "results" / "ettr_live.json"
 QUICK = ROOT / "outputs" / "ettr_live_quick.json"
-SERIES = "kills"
+SERIES, MIXED = "kills", "mixed"
 
 
 def machine() -> dict[str, Any]:
@@ -147,6 +154,16 @@ def measure_kills(kills: int, results: Results, keep: Path | None) -> list[str]:
     return [f"{SERIES}: {problem}" for problem in data["kill_problems"]]
 
 
+def measure_mixed(args: argparse.Namespace) -> int:
+    """Run the arm with faults of all kinds, which has a result file of its own."""
+    faults = args.steps // WINDOW_STEPS if args.steps else 3 if args.quick else len(mixed.FAULTS)
+    out = QUICK.with_stem("ettr_mixed_quick") if args.quick else FULL.with_stem("ettr_mixed")
+    with tempfile.TemporaryDirectory(prefix="ettr_live_") as temp:
+        figures = mixed.run(unused(args.keep or Path(temp), MIXED), faults, quick=args.quick)
+    aims = mixed.aims(figures, timed=not args.quick)
+    return finish("ettr_mixed", figures, aims, verify=args.verify, out=args.out or out)
+
+
 def run_one(
     arm: Arm, trace: list[TraceFault], keep: Path | None = None, tries: int = 2
 ) -> dict[str, Any]:
@@ -211,6 +228,11 @@ def main() -> int:
     args = parser.parse_args()
     if args.steps is not None and args.steps < WINDOW_STEPS:
         parser.error(f"--steps {args.steps}: a fault needs a window of {WINDOW_STEPS} steps")
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # jobs are ended
+    if args.only == MIXED:
+        if args.kills or args.seeds or args.loads or args.spare:
+            parser.error(f"--only {MIXED} has one load: drop --kills, --seeds, --loads and --spare")
+        return measure_mixed(args)
     kills = args.kills
     if kills is None:
         selected = args.only in ("", SERIES) and (not args.loads or "pretrained" in args.loads)
@@ -234,7 +256,6 @@ def main() -> int:
     except ValueError as e:
         print(f"ettr_live: error: {e}", file=sys.stderr)
         return 2
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # jobs are ended
     failed = measure_kills(kills, results, args.keep) if kills else []
     failed += measure(arms, results, args.keep)
     found = tables.rows(results.arms)

@@ -34,6 +34,7 @@ HEADLINES: dict[str, tuple[str, Callable[[Result], str]]] = {
     ),
     "ettr_live": ("Throughput under faults", ettr_live.ettr_live_headline),
     "ettr_kills": ("Throughput under faults", ettr_live.ettr_live_headline),
+    "ettr_mixed": ("Kills, hangs and lack of memory", ettr_live.ettr_mixed_headline),
     "replica_loss": ("A killed trainer group", faults.replica_loss_headline),
     "lone_group": ("A kill of the only group", lone_group.lone_group_headline),
     "host_loss": ("A lost host", faults.host_loss_headline),
@@ -60,6 +61,7 @@ IN_README = (
 
 COMMANDS = {
     "ettr_kills": "ettr_live --only kills --kills 6",
+    "ettr_mixed": "ettr_live --only mixed",
     "lone_group": "fault_cost.lone_group",
     "semi_sync": "semi_sync --pairs 3 --skip-plain",
     "semi_sync_8bit": "semi_sync",
@@ -88,6 +90,7 @@ SECTIONS: dict[str, Callable[[Result], list[str]]] = {
         faults.detection,
         ettr_live.ettr_live,
         ettr_live.ettr_kills,
+        ettr_live.ettr_mixed,
         faults.soak,
         silent_faults.silent_faults,
         training.train_throughput,

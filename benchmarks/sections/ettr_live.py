@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from statistics import fmean
+
+from benchmarks.common.live import mixed
 from benchmarks.common.live import tables as live
 from benchmarks.common.live.arms import LOADS, PRETRAINED
 from benchmarks.sections.result import Result
@@ -78,6 +81,37 @@ def ettr_kills(r: Result) -> list[str]:
         """This is the series of kills of [ettr_live](#ettr_live), with the same method, on another
         processor. The commit differs too, so the two sections do not show the effect of either.""",
         *_series(r),
+    ]
+
+
+def ettr_mixed_headline(r: Result) -> str:
+    kept = mixed.aims(r.figures, timed=True)["throughput_kept_percent"]
+    return f"""a job on SmolLM2-135M with the default time limits keeps
+        {with_error(kept.value, kept.error, ".1f")} % of its throughput if kills, hangs and lack of
+        memory take turns, one every ten steps ({count(len(r.figures["windows"]), "fault")})."""
+
+
+def ettr_mixed(r: Result) -> list[str]:
+    f, kept = r.figures, "throughput_kept_percent"
+    head = ("fault", "given up after, s", "steps", "time lost, s", "last three steps, s each")
+    rows = [
+        (
+            f"{w['subject']} {w['act']}",
+            "-" if w["noticed_s"] is None else f"{w['noticed_s']:.1f}",
+            *(len(w["steps_s"]), f"{mixed.lost_s(f, w):.1f}", f"{fmean(w['steps_s'][-3:]):.1f}"),
+        )
+        for w in f["windows"]
+    ]
+    return [
+        """This arm of [ettr_live](#ettr_live) has the load of its series of kills, and the time
+        limits and restart budgets of `torchtitan init`. In every ten steps, one fault strikes
+        during a training pass or a generation. Lack of memory is an injected
+        `torch.OutOfMemoryError`, after which the group keeps a smaller micro-batch.""",
+        "\n".join(markdown_table(head, rows)),
+        f"""The job keeps {r.value(kept):.1f} % of its throughput ({r.verdict(kept, " %")}). The
+        reference is the mean step before the first fault and in a fresh job afterwards:
+        {" and ".join(mean_of(job, ".1f") for job in f["calm_s"])} s. So a lasting slowdown counts
+        as a loss, and a change in the machine's speed in between shifts the result.""",
     ]
 
 

@@ -75,13 +75,23 @@ def engine_recovery(r: Result) -> list[str]:
 
 
 def detection(r: Result) -> list[str]:
-    f = r.figures
+    f, trials, aim = r.figures, r.data["trials"], "hangs/max_cost_above_a_step_s"
+    rows = [
+        (name, f"{case['max_s']:.1f}" if case["retired"] else "never", f"{case['cost_s']:.1f}")
+        for name, case in f["cases"].items()
+        if case["kind"] != "innocent"
+    ]
+    harmless = (name for name, case in f["cases"].items() if case["kind"] == "innocent")
     return [
-        f"""Real and fake engines are probed every {f["interval_s"]:g} s with a timeout of
-        {f["timeout_s"]:g} s, through {f["faults"]} faults and {f["innocents"]} harmless cases such
-        as overload. Precision is {f["precision"]:.2f} and recall {f["recall"]:.2f}. The median exit
-        is detected in {f["exits"]["median_s"]:.1f} s, the median hang in
-        {f["hangs"]["median_s"]:.1f} s."""
+        f"""This benchmark measures what a hang costs with the time limits of `torchtitan init`. One
+        job on the tiny model, with two groups and two engines, meets {f["faults"]} faults in turn.
+        A fault's cost is the time by which its steps exceed the median step of
+        {trials[-1]["step_s"]:.1f} s, until the job is whole again. A real model takes longer to
+        restart, and longer steps raise [the limits](docs/reference/timeouts.md).""",
+        "\n".join(markdown_table(("fault", "found after, s", "cost, s"), rows)),
+        f"""The worst hang costs one step and {r.value(aim):.1f} s ({r.verdict(aim, " s")}). The job
+        also meets {count(f["innocents"], "harmless case")}: {"; ".join(harmless)}. Precision is
+        {f["precision"]:.2f} and recall {f["recall"]:.2f}.""",
     ]
 
 

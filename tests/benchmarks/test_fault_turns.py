@@ -1,0 +1,53 @@
+"""The accounts of `detection` and of ettr_live's mixed arm, and the limits of their job."""
+
+import pytest
+
+from benchmarks import detection, pages
+from benchmarks.common.live import mixed, turns
+from benchmarks.detection import Trial
+from benchmarks.report import finish
+
+COST = "hangs/max_cost_above_a_step_s"
+
+
+def figures(*windows_s):
+    fault = {"subject": "trainer-0", "act": "blocks", "noticed_s": None}
+    windows = [fault | {"steps_s": steps_s} for steps_s in windows_s]
+    return {"calm_s": [[9.0, 9.0], [11.0, 11.0]], "windows": windows, "problems": []}
+
+
+def test_the_job_changes_no_limit_and_no_budget():
+    words = ("--recovery.", "timeout", "health_check", "restart")
+    assert not [key for key in turns.ARGUMENTS if key[0] == "-" and any(w in key for w in words)]
+
+
+@pytest.mark.parametrize(
+    "steps_s",
+    [[35] + [10] * 9, [12.5] * 10, [35] + [10] * 19],
+    ids=["a stall", "a lasting slowdown", "a long recovery"],
+)
+def test_ten_steps_bear_the_whole_loss(steps_s):
+    kept = mixed.aims(figures(steps_s), timed=True)["throughput_kept_percent"]
+    assert kept.value == pytest.approx(80) and not kept.met
+
+
+def test_the_page_shows_the_mixed_arm(tmp_path):
+    found = figures([35] + [10] * 9, [12.5] * 10)
+    finish("ettr_mixed", found, mixed.aims(found, timed=True), out=tmp_path / "ettr_mixed.json")
+    page = " ".join(pages.page(tmp_path).split())
+    assert "keeps 80.0 %" in page and "| trainer-0 blocks | - | 10 | 25.0 | 12.5 |" in page
+
+
+@pytest.mark.parametrize(
+    ("trial", "missed"),
+    [
+        (Trial("just in time", "hang", 16, cost_s=32, step_s=2), set()),
+        (Trial("late", "hang", 16, cost_s=33, step_s=2), {COST}),
+        (Trial("no recovery", "hang", 16), {COST}),
+        (Trial("not found", "hang"), {COST, "recall"}),
+        (Trial("false alarm", "innocent", 16), {"precision"}),
+    ],
+)
+def test_one_bad_trial_misses_the_aim(trial, missed):
+    aims = detection.aims_of([*[Trial("good", "hang", 16, cost_s=17)] * 9, trial], [])
+    assert {name for name, aim in aims.items() if not aim.met} == missed
