@@ -3,13 +3,14 @@ that only counts versions, and reads them where sources hold them. Real SGLang a
 the integration tests of the whole job.
 
     python tests/fakes/run_host.py RUN_FOLDER --steps 8 [--ahead 4] [--seed 0]
+
+While RUN_FOLDER/pause-host exists, nothing is sealed.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import ctypes
 import itertools
 import sys
 from pathlib import Path
@@ -91,15 +92,6 @@ def seal_one(journal: Journal, args: argparse.Namespace) -> None:
     journal.seal(batch, ids)
 
 
-def obey_orders(run: RunFolder) -> None:
-    """RUN/hold-host: hold the interpreter, and the event loop, in a call of C. While RUN/pause-host
-    is there, nothing is sealed."""
-    order = run.path / "hold-host"
-    if order.exists():
-        order.unlink()
-        ctypes.PyDLL(None).sleep(600)
-
-
 async def host(run: RunFolder, args: argparse.Namespace) -> None:
     steps, resolved = args.steps, Resolved.read(run.path)
     events = EventLog(run.events, run=run.path.name, role="rollout", name="rollout")
@@ -139,7 +131,6 @@ async def host(run: RunFolder, args: argparse.Namespace) -> None:
     run.register("serving", url)
     async with beating(run.phases, "rollout"):
         while journal.tip.step < steps and ledger.outcome is None:
-            obey_orders(run)
             if (run.path / LAST_STEP).exists():
                 steps = min(steps, int((run.path / LAST_STEP).read_text()))
             wanted = len(journal.plan) < min(steps, journal.tip.step + args.ahead)
