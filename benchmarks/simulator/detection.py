@@ -1,4 +1,7 @@
-"""Detection times of faults: from running this project's detectors, and from published tables."""
+"""Detection times of faults: from this project's fixed limits, and from published tables.
+
+A real job finds most hangs sooner, by the limits that it learns. Those are not modelled.
+"""
 
 from __future__ import annotations
 
