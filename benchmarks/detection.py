@@ -10,7 +10,7 @@ counts as a false alarm at any time.
 
 The cost of a fault is the time by which its steps exceed the job's median step, until two steps
 after the job is whole again. Aims: no hang costs more than 30 s plus one step, precision and recall
-are 1, and an exit is found in under 2 s on average. The run takes 7 minutes, or 2 with --quick.
+are 1, and an exit is found in under 2 s on average. The run takes 5 minutes, or 2 with --quick.
 """
 
 from __future__ import annotations

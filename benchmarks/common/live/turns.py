@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import time
 from collections.abc import Callable, Sequence
@@ -134,4 +135,5 @@ class Turns:
             kind == Kind.TRANSITION and data.get("new") == "retired"
         ):
             subject = data["subject"].partition(".")[0]
-            self._losses.append(Loss(subject, line["mono_s"], line.get("cause") or ""))
+            cause = re.sub(r"(?<= at )/\S*/", "", line.get("cause") or "")  # this host's folders
+            self._losses.append(Loss(subject, line["mono_s"], cause))
