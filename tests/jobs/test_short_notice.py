@@ -115,7 +115,7 @@ def test_three_groups(tmp_path):
         job.preempt(sigterm)  # in its start
 
         job.train_a_step()
-        stretching.stretch(job.folder.path, heal=300)
+        stretching.stretch(job.folder.path, heal=200)
         job.strike("trainer-2")
         job.wait_event(Kind.RESTART)
         job.reach("attach", "waiting_for_batch", "quorum", name="trainer-2")
