@@ -159,6 +159,8 @@ class Download:
         self._fetch(entries)
         self._adapt(lasts)
         self._install()
+        if lasts:
+            _say(f"this job changes the run, so the checkpoint of step {self._held.step} stays")
 
     def _fetch(self, entries: dict[str, Entry]) -> None:
         self._keep_only(entries)
@@ -191,7 +193,7 @@ class Download:
         if held.ending and (event := applying.after_last_event(new, SUPERVISOR, Kind.RUN, "end")):
             data = {"exit_code": held.ending.exit_code}
             applying.append_event(new, replace(event, cause=held.ending.cause, data=data))
-        kept = [*lasting.before(self._store, held), *[held.step] * (lasts and held.step > 0)]
+        kept = [*lasting.before(self._store, held), *[held.step] * lasts]
         with applying.open_journal(new) as journal:
             for step in kept:
                 journal.keep_position(step)

@@ -91,6 +91,7 @@ def restore(job: Resolved) -> None:
     def download(held: Manifest) -> None:
         if continues_from(job, held):
             require_no_rival(job, store, held)
-            Download(store, held, job).run(lasts=bool(held.recipe.differences(Recipe.of(job))))
+            changes = held.recipe.differences(Recipe.of(job))
+            Download(store, held, job).run(lasts=bool(changes and held.step))
 
     newest_whole(store, download)
