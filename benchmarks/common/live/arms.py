@@ -105,6 +105,7 @@ class Arm:
             *("--training.steps", str(self.steps)),
             *("--rl.seed", str(self.seed)),
             *("--checkpoint.interval", str(self.checkpoint_every_steps)),
+            *("--recovery.checkpoint_interval_in_mins", "0"),
             *("--fault_tolerance.replica_groups", str(GROUPS)),
             *("--rollout.engines", str(ENGINES)),
             # Nothing is learned, so that answers keep their length and steps their time.
