@@ -153,12 +153,14 @@ def test_interrupted_job_says_so(home):
 
 STOPS = """
 import os, signal, sys, time
+from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder
 from torchtitan_rl_ft.session_folder import Owner
 from torchtitan_rl_ft.supervisor.exits import note_of
 
-owner = Owner.from_environment()
-note_of(RunFolder(os.environ[RUN_ENV]), owner).write(3, "asked")
+folder, owner = RunFolder(os.environ[RUN_ENV]), Owner.from_environment()
+EventLog(folder.events, run="r", role="rollout", name="rollout").emit(Kind.SEAL, step=3)
+note_of(folder, owner).write(3, "asked")
 """
 
 

@@ -23,6 +23,7 @@ def warmed_up(model, loss, *, compiled=True, on_phase=lambda phase: None, **attr
         train_context=contextlib.nullcontext,
         _reference=None,
         _lora=None,
+        _memory=SimpleNamespace(run=lambda row, batcher, compute: compute()),
         _batcher=MicroBatcher(rows=1, seq_len=64, shortest=16),
     )
     vars(trainer).update(attributes)

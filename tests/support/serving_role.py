@@ -201,8 +201,9 @@ def serving_role(run: Path, **rollout: Any) -> Iterator[ServingRole]:
 @pytest.fixture(scope="module")
 def real_serving(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServingRole]:
     """Two real engines that serve a version."""
-    # Several tests kill its engines.
-    with serving_role(tmp_path_factory.mktemp("serving"), engine_max_restarts=20) as role:
+    # Several tests kill its engines, and one keeps a starting engine stopped.
+    limits = {"engine_max_restarts": 20, "engine_start_timeout_s": 300.0}
+    with serving_role(tmp_path_factory.mktemp("serving"), **limits) as role:
         role.until(lambda: "starting" not in role.states())
         role.publish(0)
         yield role
