@@ -17,7 +17,7 @@
 #SBATCH --mem=0
 #SBATCH --time=08:00:00
 #SBATCH --requeue
-# Time to finish a step and to save an 8B model with its optimizer (98 GB).
+# Time to save an 8B model with its optimizer (98 GB).
 #SBATCH --signal=B:TERM@300
 #SBATCH --open-mode=append
 #SBATCH --output=%x-%j.log
