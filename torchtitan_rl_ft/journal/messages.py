@@ -135,7 +135,7 @@ class CommitRequest(MemberRequest):
     metrics: dict[str, Any]
 
 
-class CommitAnswer(Struct, frozen=True):
+class CommitAnswer(Struct, frozen=True, omit_defaults=True):
     status: CommitStatus
     reason: str
     duties: tuple[str, ...]  # granted to the caller
