@@ -61,7 +61,7 @@ def offer_stacks() -> None:
 
 
 def position(file: str, line: int | str, function: str) -> str:
-    return f"{file.rpartition('site-packages/')[2][-120:]}:{line} in {function[:60]}"
+    return f"{file.rpartition('-packages/')[2][-120:]}:{line} in {function[:60]}"
 
 
 def beats(progress: Callable[[], int]) -> Iterator[dict[str, Any]]:

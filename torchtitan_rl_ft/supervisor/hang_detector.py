@@ -161,7 +161,8 @@ class HangDetector:
         guilty = part.suspects()
         if self._watch.overdue(part) is None:
             return [], None
-        allowed_s = allowed_pause_s(self._job, guilty[0], silent=guilty[0] in part.silent)
+        silent = guilty[0] in part.silent
+        allowed_s = max(allowed_pause_s(self._job, r, silent=silent) for r in part.records)
         return guilty, self._watch.overdue(part, allowed_s)
 
     def _fixed_s(self, record: PhaseRecord) -> float:
