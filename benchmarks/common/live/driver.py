@@ -248,7 +248,7 @@ def _fork_server_bytes(job: Job) -> int | None:
 
 
 def _stop(job: Job) -> None:
-    """Do not wait for the final checkpoint, which is not part of the measurement."""
+    """End the job. Its last save is not part of the measurement."""
     job.interrupt()
     # The signal itself ends a supervisor that was exiting already.
     if (code := job.end()) not in (ExitCode.DONE, ExitCode.INTERRUPTED, -signal.SIGINT):
