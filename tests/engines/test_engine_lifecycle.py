@@ -420,7 +420,12 @@ async def test_thirty_kills_leave_nothing_behind(tmp_path: Path, model: Path) ->
     start = [{"orphan": True}]
     me = psutil.Process()
     async with open_pool(
-        tmp_path, model, engines=1, faults={0: start}, engine_restart_window_s=0.2
+        tmp_path,
+        model,
+        engines=1,
+        faults={0: start},
+        engine_restart_window_s=0.2,
+        engine_max_restarts=30,
     ) as pool:
         await pool.publish(0)
         await pool.generate("warm")

@@ -23,8 +23,8 @@ class Part:
         self.step, self.now_s = 7, 0.0
         self.policy = RestartPolicy(RestartLimits(3, 600.0), lambda: self.step)
 
-    def fail(self, at_work=True, node_lost=False):
-        self.policy.at_work, self.policy.node_lost = at_work, node_lost
+    def fail(self, at_work=True, blameless=False):
+        self.policy.at_work, self.policy.blameless = at_work, blameless
         self.now_s += DAY_S
         return self.policy.failed(self.now_s)
 
@@ -52,7 +52,7 @@ def test_three_faults_in_every_step_park_nothing():
 
 def test_lost_nodes_do_not_count():
     part = Part()
-    assert not any(part.fail(node_lost=True).parked for _ in range(20))
+    assert not any(part.fail(blameless=True).parked for _ in range(20))
 
 
 def test_the_job_waits_for_a_part_that_cannot_start():

@@ -180,7 +180,7 @@ class SupervisedProcess(ABC):
         """Make `process` the current incarnation."""
         self.process, self.log = process, process.log
         self.starts += 1
-        self.policy.at_work = self.policy.node_lost = False
+        self.policy.at_work = self.policy.blameless = False
         self.launcher.assign(self.places, self.needs)
 
     def spawned(self, phase: str | None = None) -> None:
@@ -219,7 +219,7 @@ class SupervisedProcess(ABC):
             if any(place.lost for place in self.places) or not pause.excuses_failure():
                 self._blame_nodes(cause)
             if lost := [place for place in self.places if place.lost]:
-                self.policy.node_lost = True
+                self.policy.blameless = True
                 silent_s = round(time.monotonic() - lost[0].heard_mono_s, 3)
                 fields |= {
                     "lost_node": lost[0].node,
@@ -247,6 +247,7 @@ class SupervisedProcess(ABC):
     def next_retry(self) -> Retry:
         """Charge one start to the restart budget, and decide when it is due."""
         self.policy.limits = self._limits()
+        self.policy.blameless |= not self.last_failure
         retry = self.policy.failed(time.monotonic())
         return replace(retry, reason=f"{retry.reason}; last: {self.last_failure}")
 

@@ -125,8 +125,9 @@ class RestartPolicy:
         """`progress` rises to a new high when the run advances. Without it, only the window
         counts."""
         self.limits, self.progress = limits, progress
-        self.at_work = self.node_lost = False
-        """For the next `failed`: the process had completed its start, or went with its node."""
+        self.at_work = self.blameless = False
+        """For the next `failed`: the process had completed its start; it went with its node, or
+        has not run yet."""
 
         self.parked = False
         """True from the failure that exceeds the budget until `recovered`, retries included."""
@@ -164,10 +165,10 @@ class RestartPolicy:
     def failed(self, now_s: float) -> Retry:
         """Record a failure and decide on the next start. One that the storage explains is free."""
         limits, since = self.limits, self.standstill
-        if not (self.node_lost or pause.excuses_failure()):
+        if not (self.blameless or pause.excuses_failure()):
             since.failures += 1
             since.failures_at_work += self.at_work
-        self.at_work = self.node_lost = False
+        self.at_work = self.blameless = False
         if limits.max_restarts and not self.parked and pause.excuses_failure():
             return Retry(limits.backoff_s)
         recent = limits.recent(now_s, self._restarts_s)

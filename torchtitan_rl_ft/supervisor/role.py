@@ -323,7 +323,7 @@ class Role(SupervisedProcess):
         if not ending and job.limits.max_restarts > 0 and self._lacks_memory(returncode):
             return self._judge_memory(process, returncode)
         self.policy.at_work = job.progress.got_to_work(self.name, self.start_number)
-        self.policy.node_lost = any(place.lost for place in self.places)
+        self.policy.blameless = any(place.lost for place in self.places)
         if returncode == ExitCode.CONFIG and pause.excuses_failure():
             returncode = ExitCode.FAILED  # it may have taken an unreadable file for a wrong one
         return after_exit(self.kind, returncode, self.policy, ending=ending, now_s=time.monotonic())
