@@ -1,4 +1,4 @@
-"""What a hang costs with a user's time limits, and whether healthy parts are left alone.
+"""What a hang costs with the default limits, and whether healthy parts live.
 
     python -m benchmarks.detection [--part engines|roles] [--quick] [--verify] [--out FILE]
 
