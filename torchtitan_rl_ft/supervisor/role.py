@@ -238,7 +238,8 @@ class Role(SupervisedProcess):
         the highest step as soon as it has restored or repeated it. Later ones also save the step
         before, in case the fault comes between a commit and its save."""
         since = self.policy.standstill
-        return [since.progress, since.progress - 1][: max(0, since.failures - 1)]
+        steps = [since.progress, since.progress - 1][: max(0, since.failures - 1)]
+        return [step for step in steps if step > 0]
 
     async def wait_for_room(self) -> None:
         cluster = self._job.cluster
