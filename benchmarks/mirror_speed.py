@@ -1,4 +1,4 @@
-"""How fast a checkpoint goes to a mirror and back, against verifying and copying its files in turn.
+"""How fast a checkpoint goes to a mirror and back, against a verified copy.
 
     python -m benchmarks.mirror_speed [--quick] [--verify] [--out FILE]
 
