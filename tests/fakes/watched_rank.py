@@ -40,6 +40,14 @@ def freeze():
     os.kill(os.getpid(), signal.SIGSTOP)
 
 
+def freeze_and_spin():
+    while True:
+        freeze()
+        end_s = time.monotonic() + 0.5
+        while time.monotonic() < end_s:
+            pass
+
+
 def trace():
     tree = ast.parse(Path(ast.__file__).read_text())
     while True:
@@ -62,6 +70,7 @@ MANNERS = {
     "spins": spin,
     "polls": poll,
     "freezes": freeze,
+    "freezes_and_spins": freeze_and_spin,
     "traces": trace,
     "traces_in_a_thread": threading.Thread(target=trace).start,
     "builds": build,

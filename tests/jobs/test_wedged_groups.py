@@ -72,6 +72,7 @@ def wedge(job: Job, act: str, point: str, limit_s: float) -> None:
 def end(job: Job) -> None:
     assert {e.phase for e in job.events(Kind.FAULT)} == {"wedged"}, job.story()
     assert {e.data["subject"] for e in job.events(Kind.FAULT)} == {"trainer-1"}
+    assert all(" in obey: " in e.cause for e in job.events(Kind.FAULT)), job.story()
     assert job.attempts("trainer-0") == 1
     assert_each_step_once(job)
     assert not job.audit().problems

@@ -21,6 +21,7 @@ from torchtitan_rl_ft.job.setup import role_specs
 from torchtitan_rl_ft.liveness import clock, stalls
 from torchtitan_rl_ft.liveness.loop_beats import beating
 from torchtitan_rl_ft.liveness.phase_file import PhaseRecord, records
+from torchtitan_rl_ft.liveness.rank_stacks import last_position, state_of
 from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.roles import inspector
 from torchtitan_rl_ft.rpc.server import make_app, start
@@ -183,6 +184,16 @@ async def test_a_hang_is_told_from_work_without_a_fixed_limit(
     assert line in fault["cause"] and line in hung.log.read_text()
     assert next(e for e in events.events if e["subject"] == "trainer-0")["kind"] == Kind.STALL
     assert all(rank.process.poll() is None for rank in others)
+
+
+def test_a_stopped_process_does_not_leave_its_line_before_its_stacks_are_read(run):
+    folder, _ = run("freezes_and_spins")
+    (record,) = records(folder.phases)
+    for _ in range(5):
+        while state_of(record.id) != "stopped":
+            time.sleep(0.01)
+        assert last_position(record.id).endswith(" in freeze")
+        os.kill(record.pid, signal.SIGCONT)
 
 
 def test_what_was_learned_is_read_only_under_the_same_layout(tmp_path):

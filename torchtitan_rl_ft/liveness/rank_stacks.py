@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import re
 import signal
 import stat
@@ -65,12 +66,10 @@ def _dump(target: ProcessId, timeout_s: float) -> str:
         raise StacksUnavailable(f"process {target.pid} does not offer its stacks")
     log = _log_of(target)
     begin = log.stat().st_size
-    if not process.kill(target, STACKS_SIGNAL):
+    if target.alive() and state_of(target) == psutil.STATUS_STOPPED:
+        _dump_stopped(target)
+    elif not process.kill(target, STACKS_SIGNAL):
         raise StacksUnavailable(f"process {target.pid} has just ended")
-    if state_of(target) == psutil.STATUS_STOPPED:  # it runs the handler first
-        process.kill(target, signal.SIGCONT)
-        time.sleep(THAW_S)
-        process.kill(target, signal.SIGSTOP)
     end, size, grown_s = time.monotonic() + timeout_s, begin, time.monotonic()
     while (now_s := time.monotonic()) < end:
         if (new := log.stat().st_size) != size:
@@ -85,6 +84,17 @@ def _dump(target: ProcessId, timeout_s: float) -> str:
     if not text:
         raise NoStacksWritten(f"process {target.pid} wrote no stacks to {log}")
     return text
+
+
+def _dump_stopped(target: ProcessId) -> None:
+    """Signal the main thread itself, or it would leave its line while another thread dumps it."""
+    if tgkill := getattr(ctypes.CDLL(None), "tgkill", None):  # since glibc 2.30
+        tgkill(target.pid, target.pid, STACKS_SIGNAL)
+    else:
+        process.kill(target, STACKS_SIGNAL)
+    process.kill(target, signal.SIGCONT)
+    time.sleep(THAW_S)
+    process.kill(target, signal.SIGSTOP)
 
 
 def _log_of(target: ProcessId) -> Path:
