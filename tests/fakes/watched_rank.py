@@ -1,6 +1,6 @@
 """A process that is watched as a rank is, and then hangs in the way that it is told to.
 
-watched_rank.py PHASES_FOLDER waits|works|sleeps, or one of MANNERS
+watched_rank.py PHASES_FOLDER waits|works|sleeps|lags, or one of MANNERS
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ MANNERS = {
 def main() -> None:
     file = heartbeat.begin(Path(sys.argv[1]))
     manner = sys.argv[2]
-    file.enter("waiting_for_batch" if manner == "waits" else "reduce", 1)
+    file.enter({"waits": "waiting_for_batch", "lags": "forward_backward"}.get(manner, "reduce"), 1)
     print("entered", flush=True)
     if manner == "works":
         while True:

@@ -94,6 +94,19 @@ async def test_what_hangs_is_ended_with_its_stacks_and_what_works_or_waits_is_no
     assert told[stopped.process.pid]["in_phase"] == "waiting_for_batch"
 
 
+async def test_a_limit_on_the_sum_ends_the_rank_that_never_got_there(run):
+    folder, (healthy, hung) = run("asks", "lags")
+    while not all(record.where for record in records(folder.phases)):
+        await asyncio.sleep(0.05)
+    keys = "--recovery.enable_ft_package", '--recovery.phase_timeouts=["reduce=3"]'
+    task = asyncio.create_task(detector_of(folder, EventList(), *keys).run())
+    try:
+        assert await hung.returncode(30) == -signal.SIGKILL
+    finally:
+        task.cancel()
+    assert healthy.process.poll() is None
+
+
 async def test_a_removed_phase_folder_is_reported_once(tmp_path):
     folder, events = RunFolder(tmp_path), EventList()
     detector = detector_of(folder, events)

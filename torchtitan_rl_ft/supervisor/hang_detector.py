@@ -156,8 +156,9 @@ class HangDetector:
         for observed in sorted(part.seen, key=lambda o: -o.silent_s):
             if late := judge(observed, self._limits):
                 # The rank that expires first may only be waiting for another.
-                due = [o.record for o in part.seen if o.still_s > self._fixed_s(o.record) / 2]
-                return part.suspects(due if observed.record in due else [observed.record]), late
+                still = (o.record for o in part.seen if o.still_s > late.limit_s / 2)
+                due = [r for r in still if self._may_hold_up(r, observed.record)]
+                return part.suspects(due or [observed.record]), late
         guilty = part.suspects()
         if self._watch.overdue(part) is None:
             return [], None
@@ -165,8 +166,8 @@ class HangDetector:
         allowed_s = max(allowed_pause_s(self._job, r, silent=silent) for r in part.records)
         return guilty, self._watch.overdue(part, allowed_s)
 
-    def _fixed_s(self, record: PhaseRecord) -> float:
-        return self._limits.of(record.key)[0]
+    def _may_hold_up(self, record: PhaseRecord, late: PhaseRecord) -> bool:
+        return record.phase == late.phase or record.phase not in self._limits.waiting_s
 
     def _with_excuse(self, found: list[PhaseRecord]) -> list[PhaseRecord]:
         """A rank that is out of sight may be working, and a reward function has its own limit."""
