@@ -98,7 +98,7 @@ async def test_a_limit_on_the_sum_ends_the_rank_that_never_got_there(run):
     folder, (healthy, hung) = run("asks", "lags")
     while not all(record.where for record in records(folder.phases)):
         await asyncio.sleep(0.05)
-    keys = "--recovery.enable_ft_package", '--recovery.phase_timeouts=["reduce=3"]'
+    keys = "--recovery.enable_ft_package", '--recovery.phase_timeouts=["first_reduce=3"]'
     task = asyncio.create_task(detector_of(folder, EventList(), *keys).run())
     try:
         assert await hung.returncode(30) == -signal.SIGKILL
