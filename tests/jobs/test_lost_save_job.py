@@ -8,6 +8,7 @@ import pytest
 from family_job import GROUPS, KEYS, STEPS
 from job_run import FAKES, Job
 
+from torchtitan_rl_ft.chaos.faults import stopped
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
 
@@ -42,9 +43,12 @@ def job(tmp_path_factory):
         gate.write_bytes(bytes(SAVED * GROUPS))
         job.wait_for(lambda: any(folder.glob("run/checkpoint/step-*")), "a save")
         job.writer = writer_of_the_save(job)
-        job.strike(f"trainer-{job.writer}")
-        slow_disk.unlink()
-        job.wait_event(Kind.CHECKPOINT, timeout_s=60)
+        job.strike(lost := f"trainer-{job.writer}")
+        job.wait_event(Kind.SPAWN, 2, subject=lost)
+        # A group that attaches makes the ledger list a finished save before its writer reports it.
+        with stopped(job.process_of(lost), whole_tree=False):
+            slow_disk.unlink()
+            job.wait_event(Kind.CHECKPOINT, timeout_s=60)
 
         job.strike("serving")
         job.wait_event(Kind.READY, 2, subject="engine-0")
