@@ -165,7 +165,7 @@ EXTENDED = {
     "test_quorum_members.py": 20,
     # Real engines.
     "test_transcript_real.py": 30,
-    "test_forked_engines_real.py": 50,
+    "test_forked_engines_real.py": 70,
     "test_wrapped_engines.py": 210,
     "test_engine_logprobs.py": 40,
     "test_serving_real.py": 200,

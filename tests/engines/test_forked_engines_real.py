@@ -53,3 +53,20 @@ def test_engines_share_their_imports_and_do_not_depend_on_the_server(tmp_path, m
         assert samples("cold") == expected
         everything = tree_of(serving.pid)
     assert not living(everything)
+
+
+SHRINKING_MEMORY = """
+import itertools, psutil
+real, calls = psutil.virtual_memory, itertools.count()
+psutil.virtual_memory = lambda: real()._replace(available=real().available >> next(calls))
+"""
+
+
+def test_an_engine_starts_while_other_processes_take_host_memory(tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text(SHRINKING_MEMORY)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    with serving_role(tmp_path / "run", engines=1) as role:
+        role.until(lambda: role.states() == ["stale"])
+        assert role.engines()[0]["restarts"] == 0
+        (log,) = role.folder.path.glob("logs/engine-0/*.log")
+        assert "max_total_num_tokens=8192," in log.read_text()

@@ -14,6 +14,8 @@
 * The kernels of decoding are slow and depend on the batch. sglang_cpu_kernels.py replaces them.
 * Requests that arrive together each prefill their common prompt. Here the first one does, and the
   others find it in the prefix cache one pass later.
+* SGLang counts all memory that any process takes during its start as its own weights. Here the KV
+  cache's budget is `--mem-fraction-static` of the machine's memory.
 * `--enable-memory-saver` needs CUDA. Here a release frees the weights and keeps the KV cache.
 * Prefill and decode engines transfer only GPU memory. sglang_nixl.py adapts them.
 
@@ -107,6 +109,7 @@ def begin_imports() -> None:
     _define_seed_hash()
     _allow_deterministic_sampling()
     _keep_out_of_shared_memory()
+    _budget_cache_from_total_memory()
     _install_kernels()
 
 
@@ -171,6 +174,16 @@ def _keep_out_of_shared_memory() -> None:
         return path_for(ipc_name).replace("/dev/shm", tempfile.gettempdir())
 
     patch(load_snapshot, "shm_path_for", in_scratch)
+
+
+def _budget_cache_from_total_memory() -> None:
+    """Free memory changes as trainers start. In a container, it also excludes the page cache."""
+    import psutil
+    from sglang.srt.utils import common
+
+    total = psutil.virtual_memory().total
+    limit = common.get_instance_memory_status("/sys/fs/cgroup/memory.max") or total
+    patch(common, "get_free_cpu_memory", lambda: min(total, limit))
 
 
 def _release_weights(*, keep: bool) -> None:
