@@ -43,7 +43,8 @@ class S3Server:
             "AWS_EC2_METADATA_DISABLED": "true",
             "AWS_CONFIG_FILE": os.devnull,
             "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
-            "AWS_MAX_ATTEMPTS": "1",
+            # rclone may answer 500 to one of two uploads that create the same folder.
+            "AWS_MAX_ATTEMPTS": "2",
             "FSSPEC_CONFIG_DIR": str(self._folder / "none"),
         }.items():
             self._patch.setenv(name, value)
