@@ -87,6 +87,22 @@ def test_a_changed_job_at_the_same_path_gives_way_to_a_living_one(scene, far, mo
     assert "checkpoints: 4 to 5" in scene.command("download", scene.url, "first", "--step", 4)
 
 
+@pytest.mark.parametrize("difference", ["optimizer.lr", "a rollback"])
+def test_a_job_in_a_downloaded_folder_gives_way_to_a_living_one(scene, monkeypatch, difference):
+    monkeypatch.setattr(claim, "RENEW_S", 0.05)
+    scene.change({"recovery.keep_every_nth_checkpoint": 1})
+    scene.save_step_5()
+    with mock.patch("socket.gethostname", return_value="far"):
+        far = scene.uploader()
+    far.update()
+    earlier = ["--step", 4] if difference == "a rollback" else []
+    scene.command("download", scene.url, "second", *earlier)
+    scene.change({} if earlier else {difference: 0.5})
+    with far.claim.kept(), pytest.raises(ConfigError, match=f"which differs in {difference}"):
+        scene.start("second")
+    assert scene.upload(scene.start("second").name).held.folder.endswith("second")
+
+
 def test_an_unchanged_job_takes_over_at_once_and_its_claim_expires(scene, far, monkeypatch):
     far.update()
     with mock.patch("socket.gethostname", return_value="new"):

@@ -262,7 +262,7 @@ def test_the_later_of_two_writers_wins_until_it_ends(scene):
         with pytest.raises(MirrorError, match="another job has taken over"):
             first.update(END, begins)
     assert state(scene.start("third")) == state(scene.run) and scene.held().folder.endswith("other")
-    second.release()
+    second.claim.release()
     first.update(END)
     assert scene.held().folder == str(scene.run)
 

@@ -74,6 +74,8 @@ def require_no_rival(job: Resolved, store: Store, held: Manifest | None) -> None
     if (writer := Writer.of(store)) is None or writer.has_ended(held):
         return
     keys = writer.recipe.differences(Recipe.of(job))
+    if held and (own := Lineage.of(job.run_folder)) and len(own.rollbacks) > len(held.rollbacks):
+        keys = [*keys, "a rollback"]
     is_twin = not held and writer.is_here and writer.folder != str(job.run_folder.path)
     if is_twin or (keys and (writer.is_here or writer.renews(store))):
         differs = f", which differs in {', '.join(keys)}" * bool(keys)

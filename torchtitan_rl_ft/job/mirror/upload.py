@@ -102,10 +102,6 @@ class Uploader:
                 self._send_exports(capture, found, ending)
         self._unfinished = False
 
-    def release(self) -> None:
-        """Let a job that this one has displaced write again."""
-        self.claim.release()
-
     def _journal_to_send(
         self, own: Lineage, held: Manifest | None, ending: Ending | None
     ) -> str | None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -46,5 +48,8 @@ def mirror(start: Start) -> Iterator[Finding]:
     start.downloads = continues_from(job, held)
     if start.downloads and not start.is_real:  # the download asks too
         require_no_rival(job, store, held)
+    elif not start.downloads and (held.folder, held.host) != (str(run.path), socket.gethostname()):
+        with contextlib.suppress(MirrorError):  # a download of a run that may still be going on
+            require_no_rival(job, store, held)
     source = "it" if start.downloads else "its folder"
     yield fact(f"the mirror {url} holds step {held.step}, and the job continues from {source}")
