@@ -2,7 +2,6 @@
 
 import signal
 import sys
-import time
 
 import httpx
 import pytest
@@ -11,7 +10,6 @@ from job_run import SUPERVISOR, Job
 from torchtitan_rl_ft.chaos import broken_disk
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.reports.alerts import watch
 from torchtitan_rl_ft.storage.board import Board
 
 pytestmark = pytest.mark.skipif(not broken_disk.can_build(), reason="needs cc")
@@ -62,7 +60,6 @@ def start(job, *keys, until_up=True):
     if until_up:
         job.wait_for((job.folder.path / "checkpoint" / "file").exists, "the roles")
         job.wait_for(lambda: job.folder.role_url(SUPERVISOR), "the status page")
-        time.sleep(2 * watch.POLL_S)  # alerts begin once their thread has read the log
 
 
 def wait_for_alert(job):
@@ -104,6 +101,15 @@ def test_a_pause_is_shown_everywhere_and_a_death_in_it_is_free(job, error, where
     assert verdicts(job) == ONE_OUTAGE and job.events(Kind.FAULT)[1].data["lost_s"] > 0
     assert not job.events(Kind.PARK) and job.attempts("rollout") == 1
     assert not job.events(Kind.WARN)
+
+
+def test_storage_that_fails_before_the_alerts_have_read_the_log_is_told(job, monkeypatch):
+    late = "from torchtitan_rl_ft.reports.alerts import watch; watch.POLL_S = 600"
+    monkeypatch.setitem(globals(), "HARNESS", late + HARNESS)
+    start(job)
+    with broken_disk.broken(job.folder, job.folder.path, "ESTALE"):
+        wait_for_alert(job)
+    finish(job)
 
 
 def test_past_the_limit_the_job_is_requeued_and_the_next_start_waits(job):

@@ -13,7 +13,13 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.follower import RunFollower
 from torchtitan_rl_ft.events.log import Event, Kind
-from torchtitan_rl_ft.reports.alerts.selection import Alert, AlertSelection, recovered, stall
+from torchtitan_rl_ft.reports.alerts.selection import (
+    Alert,
+    AlertSelection,
+    recovered,
+    stall,
+    storage_fault,
+)
 from torchtitan_rl_ft.reports.following import follower_of
 from torchtitan_rl_ft.reports.health import HealthLimits
 
@@ -51,6 +57,9 @@ class AlertWatch:
     def take(self, item: Event) -> None:
         if item.kind != Kind.WARN:
             self._unread[item.mono_s] = item
+        fault = item.phase, item.data.get("verdict")
+        if self._selection is None and fault == (ev.Symptom.STORAGE, ev.Verdict.PERSISTENT):
+            self._send(storage_fault(item.cause or ""))  # the job's start cannot be read any more
 
     def close(self) -> None:
         """Pass on the remaining alerts."""
@@ -92,9 +101,9 @@ class AlertWatch:
         with contextlib.suppress(OSError):  # the supervisor reports that as a fault
             for _ in follower.read():
                 self._active_s = time.monotonic()
+        self._active_s = time.monotonic()
         if self._selection is None:
             return
-        self._active_s = time.monotonic()
         for at_s in sorted(self._unread.copy()):
             if final or now_s - at_s > UNWRITTEN_S:
                 follower.add_unwritten(self._unread.pop(at_s))
