@@ -14,7 +14,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.job.session import SERVING, end_if_abandoned, end_session
-from torchtitan_rl_ft.liveness.phase_file import anyone_saves
+from torchtitan_rl_ft.liveness.phase_file import SAVING, mirrored_records, records
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR, host_on_cluster, require_head
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.serving.session.ending import is_listening
@@ -79,14 +79,22 @@ def _stop_job(target: CommandTarget) -> tuple[list[str], list[ProcessId]]:
         (signal.SIGKILL, HURRY_S),
     ):
         process.kill(supervisor, signum)
-        end = time.monotonic() + limit_s
+        end, beats = time.monotonic() + limit_s, 0
         while time.monotonic() < end:
             if not supervisor.alive():
                 return [f"ended the job (process {supervisor.pid})"], []
-            if saves and folder is not None and anyone_saves(folder.phases):
-                end = time.monotonic() + limit_s  # the job ends a save that does not advance
+            before, beats = beats, _beats_towards_a_save(folder) if saves and folder else 0
+            if beats > before:
+                end = time.monotonic() + limit_s  # the job ends a rank that does not advance
             time.sleep(0.05)
     return [], [supervisor]
+
+
+def _beats_towards_a_save(folder: RunFolder) -> int:
+    """The heartbeats of the ranks that save, or that restart and may hold the last commit."""
+    phases = SAVING | {"starting", "warm_up", "attach"}
+    found = (*records(folder.phases), *mirrored_records(folder.phases))
+    return sum(r.beats for r in found if r.rank.isdigit() and r.phase in phases)
 
 
 def _supervisor(target: CommandTarget) -> ProcessId | None:

@@ -1,0 +1,35 @@
+"""How long `torchtitan stop` lets a job save, in virtual time."""
+
+import contextlib
+import signal
+from types import SimpleNamespace
+
+import pytest
+
+from torchtitan_rl_ft.commands import stop
+from torchtitan_rl_ft.liveness.phase_file import PhaseFile
+from torchtitan_rl_ft.run_folder import RunFolder
+
+
+@pytest.mark.parametrize(
+    ("phase", "beats", "signals"),
+    [("checkpoint", True, 1), ("warm_up", True, 1), ("checkpoint", False, 3), ("quorum", True, 3)],
+)
+def test_only_a_rank_on_its_way_to_a_save_is_awaited(tmp_path, monkeypatch, phase, beats, signals):
+    folder, sent, now_s = RunFolder(tmp_path), [], 0
+
+    def sleep(_):
+        nonlocal now_s
+        now_s += 1
+        if beats:
+            rank.beat()
+
+    supervisor = SimpleNamespace(pid=0, alive=lambda: now_s < 500)
+    monkeypatch.setattr(stop, "_supervisor", lambda _: supervisor)
+    monkeypatch.setattr(stop, "process", SimpleNamespace(kill=lambda _, s: sent.append(s)))
+    monkeypatch.setattr(stop, "time", SimpleNamespace(monotonic=lambda: now_s, sleep=sleep))
+    limits = {"cleanup_timeout_s": 60, "upload_timeout_s": 0}
+    with contextlib.closing(PhaseFile(folder.phases, "trainer-0", "0")) as rank:
+        rank.enter(phase)
+        stop._stop_job(SimpleNamespace(run_folder=folder, end_signal=signal.SIGINT, **limits))
+    assert sent == [signal.SIGINT, signal.SIGINT, signal.SIGKILL][:signals]
