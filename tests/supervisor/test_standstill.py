@@ -106,6 +106,13 @@ def test_changes_for_memory_are_free_until_none_is_left(start, changes, starts):
     assert len(job.events(Kind.SPAWN)) == starts
 
 
+def test_a_restart_without_a_remedy_is_charged_to_the_budget(start):
+    script = f"[ $TORCHTITAN_RL_FT_ATTEMPT = 1 ] && exit {MemoryExit.NO_REMEDY}; exit 1"
+    job = start(("trainer-0", "worker", sh(script)), max_restarts=1)
+    parked = job.wait_for(Kind.PARK, "trainer-0")
+    assert sum(event.mono_s < parked.mono_s for event in job.events(Kind.SPAWN)) == 2
+
+
 def test_a_kill_by_the_kernel_is_named_and_the_next_one_is_not(start):
     allocates = "import time\nwhile True: b'x' * (40 << 20); time.sleep(0.2)"
     job = start(("serving", "service", [sys.executable, "-c", allocates]))

@@ -321,8 +321,9 @@ class Role(SupervisedProcess):
         if not ending and job.limits.max_restarts > 0 and died_in_call(job.folder, process.id):
             # Not charged to the budget: the next start finds the prompt and drops it.
             return ExitVerdict(Action.RESTART, "it died in a reward or filter call")
-        if not ending and job.limits.max_restarts > 0 and self._lacks_memory(returncode):
-            return self._judge_memory(process, returncode)
+        lacks_memory = not ending and job.limits.max_restarts > 0 and self._lacks_memory(returncode)
+        if lacks_memory and (verdict := self._judge_memory(process, returncode)):
+            return verdict
         self.policy.at_work = job.progress.got_to_work(self.name, self.start_number)
         self.policy.blameless = any(place.lost for place in self.places)
         if returncode == ExitCode.CONFIG and pause.excuses_failure():
@@ -332,12 +333,13 @@ class Role(SupervisedProcess):
     def _lacks_memory(self, returncode: int | None) -> bool:
         return self.kind is RoleKind.WORKER and returncode in list(MemoryExit)
 
-    def _judge_memory(self, process: Process, returncode: int | None) -> ExitVerdict:
-        """Even without a remedy, a group gets one new process, whose memory is not fragmented."""
-        since = self.policy.standstill
-        if since.changes < (MAX_CHANGES if returncode == MemoryExit.ADAPTED else 1):
+    def _judge_memory(self, process: Process, returncode: int | None) -> ExitVerdict | None:
+        """Even without a remedy, a group gets one new process, whose memory is not fragmented.
+        That returns None, because it is charged like any other restart."""
+        since, adapted = self.policy.standstill, returncode == MemoryExit.ADAPTED
+        if since.changes < (MAX_CHANGES if adapted else 1):
             since.changes += 1
-            return ExitVerdict(Action.RESTART, "out of memory")
+            return ExitVerdict(Action.RESTART, "out of memory") if adapted else None
         said = [line for line in last_lines(process.log) if " ran out of " in line]
         reason = said[-1].removeprefix("torchtitan: error: ") if said else "one sample does not fit"
         since.hopeless = True
