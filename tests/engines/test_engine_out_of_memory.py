@@ -77,6 +77,12 @@ def test_a_search_ends_above_its_floor_and_is_not_remembered_if_it_fails(tmp_pat
         assert search(tmp_path, 0.9, 0, 0, floor=0.7) == [0.9, 0.81, 0.7]
 
 
+def test_a_failed_search_leaves_the_change_that_has_worked(tmp_path):
+    assert search(tmp_path, 0.9, 0, 0.85) == [0.9, 0.81]
+    for _resume in range(2):
+        assert search(tmp_path, 0.9, 0, 0)[0] == 0.81
+
+
 def test_all_engines_and_a_resume_take_a_change_until_the_user_sets_another_value(tmp_path):
     model, folder = tiny_model(tmp_path / "model"), RunFolder(tmp_path / "run")
 
