@@ -20,7 +20,6 @@ from typing import Any
 
 import torch
 from torch.distributed.elastic.multiprocessing.errors import record
-from torch.distributed.fsdp import FSDPModule
 from typing_extensions import override
 
 from torchtitan_rl_ft.config.derived.lora import job_lora
@@ -50,7 +49,12 @@ from torchtitan_rl_ft.trainer.colocation.device_turns import first_turn
 from torchtitan_rl_ft.trainer.context_parallel.layout import GroupLayout, with_split_rows
 from torchtitan_rl_ft.trainer.diagnostics import flight_record
 from torchtitan_rl_ft.trainer.diagnostics.step_profiles import StepProfiles
-from torchtitan_rl_ft.trainer.errors import PassTooLarge, RunStopped, leaves_state_intact
+from torchtitan_rl_ft.trainer.errors import (
+    PassTooLarge,
+    RunStopped,
+    leaves_state_intact,
+    until_it_fits,
+)
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.engine_witness import EngineWitness
 from torchtitan_rl_ft.trainer.guards.logprob_watch import build_watch
@@ -89,7 +93,7 @@ from torchtitan_rl_ft.trainer.replica import nccl
 from torchtitan_rl_ft.trainer.replica.group import GroupHooks, ReplicaGroup, epochs_of
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
 from torchtitan_rl_ft.trainer.replica.peers import Peers
-from torchtitan_rl_ft.trainer.replica.shards import reset_fsdp, share_tied_shards
+from torchtitan_rl_ft.trainer.replica.shards import reset_fsdp, reshard, share_tied_shards
 from torchtitan_rl_ft.trainer.sealed_batches import SealedBatchLoader
 from torchtitan_rl_ft.trainer.semi_sync.outer_optimizer import outer_optimizer
 from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
@@ -255,17 +259,21 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         compiles = config.compile.enable or self.device.type != "cpu"  # FlexAttention always does
         random_state = RandomState(self.link.rank, self.device)
         before = random_state.state_dict()
+
+        def passes() -> None:
+            for row in warm_up_rows(self._batcher, config.training.seq_len if compiles else None):
+                phase.enter("warm_up")
+                if config.rl.updates_per_batch > 1:
+                    self._logprobs(row)
+                self.run_row(row, self.loss_fn).item()
+
         with (
             # The dummy tokens are equal, so they would all go to the experts of one rank.
             balanced_routing(self._models(), self.device, compiled=config.compile.enable),
             contextlib.nullcontext() if self._batcher.fixed else compiling.any_length(),
             long_work(self.link, compiling.finished_stages),
         ):
-            for row in warm_up_rows(self._batcher, config.training.seq_len if compiles else None):
-                phase.enter("warm_up")
-                if config.rl.updates_per_batch > 1:
-                    self._logprobs(row)
-                self.run_row(row, self.loss_fn).item()
+            until_it_fits(passes)
         phase.enter("starting")
         random_state.load_state_dict(before)
         self.discard()
@@ -564,9 +572,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         """Leave the quorum, and save the last commit if the run will be resumed."""
         self._copy_counters()
         self._leave_quorum()
-        for module in self.model_parts[0].modules():
-            if isinstance(module, FSDPModule):
-                module.reshard()  # a pass without gradients leaves some parameters gathered
+        reshard(self.model_parts)
         if outcome == "failed":
             self._save_after_failure()
         self.checkpointer.finish(wait=True)

@@ -6,11 +6,10 @@ import gc
 from collections.abc import Callable, Iterable, Iterator
 
 import torch
-from torch.distributed.fsdp import FSDPModule
 
 from torchtitan_rl_ft.platform.heap import trim_heap
 from torchtitan_rl_ft.trainer.checkpoint.host_copy import HostCopy
-from torchtitan_rl_ft.trainer.replica.shards import local_shard
+from torchtitan_rl_ft.trainer.replica.shards import local_shard, reshard
 
 
 class Offload:
@@ -51,10 +50,7 @@ class Offload:
         assert not self._emptied
         for finish in self._readers:
             finish()
-        for module in (m for root in self._modules for m in root.modules()):
-            # Without a backward pass, as in the KL reference, some layers stay unsharded.
-            if isinstance(module, FSDPModule):
-                module.reshard()
+        reshard(self._modules)
         self._synchronize()
         storages = self._storages()
         copies = self._copy(storages)

@@ -7,7 +7,6 @@ import itertools
 from typing import TYPE_CHECKING
 
 import numpy as np
-from torch.distributed.fsdp import FSDPModule
 
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.specimens import Question, Scores, Specimen
@@ -16,6 +15,7 @@ from torchtitan_rl_ft.rpc.serving import STATUS_ROUTE
 from torchtitan_rl_ft.trainer import model_check
 from torchtitan_rl_ft.trainer.guards.engine_gaps import COLUMNS, WIDTH, EngineGaps
 from torchtitan_rl_ft.trainer.process.addresses import role_client
+from torchtitan_rl_ft.trainer.replica.shards import reshard
 from torchtitan_rl_ft.trainer.step.attempt import Attempt, Work
 from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
 
@@ -66,9 +66,7 @@ class EngineWitness:
         for temperature, some in itertools.groupby(question.specimens, lambda s: s.temperature):
             gaps += score(model_check.build(self._trainer, temperature), list(some))
         self._trainer.discard()
-        for module in (m for part in self._trainer.model_parts for m in part.modules()):
-            if isinstance(module, FSDPModule):  # a backward pass would have done that
-                module.reshard()
+        reshard(self._trainer.model_parts)
         scores = Scores(gaps, self._limit(min(s.temperature for s in question.specimens)))
         self._link.ask(lambda: self._client.scored(question.id, scores))
 

@@ -62,6 +62,13 @@ def plain_name(name: str) -> str:
     return name
 
 
+def reshard(models: Iterable[torch.nn.Module]) -> None:
+    """Free the parameters that a forward pass without a backward pass leaves gathered."""
+    for module in (m for model in models for m in model.modules()):
+        if isinstance(module, FSDPModule):
+            module.reshard()
+
+
 def reset_fsdp(models: Iterable[torch.nn.Module]) -> None:
     """Undo what an unfinished pass has left in FSDP. No collective."""
     sharded = [m for model in models for m in model.modules() if isinstance(m, FSDPModule)]
