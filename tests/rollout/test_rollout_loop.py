@@ -13,6 +13,7 @@ from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.journal.errors import JournalWriteError
 from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.liveness import pulse
 from torchtitan_rl_ft.rollout.protocols import Prompt
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, ServingUnavailable
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled, Starvation
@@ -335,6 +336,18 @@ async def test_exhausted_source_is_a_clear_end(tmp_path):
         await host.train()
         await asyncio.wait_for(ended, 5)
         assert (host.ledger.outcome.kind, host.journal.tip.step) == ("done", 1)
+
+
+async def test_a_source_is_left_to_the_fixed_limits(tmp_path):
+    class Querying:
+        def next(self, n):
+            raise LookupError(f"the wait is for {pulse.current_wait()}")
+
+    host = Host(tmp_path, ScriptedServing(), source=Querying())
+    async with Running(host) as ended:
+        host.publish()
+        with pytest.raises(RolloutStalled, match=f"the wait is for {pulse.FOR_OTHERS}"):
+            await asyncio.wait_for(ended, 5)
 
 
 async def test_failing_source_is_a_clear_end(tmp_path, caplog):

@@ -1,6 +1,7 @@
 """The hang detector: processes that exceed their phase's limit are killed."""
 
 import asyncio
+import contextlib
 import json
 import math
 import os
@@ -18,14 +19,14 @@ import pytest_asyncio
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import EventList, EventLog, Kind
 from torchtitan_rl_ft.job.setup import role_specs
-from torchtitan_rl_ft.liveness import clock, stalls
+from torchtitan_rl_ft.liveness import clock, pulse, stalls
 from torchtitan_rl_ft.liveness.loop_beats import beating
-from torchtitan_rl_ft.liveness.phase_file import PhaseRecord, records
+from torchtitan_rl_ft.liveness.phase_file import PhaseFile, PhaseRecord, records
 from torchtitan_rl_ft.liveness.rank_stacks import last_position, state_of
 from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.roles import inspector
 from torchtitan_rl_ft.rpc.server import make_app, start
-from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
+from torchtitan_rl_ft.run_folder import SECRET_ENV, START_NUMBER_ENV, RunFolder
 from torchtitan_rl_ft.supervisor import stall_watch
 from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, Learned, allowed_pause_s
 from torchtitan_rl_ft.supervisor.lifecycle import Action, after_exit
@@ -246,6 +247,47 @@ def test_a_limit_that_the_user_has_set_is_not_undercut(keys, blocked_s, silent_s
     record = PhaseRecord(name="t", pid=1, start_time=1.0, host="h", phase="commit")
     assert allowed_pause_s(job, record, silent=False) == blocked_s
     assert allowed_pause_s(job, record, silent=True) == silent_s
+
+
+@pytest.mark.parametrize(("settled", "allowed_s"), [(False, 900), (True, 0)])
+def test_the_users_limit_on_first_collectives_holds_for_a_replacement(settled, allowed_s):
+    keys = "--fault_tolerance.ranks_per_group=2", "--comm.init_timeout_seconds=900"
+    job = resolve(["--fault_tolerance.enable", *keys])
+    fields = {"name": "t", "rank": "0", "pid": 1, "start_time": 1.0, "host": "h"}
+    record = PhaseRecord(**fields, phase="attach", settled=settled)
+    assert allowed_pause_s(job, record, silent=False) == allowed_s
+
+
+def test_a_wait_does_not_excuse_the_next_phase(tmp_path):
+    with contextlib.closing(PhaseFile(tmp_path, "trainer-0", "0")) as file:
+        with pulse.waiting():
+            next(file.pulses())
+            file.enter("waiting_for_batch")
+        assert [record.waits for record in records(tmp_path)] == [pulse.FOR_OTHERS]
+        file.enter("forward_backward")
+        assert [record.waits for record in records(tmp_path)] == [""]
+
+
+SUSPENDED = """
+import os, pathlib, signal, sys, time
+from torchtitan_rl_ft.liveness.phase_limits import PhaseLimits
+from torchtitan_rl_ft.trainer.process import heartbeat
+heartbeat.GUARD_MARGIN_S = 0
+heartbeat.begin(pathlib.Path(sys.argv[1]))
+heartbeat.arm(PhaseLimits(default_s=600, silence_s=1, configured_s={}, waiting_s={}))
+time.sleep(1.5)
+os.kill(os.getpid(), signal.SIGSTOP)
+time.sleep(0.5)
+"""
+
+
+def test_a_supervised_rank_outlives_a_suspension_of_its_job(tmp_path, monkeypatch):
+    monkeypatch.setenv(START_NUMBER_ENV, "1")
+    with subprocess.Popen([sys.executable, "-c", SUSPENDED, tmp_path]) as rank:
+        os.waitid(os.P_PID, rank.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+        time.sleep(2)
+        rank.send_signal(signal.SIGCONT)
+    assert rank.returncode == 0
 
 
 @pytest_asyncio.fixture

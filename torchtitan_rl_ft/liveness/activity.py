@@ -24,7 +24,7 @@ class Activity:
     """The state of a process, and counters since its start."""
 
     stopped: bool = False  # by a signal
-    in_storage: bool = False  # a thread is in an uninterruptible call, such as `fsync`
+    in_storage: bool = False  # a thread waits for a file system, as in `fsync`
     running_s: float = 0.0  # the main thread was on a CPU
     queued_s: float = 0.0  # it waited for one
     children_s: float = 0.0  # CPU time of its descendants
@@ -53,7 +53,6 @@ def activity_of(target: ProcessId) -> Activity | None:
     """Returns None if the process is gone. A counter that the kernel lacks stays 0."""
     try:
         found = psutil.Process(target.pid)
-        threads = [process.proc_file(target.pid, f"task/{t.id}/stat") for t in found.threads()]
         children_s = sum(found.cpu_times()[2:4])  # of those that have ended
         for child in process.descendants(target):
             with contextlib.suppress(psutil.Error):
@@ -61,7 +60,7 @@ def activity_of(target: ProcessId) -> Activity | None:
         running_ns, queued_ns = process.proc_file(target.pid, "schedstat").split()[:2] or (0, 0)
         return Activity(
             stopped=found.status() == psutil.STATUS_STOPPED,
-            in_storage=any(stat.rpartition(b") ")[2].startswith(b"D") for stat in threads),
+            in_storage=any(_in_storage(target.pid, thread.id) for thread in found.threads()),
             running_s=int(running_ns) / 1e9,
             queued_s=int(queued_ns) / 1e9,
             children_s=children_s,
@@ -71,6 +70,12 @@ def activity_of(target: ProcessId) -> Activity | None:
         )
     except psutil.Error:
         return None
+
+
+def _in_storage(pid: int, thread: int) -> bool:
+    """Such a wait is uninterruptible, except on FUSE."""
+    stat, wait = (process.proc_file(pid, f"task/{thread}/{name}") for name in ("stat", "wchan"))
+    return stat.rpartition(b") ")[2].startswith(b"D") or wait.startswith(b"request_wait_answer")
 
 
 def _transferred(pid: int, file: str) -> int:

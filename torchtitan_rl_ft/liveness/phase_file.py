@@ -163,7 +163,8 @@ class PhaseFile:
             self._mark()
             if phase != self._now["phase"]:
                 self._leave()
-                self._now["phase"] = phase
+                # The new phase may hold the GIL before the pulse has seen the end of a wait.
+                self._now |= {"phase": phase, "waits": pulse.current_wait()}
             self._now["step"] = step
             self._write()
 

@@ -55,6 +55,12 @@ def waiting(kind: str = FOR_OTHERS) -> Generator[None]:
         _waits.remove(kind)
 
 
+def current_wait() -> str:
+    """The kind of the declared wait, or "" if there is none."""
+    waits = list(_waits)
+    return FOR_OTHERS if FOR_OTHERS in waits else "".join(waits[:1])
+
+
 def offer_stacks() -> None:
     """Call this before anything announces the process: the signal kills by default."""
     faulthandler.register(STACKS_SIGNAL, file=STDERR_FD, all_threads=True)
@@ -81,14 +87,13 @@ def beats(progress: Callable[[], int]) -> Iterator[dict[str, Any]]:
             latest = _stacks()
             for thread, stack in latest.items():
                 found[thread].add(stack)
-        before, count, waits = count, progress(), list(_waits)
+        before, count, waits = count, progress(), current_wait()
         is_new = bool(known and found[main] - known)
         works += count != before or is_new or max(map(len, found.values())) >= VARIED
         was_quiet, quiet = quiet, count == before and not waits
         known = known | found[main] if was_quiet and quiet else set()
         where = position(*latest[main][0]) if main in latest else ""
-        kind = FOR_OTHERS if FOR_OTHERS in waits else "".join(waits[:1])
-        yield {"works": works, "waits": kind, "where": where}
+        yield {"works": works, "waits": waits, "where": where}
 
 
 def _stacks() -> dict[int, Stack]:

@@ -32,8 +32,9 @@ AFTER_KILL_S = 60.0
 QUIET_S = 2.5
 """A pause or silence of this length is more than the time between two beats."""
 
-IDLE_PHASES = ("starting", "standby", "restarting")
-"""A process waits in them without saying so. Only a stopped one counts as stalled."""
+IDLE_PHASES = ("starting", "standby", "restarting", "Profile")
+"""A process waits in them without saying so, as an engine does while its profiler ends. Only a
+stopped one counts as stalled."""
 
 _RUN_THE_MODEL = ("warm_up", "forward_backward", "waiting_for_batch")
 """They share their pauses. A group that waits may be asked to check an engine's log-probs."""
@@ -124,18 +125,22 @@ def _computes(rank: str) -> bool:
 class PauseLimits:
     """The limit on a pause in each phase, learned from all parts."""
 
-    def __init__(self, longest_s: Mapping[str, float] | None = None) -> None:
-        """`longest_s` has the pauses that an earlier job has survived."""
+    def __init__(self, longest_s: Mapping[str, float] | None = None, step_s: float = 0.0) -> None:
+        """The arguments are the longest pauses and the usual step of an earlier job."""
         self.longest_s = dict(longest_s or {})
         self.known = set(self.longest_s)
         self._raised: dict[str, tuple[float, PhaseRecord]] = {}  # by phase: the limit, who hung
-        self._steps_s: deque[float] = deque(maxlen=5)
+        self._steps_s: deque[float] = deque([step_s] if step_s else [], maxlen=5)
         self._step, self._step_s = -1, 0.0
 
     @property
-    def least_s(self) -> float:
+    def usual_step_s(self) -> float:
         """The median leaves out the steps that a fault has delayed."""
-        return max(SHORTEST_S, STEP_SHARE * statistics.median_low(self._steps_s or [0.0]))
+        return statistics.median_low(self._steps_s or [0.0])
+
+    @property
+    def least_s(self) -> float:
+        return max(SHORTEST_S, STEP_SHARE * self.usual_step_s)
 
     def of(self, phase: str) -> float:
         """Infinite until the job has completed a step with this phase."""

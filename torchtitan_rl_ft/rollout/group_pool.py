@@ -22,7 +22,7 @@ from torchtitan_rl_ft.journal.engine_records import ORIGIN
 from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.records import TEACHER_LOGPROBS
 from torchtitan_rl_ft.journal.store import FinishedGroup, NewGroup, PromptGroup
-from torchtitan_rl_ft.liveness import clock
+from torchtitan_rl_ft.liveness import clock, pulse
 from torchtitan_rl_ft.platform.heap import trim_heap
 from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
@@ -291,7 +291,8 @@ class GroupPool:
     def _draw_prompts(self, count: int) -> None:
         """Journal new prompts as pending, in one transaction with the source's position."""
         try:
-            prompts = list(self._source.next(count))
+            with pulse.waiting():  # a source may query a service now and then
+                prompts = list(self._source.next(count))
         except Exception as e:  # the user's code
             logger.exception("the data source failed")
             raise RolloutStalled(f"the data source failed: {describe_error(e)}") from e

@@ -77,8 +77,10 @@ def allowed_pause_s(resolved: Resolved, record: PhaseRecord, *, silent: bool) ->
         or (is_set(limit_order.SILENCE) and silent)
     ):
         return math.inf
+    groups = resolved.sections.fault_tolerance
+    if record.rank.isdigit() and not (record.settled or silent or learns):
+        keys += [limit_order.INIT] * (groups.ranks_per_group > 1)
     if record.phase in STEP_PHASES and not (silent or learns):  # the others may wait this long
-        groups = resolved.sections.fault_tolerance
         keys += [limit_order.SUM] * (groups.replica_groups > 1)
         keys += [limit_order.TRAIN] * (groups.ranks_per_group > 1)
     return max((limit_order.seconds(resolved.get, key) for key in keys if is_set(key)), default=0.0)
@@ -90,6 +92,7 @@ class Learned(msgspec.Struct):
     layout: dict[str, Any]  # the settings that affect durations
     longest_s: dict[str, float] = {}  # the longest pause of each phase
     limits_s: dict[str, float] = {}
+    step_s: float = 0.0
 
     @classmethod
     def read(cls, resolved: Resolved) -> Learned:
@@ -122,8 +125,8 @@ class HangDetector:
         self._job, self._folder, self._limits = resolved, resolved.run_folder, job_limits(resolved)
         self._events, self._only, self._places = events, only, places
         self._stored = Learned.read(resolved)
-        earlier_s = self._stored.longest_s if resolved.sections.recovery.calc_ft_timeouts else {}
-        self._watch = StallWatch(events, self._call, PauseLimits(earlier_s))
+        earlier = self._stored if resolved.sections.recovery.calc_ft_timeouts else Learned({})
+        self._watch = StallWatch(events, self._call, PauseLimits(earlier.longest_s, earlier.step_s))
 
     async def run(self) -> None:
         """Poll until cancelled."""
@@ -184,6 +187,7 @@ class HangDetector:
             self._stored.layout,
             {phase: limits.longest_s.get(phase, 0.0) for phase in phases},
             {phase: round(limits.of(phase), 0) for phase in phases},
+            round(limits.usual_step_s, 0),
         )
         if learned != self._stored:
             self._stored = learned

@@ -18,6 +18,7 @@ SILENCE = "recovery.rank_silence_timeout_s"
 PHASE = "recovery.phase_timeout_s"
 PHASES = "recovery.phase_timeouts"
 TRAIN = "comm.train_timeout_seconds"
+INIT = "comm.init_timeout_seconds"
 
 Get = Callable[[str], Any]
 
@@ -41,7 +42,7 @@ def seconds(get: Get, path: str) -> float:
 
 def collective_orders(get: Get) -> Iterator[Order]:
     if get("fault_tolerance.enable"):
-        yield Order(TRAIN, "comm.init_timeout_seconds", "because startup takes longer than a step")
+        yield Order(TRAIN, INIT, "because startup takes longer than a step")
         why = "so that a lost group is noticed before the waiting ranks time out"
         yield Order(SUM, TRAIN, why)
         yield Order(SUM, "fault_tolerance.manager_timeout_s", why)

@@ -1,7 +1,7 @@
 """Hang detection on the rank's side: a heartbeat with the phase, stack dumps, self-termination.
 
 The supervisor normally kills a hung rank. If there is none, or it is late, the rank ends itself: a
-Python thread handles a hang in a call that released the GIL, and a C thread
+Python thread handles a hang in a call that released the GIL. Without a supervisor, a C thread
 (`faulthandler.dump_traceback_later`) handles one that holds it. Neither works in a stopped process.
 """
 
@@ -18,7 +18,7 @@ from torchtitan_rl_ft.liveness import pulse
 from torchtitan_rl_ft.liveness.phase_file import PhaseFile
 from torchtitan_rl_ft.liveness.phase_limits import PhaseLimits
 from torchtitan_rl_ft.liveness.regroup import GENERATION_ENV
-from torchtitan_rl_ft.run_folder import REPLICA_ENV, RUN_ENV, STANDBY_ENV, RunFolder
+from torchtitan_rl_ft.run_folder import REPLICA_ENV, RUN_ENV, STANDBY_ENV, RunFolder, is_supervised
 from torchtitan_rl_ft.storage import pause
 
 GUARD_FACTOR = 1.5
@@ -78,8 +78,10 @@ class Heartbeat(threading.Thread):
 
     def _enforce(self, limits: PhaseLimits) -> None:
         # If a held GIL keeps this call from being repeated, it dumps all stacks and exits with 1.
-        silence_s = limits.silence_s * GUARD_FACTOR + GUARD_MARGIN_S
-        faulthandler.dump_traceback_later(silence_s, exit=True, file=pulse.STDERR_FD)
+        # Its timer also runs while the whole job is suspended, unlike a supervisor's.
+        if not is_supervised():
+            silence_s = limits.silence_s * GUARD_FACTOR + GUARD_MARGIN_S
+            faulthandler.dump_traceback_later(silence_s, exit=True, file=pulse.STDERR_FD)
         key, seconds = self.file.now()
         limit_s, _ = limits.of(key)
         if seconds > limit_s * GUARD_FACTOR + GUARD_MARGIN_S:
