@@ -49,12 +49,7 @@ from torchtitan_rl_ft.trainer.colocation.device_turns import first_turn
 from torchtitan_rl_ft.trainer.context_parallel.layout import GroupLayout, with_split_rows
 from torchtitan_rl_ft.trainer.diagnostics import flight_record
 from torchtitan_rl_ft.trainer.diagnostics.step_profiles import StepProfiles
-from torchtitan_rl_ft.trainer.errors import (
-    PassTooLarge,
-    RunStopped,
-    leaves_state_intact,
-    until_it_fits,
-)
+from torchtitan_rl_ft.trainer.errors import PassTooLarge, RunStopped, leaves_state_intact
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.engine_witness import EngineWitness
 from torchtitan_rl_ft.trainer.guards.logprob_watch import build_watch
@@ -259,21 +254,17 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         compiles = config.compile.enable or self.device.type != "cpu"  # FlexAttention always does
         random_state = RandomState(self.link.rank, self.device)
         before = random_state.state_dict()
-
-        def passes() -> None:
-            for row in warm_up_rows(self._batcher, config.training.seq_len if compiles else None):
-                phase.enter("warm_up")
-                if config.rl.updates_per_batch > 1:
-                    self._logprobs(row)
-                self.run_row(row, self.loss_fn).item()
-
         with (
             # The dummy tokens are equal, so they would all go to the experts of one rank.
             balanced_routing(self._models(), self.device, compiled=config.compile.enable),
             contextlib.nullcontext() if self._batcher.fixed else compiling.any_length(),
             long_work(self.link, compiling.finished_stages),
         ):
-            until_it_fits(passes)
+            for row in warm_up_rows(self._batcher, config.training.seq_len if compiles else None):
+                phase.enter("warm_up")
+                if config.rl.updates_per_batch > 1:
+                    self._logprobs(row)
+                self.run_row(row, self.loss_fn).item()
         phase.enter("starting")
         random_state.load_state_dict(before)
         self.discard()
