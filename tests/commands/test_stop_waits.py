@@ -12,17 +12,23 @@ from torchtitan_rl_ft.run_folder import RunFolder
 
 
 @pytest.mark.parametrize(
-    ("phase", "beats", "signals"),
-    [("checkpoint", True, 1), ("warm_up", True, 1), ("checkpoint", False, 3), ("quorum", True, 3)],
+    ("phase", "does", "signals"),
+    [
+        ("checkpoint", PhaseFile.beat, 1),
+        ("checkpoint", None, 3),
+        ("warm_up", PhaseFile.progress, 1),
+        ("warm_up", PhaseFile.beat, 3),
+        ("quorum", PhaseFile.progress, 3),
+    ],
 )
-def test_only_a_rank_on_its_way_to_a_save_is_awaited(tmp_path, monkeypatch, phase, beats, signals):
+def test_only_a_rank_on_its_way_to_a_save_is_awaited(tmp_path, monkeypatch, phase, does, signals):
     folder, sent, now_s = RunFolder(tmp_path), [], 0
 
     def sleep(_):
         nonlocal now_s
         now_s += 1
-        if beats:
-            rank.beat()
+        if does:
+            does(rank)
 
     supervisor = SimpleNamespace(pid=0, alive=lambda: now_s < 500)
     monkeypatch.setattr(stop, "_supervisor", lambda _: supervisor)

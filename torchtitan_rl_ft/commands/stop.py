@@ -79,22 +79,24 @@ def _stop_job(target: CommandTarget) -> tuple[list[str], list[ProcessId]]:
         (signal.SIGKILL, HURRY_S),
     ):
         process.kill(supervisor, signum)
-        end, beats = time.monotonic() + limit_s, 0
+        end, count = time.monotonic() + limit_s, 0
         while time.monotonic() < end:
             if not supervisor.alive():
                 return [f"ended the job (process {supervisor.pid})"], []
-            before, beats = beats, _beats_towards_a_save(folder) if saves and folder else 0
-            if beats > before:
-                end = time.monotonic() + limit_s  # the job ends a rank that does not advance
+            before, count = count, _progress_to_a_save(folder) if saves and folder else 0
+            if count > before:
+                end = time.monotonic() + limit_s
             time.sleep(0.05)
     return [], [supervisor]
 
 
-def _beats_towards_a_save(folder: RunFolder) -> int:
-    """The heartbeats of the ranks that save, or that restart and may hold the last commit."""
+def _progress_to_a_save(folder: RunFolder) -> int:
+    """A count that grows while a rank saves, or restarts and may hold the last commit."""
     phases = SAVING | {"starting", "warm_up", "attach"}
     found = (*records(folder.phases), *mirrored_records(folder.phases))
-    return sum(r.beats for r in found if r.rank.isdigit() and r.phase in phases)
+    ranks = (r for r in found if r.rank.isdigit() and r.phase in phases)
+    # A rank ends itself if its save hangs, but not if its start does.
+    return sum(r.beats if r.phase in SAVING else r.marks + r.works for r in ranks)
 
 
 def _supervisor(target: CommandTarget) -> ProcessId | None:
