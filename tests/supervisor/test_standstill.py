@@ -111,6 +111,7 @@ def test_a_restart_without_a_remedy_is_charged_to_the_budget(start):
     job = start(("trainer-0", "worker", sh(script)), max_restarts=1)
     parked = job.wait_for(Kind.PARK, "trainer-0")
     assert sum(event.mono_s < parked.mono_s for event in job.events(Kind.SPAWN)) == 2
+    assert job.events(Kind.RESTART)[0].cause == "out of memory"
 
 
 def test_a_kill_by_the_kernel_is_named_and_the_next_one_is_not(start):

@@ -66,13 +66,14 @@ class StaticFraction:
 
     def __init__(self, changes: MemoryChanges[Fraction], configured: float, floor: float) -> None:
         """Below `floor`, the cache cannot hold the longest sample, which SGLang would cut short."""
-        self.configured = self.value = self._before_search = configured
+        self.configured = self.value = self._recalled = configured
         self._changes, self._floor = changes, floor
         self._too_low, self._too_high = 0.0, 1.0
 
     def recall(self) -> str:
         """Take over the run's earlier change, and return a warning if there is one."""
         self.value = min((f.mem_fraction_static for f in self._changes.read()), default=self.value)
+        self._recalled = self.value
         if self.value == self.configured:
             return ""
         return (
@@ -83,11 +84,9 @@ class StaticFraction:
     def adapt(self, failed: float, shortage: Shortage, tries: int) -> tuple[bool, str]:
         """Like `EngineCommands.adapt`, for an engine that ran with the fraction `failed`. Another
         engine may have changed it since."""
-        if tries == 0:
-            self._before_search = failed
         changed = tries < len(FACTORS) and (failed != self.value or self._change(shortage, tries))
         with contextlib.suppress(OSError):  # a resume then repeats the search
-            self._changes.write("engines", Fraction(self.value if changed else self._before_search))
+            self._changes.write("engines", Fraction(self.value if changed else self._recalled))
         if changed:
             return True, f"restarting it with {STATIC_FRACTION}={self.value} instead of {failed}"
         return False, (

@@ -290,7 +290,7 @@ class Role(SupervisedProcess):
         self._job.end_if_fatal()
         verdict = self._verdict = self._judge(process, returncode)
         phase = EXIT_PHASES.get(verdict.action, "fault")
-        named = process.lost or how == KERNEL_KILL
+        named = process.lost or how == KERNEL_KILL or self._lacks_memory(returncode)
         reason = how if named and verdict.action is Action.RESTART else verdict.reason
         if phase == "finished":
             self.finished_s = clock.now()
