@@ -210,6 +210,21 @@ def test_a_stopped_process_does_not_leave_its_line_before_its_stacks_are_read(ru
         os.kill(record.pid, signal.SIGCONT)
 
 
+async def test_a_job_starts_with_the_usual_step_of_the_last_one(tmp_path):
+    folder, keys = (
+        RunFolder(tmp_path),
+        ("--recovery.enable_ft_package", "--recovery.calc_ft_timeouts"),
+    )
+    job, first = remember(folder), detector_of(folder, EventList(), *keys)
+    with contextlib.closing(PhaseFile(folder.phases, "trainer-0", "0")) as rank:
+        for step in (1, 2, 3):
+            rank.enter("report", step)
+            rank.enter("reduce", step)
+            await first.look(300.0)
+        await detector_of(folder, EventList(), *keys).look(0.0)
+    assert Learned.read(job).limits_s["reduce"] == 150
+
+
 def test_what_was_learned_is_read_only_under_the_same_layout(tmp_path):
     folder = RunFolder(tmp_path)
     job, path = remember(folder, reduce=4.0), folder.phases / "limits.json"

@@ -147,13 +147,6 @@ async def test_a_stall_is_reported_while_it_lasts_and_is_no_fault():
     assert told == [(Kind.STALL, "begin"), (Kind.STALL, "end")]
 
 
-async def test_a_job_starts_with_the_usual_step_of_the_last_one():
-    earlier, group = (await Group().train(3, 300)).watch.limits, Group()
-    group.watch.limits = PauseLimits(earlier.longest_s, earlier.usual_step_s)
-    await group.pause(1)
-    assert await group.pause(999) == 151
-
-
 async def test_an_engine_may_take_long_to_end_a_profile_that_began_quickly():
     group = await Group().train()
     group.set(phase="Profile", counts={"Profile": 1})
