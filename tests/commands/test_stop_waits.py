@@ -12,25 +12,25 @@ from torchtitan_rl_ft.run_folder import RunFolder
 
 
 @pytest.mark.parametrize(
-    ("phase", "does", "signals"),
+    ("phase", "beats", "ends_s", "signals"),
     [
-        ("checkpoint", PhaseFile.beat, 1),
-        ("checkpoint", None, 3),
-        ("warm_up", PhaseFile.progress, 1),
-        ("warm_up", PhaseFile.beat, 3),
-        ("quorum", PhaseFile.progress, 3),
+        ("checkpoint", True, 900, 1),
+        ("checkpoint", False, 500, 3),
+        ("warm_up", True, 500, 1),
+        ("warm_up", True, 900, 3),
+        ("quorum", True, 500, 3),
     ],
 )
-def test_only_a_rank_on_its_way_to_a_save_is_awaited(tmp_path, monkeypatch, phase, does, signals):
+def test_a_rank_that_will_save_is_awaited(tmp_path, monkeypatch, phase, beats, ends_s, signals):
     folder, sent, now_s = RunFolder(tmp_path), [], 0
 
     def sleep(_):
         nonlocal now_s
         now_s += 1
-        if does:
-            does(rank)
+        if beats:
+            rank.beat()
 
-    supervisor = SimpleNamespace(pid=0, alive=lambda: now_s < 500)
+    supervisor = SimpleNamespace(pid=0, alive=lambda: now_s < ends_s)
     monkeypatch.setattr(stop, "_supervisor", lambda _: supervisor)
     monkeypatch.setattr(stop, "process", SimpleNamespace(kill=lambda _, s: sent.append(s)))
     monkeypatch.setattr(stop, "time", SimpleNamespace(monotonic=lambda: now_s, sleep=sleep))

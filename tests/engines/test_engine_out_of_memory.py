@@ -77,7 +77,7 @@ def test_a_search_ends_above_its_floor_and_is_not_remembered_if_it_fails(tmp_pat
         assert search(tmp_path, 0.9, 0, 0, floor=0.7) == [0.9, 0.81, 0.7]
 
 
-def test_a_failed_search_leaves_the_change_that_has_worked(tmp_path):
+def test_a_failed_search_leaves_the_change_of_an_earlier_session(tmp_path):
     assert search(tmp_path, 0.9, 0, 0.85) == [0.9, 0.81]
     for _resume in range(2):
         assert search(tmp_path, 0.9, 0, 0)[0] == 0.81

@@ -23,6 +23,9 @@ from torchtitan_rl_ft.session_folder import (
     SessionUnreadable,
 )
 
+RESTART_S = 600.0
+"""How long to wait for ranks that start. If the supervisor hangs too, nothing ends such a rank."""
+
 HURRY_S = 10.0
 
 
@@ -73,30 +76,30 @@ def _stop_job(target: CommandTarget) -> tuple[list[str], list[ProcessId]]:
     folder, saves = target.run_folder, target.end_signal == signal.SIGINT
     if saves:
         print("torchtitan: the job saves first; a second `stop` ends it at once", file=sys.stderr)
+    began_s = time.monotonic()
     for signum, limit_s in (
         (target.end_signal, target.cleanup_timeout_s + target.upload_timeout_s + HURRY_S),
         (target.end_signal, HURRY_S),  # a second signal ends the grace period
         (signal.SIGKILL, HURRY_S),
     ):
         process.kill(supervisor, signum)
-        end, count = time.monotonic() + limit_s, 0
+        end, beats = time.monotonic() + limit_s, 0
         while time.monotonic() < end:
             if not supervisor.alive():
                 return [f"ended the job (process {supervisor.pid})"], []
-            before, count = count, _progress_to_a_save(folder) if saves and folder else 0
-            if count > before:
-                end = time.monotonic() + limit_s
+            if saves and folder is not None:
+                before, beats = beats, _beats_to_a_save(folder, time.monotonic() - began_s)
+                if beats > before:
+                    end = time.monotonic() + limit_s
             time.sleep(0.05)
     return [], [supervisor]
 
 
-def _progress_to_a_save(folder: RunFolder) -> int:
-    """A count that grows while a rank saves, or restarts and may hold the last commit."""
-    phases = SAVING | {"starting", "warm_up", "attach"}
+def _beats_to_a_save(folder: RunFolder, waited_s: float) -> int:
+    """The heartbeats of the ranks that save, or that restart and may hold the last commit."""
+    phases = SAVING | {"starting", "warm_up", "attach"} if waited_s < RESTART_S else SAVING
     found = (*records(folder.phases), *mirrored_records(folder.phases))
-    ranks = (r for r in found if r.rank.isdigit() and r.phase in phases)
-    # A rank ends itself if its save hangs, but not if its start does.
-    return sum(r.beats if r.phase in SAVING else r.marks + r.works for r in ranks)
+    return sum(r.beats for r in found if r.rank.isdigit() and r.phase in phases)
 
 
 def _supervisor(target: CommandTarget) -> ProcessId | None:
