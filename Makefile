@@ -3,7 +3,7 @@
 # make test-fast  the quick tests, without real jobs (about 3 minutes)
 # make test       the core tests, with real kills of every role (about 14 minutes)
 # make test-all   the core and the extended tests (about 6 hours); see CONTRIBUTING.md
-# make ci-plan    list the extended tests in the order in which .ci/run would take them
+# make test-ci    the extended tests that .ci/run adds; `make ci-plan` lists them
 # make soak       long runs with random faults
 # make slurm      jobs on a real Slurm that are preempted or lose their head (needs Slurm's packages)
 # make cluster-test  hosts are lost under real jobs on Ray (about 75 minutes; needs root)
@@ -41,7 +41,7 @@ export OMP_NUM_THREADS ?= 1
 # These jobs and tests are sized for a CPU, also on a host with GPUs.
 export CUDA_VISIBLE_DEVICES =
 
-.PHONY: run demo test-fast test test-all test-extended test-left-out test-host-loss ci-plan
+.PHONY: run demo test-fast test test-all test-extended test-ci test-left-out test-host-loss ci-plan
 .PHONY: soak slurm cluster-test lint format docs docs-update wheel lock environment environment-key clean
 
 # The job imports few of the installed modules. It compiles those itself, and must keep the result,
@@ -58,12 +58,10 @@ QUIET_EXIT := PYTHONWARNINGS="ignore:builtin type swig:DeprecationWarning"
 PYTEST := $(QUIET_EXIT) $(BIN)/python -m pytest -q
 REGULAR := not soak and not slurm and not cluster
 PARALLEL := -n $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart 0
-# Written by .ci/run.
-HISTORY ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/torchtitan_rl_ft/test-history.json
-LEFT_OUT := outputs/ci-left-out.txt
 
 test-fast: environment
-	@$(PYTEST) $(PARALLEL) -m "$(REGULAR)" --fast $(AREA:%=tests/%) $(ARGS)
+	@$(PYTEST) $(PARALLEL) -m "$(REGULAR) and not extended and not alone" --ignore tests/jobs \
+		$(AREA:%=tests/%) $(ARGS)
 
 test: environment
 	@$(PYTEST) $(PARALLEL) -m "$(REGULAR) and not extended" $(AREA:%=tests/%) $(ARGS)
@@ -72,15 +70,16 @@ test-all: environment
 	@$(PYTEST) $(PARALLEL) -m "$(REGULAR)" $(AREA:%=tests/%) $(ARGS)
 
 test-extended: environment
-	@$(PYTEST) -m "$(REGULAR) and extended" $(ARGS)
+	@$(PYTEST) $(PARALLEL) -m "$(REGULAR) and extended" $(ARGS)
+
+test-ci: environment
+	@$(PYTEST) $(PARALLEL) -m ci $(ARGS)
 
 test-left-out: environment
-	@[ -f $(LEFT_OUT) ] || { echo "$(LEFT_OUT) does not exist: run .ci/run first"; exit 1; }
-	@if [ -s $(LEFT_OUT) ]; then $(PYTEST) -m "$(REGULAR) and extended" @$(LEFT_OUT) $(ARGS); \
-		else echo ".ci/run left nothing out"; fi
+	@$(PYTEST) $(PARALLEL) -m "$(REGULAR) and extended and not ci" $(ARGS)
 
-ci-plan:
-	@$(PYTHON) tests/rotation.py $(if $(HISTORY),"$(HISTORY)")
+ci-plan: environment
+	@$(PYTEST) -m ci --collect-only --disable-warnings $(ARGS)
 
 soak: environment
 	@mkdir -p benchmarks/results

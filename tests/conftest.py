@@ -1,4 +1,4 @@
-"""Hooks of the whole suite: tiers, shards, parallel workers, time limits, and signal handling."""
+"""Hooks of the whole suite: shards, parallel workers, time limits, and signal handling."""
 
 import argparse
 import compileall
@@ -12,13 +12,9 @@ from unittest.mock import patch
 import hypothesis
 import pytest
 from machine_lock import MachineLock
-from rotation import History, shards
-from suite_deadline import Deadline
-from tiers import ALONE, EXTENDED, SLOW, is_listed, seconds_of
 
 ROOT = Path(__file__).parents[1]
 TIMEOUT = pytest.StashKey()
-NOT_FAST = {*EXTENDED, *ALONE, *SLOW}
 
 # transformers would give the reference models of Qwen3.5 these GPU kernels, even on a CPU.
 sys.modules["fla"] = None
@@ -53,21 +49,12 @@ def shard(text: str) -> tuple[int, int]:
 
 def pytest_addoption(parser) -> None:
     add = parser.addoption
-    add("--fast", action="store_true", help="leave out the tests that tests/tiers.py lists")
     add("--shard", type=shard, metavar="I/N", help="run part I of N of the selected files")
-    add("--deadline", type=float, metavar="UNIX_TIME", help="follow CI's rotation until this time")
-    add("--history", type=Path, metavar="FILE", help="where --deadline keeps each file's last run")
-    add("--left-out", type=Path, metavar="FILE", help="where --deadline lists the files it left")
 
 
 def pytest_configure(config) -> None:
-    config.addinivalue_line("markers", "extended: not run by `make test`; see tests/tiers.py")
-    option = config.option
-    if option.deadline is not None:
-        deadline = Deadline(option.deadline, History(option.history), option.left_out)
-        config.pluginmanager.register(deadline)
     if hasattr(config, "workerinput"):
-        config.pluginmanager.register(MachineLock(Path(option.basetemp).parent))
+        config.pluginmanager.register(MachineLock(Path(config.option.basetemp).parent))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -86,25 +73,13 @@ def pytest_collection():
         gc.enable()
 
 
-def pytest_ignore_collect(collection_path, config) -> bool | None:
-    """Importing a file can take longer than its tests."""
-    return True if config.option.fast and collection_path.name in NOT_FAST else None
-
-
-def pytest_itemcollected(item) -> None:
-    if is_listed(item.nodeid, EXTENDED):
-        item.add_marker("extended")
-
-
 @pytest.hookimpl(trylast=True)  # after `-m` and `-k`
 def pytest_collection_modifyitems(config, items) -> None:
-    kept = [i for i in items if not (config.option.fast and is_listed(i.nodeid, NOT_FAST))]
     if config.option.shard:
         number, count = config.option.shard
-        files = shards(seconds_of(item.path.name for item in kept), count)[number - 1]
-        kept = [item for item in kept if item.path.name in files]
-    config.hook.pytest_deselected(items=list(set(items) - set(kept)))
-    items[:] = kept
+        files = set(sorted({item.path for item in items})[number - 1 :: count])
+        config.hook.pytest_deselected(items=[item for item in items if item.path not in files])
+        items[:] = [item for item in items if item.path in files]
 
 
 @pytest.hookimpl(tryfirst=True)

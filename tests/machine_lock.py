@@ -4,9 +4,10 @@ from fcntl import LOCK_EX, LOCK_SH, LOCK_UN, flock
 from pathlib import Path
 
 import pytest
-from tiers import ALONE, EXTENDED, is_listed
 
-EXCLUSIVE = {*ALONE, *EXTENDED}
+
+def is_alone(item: pytest.Item) -> bool:
+    return item.get_closest_marker("alone") is not None
 
 
 class MachineLock:
@@ -17,18 +18,18 @@ class MachineLock:
         self.kept = False
 
     def pytest_collection_modifyitems(self, items) -> None:
-        items.sort(key=lambda item: item.path.name in EXCLUSIVE)
+        items.sort(key=lambda item: is_alone(item.getparent(pytest.Module)))
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)  # before the test's timeout starts
     def pytest_runtest_protocol(self, item, nextitem):
         if not self.kept:
             flock(self.queue, LOCK_EX)
-            flock(self.machine, LOCK_EX if is_listed(item.nodeid, EXCLUSIVE) else LOCK_SH)
+            flock(self.machine, LOCK_EX if is_alone(item) else LOCK_SH)
             flock(self.queue, LOCK_UN)
         result = yield
         # A job keeps running between the tests that share it.
         same_file = nextitem is not None and nextitem.path == item.path
-        self.kept = same_file and all(is_listed(i.nodeid, EXCLUSIVE) for i in (item, nextitem))
+        self.kept = same_file and is_alone(item) and is_alone(nextitem)
         if not self.kept:
             flock(self.machine, LOCK_UN)
         return result

@@ -41,12 +41,9 @@ jobs:
           init-shell: none
           post-cleanup: none
       # Root installs system packages and creates the namespaces of the cluster test. sudo drops the
-      # variables that find Python and micromamba, so pass them on. No test history outlives the
-      # runner, so the run's number selects the extended tests.
+      # variables that find Python and micromamba, so pass them on.
       - name: Lint, build the manual and test
-        run: >-
-          sudo env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" "CI_TURN=$GITHUB_RUN_NUMBER"
-          .ci/run
+        run: sudo env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" .ci/run
       - name: Upload the manual
         if: ${{ !cancelled() }}
         uses: actions/upload-artifact@v6

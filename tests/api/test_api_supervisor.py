@@ -7,6 +7,8 @@ import pytest
 from torchtitan_rl_ft import ConfigError, run
 from torchtitan_rl_ft.api import job_process
 
+pytestmark = pytest.mark.extended
+
 CHILD = Path(__file__).parents[1] / "fakes" / "api_child.py"
 KEYS = {
     "job.dump_folder": "run",

@@ -65,6 +65,7 @@ for command in sys.argv[1:]:
 """
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(300)
 def test_every_benchmark_takes_the_common_options():
     """In another process, because some benchmarks patch libraries when they are imported."""

@@ -1,7 +1,11 @@
 """The small form of the benchmark. Its scripted ranks check every token of the batch."""
 
+import pytest
+
 from benchmarks.real_size.__main__ import measure
 from benchmarks.real_size.load import Load
+
+pytestmark = [pytest.mark.extended, pytest.mark.alone]
 
 
 def test_a_long_job_with_long_samples_loses_nothing_with_rollout(tmp_path):

@@ -173,6 +173,7 @@ def test_a_seed_has_one_result_and_another_has_another(make: Callable[[], Strate
     assert result(1).account != result(2).account
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mode", ["sync", "semi_async", "async"])
 @pytest.mark.parametrize("make", STRATEGIES)
 def test_skipped_steps_are_worth_what_they_would_have_been(

@@ -20,6 +20,8 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.run_folder import ProcessId, RoleAddress
 
+pytestmark = pytest.mark.extended
+
 SLEEPER = "print(flush=True); import time; time.sleep(600)"
 
 

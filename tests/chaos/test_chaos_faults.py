@@ -83,6 +83,7 @@ def test_stopped_is_over_with_the_block() -> None:
         wait_for(lambda: psutil.STATUS_STOPPED not in [status(p) for p in held])
 
 
+@pytest.mark.alone
 def test_slow_takes_its_share_of_the_time() -> None:
     def cpu_s(busy: ProcessId) -> float:
         return psutil.Process(busy.pid).cpu_times().user

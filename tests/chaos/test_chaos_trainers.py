@@ -20,7 +20,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.run_folder import ProcessId
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 FAIL = "fail trainer-1 all-reduce"
 FILL = "fill disk of trainer-0 for 60 s"

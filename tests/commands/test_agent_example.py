@@ -13,7 +13,7 @@ from torchtitan_rl_ft import cli
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "agent"
 
-pytestmark = pytest.mark.timeout(INSTALL_S + 120)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(INSTALL_S + 120)]
 
 
 def rows(split):

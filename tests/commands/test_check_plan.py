@@ -11,6 +11,8 @@ from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.preflight.inputs import preview
 
+pytestmark = pytest.mark.extended
+
 LOCAL_DATA = ["--data.path", "gsm8k"]
 TWO_GROUPS = ["qwen3_8b_math.toml", "--fault_tolerance.replica_groups=2", "--rollout.engines=8"]
 COLOCATED = ["--rollout.placement=colocated", "--rl.mode=sync", "--rl.max_policy_age=0"]

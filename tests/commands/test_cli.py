@@ -53,6 +53,7 @@ BAD = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("verb", ["run", "check"])
 @pytest.mark.parametrize(("text", "message"), BAD.values(), ids=BAD)
 def test_a_bad_file_is_one_line_without_torch(
@@ -67,6 +68,7 @@ def test_a_bad_file_is_one_line_without_torch(
     assert os.listdir(tmp_path) == ["job.toml"]  # nothing was started
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("argv", "message"),
     [
@@ -218,6 +220,7 @@ def test_a_run_folder_that_cannot_be_made_is_one_line(
 # The full check -----------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(120)
 def test_the_full_check_of_a_large_model_needs_no_weights(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
@@ -244,6 +247,7 @@ def test_the_tiny_jobs_pass_the_full_check(
     assert os.listdir(tmp_path) == []
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize(
     ("argv", "message"),

@@ -15,6 +15,8 @@ from torchtitan_rl_ft.models.hub import HubModel
 from torchtitan_rl_ft.preflight.epochs import _surplus, with_steps
 from torchtitan_rl_ft.preflight.inputs import check_inputs, opened
 
+pytestmark = pytest.mark.extended
+
 JOB = 'data.path = "train.jsonl"\nrl.groups_per_step = 4\nrl.mode = "sync"\n'
 WINDOWS = "--fault_tolerance.semi_sync_method diloco --fault_tolerance.sync_steps 3"
 SETS = """data.eval_sets = [

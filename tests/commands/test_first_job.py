@@ -25,6 +25,7 @@ def check(tmp_path, monkeypatch, capsys):
     return run
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("gpus", [1, 2, 3, 4, 8])
 def test_it_is_valid_and_uses_every_gpu(check, gpus):
     require_smollm2()
@@ -33,6 +34,7 @@ def test_it_is_valid_and_uses_every_gpu(check, gpus):
     assert said.count("a trainer fault costs") == 1 and "warning" not in said
 
 
+@pytest.mark.extended
 def test_a_flavor_is_planned_before_its_files_are_there(check):
     said = check(JOB, *QWEN3_8B, "--nodes=2", "--gpus=8", "--gpu-memory-gb=80")
     assert "layout for 16 GPUs of 80 GiB: 2 replica groups" in said and "16 of 16" in said

@@ -17,6 +17,8 @@ from torchtitan_rl_ft.preflight.inputs import check_data, check_inputs
 from torchtitan_rl_ft.rollout.input_checks import Inputs
 from torchtitan_rl_ft.rollout.plugins import open_source
 
+pytestmark = pytest.mark.extended
+
 SOURCE = r'''
 def note(what):
     with open("calls.txt", "a") as file:

@@ -33,6 +33,7 @@ def smoke(tmp_path, *arguments):
     return done.returncode, {f["name"]: f for f in json.loads(done.stdout)["findings"]}
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(420)
 def test_every_check_passes_and_leaves_no_files(tmp_path):
     code, found = smoke(tmp_path)
@@ -42,6 +43,7 @@ def test_every_check_passes_and_leaves_no_files(tmp_path):
     assert not list((tmp_path / "tmp").glob("smoke-*"))
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(480)
 def test_the_job_for_one_gpu_passes_and_a_wrong_result_is_a_fault(tmp_path):
     one_gpu = ["--fault_tolerance.replica_groups=1", "--rollout.placement=colocated"]
@@ -55,6 +57,7 @@ def test_the_job_for_one_gpu_passes_and_a_wrong_result_is_a_fault(tmp_path):
     assert "loaded the memory snapshot" in found["heal"]["text"]
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(480)
 @pytest.mark.parametrize("kind", KINDS[1:])
 def test_each_kind_of_model_passes(tmp_path, kind):
@@ -68,6 +71,7 @@ def test_each_kind_of_model_passes(tmp_path, kind):
     assert "log-probs of" not in console and "was not loaded" not in console
 
 
+@pytest.mark.extended
 def test_several_kinds_are_told_apart_and_a_failure_stops_no_other(tmp_path):
     kinds = ["--smoke-model=moe", "--smoke-model=lora"]
     code, found = smoke(tmp_path, *kinds, "--rollout.engine_python=/no/such/python")
@@ -76,6 +80,7 @@ def test_several_kinds_are_told_apart_and_a_failure_stops_no_other(tmp_path):
     )
 
 
+@pytest.mark.extended
 def test_a_job_that_fails_shows_its_error_and_keeps_its_files(tmp_path):
     code, found = smoke(tmp_path, "--rollout.engine_python=/no/such/python")
     assert code == ExitCode.FAILED
@@ -91,6 +96,7 @@ def test_the_job_is_valid_and_fits_any_number_of_gpus(tmp_path, count):
     assert_valid(tmp_path, "dense", count)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("count", range(1, 7))
 @pytest.mark.parametrize("kind", KINDS[1:])
 def test_the_job_of_each_kind_is_valid_on_gpus(tmp_path, kind, count):
@@ -122,6 +128,7 @@ def test_a_job_file_is_refused(capsys):
     assert "--smoke runs its own job" in capsys.readouterr().err
 
 
+@pytest.mark.extended
 def test_a_folder_that_cannot_be_made_is_refused(tmp_path):
     (tmp_path / "file").touch()
     code, found = smoke(tmp_path, f"--job.dump_folder={tmp_path}/file/runs")

@@ -78,6 +78,7 @@ def test_released_files_resolve_as_before(workspace, release, file):
     assert {key: found.get(key) for key in released} == released
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", sorted({file.name for _, file in CONFIGS}))
 def test_released_files_are_still_shipped(workspace, name):
     released = {key for release in RELEASES for key in release.pinned("values")}
@@ -119,6 +120,7 @@ def test_another_package_adds_a_section(workspace):
 CALL = '<tool_call>{"name": "double", "arguments": {"number": 21}}</tool_call>'
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("key", "name", "reply", "reward"),
     [("tools", "double", CALL, 1), ("factory", "Doubler", CALL, 29), ("agent", "agent", "0", 15)],
@@ -149,6 +151,7 @@ def test_each_form_of_environment_plays(workspace, key, name, reply, reward):
     assert (played["outcome"], played["reward"]) == ("done", reward)
 
 
+@pytest.mark.extended
 def test_doctor_json(workspace):
     done = workspace.command("doctor", "--json")
     report = json.loads(done.stdout)

@@ -43,6 +43,7 @@ def test_status_and_reports_as_json(killed):
     assert ledger["ok"] and audit(killed.run / "journal").problems == []
 
 
+@pytest.mark.extended
 def test_status_report_and_trace_for_people(killed):
     assert str(killed.run) in killed.output("status", "run")
     assert "100000" in killed.output("report", "run")
@@ -50,6 +51,7 @@ def test_status_report_and_trace_for_people(killed):
     assert json.loads((killed.path / "trace.json").read_text())["traceEvents"]
 
 
+@pytest.mark.extended
 def test_a_broken_ledger_exits_with_1(killed):
     edit_journal(killed.path, "DELETE FROM commits WHERE step = 3")
     done = killed.command("report", "run", "--ledger", "--json")
@@ -72,6 +74,7 @@ def test_the_event_log(killed):
     assert ettr.steps == 5 and 0 < ettr.strict.ratio < ettr.paper.ratio < 1
 
 
+@pytest.mark.extended
 def test_the_serving_session(killed):
     (listed,) = killed.json("status")
     assert (listed["session"], listed["run_folder"]) == ("released", str(killed.run))
@@ -92,6 +95,7 @@ def test_the_plugin_history_is_read_and_written_as_before(killed):
     assert surface.fields(stored) <= surface.fields(json.loads(path.read_text()))
 
 
+@pytest.mark.extended
 @of_the_episode_job
 def test_the_adapter_checkpoint_is_exported(killed):
     killed.output("export", "run", "adapter", "--adapter")

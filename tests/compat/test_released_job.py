@@ -13,7 +13,7 @@ from .releases import FIRST, FOURTH, SECOND, THIRD
 from .resumed_job import resume
 from .stored_mirror import manifest_of
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="class")

@@ -9,7 +9,7 @@ from .harness import Workspace, unpack_mirror
 from .releases import FOURTH
 from .stored_mirror import manifest_of
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 SCRIPT = """
 import dataclasses, json, sys, torchtitan_rl_ft

@@ -105,6 +105,7 @@ def test_data_gives_the_released_prompts_and_as_many_for_evaluation(name):
     assert len(every_prompt(new)) == 120
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(120)
 async def test_the_reward_scores_as_the_released_one():
     assert job(MOE).get("rl.reward") == job(DENSE).get("rl.reward")

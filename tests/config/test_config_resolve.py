@@ -57,6 +57,7 @@ def test_an_unknown_registry_function_is_an_error(tmp_path: Path) -> None:
         job(tmp_path, '[job]\nconfig = "rl_ft_debugg"\n')
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(120)
 def test_the_functions_of_another_module_are_called_in_a_child() -> None:
     with pytest.raises(ConfigError, match="job.module = 'no_such_module'.*no_such_module"):
@@ -65,6 +66,7 @@ def test_the_functions_of_another_module_are_called_in_a_child() -> None:
         resolve(["--module", "llama3", "--config", "llama3_debug"])
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(120)
 def test_a_registry_of_ones_own_reaches_every_role_and_the_trainer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

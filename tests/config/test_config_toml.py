@@ -146,6 +146,7 @@ _WORD = st.one_of(
 )
 
 
+@pytest.mark.extended
 @given(
     st.recursive(
         st.one_of(st.none(), st.booleans(), st.integers(), st.floats(), _WORD),

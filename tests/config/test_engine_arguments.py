@@ -138,6 +138,7 @@ READ = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(120)
 def test_every_spelling_means_what_it_means_to_sglang():
     printed = subprocess.check_output([sys.executable, "-c", PARSE], text=True)

@@ -21,9 +21,10 @@ from torchtitan_rl_ft.preflight import deep_checks
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
 from torchtitan_rl_ft.weights.manifest import checkpoint_manifest
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:torch.distributed is disabled", "ignore:In CPU autocast"
-)
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.filterwarnings("ignore:torch.distributed is disabled", "ignore:In CPU autocast"),
+]
 
 
 @pytest.fixture(autouse=True)

@@ -12,7 +12,7 @@ from urllib.parse import unquote, urlsplit
 import pytest
 from data_files import jsonl, pairs, source, sums
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(120)]
 
 COMMIT = "a" * 40
 CARD = {

@@ -8,6 +8,8 @@ import pytest
 
 from torchtitan_rl_ft.data.tool_calls import parse_reply
 
+pytestmark = pytest.mark.extended
+
 REPLIES = 5000
 TEXTS = [
     "",

@@ -28,6 +28,8 @@ from torchtitan_rl_ft.models.tiny import make_tiny_model  # noqa: E402
 from torchtitan_rl_ft.run_folder import RunFolder  # noqa: E402
 from torchtitan_rl_ft.serving.service import NotColocated  # noqa: E402
 
+pytestmark = pytest.mark.extended
+
 COLOCATED: dict[str, Any] = {
     "placement": "colocated",
     "health_check_first_wait": 0.0,

@@ -17,7 +17,7 @@ from torchtitan_rl_ft.chaos.targets import WORKER_TITLES, titled
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.run_folder import ProcessId
 
-pytestmark = pytest.mark.timeout(150)
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(150)]
 
 INTERVAL_S, TIMEOUT_S = 1.0, 2.0
 LONG = {"max_new_tokens": 300, "ignore_eos": True}

@@ -13,6 +13,8 @@ from serving_pool import open_pool
 from torchtitan_rl_ft.config.sections import EngineGroup
 from torchtitan_rl_ft.engines.pair import Pair
 
+pytestmark = pytest.mark.extended
+
 HALVES = [EngineGroup(name="p", role="prefill"), EngineGroup(name="d", role="decode")]
 
 

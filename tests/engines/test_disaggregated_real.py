@@ -13,7 +13,7 @@ from serving_role import serving_role, tree_of
 from torchtitan_rl_ft.engines.pair import with_rooms
 
 pytest.importorskip("nixl_cu13", reason="the KV transfer needs the extra ucx")
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 # So small that prompts are sent in chunks, and requests wait between the engines or are retracted.
 SMALL = ["--chunked-prefill-size=16", "--max-total-tokens=400", "--num-reserved-decode-tokens=1"]

@@ -31,6 +31,8 @@ from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.rpc.client import RoleRefused
 from torchtitan_rl_ft.run_folder import ProcessId
 
+pytestmark = pytest.mark.extended
+
 
 def crash(role: ServingRole) -> float:
     role.process.kill()

@@ -26,6 +26,8 @@ from torchtitan_rl_ft.rollout.serving_client import ServingClient
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.serving.routes import Routes
 
+pytestmark = [pytest.mark.extended, pytest.mark.alone]
+
 LONG = {"max_new_tokens": 400, "ignore_eos": True}
 
 

@@ -21,6 +21,8 @@ from torchtitan_rl_ft.models.tiny import make_tiny_model  # noqa: E402
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, checked_samples  # noqa: E402
 from torchtitan_rl_ft.samples import RequestRejected, encode  # noqa: E402
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module")
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:

@@ -23,6 +23,8 @@ from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, checked_samples
 from torchtitan_rl_ft.run_folder import RunFolder
 
+pytestmark = pytest.mark.extended
+
 
 async def queues(url: str) -> dict[str, int]:
     async with aiohttp.ClientSession() as http:

@@ -40,6 +40,7 @@ async def start(ray: PretendRay, folder: Path, *arguments: str) -> EngineProcess
     return engine
 
 
+@pytest.mark.extended
 async def test_every_route_needs_a_key(tmp_path):
     async with PretendRay({"a": 1}) as ray, aiohttp.ClientSession() as http:
         engine = await start(ray, tmp_path)
@@ -102,6 +103,7 @@ async def test_the_gateways_keyless_request_succeeds_without_reaching_the_engine
         assert (await http.get("/health_generate")).status_code == 401
 
 
+@pytest.mark.extended
 async def test_a_server_that_would_bypass_the_key_does_not_start(tmp_path):
     async with PretendRay({"a": 1}) as ray:
         engine = await start(ray, tmp_path, "--tokenizer-worker-num=2")

@@ -13,7 +13,7 @@ from serving_role import ServingRole, end_sessions, fake_engine_program, start_s
 from torchtitan_rl_ft.engines.lending import NotLent
 from torchtitan_rl_ft.rpc.client import RoleRefused
 
-pytestmark = pytest.mark.timeout(90)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(90)]
 
 LONG = {"max_new_tokens": 200, "ignore_eos": True}
 

@@ -26,6 +26,8 @@ from torchtitan_rl_ft.engines.pool import PoolFailed
 from torchtitan_rl_ft.host.footprint import IPC_PREFIXES, SHM
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module")
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:

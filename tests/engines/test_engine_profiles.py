@@ -16,6 +16,8 @@ from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.rollout import engine_profiles
 from torchtitan_rl_ft.rollout.serving_client import ServingUnavailable
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module")
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:

@@ -15,6 +15,8 @@ from torchtitan_rl_ft.engines.scaling import ScaleRefused
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 
+pytestmark = pytest.mark.extended
+
 DIES = {"die_at_start": True}
 HALVES = [EngineGroup(name="p", role="prefill"), EngineGroup(name="d", role="decode")]
 

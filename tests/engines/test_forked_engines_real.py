@@ -6,7 +6,7 @@ from serving_role import living, serving_role, tree_of
 
 from torchtitan_rl_ft.platform import sglang_fork_server
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.extended, pytest.mark.cold, pytest.mark.timeout(300)]
 
 
 def test_engines_share_their_imports_and_do_not_depend_on_the_server(tmp_path, monkeypatch):

@@ -23,6 +23,8 @@ from torchtitan_rl_ft.supervisor.launchers import ray_launcher
 from torchtitan_rl_ft.supervisor.launchers.base import Needs
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 
+pytestmark = pytest.mark.extended
+
 SLOW = [{"token_s": 0.1}]
 NO_BACKOFF_ENDS = ParkingTimes(parked_retry_s=600.0, below_minimum_timeout_s=600.0)
 

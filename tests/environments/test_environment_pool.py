@@ -108,6 +108,7 @@ async def test_workers_are_forked_bounded_reused_and_replaced(tmp_path):
     assert living(tmp_path) == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "line",
     [
@@ -226,6 +227,7 @@ async def test_a_result_of_the_wrong_shape_is_named(tmp_path):
                 await run(await started(pool), result)
 
 
+@pytest.mark.extended
 async def test_a_busy_environment_is_awaited_while_episodes_advance(tmp_path):
     async with opened(tmp_path, CODE, factory="@OneSeat", timeout_s=1.0) as pool:
         seated = await started(pool)
@@ -247,6 +249,7 @@ async def test_a_kill_during_the_first_import_is_survived(tmp_path):
         assert await run(await started(pool), "1") == "1"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("code", "keys", "message"),
     [

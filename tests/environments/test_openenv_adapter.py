@@ -12,7 +12,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments.adapters.openenv import load
 from torchtitan_rl_ft.environments.protocol import Busy
 
-pytestmark = pytest.mark.timeout(INSTALL_S + 180)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(INSTALL_S + 180)]
 
 ROW = {"prompt": []}
 

@@ -17,7 +17,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments.pool import EnvironmentPool, InstanceLost
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 
-pytestmark = pytest.mark.timeout(INSTALL_S + 120)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(INSTALL_S + 120)]
 
 QUESTION = [{"role": "user", "content": "What is 6 x 7?"}]
 GSM8K = {"prompt": QUESTION, "reward_spec": {"method": "rule", "ground_truth": "42"}}

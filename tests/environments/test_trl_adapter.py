@@ -140,6 +140,7 @@ def tool(hint=int, doc="Do.\n\nArgs:\n    a: One.\n    b: Two."):
     return function
 
 
+@pytest.mark.extended
 def test_schemas_equal_those_of_transformers():
     from transformers.utils import get_json_schema
 

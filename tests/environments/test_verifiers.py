@@ -12,7 +12,7 @@ from torchtitan_rl_ft.environments import names
 from torchtitan_rl_ft.environments.pool import InstanceLost
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 
-pytestmark = pytest.mark.timeout(INSTALL_S + 180)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(INSTALL_S + 180)]
 
 LOOK = reply(call("atlas_capital", country="Norway"))
 

@@ -146,6 +146,7 @@ def hold(events, whole_run=False):
     return found
 
 
+@pytest.mark.extended
 @settings(max_examples=80, deadline=None)
 @given(st.lists(st.one_of(CALM, FAULTS), max_size=12), SECONDS)
 def test_of_any_history(actions, startup_s):
@@ -189,6 +190,7 @@ QUARTERS = st.integers(1, 80).map(lambda n: n / 4)
 STEPS = st.tuples(st.just("step"), QUARTERS, QUARTERS)
 
 
+@pytest.mark.extended
 @settings(max_examples=40, deadline=None)
 @given(
     st.lists(st.one_of(STEPS, STEPS, STEPS, STAYS), min_size=12, max_size=40),

@@ -6,6 +6,7 @@ import json
 import tempfile
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from run_events import followed, summary
@@ -21,6 +22,8 @@ from torchtitan_rl_ft.reports.status_json import events_json, status_json
 from torchtitan_rl_ft.reports.summary import render
 from torchtitan_rl_ft.reports.trace import write_trace
 from torchtitan_rl_ft.run_folder import RunFolder
+
+pytestmark = pytest.mark.extended
 
 ANYTHING = st.recursive(
     st.none()

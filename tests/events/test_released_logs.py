@@ -66,6 +66,7 @@ def corrections(case):
     }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", CASES)
 def test_a_released_log_keeps_its_figures(case, tmp_path):
     assert differences(recorded()[case], figures(unpack(case, tmp_path))) == corrections(case)

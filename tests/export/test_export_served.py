@@ -19,7 +19,7 @@ from torchtitan_rl_ft.run_folder import SECRET_ENV
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import checkpoint_manifest, read_manifest
 
-pytestmark = pytest.mark.timeout(150)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(150)]
 POLICY = ServedPolicy(1, Version(3, token_of(3)))
 
 

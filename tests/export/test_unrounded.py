@@ -14,6 +14,8 @@ from torchtitan_rl_ft.export.writer import RECORD_FILE, ExportError, read_record
 from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
 from torchtitan_rl_ft.version import Version
 
+pytestmark = pytest.mark.extended
+
 
 def rounded_export(run, name, **fields):
     export_checkpoint(run, run / name, dtype="bfloat16")

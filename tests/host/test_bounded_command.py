@@ -43,6 +43,7 @@ def test_a_program_that_has_gone_is_named(tmp_path):
     assert problem == "cannot be started: No such file or directory"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("then", "timeout_s", "problem"),
     [

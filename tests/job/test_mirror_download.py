@@ -82,6 +82,7 @@ def test_a_download_follows_a_job_that_replaces_the_upload(scene):
         assert "checkpoint of step 5" in scene.command("download", scene.url, "new")
 
 
+@pytest.mark.extended
 @both_stores
 def test_a_rollback_fetches_a_lasting_checkpoint(scene, lasting):
     scene.change({"recovery.keep_every_nth_checkpoint": 0})

@@ -14,7 +14,7 @@ from waiting import wait_for
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.run_folder import SECRET_ENV, ProcessId
 
-pytestmark = [pytest.mark.usefixtures("home"), pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("home"), pytest.mark.timeout(180)]
 
 ROLLOUT = """
 import os, sys, time

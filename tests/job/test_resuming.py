@@ -90,6 +90,7 @@ def test_a_role_that_joins_a_running_job_names_its_other_values(capsys):
     assert Resolved.read("run").get("optimizer.beta2") == 0.95
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("key", "value", "why"),
     [
@@ -190,6 +191,7 @@ def test_the_configuration_of_a_failed_start_does_not_bind_the_run():
     resume()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("in_place", [False, True])
 @pytest.mark.parametrize(
     ("part", "change"),

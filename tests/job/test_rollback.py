@@ -32,6 +32,8 @@ from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.reports.following import DETAIL_S, follower_of
 from torchtitan_rl_ft.run_folder import ProcessId, RoleAddress, RunFolder
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def run(tmp_path, monkeypatch, request):

@@ -58,6 +58,7 @@ def test_a_released_run_comes_back_in_another_folder(scene):
     assert list(read_events(new / "events.jsonl"))[-1].data == {"exit_code": 0}
 
 
+@pytest.mark.extended
 @both_stores
 def test_only_changes_are_sent_and_only_our_files_are_removed(scene):
     theirs = ["notes.txt", "blocks/mine.block", "export/config.json", "manifest-1.json"]
@@ -104,6 +105,7 @@ def test_the_job_may_change_its_files_during_an_upload(scene):
     assert state(scene.start("new")) == expected
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("exclusive", [False, True], ids=["local disk", "network disk"])
 def test_a_journal_is_copied_while_its_owner_writes(scene, exclusive):
     if (pid := os.fork()) == 0:
@@ -128,6 +130,7 @@ def test_a_journal_is_copied_while_its_owner_writes(scene, exclusive):
     assert groups == drawn > 0
 
 
+@pytest.mark.extended
 def test_an_upload_that_is_cut_anywhere_leaves_one_whole(scene):
     scene.upload()
     shutil.copytree(scene.files, "before")
@@ -160,6 +163,7 @@ def test_a_damaged_upload_falls_back_and_is_never_taken_for_none(scene, torn):
     assert not Path("none/journal").exists()
 
 
+@pytest.mark.extended
 def test_a_download_that_is_cut_anywhere_is_completed(scene):
     scene.upload()
     with killed_at(20, Store, "_start"):
@@ -184,6 +188,7 @@ def test_a_damaged_checkpoint_does_not_replace_the_mirrors(scene):
     assert state(scene.start("new")) == expected
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("change", "message"),
     [
@@ -267,6 +272,7 @@ def test_the_later_of_two_writers_wins_until_it_ends(scene):
     assert scene.held().folder == str(scene.run)
 
 
+@pytest.mark.extended
 @on_s3
 def test_a_rollback_reaches_a_store_that_was_down(scene):
     scene.upload()
@@ -283,6 +289,7 @@ def test_a_rollback_reaches_a_store_that_was_down(scene):
         scene.start("other")
 
 
+@pytest.mark.extended
 @on_s3
 def test_no_secret_is_uploaded(scene):
     cause = f"401 for {SECRET} at https://me:pass-1234@host/x?api_key=query-1234"
@@ -312,6 +319,7 @@ def test_hiding_keeps_json_valid(monkeypatch):
     assert len(hidden) == len(text)
 
 
+@pytest.mark.extended
 @on_s3
 @pytest.mark.parametrize(
     ("case", "code", "message"),
@@ -387,6 +395,7 @@ def test_a_wrong_value_is_refused_without_being_shown(value):
     assert "cret" not in str(refused.value)
 
 
+@pytest.mark.extended
 @on_s3
 @pytest.mark.parametrize("returns", [True, False])
 def test_the_end_waits_for_a_store_that_is_down(scene, returns):

@@ -23,6 +23,8 @@ from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.run_folder import RUN_ENV, SECRET_ENV, ProcessId, RoleAddress, RunFolder
 from torchtitan_rl_ft.session_folder import Owner, ServingAt, SessionFolder, SessionRecord
 
+pytestmark = pytest.mark.extended
+
 HARNESS = textwrap.dedent(
     """
     import json, sys

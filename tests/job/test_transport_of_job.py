@@ -23,6 +23,8 @@ from torchtitan_rl_ft.weights.server.store import Store
 from torchtitan_rl_ft.weights.transports.choice import choose
 from torchtitan_rl_ft.weights.transports.probe import probe
 
+pytestmark = pytest.mark.extended
+
 NIXL = pytest.importorskip("nixl_cu13", reason="weights over UCX need the extra ucx")
 
 

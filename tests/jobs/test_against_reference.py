@@ -19,6 +19,8 @@ from weight_distance import load_weights, share_of_update
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 
+pytestmark = pytest.mark.extended
+
 SCHEDULE = {
     "lr_scheduler.warmup_steps": 3,
     "lr_scheduler.decay_ratio": 0.75,

@@ -12,7 +12,7 @@ from optional_libraries import INSTALL_S, interpreter
 
 from torchtitan_rl_ft.events.log import Kind
 
-pytestmark = pytest.mark.timeout(INSTALL_S + 300)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(INSTALL_S + 300)]
 
 CODE = """
 import contextlib, os, pathlib, signal

@@ -23,7 +23,7 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.journal.snapshot import snapshot
 from torchtitan_rl_ft.run_folder import ProcessId
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
 KILLS = {1: "worker", 2: "trainer-1", 3: "engine-0", 4: "rollout"}  # by step
 KEYS = {

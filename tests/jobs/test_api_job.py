@@ -7,6 +7,8 @@ import sys
 import pytest
 from job_run import SUPERVISOR, Job
 
+pytestmark = pytest.mark.extended
+
 REWARD = """
 from torchtitan_rl_ft import Prompt, Response
 

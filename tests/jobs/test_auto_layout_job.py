@@ -12,6 +12,8 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.job.session import GPUS_FILE
 
+pytestmark = pytest.mark.extended
+
 LAYOUTS = {
     1: "1 replica group and 1 engine, colocated",
     2: "2 replica groups and 2 engines, colocated",

@@ -12,7 +12,7 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.export.checkpoint import export_checkpoint
 from torchtitan_rl_ft.weights.manifest import checkpoint_manifest
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 
 
 def test_versions_are_halved_and_the_export_is_exact(tmp_path: Path) -> None:

@@ -11,6 +11,8 @@ from job_run import Job
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.host import process
 
+pytestmark = pytest.mark.extended
+
 STEPS = 6
 
 

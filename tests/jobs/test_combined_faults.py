@@ -14,7 +14,7 @@ from torchtitan_rl_ft.export import adapters
 from torchtitan_rl_ft.export.writer import read_record
 from torchtitan_rl_ft.journal.snapshot import snapshot
 
-pytestmark = pytest.mark.timeout(480)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(480)]
 
 STEPS, WORKERS, OUTAGE_S, SMALLER = 6, SAMPLES + 1, 60, 2
 KEYS = {

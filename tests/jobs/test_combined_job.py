@@ -5,6 +5,8 @@ import pytest
 from benchmarks.soak.combinations import plan, running
 from benchmarks.soak.verdicts import OF_COMBINATIONS, VERDICTS
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.timeout(600)
 def test_features_and_faults_in_combination(tmp_path):

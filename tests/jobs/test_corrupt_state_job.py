@@ -7,7 +7,7 @@ from weight_distance import load_weights
 
 from torchtitan_rl_ft.events.log import Kind
 
-pytestmark = pytest.mark.timeout(500)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(500)]
 
 KEYS = {
     "checkpoint.enable": True,

@@ -21,7 +21,7 @@ from torchtitan_rl_ft.rollout.dumps import load_dump
 from torchtitan_rl_ft.session_folder import ServingAt, SessionFolder, SessionRecord
 from torchtitan_rl_ft.trainer.train_dumps import load_train_dump
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 
 ROLLOUTS = 3
 GROUPS, SAMPLES = 8, 8

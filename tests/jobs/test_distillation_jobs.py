@@ -36,7 +36,7 @@ async def verdict(prompt, response):
     return zlib.crc32(reply.encode()) % 5
 """
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
 
 def run(folder, *words):

@@ -11,7 +11,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.journal.checkpoints import folder_name
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
 ENDLESS = ("--training.steps", "100000")
 ONLY_A_LAST_SAVE = ("--checkpoint.interval", "100000", "--rollout.retain_ttl", "0")

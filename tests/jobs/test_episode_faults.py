@@ -26,7 +26,7 @@ from torchtitan_rl_ft.rollout.dumps import load_dump
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.trainer.train_dumps import load_train_dump
 
-pytestmark = pytest.mark.timeout(480)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(480)]
 
 # One in each step. The checkpoint of step 3 makes "all trainers" and "job" go back.
 KILLS = ("worker", "engine-0", "trainer-1", "serving", "all trainers", "job", "rollout")

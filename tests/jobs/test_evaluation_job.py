@@ -14,7 +14,7 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.export.writer import read_record
 from torchtitan_rl_ft.rollout.dumps import load_dump
 
-pytestmark = pytest.mark.timeout(480)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(480)]
 
 JOB = """
 optimizer.lr = 3e-3

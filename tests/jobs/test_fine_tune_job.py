@@ -14,7 +14,7 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.export.adapters import beside
 from torchtitan_rl_ft.export.checkpoint import export_checkpoint
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 STEPS, GROUPS = 4, 4
 TEMPLATE = "++{{ messages[0].content }}>"
 KEYS = f"""

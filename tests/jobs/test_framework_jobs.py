@@ -17,7 +17,7 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.models.tiny import TinySpec
 from torchtitan_rl_ft.rollout.dumps import load_dump
 
-pytestmark = pytest.mark.timeout(INSTALL_S + 600)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(INSTALL_S + 600)]
 
 STEPS, GROUPS, SAMPLES = 3, 2, 4
 PENS = call_text("count", item="pens")

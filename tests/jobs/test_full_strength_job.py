@@ -7,7 +7,7 @@ from job_run import Job
 
 from torchtitan_rl_ft.events.log import Kind
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
 KEYS = """
     --training.steps 1000 --training.local_batch_size 64 --rl.groups_per_step 12 --rl.eval_prompts 0

@@ -13,7 +13,7 @@ from safetensors.numpy import load_file
 from serving_role import serving_role
 from transformers import AutoModelForCausalLM
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 
 AS_ON_A_GPU = """
 from torchtitan_rl_ft.platform import sglang_cpu

@@ -15,7 +15,7 @@ from job_run import Job
 
 from torchtitan_rl_ft.events.log import Kind
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(400)]
 
 JOB = """
 data = {path = "rows.jsonl", eval_fraction = 0}

@@ -34,7 +34,7 @@ async def verdict(prompt, response):
     return zlib.crc32(repr(reply).encode()) % 5
 """
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
 
 def start(job, folder, *engine_args):

@@ -5,6 +5,8 @@ from job_run import Job
 
 from torchtitan_rl_ft.events.log import Kind
 
+pytestmark = pytest.mark.extended
+
 KEYS = """--fault_tolerance.replica_groups=1 --rollout.engines=1 --rl.eval_prompts=0
     --rl.groups_per_step=4 --recovery.auto_continue_train=true --lr_scheduler.decay_ratio=0"""
 

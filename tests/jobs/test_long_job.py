@@ -12,6 +12,8 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.events.parts import parts_of
 from torchtitan_rl_ft.exit_codes import ExitCode
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.timeout(300)
 def test_a_job_survives_a_fault_after_its_log_was_cut(tmp_path):

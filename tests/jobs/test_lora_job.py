@@ -23,7 +23,7 @@ from torchtitan_rl_ft.export.dcp import checkpoint_adapter
 from torchtitan_rl_ft.export.writer import ExportError, read_record
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 
-pytestmark = pytest.mark.timeout(500)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(500)]
 
 KEYS = {
     "training.steps": 7,

@@ -12,7 +12,7 @@ from torchtitan_rl_ft.chaos.faults import stopped
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
 SAVED = 2
 OWN_KEYS = f"""

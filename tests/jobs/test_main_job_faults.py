@@ -25,7 +25,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.reports.ettr_text import ettr_rows
 from torchtitan_rl_ft.run_folder import ProcessId
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 
 ROLES = ("lighthouse", "serving", "rollout", "trainer-0", "trainer-1")
 STILL = ("rollout", "serving")  # while these are gone, all others stand still

@@ -20,7 +20,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 
-pytestmark = pytest.mark.timeout(150)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(150)]
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from job_run import Job
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(180)]
 
 STEPS = 6  # of rl_ft_debug.toml
 TITAN = ("-m", "torchtitan.train", "--module", "torchtitan_rl_ft", "--config", "rl_ft_debug")

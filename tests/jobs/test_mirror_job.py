@@ -16,7 +16,7 @@ from torchtitan_rl_ft.job.mirror.store import Store
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.run_folder import ProcessId
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
 SMALL = """
     --fault_tolerance.replica_groups 1 --rollout.engines 1 --rollout.retain_ttl 0

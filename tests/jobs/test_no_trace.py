@@ -11,7 +11,7 @@ from torchtitan_rl_ft.chaos import faults
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.run_folder import ProcessId
 
-pytestmark = pytest.mark.timeout(480)
+pytestmark = [pytest.mark.alone, pytest.mark.timeout(480)]
 
 EVALUATES, NO_EVALUATION = "--rl.eval_interval 2", "--rl.eval_prompts 0"
 
@@ -79,6 +79,7 @@ def test_kills_and_evaluation_change_no_token_and_no_bit_of_the_weights(tmp_path
 TWO_RANKS = "--fault_tolerance.ranks_per_group 2 --parallelism.data_parallel_shard_degree 2"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("job", "limit"),
     [

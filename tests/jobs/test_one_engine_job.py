@@ -15,7 +15,7 @@ from torchtitan_rl_ft.events.log import Event, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(180)]
 
 PLUGINS = '''
 from torchtitan_rl_ft.rollout.tasks import sorting

@@ -15,6 +15,8 @@ from fake_gpus import with_gpus
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.planning.placement import engine_ranks
 
+pytestmark = pytest.mark.extended
+
 JOB = [sys.executable, str(Path(__file__).parents[1] / "fakes" / "placed_job.py")]
 RUN = ["run", "rl_ft.toml", "--job.dump_folder", "run", "--rollout.weight_transport", "disk"]
 RUN += ["--rollout.engine_args", '["--tp-size=2"]', "--recovery.auto_continue_train"]

@@ -10,7 +10,7 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
 KEYS = (
     *("--rollout.engines", "1", "--fault_tolerance.replica_groups", "1"),

@@ -16,6 +16,8 @@ from torchtitan_rl_ft.rollout.protocols import PluginContext
 from torchtitan_rl_ft.rollout.tasks.sorting import SortDigits
 from torchtitan_rl_ft.run_folder import ProcessId
 
+pytestmark = pytest.mark.extended
+
 STEPS = 12
 COMMAND = (
     *("--training.steps", str(STEPS), "--rollout.engines", "1"),

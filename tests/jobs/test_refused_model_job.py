@@ -7,7 +7,7 @@ from job_run import Job
 
 from torchtitan_rl_ft.exit_codes import ExitCode
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 
 
 def test_an_engine_with_another_norm_epsilon(tmp_path):

@@ -17,7 +17,7 @@ from memory_limit import CgroupsForbidden, out_of_memory
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 FAKES = Path(__file__).parents[1] / "fakes"
 STEPS, SAMPLES = 16, 4

@@ -11,7 +11,7 @@ from sample_digests import DUMPS, sample_digests
 
 from torchtitan_rl_ft.events.log import Kind
 
-pytestmark = pytest.mark.timeout(480)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(480)]
 
 STEPS = 12
 KEYS = (

@@ -8,6 +8,8 @@ from job_run import Job
 from torchtitan_rl_ft.chaos import faults
 from torchtitan_rl_ft.exit_codes import ExitCode
 
+pytestmark = pytest.mark.extended
+
 WINDOWS, SYNC_STEPS, GROUPS_PER_STEP, SAMPLES = 14, 4, 8, 8
 KEYS = {
     "training.steps": WINDOWS,

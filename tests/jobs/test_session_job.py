@@ -29,7 +29,7 @@ from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.supervisor.job_supervisor import INSPECT_INTERVAL_S
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(120)]
 
 GO_ON = "--recovery.auto_continue_train"
 

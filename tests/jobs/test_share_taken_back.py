@@ -9,7 +9,7 @@ from weight_distance import load_weights, share_of_update
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.trainer.step.attempt import RECALLED
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
 STEPS, PASS_S = 3, 40
 KEYS = f"""

@@ -15,7 +15,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.run_folder import ProcessId
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(900)]
 
 COMMON = """
     --recovery.exit_signal_handler --recovery.auto_continue_train --checkpoint.interval 1000

@@ -13,7 +13,7 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.liveness.phase_file import records
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(400)]
 
 
 @pytest.fixture

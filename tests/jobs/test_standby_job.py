@@ -14,7 +14,7 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.run_folder import ProcessId
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 TRAINERS_JOB = str(Path(__file__).parents[1] / "fakes" / "trainers_job.py")
 GROUP, STANDBY = "trainer-1", "standby-0"

@@ -15,6 +15,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.storage.board import Board
 
 pytestmark = [
+    pytest.mark.extended,
     pytest.mark.timeout(600),
     pytest.mark.skipif(not broken_disk.can_build(), reason="needs cc"),
 ]

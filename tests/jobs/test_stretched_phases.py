@@ -15,7 +15,7 @@ from lost_groups import lost_groups
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(400)]
 
 GROUPS, LONG_S = 3, 24
 LIMITS = """

@@ -9,7 +9,7 @@ from small_device import LOSS, limit
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 
-pytestmark = pytest.mark.timeout(480)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(480)]
 
 KEYS = f"""
     --rollout.engines 1 --rl.eval_prompts 0 --checkpoint.interval 1000 --rl.entropy_coef 0.01

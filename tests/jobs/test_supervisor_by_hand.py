@@ -12,6 +12,8 @@ from run_events import read_jsonl
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.run_folder import RUN_ENV, SECRET_ENV, ProcessId, RunFolder
 
+pytestmark = pytest.mark.extended
+
 STEPS = 3
 
 
@@ -59,7 +61,6 @@ def test_trainer_says_which_role_is_missing(by_hand, tmp_path):
     assert f"run folder {tmp_path / 'none'} does not exist" in trainer.text()
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_roles_started_by_hand_do_the_job(by_hand, tmp_path):
     folder = RunFolder(tmp_path / "run")

@@ -10,6 +10,8 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.export.checkpoint import export_checkpoint
 from torchtitan_rl_ft.weights.manifest import checkpoint_manifest
 
+pytestmark = pytest.mark.extended
+
 STEPS, GROUPS = 6, 3
 KEYS = f"""
     --fault_tolerance.ranks_per_group 3 --parallelism.data_parallel_shard_degree 3

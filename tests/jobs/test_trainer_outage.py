@@ -20,7 +20,7 @@ from torchtitan_rl_ft.events.log import Event, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.run_folder import ProcessId
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
 GROUPS_PER_STEP, MAX_AGE = 4, 2
 TRAINERS = ("trainer-0", "trainer-1")

@@ -4,6 +4,8 @@ import pytest
 from guide_pages import END, GUIDE, follow
 from installed_wheel import build_wheel, install_wheel
 
+pytestmark = [pytest.mark.extended, pytest.mark.cold]
+
 
 @pytest.mark.timeout(900)
 def test_the_commands_print_what_it_shows(tmp_path):

@@ -12,7 +12,7 @@ from installed_wheel import build_wheel, install_wheel
 from torchtitan_rl_ft.events.log import Kind, read_events
 from torchtitan_rl_ft.run_folder import ProcessId
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(420)]
+pytestmark = [pytest.mark.extended, pytest.mark.cold, pytest.mark.timeout(420)]
 
 
 @pytest.fixture(scope="module")

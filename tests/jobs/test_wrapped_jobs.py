@@ -10,7 +10,7 @@ from wrapped_models import PROCESSORS, make_wrapped, released_class
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.weights.carried import carried_tensors
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,8 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.events.model import fold
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 
+pytestmark = pytest.mark.extended
+
 KEYS = """--model.flavor hf --lora.rank 4 --rl.updates_per_batch 2 --rl.eval_prompts 2
     --environment.factory gated_task:Sums --environment.workers 4 --rl.samples_per_prompt 4
     --rollout.max_response_tokens 20 --rollout.stop_token_ids [4,5,6,7] --training.seq_len 64

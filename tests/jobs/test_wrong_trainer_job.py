@@ -11,7 +11,7 @@ from weight_distance import load_weights
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 
-pytestmark = pytest.mark.timeout(480)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(480)]
 
 KEYS = "--rollout.engines 1 --rollout.retain_ttl 0 --rl.eval_prompts 0"
 

@@ -45,6 +45,7 @@ def go_back(journal, step, stopped=False):
     return discarded
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(6))
 def test_every_step_gets_the_same_prompts_however_often_the_run_goes_back(journal, seed):
     rng = random.Random(seed)

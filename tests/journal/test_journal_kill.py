@@ -16,6 +16,8 @@ import pytest
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.journal.store import Journal
 
+pytestmark = pytest.mark.extended
+
 # Says on stdout what is durable, after each call returned: the reader must find at least that.
 WRITER = textwrap.dedent(
     """

@@ -123,6 +123,7 @@ def test_finished_groups_stay_accounted_for(tmp_path, monkeypatch):
             journal.issue([NewGroup({}, "0:3")], None)
 
 
+@pytest.mark.extended
 def test_a_step_leaves_3_kb_and_30_bytes_for_each_group(tmp_path, monkeypatch):
     monkeypatch.setattr("torchtitan_rl_ft.journal.store.RECENT_STEPS", 1)
     steps, groups, pages = 100, 96, []

@@ -541,6 +541,7 @@ def folder() -> Iterator[Path]:
         yield Path(name)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(100))
 def test_history_is_each_batch_once(seed: int, folder: Path) -> None:
     survive(seed, folder)
@@ -587,6 +588,7 @@ def survive(seed: int, folder: Path) -> None:
     journal.close()
 
 
+@pytest.mark.extended
 def test_the_simulation_does_provoke_what_it_claims(folder: Path) -> None:
     """Over some seeds: rewinds, adopted reports, dropped batches, restores, reopened files, and
     kills of every role."""

@@ -49,6 +49,7 @@ def test_compiling_after_each_restart_is_no_fault():
     assert not findings([(1, 60)] * 50, lambda step, part: part and step // 5)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(12))
 def test_unequal_work_and_noise_name_nobody(seed):
     draw, parts = random.Random(seed), 2 + seed % 3

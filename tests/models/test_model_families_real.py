@@ -10,7 +10,7 @@ from trainer_run import TrainerRun, steps_of
 from torchtitan_rl_ft.export.checkpoint import export_checkpoint
 from torchtitan_rl_ft.weights.manifest import checkpoint_manifest, read_manifest
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 KEYS = {
     "llama3": {},
@@ -70,7 +70,6 @@ def test_the_run_resumes_after_last_save_in_hf(trained):
     assert steps_of(trained) == [1, 2, 3]
 
 
-@pytest.mark.slow
 def test_a_real_engine_agrees_with_the_trainer(trained, tmp_path, monkeypatch):
     path, prompt = trained.run.path, [3 + i * i % 13 for i in range(40)]
     monkeypatch.setattr(serving_role, "tiny_model", lambda _: path / "initial")

@@ -11,7 +11,7 @@ from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.models.tokenizer import load_tokenizer, named_tokens, tokenizer_query
 from torchtitan_rl_ft.run_folder import RUN_ENV
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 PROGRAM = """
 import pathlib, sys
 from torchtitan_rl_ft.config.resolve import resolve

@@ -30,7 +30,7 @@ from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS, stored_keys
 from torchtitan_rl_ft.preflight import checks
 from torchtitan_rl_ft.preflight.inputs import opened
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 OWN = "Task: {{ messages[0].content }}{{ eos_token }} Working:"
 CHAT = [{"role": "user", "content": "12 <new>"}]
 

@@ -26,7 +26,10 @@ from torchtitan_rl_ft.trainer.losses.reference import load_hf_weights
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
 from torchtitan_rl_ft.weights.carried import carried_tensors
 
-pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.filterwarnings("ignore:torch.distributed is disabled"),
+]
 
 
 def released(folder, family):

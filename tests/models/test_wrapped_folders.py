@@ -19,6 +19,8 @@ from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.preflight import deep_checks
 from torchtitan_rl_ft.weights.carried import carried_tensors
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("variant", CONFIGS)
 def test_a_folder_is_accepted_as_released_and_as_transformers_saves_it(tmp_path, variant):

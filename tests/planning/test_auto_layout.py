@@ -82,6 +82,7 @@ def shape(job):
     return (" & " if plan.colocated else " + ").join(sides)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("model", "gb"), list(product(MODELS, (24, 80))))
 def test_every_machine_is_filled_or_gets_remedies_that_work(model, gb):
     for count in (1, 2, 3, 4, 8, 16):
@@ -106,6 +107,7 @@ def test_the_cost_of_a_lone_groups_fault_depends_on_memory_snapshots():
     assert "costs a restart and the training of up to 20 steps" in without.text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("model", "count", "gb", "keys", "wanted"),
     [
@@ -140,6 +142,7 @@ def test_the_layout_honours_what_the_user_has_set(model, count, gb, keys, wanted
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("count", [5, 6, 7])
 def test_no_batch_size_leaves_a_gpu_idle(count):
     chosen = choose(

@@ -81,6 +81,7 @@ def brute_force(sections, cluster, span):
     return min(costs, default=None)
 
 
+@pytest.mark.extended
 def test_no_assignment_on_a_small_cluster_is_better():
     rng, seen = random.Random(0), Counter()
     for _ in range(120):

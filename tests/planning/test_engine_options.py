@@ -168,6 +168,7 @@ def test_states_leave_room_for_a_long_evaluation_and_limit_the_speed():
     assert default.time().generation_s > 1.4 * Engine(model=RECURRENT).time().generation_s
 
 
+@pytest.mark.extended
 def test_sglang_resolves_the_options_as_the_estimates_assume():
     engines = {
         "colocated": Engine(COLOCATED),

@@ -15,6 +15,8 @@ from wrapped_models import make_wrapped
 
 from torchtitan_rl_ft.platform import delta_rule, fla_package
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def rule():

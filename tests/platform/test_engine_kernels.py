@@ -71,6 +71,7 @@ def test_a_query_rounds_alike_when_it_is_prefilled_or_decoded_in_any_batch():
         assert torch.equal(found, prefilled[rows])
 
 
+@pytest.mark.extended
 def test_tokens_and_rotations_are_exactly_sglangs():
     script = Path(__file__).parents[1] / "fakes" / "sglang_decoding.py"
     done = subprocess.run([sys.executable, script], capture_output=True, text=True, timeout=150)

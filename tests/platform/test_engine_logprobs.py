@@ -12,7 +12,7 @@ from transformers import AutoModelForCausalLM
 from torchtitan_rl_ft.engines.client import EngineClient
 from torchtitan_rl_ft.samples import logprob_temperature
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 
 PROMPT = [3 + i % 11 for i in range(20)]
 

@@ -3,6 +3,10 @@
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.extended
+
 # With two workers per group, this aborts the process.
 SCRIPT = """
 import datetime, os, torch, torch.distributed as dist

@@ -171,6 +171,7 @@ MOMENTUM = [
 SORTING = "--rl.data_source=torchtitan_rl_ft.rollout.tasks.sorting:SortDigits"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("change", "keys", "words", "code"),
     [
@@ -268,6 +269,7 @@ def test_independent_refusals_come_at_once(scene, check):
     assert len(check(*keys, "--rl.filter=absent:f", code=2)[0]) == 4
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [[], ["--quick"], ["--gpus=0"]])
 @pytest.mark.parametrize("change", ["untouched", "without_model"])
 def test_check_says_from_which_step_run_resumes(scene, check, run, change, options):

@@ -76,6 +76,7 @@ def gpu_host(tmp_path, monkeypatch):
         yield make
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("torch", "driver", "message"),
     [
@@ -139,6 +140,7 @@ def test_a_memory_saver_that_does_not_load_is_refused(gpu_host):
     assert "cannot load torch_memory_saver" in problem and "libcudart.so.13" in problem
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(120)
 def test_the_real_torch_notices_gpus_that_are_only_listed(tmp_path):
     env = os.environ | with_gpus(tmp_path, 4)
@@ -148,6 +150,7 @@ def test_the_real_torch_notices_gpus_that_are_only_listed(tmp_path):
     assert done.returncode == 2 and re.search(r"torch 2\S+ cannot use the GPUs", done.stderr)
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("backend", ["gloo", "nccl"])
 def test_a_trainer_whose_gpu_has_vanished_exits_to_be_restarted(monkeypatch, backend):

@@ -17,7 +17,7 @@ import pytest
 
 from bootstrap.environment import UV_VERSION
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 ROOT = Path(__file__).parents[2]
 PYPROJECT = """

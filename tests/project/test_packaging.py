@@ -13,6 +13,8 @@ from packaging.requirements import Requirement
 
 import torchtitan_rl_ft
 
+pytestmark = pytest.mark.extended
+
 PROJECT = tomli.loads((ROOT / "pyproject.toml").read_text())["project"]
 EXTRAS = PROJECT["optional-dependencies"]
 

@@ -100,6 +100,7 @@ class TestSelection:
         assert alert.data["sets"] == [{"name": "math", "reward": 2, "best": 9, "best_step": 0}]
 
 
+@pytest.mark.extended
 class TestCalls:
     @pytest.fixture(autouse=True)
     def folder(self, tmp_path, monkeypatch):

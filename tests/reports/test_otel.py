@@ -216,6 +216,7 @@ def failing(receiver):
     return receiver.endpoint
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["silent", "refused", "garbage", "failing"])
 def test_a_receiver_that_fails_costs_one_warning(
     kind, start, request, tmp_path, monkeypatch, capfd

@@ -314,6 +314,7 @@ def spoil(events: list[dict[str, Any]]) -> Iterator[list[dict[str, Any]]]:
     yield [{**e, "dur": -1} if e["ph"] == "X" else e for e in events]
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(120)
 def test_100k_samples_take_seconds_and_little_memory(tmp_path: Path) -> None:
     """Memory is that of the groups which are not trained yet, not of the run."""

@@ -32,7 +32,7 @@ from torchtitan_rl_ft.rollout.transcript_log import TranscriptLog
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.run_folder import RunFolder
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(180)]
 
 needs_chromium = pytest.mark.skipif(
     browser.PROGRAM is None, reason="no chromium: apt-get install chromium"

@@ -28,6 +28,8 @@ from torchtitan_rl_ft.rollout.judging import open_scorer
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, ServingUnavailable
 from torchtitan_rl_ft.samples import Sample
 
+pytestmark = pytest.mark.extended
+
 HEAD = """
 import asyncio
 from concurrent.futures import ThreadPoolExecutor

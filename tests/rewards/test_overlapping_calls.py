@@ -10,6 +10,8 @@ from rollout_parts import context
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.rewards.functions import InProcessReward, WorkerReward, WorkerSettings
 
+pytestmark = pytest.mark.extended
+
 HEAD = """
 import asyncio, os, subprocess, time
 from pathlib import Path

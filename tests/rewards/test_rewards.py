@@ -146,6 +146,7 @@ def test_numbers_whose_names_collide_are_all_logged():
     assert metrics == {f"rewards/f/{name}": value for value, name in enumerate(names)}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("failure", "message"),
     [

@@ -22,7 +22,7 @@ from torchtitan_rl_ft.journal.records import episode_of
 from torchtitan_rl_ft.rollout.replies import Replies
 from torchtitan_rl_ft.samples import Sample
 
-pytestmark = pytest.mark.timeout(INSTALL_S + 600)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(INSTALL_S + 600)]
 
 
 class Script(NamedTuple):

@@ -1,10 +1,13 @@
 """An agent's parallel, refused and late requests, from a real worker to the batch."""
 
 import numpy as np
+import pytest
 from episode_hosts import EpisodeJob
 from support.tool_models import reply_ids
 
 from torchtitan_rl_ft.samples import Sample
+
+pytestmark = pytest.mark.extended
 
 SOURCE = """
 import json, os, time, urllib.request

@@ -2,7 +2,10 @@
 
 import json
 
+import pytest
 from episode_hosts import EpisodeJob
+
+pytestmark = pytest.mark.extended
 
 AGENT = """
 import json, pathlib, urllib.request

@@ -12,6 +12,8 @@ from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.rollout import environment_episode, environment_outages
 from torchtitan_rl_ft.rollout.environment_outages import EnvironmentDown
 
+pytestmark = pytest.mark.extended
+
 SANDBOX = """
 import builtins
 

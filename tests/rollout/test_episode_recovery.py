@@ -37,6 +37,7 @@ async def test_an_abandoned_episode_repeats_nothing_and_is_not_trained(tmp_path,
     assert job.runs() == {(1, 1): 6, (2, 1): 6, (3, 1): 3}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("what", ["workers", "rollout"])
 async def test_a_replay_that_differs_restarts_the_episode(tmp_path, what):
     calm, job = EpisodeJob(tmp_path / "calm"), EpisodeJob(tmp_path / what)

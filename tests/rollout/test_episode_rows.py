@@ -149,6 +149,7 @@ async def test_each_reply_is_in_one_row(tmp_path):
     assert [len(row["messages"]) for row in others] == [1] * (ROWS - 1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("what", ["workers", "rollout"])
 async def test_a_loss_at_every_turn_leaves_no_trace(tmp_path, what):
     calm, job = agent_job(tmp_path / "calm"), agent_job(tmp_path / what)
@@ -159,6 +160,7 @@ async def test_a_loss_at_every_turn_leaves_no_trace(tmp_path, what):
     assert content(batch) == content(await calm.batch()) and not job.warnings
 
 
+@pytest.mark.extended
 async def test_ignored_clocks_recover_without_a_restart(tmp_path):
     job = agent_job(
         tmp_path, environment__options__clock=True, environment__replay_ignore=r"\d+ ns"
@@ -212,6 +214,7 @@ async def test_a_later_prompt_that_the_template_refuses_is_scored(tmp_path):
         assert "no sums" in line["error"]
 
 
+@pytest.mark.extended
 async def test_controls_with_rows_carry_episodes_through_an_outage(tmp_path):
     job, refused = agent_job(tmp_path), tmp_path / "refused"
     async with job.running(steps=2) as host:

@@ -88,6 +88,7 @@ async def test_the_trace_tells_kept_work_from_lost(tmp_path, salt, tokens):
     assert [batch.meta[f"episodes/{k}"] for k in ("recoveries", "restarts")] == [3, 3 * bool(salt)]
 
 
+@pytest.mark.extended
 async def test_an_evaluation_counts_failed_episodes_as_wrong(tmp_path, monkeypatch):
     tasks = ["works", "breaks", "hangs", "long", "works"]
     prompts = [Prompt("q", task, index=i, raw="q") for i, task in enumerate(tasks)]

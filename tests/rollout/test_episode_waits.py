@@ -10,6 +10,8 @@ from waiting import until
 from torchtitan_rl_ft.rollout import deadlock, schedule
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled
 
+pytestmark = pytest.mark.extended
+
 EVALUATED = {"environment__workers": 3, "rl__eval_prompts": 1, "rl__eval_interval": 1}
 
 

@@ -64,6 +64,7 @@ async def test_a_tool_that_exits_on_a_call_gives_it_the_error_reward(tmp_path):
     assert warning.startswith("environment.factory failed on prompt 'q0'")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("source", "keys", "rewards"),
     [

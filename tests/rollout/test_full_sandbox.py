@@ -9,6 +9,8 @@ from episode_hosts import GAME, EpisodeJob
 
 from torchtitan_rl_ft.config.errors import ConfigError
 
+pytestmark = pytest.mark.extended
+
 CLIENTS = """
 import socket
 

@@ -10,6 +10,8 @@ from torchtitan_rl_ft.rollout import group_pool
 from torchtitan_rl_ft.rollout.serving_client import sample_seed
 from torchtitan_rl_ft.samples import Sample
 
+pytestmark = pytest.mark.extended
+
 AGENT = """
 import json, urllib.request
 

@@ -101,6 +101,7 @@ async def played(job):
         return batch, sum(event["phase"] == "recover" for event in host.kinds("partial"))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("fate", "keys"),
     [
@@ -128,6 +129,7 @@ async def test_an_error_that_does_not_repeat_is_a_fault(tmp_path, clock):
     assert (batch.arrays["rewards"].tolist(), faults) == ([1, 1, -1], 1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("fates", "keys", "rewards"),
     [
@@ -151,6 +153,7 @@ async def test_failing_early_does_not_avoid_the_overlong_penalty(tmp_path):
     assert failed == wrong < 0 < right
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("function", "reward"),
     [("one", -1), ("batched", -1), ("hosted", -1), ("", -1), ("remote", np.nan), ("declines", 5)],
@@ -161,6 +164,7 @@ async def test_a_reward_that_fails_on_one_response(tmp_path, function, reward):
     np.testing.assert_array_equal(batch.arrays["rewards"], [2, reward, -1])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("fates", "keys", "expected"),
     [

@@ -27,6 +27,8 @@ from torchtitan_rl_ft.rollout.judging import open_scorer
 from torchtitan_rl_ft.rollout.protocols import Prompt, Response
 from torchtitan_rl_ft.run_folder import ProcessId
 
+pytestmark = pytest.mark.extended
+
 STEPS = 4  # of 4 prompts: the first six of the ten come twice
 WORKERS = ("--rl.isolate_rewards", "true", "--rl.reward_workers", "1")
 

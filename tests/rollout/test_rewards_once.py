@@ -112,6 +112,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> dict[int, dict[str,
     return trained(folder)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("gc", [True, False], ids=["batches freed", "batches kept"])
 @pytest.mark.parametrize("point", POINTS)
 def test_once_per_accepted_group(

@@ -108,6 +108,7 @@ async def test_semi_async_mixes_prefetched_and_fresh(tmp_path):
         assert second.meta["min_version"] == 1 and second.meta["max_version"] == 2
 
 
+@pytest.mark.extended
 async def test_samples_of_a_stalled_engine_are_dropped_and_counted(tmp_path):
     """200 steps; every 20 steps one group is answered with weights that are 5 steps old."""
     serving = ScriptedServing()

@@ -27,7 +27,7 @@ from torchtitan_rl_ft.models.tiny import ALPHABET, EOS
 from torchtitan_rl_ft.rpc.client import RoleClient
 from torchtitan_rl_ft.run_folder import SECRET_ENV
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(180)]
 
 GROUPS, SAMPLES = 6, 4
 

@@ -17,6 +17,8 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.run_folder import RunFolder
 
+pytestmark = pytest.mark.extended
+
 FLAGS = ["--job.config_file", "rl_ft_debug.toml"]
 
 

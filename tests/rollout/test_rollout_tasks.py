@@ -73,6 +73,7 @@ def test_only_an_answer_that_ends_itself_is_right():
     assert reward(prompt, respond("37")) == 1.0  # nothing after it, but for a limit of two tokens
 
 
+@pytest.mark.extended
 def test_no_constant_answer_scores_above_three_tenths():
     training, held_out = all_prompts()
     texts = ["".join(t) for n in range(4) for t in itertools.product("0123456789>", repeat=n)]

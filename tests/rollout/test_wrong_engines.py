@@ -46,6 +46,7 @@ async def run(folder, wrong=(), after=1, garbage=False, logprob=RIGHT, **setting
         return host, batches
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("engine", [0, 1])
 @pytest.mark.parametrize("after", [0, 2])
 @pytest.mark.parametrize("samples", ["trained", "skipped", "filtered"])

@@ -17,6 +17,8 @@ from torchtitan_rl_ft.config.sections import EngineGroup
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.samples import RequestFailed
 
+pytestmark = pytest.mark.extended
+
 DEADLY = [7, 7]
 PAIR = [EngineGroup(name="p", role="prefill"), EngineGroup(name="d", role="decode")]
 LAYOUTS = {"gateway": {"router": "smg"}, "pair": {"groups": PAIR}, "two": {}}

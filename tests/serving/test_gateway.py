@@ -111,6 +111,7 @@ async def test_a_refused_registration_is_tried_again(tmp_path: Path) -> None:
         assert len(bench.seen("warn")) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGSTOP])
 async def test_a_dead_or_silent_gateway_is_replaced_and_lists_the_same_engines(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, signum: signal.Signals

@@ -18,6 +18,8 @@ from serving_pool import Pool, open_pool
 
 from torchtitan_rl_ft.host.ports import HOST
 
+pytestmark = pytest.mark.extended
+
 FAKE = Path(__file__).parent.parent / "fakes" / "fake_gateway.py"
 
 

@@ -28,6 +28,8 @@ from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.samples import GenerateRequest, Sample
 from torchtitan_rl_ft.serving.routes import Routes
 
+pytestmark = pytest.mark.extended
+
 TOKENS, INTERVAL = 120, 16
 SLOW = [{"token_s": 0.02}]
 

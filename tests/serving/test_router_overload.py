@@ -142,6 +142,7 @@ async def test_a_stall_of_this_process_is_no_lack_of_progress() -> None:
             await asyncio.Event().wait()
 
 
+@pytest.mark.extended
 async def test_routing_work_is_linear_in_the_waiting_requests() -> None:
     bench = Bench(*(queue_of(16) for _ in range(32)))
     servers, scans = bench.pool.servers, []

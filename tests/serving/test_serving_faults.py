@@ -151,6 +151,7 @@ async def test_wrong_weights_are_refused_before_any_engine_takes_them(
         assert (await pool.publish(1, scale=1.1)) == (2, [0, 1])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["lie_sync", "half_sync", "stale_sync", "no_version"])
 async def test_an_update_that_did_not_happen_never_serves(
     tmp_path: Path, model: Path, fault: str
@@ -175,6 +176,7 @@ async def test_an_update_that_did_not_happen_never_serves(
 # Deaths ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.alone
 async def test_requests_of_a_killed_engine_finish_elsewhere(tmp_path: Path, model: Path) -> None:
     start = [{"token_s": 0.05}]
     async with open_pool(tmp_path, model, faults={0: start, 1: start}) as pool:
@@ -213,6 +215,7 @@ async def test_engines_that_never_start_end_the_pool_with_the_reason(
         assert "attempt_2.log" in text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("window_s", [600, 0.001], ids=["quick starts", "slow starts"])
 async def test_engines_that_never_prove_a_version_end_the_pool_at_once(
     tmp_path: Path, model: Path, window_s: float
@@ -340,6 +343,7 @@ async def test_a_newcomer_ends_at_the_version_published_while_it_booted(
 # Pause modes ----------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mode", ["retract", "in_place", "abort"])
 async def test_publishing_keeps_running_requests(tmp_path: Path, model: Path, mode: str) -> None:
     start = [{"token_s": 0.03}]

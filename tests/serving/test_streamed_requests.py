@@ -19,6 +19,8 @@ from torchtitan_rl_ft.rpc.server import make_app
 from torchtitan_rl_ft.samples import RequestRejected
 from torchtitan_rl_ft.serving.routes import Routes
 
+pytestmark = pytest.mark.extended
+
 TOKENS = 60
 SLOW = [{"token_s": 0.02}]
 SAMPLING = {"max_new_tokens": TOKENS, "ignore_eos": True}

@@ -20,7 +20,7 @@ from torchtitan_rl_ft.models.tiny import ALPHABET
 from torchtitan_rl_ft.samples import GenerateRequest
 from torchtitan_rl_ft.serving.sampling.continuation import request_body
 
-pytestmark = pytest.mark.timeout(150)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(150)]
 
 TOKENS = 240
 """So many that all samples of an engine run at once: it has room for 8,192."""

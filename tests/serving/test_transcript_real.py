@@ -8,6 +8,8 @@ import transcript
 from policies import write_policy
 from serving_role import serving_role
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.timeout(240)
 def test_transcript_of_the_real_engine(tmp_path: Path) -> None:

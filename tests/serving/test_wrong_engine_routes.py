@@ -16,6 +16,8 @@ from torchtitan_rl_ft.rpc.serving import Examine
 from torchtitan_rl_ft.samples import GenerateRequest, RequestFailed
 from torchtitan_rl_ft.serving.routes import Routes
 
+pytestmark = pytest.mark.extended
+
 EXAMINE = Examine(token_of(0), [[3, 4], [3, 4, 5], [6]], 4, 4, 6, 1.0, 10.0)
 
 

@@ -21,7 +21,10 @@ from torchtitan_rl_ft.events.parts import write_waiting
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.storage.board import BOARD_ENV, Board
 
-pytestmark = pytest.mark.skipif(not broken_disk.can_build(), reason="needs cc")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.skipif(not broken_disk.can_build(), reason="needs cc"),
+]
 
 CHILD = """
 import os, sys

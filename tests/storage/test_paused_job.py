@@ -12,7 +12,10 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.storage.board import Board
 
-pytestmark = pytest.mark.skipif(not broken_disk.can_build(), reason="needs cc")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.skipif(not broken_disk.can_build(), reason="needs cc"),
+]
 
 HARNESS = '''
 import sys

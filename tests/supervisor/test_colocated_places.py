@@ -178,6 +178,7 @@ async def test_a_group_follows_an_engine_that_has_moved(tmp_path):
         assert "their engines have moved" in logged(tmp_path, Kind.WARN)[0]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["silence", "drain"])
 async def test_turns_cross_nodes_and_a_slot_moves_in_the_trainers_turn(
     tmp_path, monkeypatch, fault

@@ -64,6 +64,7 @@ async def client_of(pool):
         await runner.cleanup()
 
 
+@pytest.mark.extended
 async def test_engines_make_room_for_a_group_and_return_on_a_new_node(tmp_path):
     """The engine that is lost with the group must not take that room."""
     plan = {f"engine-{n}": [node] for n, node in enumerate("abbc")}

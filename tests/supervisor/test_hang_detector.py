@@ -32,6 +32,8 @@ from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, Learned, all
 from torchtitan_rl_ft.supervisor.lifecycle import Action, after_exit
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 
+pytestmark = [pytest.mark.extended, pytest.mark.alone]
+
 FAKE = Path(__file__).parents[1] / "fakes" / "watched_rank.py"
 SILENCE_S = 4
 FIXED = ("--recovery.phase_timeout_s=2", f"--recovery.rank_silence_timeout_s={SILENCE_S}")

@@ -41,6 +41,7 @@ def test_run_ends_with_the_driver_and_stops_the_services(start):
     assert ends["serving"] == ("stopped", -signal.SIGTERM)
 
 
+@pytest.mark.alone
 def test_killed_role_is_restarted_alone_and_at_once(start):
     job = start([("serving", "service", FOREVER), ("rollout", "driver", FOREVER)])
     other = job.wait_for(Kind.SPAWN, "rollout")
@@ -103,6 +104,7 @@ def test_exit_that_no_restart_mends_ends_the_run_with_that_code(start, code):
     assert job.events(Kind.RESTART) == []
 
 
+@pytest.mark.extended
 def test_an_optional_role_is_retried_with_growing_pauses_until_it_stays_up(start):
     inspector = sh("test $TORCHTITAN_RL_FT_ATTEMPT -gt 3 && exec sleep 600")
     roles = [("inspector", "helper", inspector), ("rollout", "driver", FOREVER)]

@@ -211,6 +211,7 @@ def test_two_groups_are_lost_at_once_and_one_standby_takes_one_place(start, tmp_
     assert len(read_jsonl(tmp_path / "promotions.jsonl")) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("manner", ["refuse", "mute", "die"])
 def test_a_promotion_that_fails_falls_back_to_a_restart(start, tmp_path, manner):
     job = start([ROLLOUT, ("trainer-0", "worker", FOREVER), waiting(tmp_path, manner=manner)])

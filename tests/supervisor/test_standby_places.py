@@ -95,6 +95,7 @@ def test_a_return_that_fails_is_told_and_tried_again_when_the_group_is_lost_agai
     assert serving.paths[-1] == "/v1/return"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("devices", [[], [4]])
 def test_a_standby_that_dies_before_it_comes_leaves_no_place_borrowed(
     tmp_path, monkeypatch, devices

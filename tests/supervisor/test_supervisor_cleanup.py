@@ -26,6 +26,7 @@ async def works(_: float) -> None:
     await asyncio.sleep(0.01)
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize(
     ("steps", "broken"),
     [

@@ -12,6 +12,8 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.supervisor.exits import SAME_INTERRUPT_S, SAME_SIGNAL_S, GracefulExit
 
+pytestmark = pytest.mark.extended
+
 STUBBORN = sh("trap '' TERM; while :; do sleep 0.05; done")
 
 

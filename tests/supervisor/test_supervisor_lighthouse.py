@@ -14,6 +14,8 @@ from torchtitan_rl_ft.events.log import Kind, read_events
 from torchtitan_rl_ft.roles.lighthouse import load_extension
 from torchtitan_rl_ft.run_folder import SECRET_ENV
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def run_folder(tmp_path):

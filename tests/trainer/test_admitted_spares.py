@@ -10,7 +10,7 @@ from trainer_run import TrainerRun, assert_each_step_once, assert_groups_equal
 
 from torchtitan_rl_ft.trainer.step.attempt import RECALLED
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 PASS_S = 12
 KEYS = {"training__local_batch_size": 1, "fault_tolerance__process_group_timeout_ms": 60_000}

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.extended
+
 COMPILER = Path(__file__).parents[1] / "fakes" / "h100_compiler.py"
 SHARED_MEMORY = 227 << 10  # of one thread block
 

@@ -7,7 +7,7 @@ from safetensors.torch import load_file
 from slow_link import SlowLinkThread
 from trainer_run import TrainerRun, assert_each_step_once, assert_groups_equal
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
 
 @pytest.fixture

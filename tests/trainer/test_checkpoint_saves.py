@@ -20,6 +20,8 @@ from tiny_trainer import TinyTrainer
 from torchtitan_rl_ft.journal.checkpoints import MARKER, damage, finder, flaw, read_marker
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
 
+pytestmark = pytest.mark.extended
+
 FAKES = Path(__file__).parents[1] / "fakes"
 
 

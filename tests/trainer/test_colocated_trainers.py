@@ -13,7 +13,7 @@ from trainer_run import TrainerRun
 
 from torchtitan_rl_ft.liveness.device_claims import claimants
 
-pytestmark = pytest.mark.timeout(200)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(200)]
 
 
 def saved(run: TrainerRun, step: int) -> dict[str, torch.Tensor]:

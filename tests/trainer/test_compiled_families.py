@@ -27,6 +27,7 @@ from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.reference import ReferencePolicy
 
 pytestmark = [
+    pytest.mark.extended,
     pytest.mark.filterwarnings("ignore:torch.distributed is disabled"),
     pytest.mark.timeout(600),
 ]

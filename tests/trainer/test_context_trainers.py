@@ -8,7 +8,7 @@ from packed_runs import assert_first_step_is_that_of_padded_rows, tiny, train
 from trainer_results import gradient
 from trainer_run import TrainerRun, assert_groups_equal, steps_of
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 SPLIT = {"ranks": 2, "parallelism__context_parallel_degree": 2}
 

@@ -8,7 +8,7 @@ from trainer_run import TrainerRun
 
 from torchtitan_rl_ft.exit_codes import ExitCode
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 
 STEPS = 8
 

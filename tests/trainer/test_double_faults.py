@@ -12,7 +12,7 @@ from trainer_run import TrainerRun, assert_groups_equal
 
 from torchtitan_rl_ft.journal.ledger_report import LedgerReport
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 
 SAVED, DIED = 5, 8
 """The newest checkpoint, and the last step before everybody dies."""

@@ -12,7 +12,7 @@ import time
 import pytest
 from trainer_run import TrainerRun, assert_each_step_once, assert_groups_equal
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 KEYS = {
     "fault_tolerance__heartbeat_timeout_ms": 50_000,

@@ -26,7 +26,7 @@ from torchtitan_rl_ft.journal.checkpoints import MARKER, read_marker
 from torchtitan_rl_ft.journal.ledger_report import LedgerReport
 from torchtitan_rl_ft.reports.notices import Notices
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
 POINTS = {  # phase in which the victim is to die: (point that it comes to, up to how long after)
     "quorum": [("quorum", 0.03), ("quorum", 0.0)],

@@ -11,7 +11,11 @@ from trainer_run import TrainerRun
 from torchtitan_rl_ft.export.checkpoint import export_checkpoint
 from torchtitan_rl_ft.weights.manifest import checkpoint_manifest, read_manifest
 
-pytestmark = [pytest.mark.timeout(400), pytest.mark.filterwarnings("ignore:In CPU autocast")]
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.timeout(400),
+    pytest.mark.filterwarnings("ignore:In CPU autocast"),
+]
 
 EP, TP = "parallelism__expert_parallel_degree", "parallelism__tensor_parallel_degree"
 LAYOUTS = {

@@ -17,7 +17,7 @@ from torchtitan_rl_ft.liveness import epochs
 from torchtitan_rl_ft.liveness.leases import Leases
 from torchtitan_rl_ft.run_folder import LIVE_ENV, RunFolder
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 WAIT_S = 40
 """Shorter than the timeouts between groups, so that none of those can end a wait."""

@@ -102,6 +102,7 @@ def test_each_fragment_is_merged_one_delay_after_its_turn():
     assert gap[:, LAST].tolist() == pytest.approx([0, 1, 2, 3, 4, 5 - 3, 3, 4], abs=1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("groups", [1, 3, 9])  # 9: fewer samples than inner steps
 @pytest.mark.parametrize(
     "keys",

@@ -7,7 +7,7 @@ from joiner_runs import go_on
 from stretching import stretch
 from trainer_run import TrainerRun, assert_each_step_once
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 
 STEP_S = 1.3  # the join timeout is 1 s
 WINDOWS = {"fault_tolerance__semi_sync_method": "diloco", "fault_tolerance__sync_steps": 2}

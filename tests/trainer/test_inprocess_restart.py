@@ -4,7 +4,7 @@ of several ranks: test_wedged_groups.py."""
 import pytest
 from trainer_run import TrainerRun, assert_each_step_once, assert_groups_equal
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 RESTARTS = 5
 

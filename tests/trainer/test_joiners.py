@@ -16,7 +16,7 @@ from trainer_run import TrainerRun, assert_each_step_once, assert_groups_equal
 from torchtitan_rl_ft.events.log import read_events
 from torchtitan_rl_ft.events.model import fold
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
 STALL_LIMIT_S = 20.0
 """Process-group timeout 4 s, heartbeat timeout 1 s, and a loaded machine."""

@@ -8,7 +8,7 @@ from trainer_run import TrainerRun
 
 from torchtitan_rl_ft.host.memory import HeldMemory
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
 STEPS, NAME = 7, "trainer-0"
 

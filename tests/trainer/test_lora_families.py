@@ -27,6 +27,7 @@ from torchtitan_rl_ft.trainer.losses.reference import load_hf_weights
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
 
 pytestmark = [
+    pytest.mark.extended,
     pytest.mark.filterwarnings("ignore:torch.distributed is disabled"),
     pytest.mark.timeout(300),
 ]

@@ -10,7 +10,7 @@ from weight_distance import load_weights, share_of_update
 from torchtitan_rl_ft.models.peft import peft_key
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
 STEPS, SCALE = 3, 2
 TP = {"parallelism__tensor_parallel_degree": 2}

@@ -11,7 +11,7 @@ from trainer_run import TrainerRun, steps_of
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.files import write_atomic
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 
 
 def arm(run: TrainerRun, participants: int, *faults: dict) -> int:

@@ -9,6 +9,8 @@ from trainer_run import TOKEN, TrainerRun, steps_of
 
 from torchtitan_rl_ft.host.ports import free_port
 
+pytestmark = pytest.mark.extended
+
 STEPS = 8
 KILLED_AT = 4
 

@@ -6,7 +6,7 @@ from trainer_run import TrainerRun, steps_of
 
 from torchtitan_rl_ft.exit_codes import MemoryExit
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 
 STEPS = 4
 HALVE = {"step": 3, "tokens": 14}

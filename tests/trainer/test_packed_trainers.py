@@ -6,7 +6,7 @@ from trainer_run import TrainerRun
 
 from torchtitan_rl_ft.liveness import phase_file
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 
 FSDP = {"groups": 2, "ranks": 2}
 

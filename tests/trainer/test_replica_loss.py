@@ -13,7 +13,7 @@ from torchtitan_rl_ft.events.ettr import measure
 from torchtitan_rl_ft.events.log import read_events
 from torchtitan_rl_ft.journal.checkpoints import flaw
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
 STALL_LIMIT_S = 12.0
 """Heartbeat timeout 1 s, join timeout 1 s, and a loaded machine."""

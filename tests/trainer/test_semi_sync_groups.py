@@ -9,7 +9,7 @@ from trainer_run import TrainerRun, assert_each_step_once
 
 from torchtitan_rl_ft.files import write_atomic
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 SYNC_STEPS = 4
 WINDOW = {

@@ -4,6 +4,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.extended
+
 RANKS = """
 import os, signal, sys
 sys.path.insert(0, sys.argv[2])

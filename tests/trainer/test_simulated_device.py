@@ -11,7 +11,7 @@ import pytest
 from simulated_runs import GUARDS, STREAMED, SYNC, commits
 from trainer_run import TrainerRun, assert_each_step_once
 
-pytestmark = pytest.mark.timeout(400)  # every operation goes through Python
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]  # every operation goes through Python
 
 STRICTNESS = """
 import pytest, simulated_device, torch, torch.distributed as dist

@@ -17,7 +17,7 @@ from torchtitan_rl_ft.journal.checkpoints import damage, read_marker
 from torchtitan_rl_ft.liveness import epochs
 from torchtitan_rl_ft.supervisor.launchers.spanning import SPAN_ENV, Span
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 GLOO_ADDRESS = "127.0.0.1"  # gloo takes the first address of the interface
 

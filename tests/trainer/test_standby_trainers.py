@@ -6,7 +6,7 @@ import psutil
 import pytest
 from trainer_run import TrainerRun, assert_each_step_once, assert_groups_equal
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 
 IDLE_LOOK_S = 2.0
 

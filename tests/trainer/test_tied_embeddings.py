@@ -7,7 +7,7 @@ from weight_distance import load_weights
 
 from torchtitan_rl_ft.export.checkpoint import export_checkpoint
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 
 TENSOR = {"ranks": 4, "parallelism__tensor_parallel_degree": 2}
 LAYOUTS = {

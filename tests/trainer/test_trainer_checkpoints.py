@@ -22,7 +22,7 @@ from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.journal.checkpoints import MARKER, finder, read_marker
 from torchtitan_rl_ft.journal.store import Journal
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
 STEPS = 31
 DROPOUT_UNTIL = 14

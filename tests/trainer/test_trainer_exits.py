@@ -9,7 +9,7 @@ from trainer_run import TrainerRun, assert_each_step_once, steps_of
 
 from torchtitan_rl_ft.journal.checkpoints import MARKER
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 REQUEUE = 75
 

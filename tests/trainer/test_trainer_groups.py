@@ -9,7 +9,7 @@ from trainer_run import TrainerRun, assert_groups_equal, steps_of
 
 from torchtitan_rl_ft.journal.ledger_report import LedgerReport
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 
 
 @pytest.fixture(scope="module")

@@ -15,7 +15,7 @@ from job_run import SUPERVISOR, Job
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.host import process
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 SCRIPT = Path(__file__).parents[1] / "fakes" / "trainers_job.py"
 

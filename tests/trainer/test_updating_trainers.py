@@ -6,7 +6,7 @@ from packed_runs import SETTINGS, TP, tiny
 from trainer_results import gradient
 from trainer_run import TrainerRun
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 
 BATCH = ("--groups", "8", "--samples", "4")
 KEYS = {

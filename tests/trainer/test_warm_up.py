@@ -24,6 +24,8 @@ from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.warm_up import warm_up_rows
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
 
+pytestmark = pytest.mark.extended
+
 FOR_FLEX = MicroBatcher(rows=2, seq_len=512, multiple=128, shortest=256)
 
 

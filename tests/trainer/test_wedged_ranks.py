@@ -7,7 +7,7 @@ import pytest
 from trainer_run import TrainerRun, assert_each_step_once, assert_groups_equal
 from watching import watched
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(300)]
 
 SILENCE_S, PHASE_S = 6, 9
 KEYS = {

@@ -10,7 +10,7 @@ from torchtitan_rl_ft.export.checkpoint import export_checkpoint
 from torchtitan_rl_ft.job.model_identity import record_model
 from torchtitan_rl_ft.weights.manifest import checkpoint_manifest
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
 
 def train(path, model, steps, ranks, **keys):

@@ -5,7 +5,7 @@ from trainer_run import TrainerRun, steps_of
 
 from torchtitan_rl_ft.exit_codes import ExitCode
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 
 LAYOUTS = {
     "tensor-parallel, two updates": {

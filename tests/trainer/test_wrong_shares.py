@@ -140,6 +140,7 @@ def test_a_pass_that_is_given_up_is_no_wrong_share(groups, mode, updates_before)
     job.assert_unharmed()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("error", [math.nan, HUGE])
 @pytest.mark.parametrize(("count", "wrong", "steps"), [(1, 0, 0), (2, 0, 1), (2, 1, 0), (4, 2, 1)])
@@ -152,6 +153,7 @@ def test_an_error_that_happens_once_is_named_and_discarded(mode, error, count, w
         job.assert_unharmed()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("error", [math.nan, HUGE, 1e30])  # the last one's square overflows
 @pytest.mark.parametrize(("count", "wrong", "steps"), [(2, 0, 0), (2, 1, 1), (3, 0, 1)])
@@ -165,6 +167,7 @@ def test_a_group_that_stays_wrong_exits(mode, error, count, wrong, steps):
         job.assert_unharmed()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("count", [1, 2, 3])
 @pytest.mark.parametrize("spike", [500.0, HUGE])
@@ -181,6 +184,7 @@ def test_a_large_gradient_counts_if_all_agree_and_hides_no_later_error(mode, cou
     assert job.verdicts() == [(TRANSIENT, "trainer-0")]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("count", [1, 2, 4])
 def test_a_batch_that_gives_nan_everywhere_convicts_nobody(mode, count):

@@ -31,7 +31,7 @@ from torchtitan_rl_ft.weights.server.client import ServerClient, ServerError
 from torchtitan_rl_ft.weights.server.sender import MAX_PEERS, Sender
 
 pytest.importorskip("nixl_cu13")
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(180)]
 
 OVER = pytest.mark.parametrize("tls", ["", "tcp"], ids=["default", "tcp"])
 MIB = 24

@@ -25,7 +25,7 @@ from torchtitan_rl_ft.weights.messages import Location
 from torchtitan_rl_ft.weights.version_reader import open_version
 
 pytest.importorskip("nixl_cu13", reason="weights over UCX need the extra ucx")
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(120)]
 
 LIMIT_S = 40.0
 

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from serving_role import FAKES, serving_role
 
-pytestmark = pytest.mark.timeout(200)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(200)]
 
 LONG = {"max_new_tokens": 480, "ignore_eos": True}
 

@@ -12,6 +12,8 @@ from torchtitan_rl_ft.weights.dtype_casts import cast
 from torchtitan_rl_ft.weights.manifest import read_and_verify
 from torchtitan_rl_ft.weights.messages import PublishRequest
 
+pytestmark = pytest.mark.extended
+
 SCRIPT = Path(__file__).parents[1] / "fakes" / "shard_ranks.py"
 RANKS = 4
 LAYOUTS = ("alone", "fsdp", "hsdp", "tp", "fsdp_tp", "beside_tp")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from trainer_run import TrainerRun, assert_each_step_once, assert_groups_equal
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
 
 class UploadRun(TrainerRun):

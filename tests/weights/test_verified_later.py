@@ -21,7 +21,7 @@ from torchtitan_rl_ft.trainer.publishing.publisher import PolicyPublisher, Publi
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(120)]
 either_transport = pytest.mark.parametrize("transport", ["nixl", "disk"])
 
 

@@ -19,6 +19,8 @@ from serving_role import ServingRole, end_sessions, fake_engine_program, start_s
 from torchtitan_rl_ft.chaos import faults
 from torchtitan_rl_ft.run_folder import ProcessId
 
+pytestmark = pytest.mark.extended
+
 ACTIONS = ["engine"] * 10 + ["serving"] * 5 + ["publish"] * 10 + ["rewind"] * 5
 
 

@@ -28,7 +28,7 @@ from torchtitan_rl_ft.weights.messages import PublishRequest
 from torchtitan_rl_ft.weights.server.launch import ServerSettings
 from torchtitan_rl_ft.weights.server.memory import MappedFile
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(120)]
 needs_nixl = pytest.mark.skipif(not find_spec("nixl_cu13"), reason="needs the extra ucx")
 
 HEADERS = {"Authorization": f"Bearer {TOKEN}"}

@@ -34,6 +34,7 @@ def test_merged_ranges_are_the_same_bytes_sorted_and_apart(found):
     assert edges == sorted(set(edges))
 
 
+@pytest.mark.extended
 @settings(deadline=None)
 @given(specs.map(Image))
 def test_a_manifest_implies_its_image_and_its_chunks_cover_the_tensors(image):

@@ -302,6 +302,7 @@ def gpu_hash_cases() -> dict[str, bytes]:
     return {name: rng.bytes(size) for name, size in sizes.items()}
 
 
+@pytest.mark.extended
 def test_gpu_hash_is_sglangs(kernels: dict[str, Any]) -> None:
     for name, raw in gpu_hash_cases().items():
         assert gpu_hash([raw]) == kernels["tensors"][name], name
@@ -309,6 +310,7 @@ def test_gpu_hash_is_sglangs(kernels: dict[str, Any]) -> None:
     assert gpu_hash([]) == "0" * 16
 
 
+@pytest.mark.extended
 def test_seeds_draw_what_they_draw_on_a_gpu(kernels: dict[str, Any]) -> None:
     words = seed_hash(np.array(SEEDS, np.uint64), np.array(POSITIONS), np.arange(COLUMNS))
     assert words.dtype == np.uint32

@@ -13,7 +13,7 @@ from serving_role import ServingRole
 from torchtitan_rl_ft.chaos import faults
 from torchtitan_rl_ft.run_folder import ProcessId
 
-pytestmark = pytest.mark.timeout(150)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(150)]
 
 
 def process_of(engine: dict[str, Any]) -> ProcessId:

@@ -149,6 +149,7 @@ shapes = st.lists(
 )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("layout", LAYOUTS)
 @settings(max_examples=40, deadline=None)
 @given(shapes=shapes, small=st.booleans())

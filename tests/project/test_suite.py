@@ -1,0 +1,98 @@
+"""The shards of the suite, its parallel workers and its time limits."""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+TESTS = Path(__file__).parents[1]
+PARALLEL = ("-p", "xdist", "-n2", "--dist=loadfile", "--no-loadscope-reorder")
+EXAMPLE = """
+import pytest
+def test_1(): pass
+@pytest.mark.timeout(100_000)
+@pytest.mark.parametrize("n", [1])
+def test_2(n): pass
+"""
+LOGS_ITS_SPAN = """
+import time
+import pytest
+@pytest.fixture(autouse=True)
+def span():
+    with open("log", "ab", buffering=0) as log:
+        log.write(__name__[-1].encode())
+        yield
+        log.write(__name__[-1].encode())
+def test_waits_for_a_second_file():
+    while len(open("log").read()) < 2: time.sleep(0.01)
+def test_lasts(): time.sleep(0.2)
+"""
+HANGS_AFTER_FAILING = """
+import threading
+import pytest
+@pytest.fixture
+def hangs():
+    yield
+    threading.Event().wait()
+@pytest.mark.timeout(1)
+def test_fails(hangs): assert False
+def test_next(): pass
+"""
+
+
+def passed_tests(folder, *arguments, exit_code=0):
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-p", "pytest_timeout", "-rp", *arguments],
+        env=os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        cwd=folder,
+        text=True,
+        stdout=subprocess.PIPE,
+    )
+    assert done.returncode == exit_code, done.stdout
+    return [line.split()[1] for line in done.stdout.splitlines() if line.startswith("PASSED")]
+
+
+def write(suite, names, text=EXAMPLE, alone=""):
+    for name in names:
+        marker = "pytestmark = pytest.mark.alone" if name in alone else ""
+        (suite / f"test_{name}.py").write_text(text + marker)
+
+
+def both_tests(names):
+    return [f"test_{name}.py::{test}" for name in names for test in ("test_1", "test_2[1]")]
+
+
+@pytest.fixture
+def suite(tmp_path):
+    for name in ("conftest.py", "machine_lock.py"):
+        shutil.copy(TESTS / name, tmp_path)
+    (tmp_path / "pytest.ini").write_text("[pytest]\ntimeout = 60\n")
+    return tmp_path
+
+
+def test_shards_divide_the_selected_files(suite):
+    write(suite, "abcd", alone="a")
+    assert passed_tests(suite, "-m", "not alone", "--shard=1/2") == both_tests("bd")
+    assert passed_tests(suite, "-m", "not alone", "--shard=2/2") == both_tests("c")
+    assert passed_tests(suite, "--shard=0/2", exit_code=pytest.ExitCode.USAGE_ERROR) == []
+
+
+def test_no_worker_runs_beside_a_file_that_needs_the_machine(suite):
+    write(suite, "abcd", LOGS_ITS_SPAN, alone="ac")
+    assert len(passed_tests(suite, *PARALLEL)) == 8
+    log = (suite / "log").read_text()
+    assert "aaaa" in log and "cccc" in log
+    assert set(log[:2]) == {"b", "d"}
+
+
+def test_a_worker_that_stops_at_a_failure_frees_the_machine(suite):
+    write(suite, "ab", EXAMPLE.replace("pass", "assert False"), alone="ab")
+    assert passed_tests(suite, *PARALLEL, "-x", exit_code=pytest.ExitCode.INTERRUPTED) == []
+
+
+def test_the_suite_continues_if_the_teardown_of_a_failed_test_hangs(suite):
+    (suite / "test_a.py").write_text(HANGS_AFTER_FAILING)
+    assert passed_tests(suite, exit_code=1) == ["test_a.py::test_next"]
