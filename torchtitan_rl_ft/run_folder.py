@@ -130,7 +130,7 @@ class RunFolder:
     def live(self) -> Path:
         """Holds the files that change during a step: events, phases, leases and addresses. It is
         the run folder, except on another node than the supervisor's: there it is a private folder
-        (see supervisor/launchers/mirror.py)."""
+        (see supervisor/launchers/file_sync.py)."""
         return Path(private) if (private := os.environ.get(LIVE_ENV)) else self.path
 
     @property

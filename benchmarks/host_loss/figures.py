@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from benchmarks.common.live.driver import lost_groups
 
 from torchtitan_rl_ft.events.log import Kind, read_events
-from torchtitan_rl_ft.journal.audit import audit_rows, snapshot
+from torchtitan_rl_ft.journal.audit import audit_rows, read_journal
 from torchtitan_rl_ft.run_folder import RunFolder
 
 
@@ -44,7 +44,7 @@ def samples(folder: RunFolder, per_group: int) -> dict[str, int]:
     """A dropped sample counts as lost, and so does one that had to be accepted twice. Raises
     ValueError if the audit fails."""
     accepted = [e for e in read_events(folder.events) if e.kind is Kind.ACCEPT]
-    with snapshot(folder.journal) as rows:
+    with read_journal(folder.journal) as rows:
         audit = audit_rows(rows)
     if audit.problems:
         raise ValueError(f"{folder.journal}: {'; '.join(audit.problems)}")

@@ -12,7 +12,7 @@ from benchmarks.soak.watch import Failed
 from lost_groups import without_discarded
 from torchtitan_rl_ft.events.log import Event, Kind
 from torchtitan_rl_ft.journal import drop_kinds
-from torchtitan_rl_ft.journal.audit import Audit, audit_rows, snapshot
+from torchtitan_rl_ft.journal.audit import Audit, audit_rows, read_journal
 from torchtitan_rl_ft.journal.errors import JournalError
 
 VERDICTS = {
@@ -53,7 +53,7 @@ def judged(job: Job, drive: Callable[[], None], leave_s: float = 10.0) -> dict[s
 def _accounts(job: Job) -> tuple[Audit, list[str]]:
     events = job.events()  # first: in a job that still runs, the journal is ahead of them
     try:
-        with snapshot(job.folder.journal) as rows:
+        with read_journal(job.folder.journal) as rows:
             found = audit_rows(rows)
             groups = rows("SELECT id, batch_id FROM all_groups")
         lost = lost_groups(job.folder)

@@ -19,7 +19,7 @@ from torchtitan_rl_ft.reports.prometheus import exposition
 from torchtitan_rl_ft.reports.status_json import status_json
 from torchtitan_rl_ft.reports.trace import write_trace
 from torchtitan_rl_ft.run_folder import RunFolder
-from torchtitan_rl_ft.supervisor.launchers.mirror import PlaceMirror, Report, RunMirror
+from torchtitan_rl_ft.supervisor.launchers.file_sync import PlaceSync, Report, RunSync
 
 WHY = "node b was lost: no answer for 10 s"
 SAME_PID = 7  # containers give equal processes equal pids
@@ -230,15 +230,15 @@ def test_a_late_event_does_not_revive_a_group_that_has_ended(tmp_path):
 
 
 def test_skewed_clocks_change_no_figure(tmp_path, monkeypatch):
-    """Each trainer's events pass through the mirror with its node's clocks."""
+    """Each trainer's events pass through the file sync with its node's clocks."""
     log, _ = lost_and_replaced()
-    skew_s, mirrored = {"a": 86_400.0, "b": -900.0, "c": 0.25}, []
-    sink = type("Sink", (), {"append": staticmethod(mirrored.append)})
-    run = RunMirror(RunFolder(tmp_path), sink)
-    places = {node: PlaceMirror(run, node) for node in skew_s}
+    skew_s, synced = {"a": 86_400.0, "b": -900.0, "c": 0.25}, []
+    sink = type("Sink", (), {"append": staticmethod(synced.append)})
+    run = RunSync(RunFolder(tmp_path), sink)
+    places = {node: PlaceSync(run, node) for node in skew_s}
     for event in log.events:
         if event.node is None:
-            mirrored.append(event)
+            synced.append(event)
             continue
         skew = skew_s[event.node]
         there = replace(event, node=None, mono_s=event.mono_s + skew, wall_s=event.wall_s - skew)
@@ -246,8 +246,8 @@ def test_skewed_clocks_change_no_figure(tmp_path, monkeypatch):
             head.setattr("time.monotonic", lambda e=event: e.mono_s + 0.125)
             head.setattr("time.time", lambda e=event: e.wall_s + 0.125)
             places[event.node].receive(Report(there.to_line(), [], [], {}), skew)
-    assert measure(mirrored) == measure(log.events)
-    assert summary(mirrored).notes == []  # no jump of the wall clock
+    assert measure(synced) == measure(log.events)
+    assert summary(synced).notes == []  # no jump of the wall clock
 
 
 def test_a_job_on_one_host_shows_no_nodes():

@@ -15,8 +15,8 @@ from torchtitan_rl_ft.config.resolve import Resolved, resolve, resolve_overrides
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.job import setup, transport
 from torchtitan_rl_ft.job.session import Session
-from torchtitan_rl_ft.preflight.admission import admit
 from torchtitan_rl_ft.preflight.start import Command, Start
+from torchtitan_rl_ft.preflight.startup import admit
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.weights.server.leftovers import user_memory
 from torchtitan_rl_ft.weights.server.store import Store

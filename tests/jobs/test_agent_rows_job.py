@@ -20,7 +20,7 @@ from weight_distance import load_weights, share_of_update
 
 from torchtitan_rl_ft.chaos import faults
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.journal.snapshot import snapshot
+from torchtitan_rl_ft.journal.read_only import read_journal
 from torchtitan_rl_ft.run_folder import ProcessId
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
@@ -142,7 +142,7 @@ def kill_among_sub_agents(job, step, delegating):
             (calls / f"hold-{i}").unlink()
 
     def all_wait_for_the_engine():
-        with snapshot(job.folder.journal) as rows:
+        with read_journal(job.folder.journal) as rows:
             last = rows("SELECT record, max(id) FROM turns GROUP BY group_id, sample")
             return all(json.loads(record)["type"] != "Reply" for record, _ in last)
 

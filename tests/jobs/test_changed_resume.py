@@ -7,7 +7,7 @@ from logged_tools import FREE
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.journal.snapshot import snapshot
+from torchtitan_rl_ft.journal.read_only import read_journal
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
@@ -17,7 +17,7 @@ REGENERATE = "--recovery.regenerate_batches"
 def assert_each_prompt_trained_once(job, prompts, reason):
     audit = job.audit()
     assert not audit.problems and list(audit.dropped) == [f"too old: sampled with {reason}"]
-    with snapshot(job.folder.journal) as rows:
+    with read_journal(job.folder.journal) as rows:
         keys = [
             (key.rstrip("+"), state) for key, state in rows("SELECT key, state FROM all_groups")
         ]

@@ -12,7 +12,7 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.export import adapters
 from torchtitan_rl_ft.export.writer import read_record
-from torchtitan_rl_ft.journal.snapshot import snapshot
+from torchtitan_rl_ft.journal.read_only import read_journal
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(480)]
 
@@ -82,7 +82,7 @@ def test_it_runs_to_its_end_and_trains_every_prompt_once(tmp_path):
         job.assert_whole()
         print(job.out(), job.err())
 
-    with snapshot(job.folder.journal) as rows:
+    with read_journal(job.folder.journal) as rows:
         groups = rows("SELECT rtrim(key, '+'), state FROM all_groups")
     prompts = {f"0:{row}" for row in range(3 * GROUPS + 3 * SMALLER)}
     assert {key for key, _ in groups} == prompts

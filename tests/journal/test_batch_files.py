@@ -28,8 +28,8 @@ from torchtitan_rl_ft.journal.client import LedgerClient
 from torchtitan_rl_ft.journal.database import FILE_NAME
 from torchtitan_rl_ft.journal.errors import JournalCorrupt
 from torchtitan_rl_ft.journal.ledger_report import LedgerReport
+from torchtitan_rl_ft.journal.read_only import read_journal, superseded_versions
 from torchtitan_rl_ft.journal.service import routes
-from torchtitan_rl_ft.journal.snapshot import snapshot, superseded_versions
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.rollout import sealing
 from torchtitan_rl_ft.rpc.client import RoleRefused
@@ -138,7 +138,7 @@ def test_freed_files_stay_for_a_reader_and_go_later(tmp_path):
     for _ in range(3):
         seal(journal)
         journal.commit(record(journal), reporter="a", metrics={})
-    with snapshot(tmp_path) as rows:
+    with read_journal(tmp_path) as rows:
         journal.free_through(2)
         journal.close()
         assert audit_rows(rows).ok and len(files(tmp_path)) == 3

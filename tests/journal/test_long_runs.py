@@ -14,7 +14,7 @@ from journal_cases import issue, make_batch, make_ledger, member, record, seal
 from benchmarks.real_size.long_journal import METRICS, fill
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.events.log import EventList
-from torchtitan_rl_ft.journal import drop_kinds, snapshot, step_metrics
+from torchtitan_rl_ft.journal import drop_kinds, read_only, step_metrics
 from torchtitan_rl_ft.journal.audit import audit
 from torchtitan_rl_ft.journal.database import FILE_NAME
 from torchtitan_rl_ft.journal.errors import JournalStateError
@@ -47,7 +47,7 @@ def resume_and_train(run: Path, calls: Counter[str]) -> None:
         journal.sweeper.wait()
         assert ledger.status()["freed_through"] == journal.published_step(last + 1) == last
         assert (journal.history_ids[7], journal.plan[7].batch_id) == (f"{7:032x}", 7)
-        assert snapshot.superseded_versions(run / "journal") == {(last, lost.token)}
+        assert read_only.superseded_versions(run / "journal") == {(last, lost.token)}
         assert LedgerReport.of(run / "journal", groups=False, recent=True).audit.ok
 
 

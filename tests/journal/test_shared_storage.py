@@ -23,7 +23,7 @@ from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.host.storage import mount_of
 from torchtitan_rl_ft.job import setup as job
-from torchtitan_rl_ft.journal import readers, snapshot
+from torchtitan_rl_ft.journal import read_only, readers
 from torchtitan_rl_ft.journal.audit import audit
 from torchtitan_rl_ft.journal.checkpoint_register import CheckpointRegister
 from torchtitan_rl_ft.journal.checkpoints import CheckpointFolder, folder_name
@@ -93,7 +93,7 @@ def test_an_exclusive_owner_waits_for_a_reader_that_came_first(tmp_path):
     with Journal.open(tmp_path, events=EventList(), exclusive=True) as journal:
         seal(journal)
     with ThreadPoolExecutor(1) as thread:
-        with snapshot.snapshot(tmp_path):
+        with read_only.read_journal(tmp_path):
             opening = thread.submit(Journal.open, tmp_path, events=EventList(), exclusive=True)
             assert wait([opening], 0.2).not_done
         with opening.result() as journal:
@@ -103,8 +103,8 @@ def test_an_exclusive_owner_waits_for_a_reader_that_came_first(tmp_path):
 def test_a_reader_needs_no_copy_and_holds_up_no_write(tmp_path, owner, monkeypatch):
     folder = tmp_path / "journal"
     with monkeypatch.context() as patch:
-        patch.delattr(snapshot, "_copy")
-        with snapshot.snapshot(folder) as rows:
+        patch.delattr(read_only, "_copy")
+        with read_only.read_journal(folder) as rows:
             before = (folder / FILE_NAME).stat().st_mtime_ns
             owner.seal(), owner.seal()
             assert rows("SELECT count(*) FROM batches") == [(1,)]
@@ -112,14 +112,14 @@ def test_a_reader_needs_no_copy_and_holds_up_no_write(tmp_path, owner, monkeypat
     monkeypatch.setattr(readers, "WAIT_S", 0.0)
     assert audit(folder).counts["sealed"] == 6  # a copy: the owner has not written since
     owner.seal()
-    monkeypatch.delattr(snapshot, "_copy")
+    monkeypatch.delattr(read_only, "_copy")
     assert audit(folder).counts["sealed"] == 8
 
 
 def test_a_reader_is_told_if_the_owner_closes_the_file_under_it(tmp_path, monkeypatch):
     monkeypatch.setattr(readers, "WAIT_S", 0.0)
     journal = Journal.open(tmp_path, events=EventList(), exclusive=True)
-    with pytest.raises(JournalError, match="try again"), snapshot.snapshot(tmp_path):
+    with pytest.raises(JournalError, match="try again"), read_only.read_journal(tmp_path):
         seal(journal)
         journal.close()
 
@@ -133,7 +133,7 @@ def test_a_copy_is_made_again_if_the_log_restarts_meanwhile(tmp_path, owner, mon
         if len(copied) == 1:
             owner.seal("restart the log")
 
-    monkeypatch.setattr(snapshot.shutil, "copyfile", copy_then_write)
+    monkeypatch.setattr(read_only.shutil, "copyfile", copy_then_write)
     found = audit(tmp_path / "journal")
     assert found.ok and found.counts["sealed"] == 4 and len(copied) == 4
 

@@ -18,7 +18,7 @@ from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.storage.board import Board, remove_abandoned
 from torchtitan_rl_ft.supervisor import storage_watch
-from torchtitan_rl_ft.supervisor.launchers import mirror
+from torchtitan_rl_ft.supervisor.launchers import file_sync
 from torchtitan_rl_ft.supervisor.restarts import Minimum, RestartLimits, RestartPolicy
 
 
@@ -87,12 +87,12 @@ def test_no_budget_and_no_minimum_runs_out(board, monkeypatch):
 def test_a_node_hears_of_the_pause_and_can_prolong_it(board, tmp_path):
     run, live = RunFolder(tmp_path), RunFolder(tmp_path / "node")
     events = EventLog(run.events, run="r", role="r", name="r")
-    place = mirror.PlaceMirror(mirror.RunMirror(run, events), "node-1")
+    place = file_sync.PlaceSync(file_sync.RunSync(run, events), "node-1")
     with contextlib.closing(events), contextlib.closing(Board.of(live.path)) as there:
-        mirror.receive_notice(live, place.notice())
+        file_sync.receive_notice(live, place.notice())
         assert there.state().cause == "full"
         with there.complaint("/checkpoint: full"):
-            place.receive(mirror.report(live, 0), 0.0)
+            place.receive(file_sync.report(live, 0), 0.0)
         assert board.complaints() == ["node-1:/checkpoint: full"]
         place.close()
         assert not board.complaints()

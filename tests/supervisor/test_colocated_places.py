@@ -18,7 +18,7 @@ from waiting import until
 
 from torchtitan_rl_ft.engines import slot
 from torchtitan_rl_ft.events.log import Kind, read_events
-from torchtitan_rl_ft.host.local_folder import mirror_folder
+from torchtitan_rl_ft.host.local_folder import synced_folder
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, NoRoom
 from torchtitan_rl_ft.supervisor.launchers.colocated import ColocatedEngines, ColocatedTrainers
@@ -42,7 +42,7 @@ while True:
 
 def engine_launcher(ray, path, group_devices=1, resource="GPU", **options):
     rules = {"group_devices": group_devices, "resource": resource}
-    rules["head_folder"] = str(mirror_folder(path))
+    rules["head_folder"] = str(synced_folder(path))
     return ray.launcher("session", kind=ColocatedEngines, rules=rules, **options)
 
 

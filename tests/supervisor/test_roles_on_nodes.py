@@ -22,9 +22,9 @@ from torchtitan_rl_ft.events.log import Kind, read_events
 from torchtitan_rl_ft.liveness import epochs, phase_file
 from torchtitan_rl_ft.liveness.leases import Leases
 from torchtitan_rl_ft.run_folder import RunFolder
-from torchtitan_rl_ft.supervisor.launchers import mirror
+from torchtitan_rl_ft.supervisor.launchers import file_sync
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, NoRoom, ProcessSpec
-from torchtitan_rl_ft.supervisor.launchers.mirror import RunMirror
+from torchtitan_rl_ft.supervisor.launchers.file_sync import RunSync
 from torchtitan_rl_ft.supervisor.launchers.place_actor import (
     Identity,
     PlaceActor,
@@ -179,12 +179,12 @@ async def test_a_node_and_the_run_folder_exchange_their_live_files(tmp_path):
     async with groups(tmp_path, {"a": 1}, 1, argv=argv) as (_, role):
         await until(lambda: logged(tmp_path, Kind.WARN))
         await until(lambda: folder.role("standby-0") and leases.read("own"))
-        await until(lambda: [r.step for r in phase_file.mirrored_records(folder.phases)] == [7])
+        await until(lambda: [r.step for r in phase_file.remote_records(folder.phases)] == [7])
         assert not leases.has_ended("own")
         assert not folder.phases.exists() and not (tmp_path / "leases").exists()
         leases.release("other")
         await until(lambda: role.finished_s)
-        assert leases.has_ended("own") and not list(phase_file.mirrored_records(folder.phases))
+        assert leases.has_ended("own") and not list(phase_file.remote_records(folder.phases))
     spawn, first, last, exit = read_events(folder.events)
     assert [(e.cause, e.node) for e in (first, last)] == [
         ("http://rollout", "a"),
@@ -194,16 +194,16 @@ async def test_a_node_and_the_run_folder_exchange_their_live_files(tmp_path):
 
 
 def test_notices_read_the_run_folder_only_for_a_role_that_is_down(tmp_path, monkeypatch):
-    monkeypatch.setattr(mirror, "NOTICE_AGE_S", 0.0)
-    monkeypatch.setattr(mirror, "RUN_FOLDER_AGE_S", 3600.0)
+    monkeypatch.setattr(file_sync, "NOTICE_AGE_S", 0.0)
+    monkeypatch.setattr(file_sync, "RUN_FOLDER_AGE_S", 3600.0)
     folder = RunFolder(tmp_path)
-    run = RunMirror(folder, None)
+    run = RunSync(folder, None)
     serving = folder.register("serving", "http://serving")
     assert run.notice().roles["rollout"] is None
     rollout = folder.register("rollout", "http://rollout")
     folder.unregister("serving")
     assert run.notice().roles == {"lighthouse": None, "serving": serving, "rollout": rollout}
-    monkeypatch.setattr(mirror, "RUN_FOLDER_AGE_S", 0.0)
+    monkeypatch.setattr(file_sync, "RUN_FOLDER_AGE_S", 0.0)
     assert run.notice().roles["serving"] is None
 
 
@@ -249,5 +249,5 @@ async def test_a_late_poll_does_not_recreate_the_folder_of_a_closed_place(tmp_pa
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     actor = PlaceActor(PlaceSetup(Identity("trainer-0", "a", "a", "127.0.0.1"), None, {}), list)
     await actor.close()
-    await actor.poll([], 0.0, mirror.Notice({}, ["ended"], None))
+    await actor.poll([], 0.0, file_sync.Notice({}, ["ended"], None))
     assert not list(tmp_path.iterdir())

@@ -11,7 +11,7 @@ from job_run import COMMAND, CONFIG, FAKES, SUPERVISOR
 from logged_tools import FREE
 from sample_digests import DUMPS
 
-from torchtitan_rl_ft.journal.snapshot import snapshot
+from torchtitan_rl_ft.journal.read_only import read_journal
 
 GROUPS, SAMPLES = 4, 4
 GAME = {"environment.factory": "logged_tools.py:Game"}
@@ -106,7 +106,7 @@ class Episodes:
 
     def _journal(self):
         records = defaultdict(list)
-        with snapshot(self.job.folder.journal) as rows:
+        with read_journal(self.job.folder.journal) as rows:
             states = dict(
                 rows("SELECT id, state FROM groups WHERE state IN ('pending','accepted')")
             )

@@ -10,7 +10,7 @@ from sample_digests import DUMPS
 from torchtitan_rl_ft.chaos import faults
 from torchtitan_rl_ft.chaos.targets import WORKER_TITLES
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.journal.snapshot import snapshot
+from torchtitan_rl_ft.journal.read_only import read_journal
 
 STEPS, GROUPS = 10, 4
 KEYS = f"""
@@ -37,7 +37,7 @@ def freeze_in_an_answer(job, scheduler, after_group=0):
     while True:
         frozen = faults.stop(scheduler, whole_tree=False)
         time.sleep(0.04)
-        with snapshot(job.folder.journal) as rows:
+        with read_journal(job.folder.journal) as rows:
             if rows(
                 f"SELECT 1 FROM partials WHERE group_id > {after_group}"
                 " GROUP BY group_id, sample HAVING count(finish_reason) = 0"

@@ -14,7 +14,7 @@ from lost_groups import lost_groups
 from namespace_host import Host, HostProcess
 
 from torchtitan_rl_ft.events.log import Event, Kind
-from torchtitan_rl_ft.journal.audit import snapshot
+from torchtitan_rl_ft.journal.audit import read_journal
 
 ON_HEAD = ("lighthouse", "serving", "rollout")
 TRAINERS = ("trainer-0", "trainer-1")
@@ -109,7 +109,7 @@ class Fault:
         self.job = job
         self._first_event = len(job.events())
         self._trees = {name: _tree(job.main_process(name)) for name in job.on_workers}
-        with snapshot(job.folder.journal) as rows:
+        with read_journal(job.folder.journal) as rows:
             self._members = dict(rows("SELECT uuid, 'trainer-' || replica_id FROM members"))
         assert set(self._members.values()) == set(TRAINERS)
 

@@ -3,7 +3,7 @@
 from collections import Counter
 
 from torchtitan_rl_ft.events.log import Kind, read_events
-from torchtitan_rl_ft.journal.snapshot import snapshot
+from torchtitan_rl_ft.journal.read_only import read_journal
 from torchtitan_rl_ft.journal.store import REISSUED
 
 
@@ -26,7 +26,7 @@ def lost_groups(folder) -> dict[int, str]:
     # The events are read first: in a job that still runs, the journal is ahead of them.
     events = without_discarded(read_events(folder.events))
     accepted = Counter(e.data["group"] for e in events if e.kind is Kind.ACCEPT)
-    with snapshot(folder.journal) as rows:
+    with read_journal(folder.journal) as rows:
         groups = rows("SELECT id, state, reason, coalesce(key, id) FROM all_groups ORDER BY id")
     keys = {key for *_, key in groups}
     kept = {group for group, state, _, _ in groups if state in ("accepted", "sealed")}

@@ -10,7 +10,7 @@ from waiting import until
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host.local_folder import local_mirror
+from torchtitan_rl_ft.host.local_folder import local_synced_folder
 from torchtitan_rl_ft.liveness import epochs
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.planning.role_types import RoleKind
@@ -20,8 +20,8 @@ from torchtitan_rl_ft.supervisor import process as supervised
 from torchtitan_rl_ft.supervisor.devices import TrainerDevices
 from torchtitan_rl_ft.supervisor.launchers import ray_launcher
 from torchtitan_rl_ft.supervisor.launchers.base import Needs
+from torchtitan_rl_ft.supervisor.launchers.file_sync import RunSync
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
-from torchtitan_rl_ft.supervisor.launchers.mirror import RunMirror
 from torchtitan_rl_ft.supervisor.launchers.node_health import NodeHealth
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits
 from torchtitan_rl_ft.supervisor.role import Cluster, Job, Role
@@ -43,7 +43,7 @@ def quick(monkeypatch, tmp_path):
     monkeypatch.setattr(supervised, "ROOM_RETRY_S", 0.02)
     monkeypatch.setattr(supervised, "ROOM_GRACE_S", 0.2)
     monkeypatch.setattr(crowding, "INTERVAL_S", 0.01)
-    with local_mirror(tmp_path):
+    with local_synced_folder(tmp_path):
         yield
 
 
@@ -69,7 +69,7 @@ async def groups_on(
         nodes=plan,
         rules=rules,
         health=NodeHealth(folder, events),
-        mirror=RunMirror(folder, events),
+        sync=RunSync(folder, events),
         **options,
     )
     job = Job(

@@ -52,7 +52,7 @@ class FencedRun(TrainerRun):
         leases = Leases(self.run)
         for member in leases.members():
             if self.epochs[name] in member:
-                leases.mirror(member, ended=True)
+                leases.store_remote(member, ended=True)
         self.processes["replaced"] = self.processes.pop(name)
 
     def thaw(self) -> None:

@@ -14,7 +14,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.job.session import SERVING, end_if_abandoned, end_session
-from torchtitan_rl_ft.liveness.phase_file import SAVING, mirrored_records, records
+from torchtitan_rl_ft.liveness.phase_file import SAVING, all_records
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR, host_on_cluster, require_head
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.serving.session.ending import is_listening
@@ -98,7 +98,7 @@ def _stop_job(target: CommandTarget) -> tuple[list[str], list[ProcessId]]:
 def _beats_to_a_save(folder: RunFolder, waited_s: float) -> int:
     """The heartbeats of the ranks that save, or that restart and may hold the last commit."""
     phases = SAVING | {"starting", "warm_up", "attach"} if waited_s < RESTART_S else SAVING
-    found = (*records(folder.phases), *mirrored_records(folder.phases))
+    found = all_records(folder.phases)
     return sum(r.beats for r in found if r.rank.isdigit() and r.phase in phases)
 
 

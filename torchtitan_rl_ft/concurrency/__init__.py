@@ -1,1 +1,1 @@
-"""Helpers for code that shares one asyncio event loop."""
+"""Helpers for code that waits, retries, or shares one asyncio event loop."""

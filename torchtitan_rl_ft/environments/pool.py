@@ -20,8 +20,8 @@ from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments import handover
-from torchtitan_rl_ft.environments.admission import Admission
 from torchtitan_rl_ft.environments.asking import Ask, Cue
+from torchtitan_rl_ft.environments.capacity import Capacity
 from torchtitan_rl_ft.environments.hosting import Answer, Setup
 from torchtitan_rl_ft.environments.masking import Mask
 from torchtitan_rl_ft.environments.processes import Disconnected, Template, Unserved, accepted, call
@@ -134,7 +134,7 @@ class Instance:
         finally:
             pool._waiting.pop(self, None)
         pool._progress_s = clock.now()
-        pool.admission.hold(self)
+        pool.capacity.hold(self)
         self.first_ask = Ask(**answer["ask"]) if answer["ask"] else None
         return answer["messages"], answer["tools"]
 
@@ -212,7 +212,7 @@ class Instance:
             if waiting := [freed for freed in pool._waiting.values() if not freed.is_set()]:
                 waiting[0].set()
             pool._free.release()
-            pool.admission.free(self)
+            pool.capacity.free(self)
         if self._file:
             with contextlib.suppress(OSError):
                 await asyncio.to_thread(self._file.unlink)
@@ -283,9 +283,7 @@ class EnvironmentPool:
         self._failures: Counter[str] = Counter()
         self._succeeded: set[str] = set()
         self._warned_of_close = self._warned_of_model = self._closed = False
-        self.admission = Admission(
-            lambda e: isinstance(e, InstanceLost) and not e.worker_ended, warn
-        )
+        self.capacity = Capacity(lambda e: isinstance(e, InstanceLost) and not e.worker_ended, warn)
         # Under a supervisor, a step outlives this process and is handed over to the next.
         hands_over = self.recovery == "resume" and is_supervised()
         self._job = ProcessId.of(os.getppid()) if hands_over else None
@@ -342,7 +340,7 @@ class EnvironmentPool:
                 instance.release()
                 raise
 
-        return await self.admission.enter(attempt, fresh=fresh)
+        return await self.capacity.enter(attempt, fresh=fresh)
 
     async def close(self) -> None:
         self._closed = True

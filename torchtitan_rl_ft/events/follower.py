@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import chain
 
-from torchtitan_rl_ft.events import snapshot
+from torchtitan_rl_ft.events import model_cache
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import Event, parse_event
 from torchtitan_rl_ft.events.metric_rows import Row, read_row
@@ -42,16 +42,16 @@ class RunFollower:
         self._listeners.append((on_event, on_row))
 
     def restore(self) -> None:
-        """Replace `model` by the run's snapshot, if that has read further."""
-        if (found := snapshot.load(self.folder, self.model, self._events.offset)) is not None:
+        """Replace `model` by the run's cached model, if that has read further."""
+        if (found := model_cache.load(self.folder, self.model, self._events.offset)) is not None:
             model, (self._events.offset, self._metrics.offset, self._events.unreadable) = found
             model.job, model.measures_ettr = self.model.job, self.model.measures_ettr
             self.model = model
 
     def save(self) -> int:
-        """Write the snapshot, and return its offset in the event log."""
-        position = snapshot.Position(self._events.offset, self._metrics.offset, self.unreadable)
-        snapshot.save(self.folder, self.model, position)
+        """Write the cached model, and return its offset in the event log."""
+        position = model_cache.Position(self._events.offset, self._metrics.offset, self.unreadable)
+        model_cache.save(self.folder, self.model, position)
         return position.events
 
     def poll(self) -> None:

@@ -75,12 +75,12 @@ class Outages:
         self._trained = False  # in this run segment
 
     def current(self) -> list[Outage]:
-        """A snapshot of this run segment's outages. Open ones extend to the last event."""
-        return self._snapshot(self._current)
+        """Copies of this run segment's outages. Open ones extend to the last event."""
+        return self._copies(self._current)
 
     def all(self) -> list[Outage]:
         """Like `current`, for all run segments and with killed supervisors."""
-        return self._snapshot([*self._earlier, *self._current])
+        return self._copies([*self._earlier, *self._current])
 
     def totals(self) -> dict[str, Counter[str]]:
         """By role, for this run segment: "open" and "closed" outages, and the seconds that the
@@ -90,7 +90,7 @@ class Outages:
             totals[outage.role].update(_tally(outage))
         return totals
 
-    def _snapshot(self, outages: Iterable[Outage]) -> list[Outage]:
+    def _copies(self, outages: Iterable[Outage]) -> list[Outage]:
         self._extend_open()
         return [replace(o) for o in sorted(outages, key=lambda o: o.began_s)]
 

@@ -34,7 +34,7 @@ from torchtitan_rl_ft.journal.checkpoints import (
     reading,
 )
 from torchtitan_rl_ft.journal.errors import JournalError
-from torchtitan_rl_ft.journal.snapshot import superseded_versions
+from torchtitan_rl_ft.journal.read_only import superseded_versions
 from torchtitan_rl_ft.journal.stored_run import FILE_NAME as JOURNAL_FILE
 from torchtitan_rl_ft.models.conversion import Conversion
 from torchtitan_rl_ft.models.families import read_architecture

@@ -14,7 +14,7 @@ from torchtitan_rl_ft import files
 from torchtitan_rl_ft.storage.board import remove_abandoned
 
 FOLDER_PREFIX = "rl_ft-place-"
-MIRROR_ENV = "TORCHTITAN_RL_FT_MIRROR_FOLDER"
+SYNC_ENV = "TORCHTITAN_RL_FT_MIRROR_FOLDER"
 
 
 def remove_stale() -> None:
@@ -37,19 +37,19 @@ def private_folder() -> Path:
 
 
 @contextlib.contextmanager
-def local_mirror(run: Path) -> Generator[None]:
-    """Make `mirror_folder(run)` a private folder, for this process and its children."""
+def local_synced_folder(run: Path) -> Generator[None]:
+    """Make `synced_folder(run)` a private folder, for this process and its children."""
     folder = private_folder()
-    os.environ[MIRROR_ENV] = json.dumps({str(run): str(folder)})
+    os.environ[SYNC_ENV] = json.dumps({str(run): str(folder)})
     try:
         yield
     finally:
-        del os.environ[MIRROR_ENV]
+        del os.environ[SYNC_ENV]
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def mirror_folder(live: Path) -> Path:
+def synced_folder(live: Path) -> Path:
     """Holds the leases, and the copies of other nodes' phases. It is `RunFolder.live`, except on
     the head of a cluster."""
-    mirrors = os.environ.get(MIRROR_ENV)
-    return Path(json.loads(mirrors).get(str(live), live)) if mirrors else live
+    folders = os.environ.get(SYNC_ENV)
+    return Path(json.loads(folders).get(str(live), live)) if folders else live

@@ -21,8 +21,8 @@ from torchtitan_rl_ft.journal.batch_files import BatchFiles
 from torchtitan_rl_ft.journal.by_step import RECENT_STEPS
 from torchtitan_rl_ft.journal.errors import JournalCorrupt
 from torchtitan_rl_ft.journal.protocol import BatchRef
+from torchtitan_rl_ft.journal.read_only import Rows, read_journal
 from torchtitan_rl_ft.journal.records import GENESIS, BatchCorrupt, SealedBatch, Share
-from torchtitan_rl_ft.journal.snapshot import Rows, snapshot
 
 _VALID_GROUPS = {  # (state, has samples, state of its batch, has a drop reason)
     ("pending", False, None, False),
@@ -74,7 +74,7 @@ def audit(folder: Path) -> Audit:
 
     Raises JournalError when there is no journal or it cannot be read.
     """
-    with snapshot(folder) as rows:
+    with read_journal(folder) as rows:
         return audit_rows(rows)
 
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 from torchtitan_rl_ft.journal import schema
 from torchtitan_rl_ft.journal.database import sqlite_error
-from torchtitan_rl_ft.journal.snapshot import Rows
+from torchtitan_rl_ft.journal.read_only import Rows
 
 
 def write(rows: Rows, copy: Path) -> None:
-    """Write the `snapshot` that has yielded `rows`. Raises OSError."""
+    """Write the journal that `rows` reads. Raises OSError."""
     assert rows.db is not None
     copy.parent.mkdir(exist_ok=True)
     for leftover in list(copy.parent.glob(f"{copy.name}*")):

@@ -19,7 +19,6 @@ from torchtitan_rl_ft.concurrency.tasks import wait_up_to
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.journal import protocol
-from torchtitan_rl_ft.journal.admission import Admission
 from torchtitan_rl_ft.journal.attendance import JOIN_TIMEOUT_S, Attendance
 from torchtitan_rl_ft.journal.checkpoint_register import CheckpointRegister
 from torchtitan_rl_ft.journal.checkpoints import CheckpointFolder
@@ -27,6 +26,7 @@ from torchtitan_rl_ft.journal.duties import LEASE_S, Duties
 from torchtitan_rl_ft.journal.exits import LEFT, REQUEUE, Exits
 from torchtitan_rl_ft.journal.group_pace import GroupPace
 from torchtitan_rl_ft.journal.joiners import Joiners
+from torchtitan_rl_ft.journal.late_shares import LateShares
 from torchtitan_rl_ft.journal.members import LIVE_TTL_S, Members, process_gone
 from torchtitan_rl_ft.journal.messages import (
     CommitAnswer,
@@ -136,7 +136,7 @@ class Ledger:
         self._outcome: Outcome | None = None
         self._exits = exits or Exits()
         min_groups = self._exits.rules.min_replica_size
-        self._admission = Admission(
+        self._late_shares = LateShares(
             self._members, min_groups, join_timeout_s, self._attendance.allow
         )
         self._committed: tuple[Version, float] | None = None  # the newest commit and its time
@@ -366,7 +366,7 @@ class Ledger:
         view = self.view(lazy=True)
         batch = protocol.decide_next(view, step)
         if batch is not None and not self.scoring.reviewer.holds(batch.batch_id):
-            if not self._admission.admits(uuid, batch.batch_id):
+            if not self._late_shares.admits(uuid, batch.batch_id):
                 self._attendance.leaves(uuid)
                 return None
             if self._any_at_work():
@@ -476,7 +476,9 @@ class Ledger:
             answer = protocol.decide_begin(self.view(), member.uuid, state, tail)
         if answer.batch is not None:
             batch_id = answer.batch.batch_id
-            self._admission.begins(member.uuid, batch_id, quorum_id, participants, keeps_gradients)
+            self._late_shares.begins(
+                member.uuid, batch_id, quorum_id, participants, keeps_gradients
+            )
         self._emit_begin(member, state, answer, participants, quorum_id)
         return answer
 
@@ -531,13 +533,13 @@ class Ledger:
             self.journal.commit(record, reporter=member.uuid, metrics=metrics)
             self._committed = state, self._mono_s()
             self._exits.step_committed()
-            self._admission.committed(record.participants, metrics)
+            self._late_shares.committed(record.participants, metrics)
         elif status == "confirmed":
             self.journal.confirm(record, reporter=member.uuid, metrics=metrics)
         else:
             return CommitAnswer(status, reason, ())
         if self._joiners.commits(member.uuid):
-            self._admission.healed(metrics)
+            self._late_shares.healed(metrics)
         self._pace.committed(member, record, metrics)
         self._metrics.flush()
         if status == "committed":
@@ -600,7 +602,7 @@ class Ledger:
         self._members.heartbeat(member, version, phase)
         self._joiners.serves_state(member.uuid, addresses)
         self._duties.renew(member.uuid)
-        return self._admission.is_recalled(member.uuid)
+        return self._late_shares.is_recalled(member.uuid)
 
     def refused(
         self, member: Member, batch_id: int, cause: str, *, numeric: bool, attempt: str

@@ -11,8 +11,8 @@ from typing import Any
 
 from torchtitan_rl_ft.config.errors import counted
 from torchtitan_rl_ft.journal.audit import Audit, HistoryRow, audit_rows
+from torchtitan_rl_ft.journal.read_only import Rows, read_journal
 from torchtitan_rl_ft.journal.records import GENESIS
-from torchtitan_rl_ft.journal.snapshot import Rows, snapshot
 
 MAX_SPANS = 12
 """The text shows this many ranges of steps with the same replica groups. The JSON has all."""
@@ -57,7 +57,7 @@ class LedgerReport:
 
         Raises JournalError if the journal is missing, damaged or of another format.
         """
-        with snapshot(folder, thorough=not recent) as rows:
+        with read_journal(folder, thorough=not recent) as rows:
             audit = audit_rows(rows, recent=recent)
             return cls(folder, audit, _groups(rows) if groups else [], _superseded(rows))
 

@@ -216,7 +216,7 @@ class HeartbeatRequest(VersionRequest):
 
 
 class HeartbeatResponse(Struct, omit_defaults=True):
-    recalled: bool = False  # from its current attempt (admission.py)
+    recalled: bool = False  # from its current attempt (late_shares.py)
 
 
 class RefusedRequest(MemberRequest):

@@ -9,13 +9,13 @@ from torchtitan_rl_ft.journal.batch_files import BatchFiles
 from torchtitan_rl_ft.journal.discarding import POSITION
 from torchtitan_rl_ft.journal.errors import JournalCorrupt
 from torchtitan_rl_ft.journal.protocol import BatchRef, CheckpointRef
+from torchtitan_rl_ft.journal.read_only import Rows
 from torchtitan_rl_ft.journal.records import GENESIS, BatchCorrupt, SealedBatch
-from torchtitan_rl_ft.journal.snapshot import Rows
 
 
 @dataclass(frozen=True)
 class Reach:
-    """Reads a snapshot of any released format."""
+    """Reads a journal of any released format."""
 
     rows: Rows
 

@@ -48,8 +48,8 @@ from torchtitan_rl_ft.journal.history import History
 from torchtitan_rl_ft.journal.owner import OwnerLock
 from torchtitan_rl_ft.journal.partials import Partials, forget
 from torchtitan_rl_ft.journal.protocol import BatchRef
+from torchtitan_rl_ft.journal.read_only import Rows
 from torchtitan_rl_ft.journal.records import BatchCorrupt, SealedBatch, StreamedBatch
-from torchtitan_rl_ft.journal.snapshot import Rows
 from torchtitan_rl_ft.journal.sweeper import Sweeper
 from torchtitan_rl_ft.storage.pause import patiently
 

@@ -1,7 +1,7 @@
 """Reads what a starting job needs to know from the journal of its run, without changing a file.
 
 This module imports nothing else of the package, so that `config/` can use it. To read the journal
-of a running job, use `snapshot.py`.
+of a running job, use `read_only.py`.
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ class Sweeper:
         self._thread.shutdown()
 
     def _sweep(self, freed_batch: int, finished_batch: int) -> None:
-        while self._db.has_readers():  # in their snapshot, these batches may not be freed yet
+        while self._db.has_readers():  # in their view, these batches may not be freed yet
             if self._closing.wait(READER_POLL_S):
                 return
         self._files.remove(lambda batch_id, _: batch_id <= freed_batch)

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from torchtitan_rl_ft.files import write_atomic
-from torchtitan_rl_ft.host.local_folder import mirror_folder
+from torchtitan_rl_ft.host.local_folder import synced_folder
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.storage.polling import names_in, read_small
 
@@ -30,7 +30,7 @@ class Leases:
     """The leases of one run. Methods that write raise OSError."""
 
     def __init__(self, run: RunFolder) -> None:
-        self._folder = mirror_folder(run.live) / "leases"
+        self._folder = synced_folder(run.live) / "leases"
 
     def acquire(self, member: str) -> None:
         me = ProcessId.current()
@@ -47,7 +47,7 @@ class Leases:
         """Empty the file, which also works on a full disk."""
         os.truncate(self._path(member), 0)
 
-    def mirror(self, member: str, *, ended: bool) -> None:
+    def store_remote(self, member: str, *, ended: bool) -> None:
         """Renew or end the copy of a lease that is held on another node."""
         self._folder.mkdir(parents=True, exist_ok=True)
         if ended:

@@ -24,7 +24,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from torchtitan_rl_ft.host.local_folder import mirror_folder
+from torchtitan_rl_ft.host.local_folder import synced_folder
 from torchtitan_rl_ft.liveness import clock, progress, pulse
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.storage import pause
@@ -292,35 +292,40 @@ def _files(folder: Path, prefix: str = "") -> list[str]:
     return []
 
 
-def mirrored_records(folder: Path) -> Iterator[PhaseRecord]:
+def remote_records(folder: Path) -> Iterator[PhaseRecord]:
     """The latest records of the living processes on other nodes."""
     return filter(None, map(read, _files(_copies(folder))))
 
 
+def all_records(folder: Path) -> list[PhaseRecord]:
+    """The records of the living processes on every node."""
+    return [*records(folder), *remote_records(folder)]
+
+
 def anyone_saves(folder: Path) -> bool:
     """Whether a rank is writing a checkpoint. The hang detector ends one that does not advance."""
-    return any(r.phase in SAVING for r in (*records(folder), *mirrored_records(folder)))
+    return any(r.phase in SAVING for r in all_records(folder))
 
 
-def mirror(folder: Path, record: PhaseRecord) -> None:
+def store_remote(folder: Path, record: PhaseRecord) -> None:
     """Store the record of a process on another node. Raises OSError."""
-    path = _mirrored_path(folder, record)
+    path = _remote_path(folder, record)
     path.parent.mkdir(parents=True, exist_ok=True)
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644), "wb", 0) as file:
         file.write(record.encode())
 
 
-def remove_mirrored(folder: Path, record: PhaseRecord) -> None:
-    _mirrored_path(folder, record).unlink(missing_ok=True)
+def remove_remote(folder: Path, record: PhaseRecord) -> None:
+    _remote_path(folder, record).unlink(missing_ok=True)
 
 
-def clear_mirrored(folder: Path) -> None:
+def clear_remote(folder: Path) -> None:
     shutil.rmtree(_copies(folder), ignore_errors=True)
 
 
-def _mirrored_path(folder: Path, record: PhaseRecord) -> Path:
+def _remote_path(folder: Path, record: PhaseRecord) -> Path:
     return _copies(folder) / f"{record.host}.{record.pid}"
 
 
 def _copies(folder: Path) -> Path:
-    return mirror_folder(folder.parent) / folder.name / "nodes"
+    return synced_folder(folder.parent) / folder.name / "nodes"

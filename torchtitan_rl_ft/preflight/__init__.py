@@ -2,7 +2,7 @@
 
 table.py          all start checks, in order; most are defined in rows/
 start.py          a check's input; findings.py has its output
-admission.py      what `run` does between the checks
+startup.py        what `run` does between the checks
 checks.py         the rules on a job's values, which are defined in rules/
 auto_layout.py    gives the planner of a layout its inputs
 inputs.py         opens the data, the reward and the environment

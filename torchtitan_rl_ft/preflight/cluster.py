@@ -14,7 +14,7 @@ from torchtitan_rl_ft.concurrency.tasks import race
 from torchtitan_rl_ft.config.derived.command import argv_of
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.host.local_folder import mirror_folder
+from torchtitan_rl_ft.host.local_folder import synced_folder
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.preflight import checks
@@ -91,7 +91,7 @@ def write_plan(start: Start) -> None:
     ClusterPlan(
         head_address=layout.members[0].node.address,
         resource=layout.resource,
-        head_folder=str(mirror_folder(start.job.run_folder.path)),
+        head_folder=str(synced_folder(start.job.run_folder.path)),
         group_devices=plan.trainers.ranks_per_node,
         nodes_per_group=plan.trainers.nodes,
         nodes={role: list(nodes) for role, nodes in plan.nodes.items()},

@@ -12,7 +12,7 @@ DETAIL_S = 2 * 3600.0
 
 
 def follower_of(resolved: Resolved, detail_s: float | None = None) -> RunFollower:
-    """A follower of the job's run folder that starts at its snapshot. RunModel has `detail_s`."""
+    """A follower of the job's run folder that starts at its cache. RunModel has `detail_s`."""
     sections = resolved.sections
     plan = JobPlan.of(sections)
     job = JobRecord(

@@ -1,7 +1,7 @@
 """Keep the folder of a long run small, and quick to read.
 
 The supervisor shortens the logs. Now and then it runs this module as a process, which updates the
-snapshots of the run model and then removes old event details.
+caches of the run model and then removes old event details.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ NAME = "upkeep"
 INTERVAL_S = 10.0
 MB = 2**20
 
-SNAPSHOT_BYTES = 4 * MB
-"""The snapshots are updated after this many bytes of events."""
+CACHE_EVERY_BYTES = 4 * MB
+"""The caches are updated after this many bytes of events."""
 
 
 async def keep_up(resolved: Resolved, events: EventSink) -> None:
     """Runs until cancelled. Each kind of failure causes one warning, and is retried."""
     folder, keys = resolved.run_folder, resolved.sections.observability
-    every = min(SNAPSHOT_BYTES, keys.event_detail_mb * MB / 2 or SNAPSHOT_BYTES)
+    every = min(CACHE_EVERY_BYTES, keys.event_detail_mb * MB / 2 or CACHE_EVERY_BYTES)
     began_s, done, warned = time.time(), 0, set[int | None]()
     log = folder.log_file(NAME, folder.next_start_number(NAME))
     while True:

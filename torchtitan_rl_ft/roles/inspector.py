@@ -22,7 +22,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import EventLog, parse_event
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.liveness.phase_file import PhaseRecord, mirrored_records, records
+from torchtitan_rl_ft.liveness.phase_file import PhaseRecord, records, remote_records
 from torchtitan_rl_ft.liveness.phase_limits import LEARNED
 from torchtitan_rl_ft.liveness.rank_stacks import (
     NoStacksWritten,
@@ -118,7 +118,7 @@ def rank_name(record: PhaseRecord) -> str:
 
 def _watched(folder: RunFolder) -> list[tuple[PhaseRecord, str]]:
     """Each record with its node, which is empty for this host."""
-    elsewhere = [(record, record.host) for record in mirrored_records(folder.phases)]
+    elsewhere = [(record, record.host) for record in remote_records(folder.phases)]
     return [(record, "") for record in records(folder.phases)] + elsewhere
 
 

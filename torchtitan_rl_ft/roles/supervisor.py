@@ -39,9 +39,9 @@ from torchtitan_rl_ft.job.start_warnings import StartWarnings
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.planning.role_types import RoleKind
-from torchtitan_rl_ft.preflight.admission import admit
 from torchtitan_rl_ft.preflight.rows.run_folder import describe_error
 from torchtitan_rl_ft.preflight.start import Command, Start
+from torchtitan_rl_ft.preflight.startup import admit
 from torchtitan_rl_ft.reports.alerts.notifier import Notifier
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR as NAME
 from torchtitan_rl_ft.reports.otel import export_events

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from torchtitan_rl_ft.concurrency.tasks import cancel_and_wait
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.journal.exits import AUTORESUME_FILE, ExitNote, ExitRules, Exits, RequestFile
-from torchtitan_rl_ft.liveness.phase_file import anyone_saves, mirrored_records, records
+from torchtitan_rl_ft.liveness.phase_file import all_records, anyone_saves
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.session_folder import Owner, boot_s
@@ -135,7 +135,7 @@ def graceful_exit(resolved: Resolved, secret: str) -> GracefulExit | None:
         return role.url
 
     def training() -> bool:
-        ranks = (*records(folder.phases), *mirrored_records(folder.phases))
+        ranks = all_records(folder.phases)
         return any(rank.phase in IN_STEP for rank in ranks)
 
     client = RoleClient("rollout", url, secret)

@@ -29,7 +29,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.liveness.phase_file import PhaseRecord, mirrored_records, records
+from torchtitan_rl_ft.liveness.phase_file import PhaseRecord, all_records
 from torchtitan_rl_ft.liveness.phase_limits import (
     Overdue,
     PhaseLimits,
@@ -139,7 +139,7 @@ class HangDetector:
             ev.emit(self._events, ev.Warn, cause=cause)
         parts: dict[tuple[str, ...], list[PhaseRecord]] = defaultdict(list)
         step = 1
-        for record in (*records(self._folder.phases), *mirrored_records(self._folder.phases)):
+        for record in all_records(self._folder.phases):
             if self._only in (None, record.name):
                 own = () if record.rank.isdigit() else (record.host, str(record.pid))
                 parts[record.name, *own].append(record)

@@ -216,7 +216,7 @@ class JobSupervisor:
             ranks = [r.id for r in phase_file.records(phases) if r.settled]
 
             def saved() -> bool:
-                elsewhere = (r.settled for r in phase_file.mirrored_records(phases))
+                elsewhere = (r.settled for r in phase_file.remote_records(phases))
                 return not any(rank.alive() for rank in ranks) and not any(elsewhere)
 
             await self._shutdown.grace(saved, self._worker_end_timeout_s)

@@ -28,7 +28,7 @@ from torchtitan_rl_ft.job.rollback.later_files import step_files
 from torchtitan_rl_ft.job.rollback.target import Target, latest_target
 from torchtitan_rl_ft.journal import backup, checkpoints
 from torchtitan_rl_ft.journal.reach import Reach
-from torchtitan_rl_ft.journal.snapshot import snapshot
+from torchtitan_rl_ft.journal.read_only import read_journal
 from torchtitan_rl_ft.journal.stored_run import FILE_NAME
 from torchtitan_rl_ft.models import hub
 from torchtitan_rl_ft.reports.redaction import Redactor
@@ -91,7 +91,7 @@ class Capture:
 
 def position(job: Resolved, damaged: Collection[str] = ()) -> tuple[str, Target | None]:
     """The journal's id, and what a resume would load. Raises JournalError, OSError."""
-    with snapshot(job.run_folder.journal, thorough=False) as rows:
+    with read_journal(job.run_folder.journal, thorough=False) as rows:
         return Reach(rows).uuid, latest_target(job, Reach(rows), damaged)
 
 
@@ -117,7 +117,7 @@ def captured(job: Resolved, redactor: Redactor, damaged: Collection[str]) -> Gen
                 sources.popitem()  # it is only a cache
         copy = run.path / SCRATCH / FILE_NAME
         stack.callback(copy.unlink, missing_ok=True)
-        with snapshot(run.journal, thorough=False) as rows:  # no batch is removed meanwhile
+        with read_journal(run.journal, thorough=False) as rows:  # no batch is removed meanwhile
             if (target := latest_target(job, Reach(rows), damaged)) is None:
                 raise FileNotFoundError(f"{run.path} has no intact checkpoint")
             if target.base.path:

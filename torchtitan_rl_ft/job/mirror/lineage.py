@@ -13,7 +13,7 @@ from torchtitan_rl_ft import files
 from torchtitan_rl_ft.job.mirror.manifest import Manifest, Rollback
 from torchtitan_rl_ft.job.mirror.store import MirrorRefused
 from torchtitan_rl_ft.job.rollback.target import Target
-from torchtitan_rl_ft.journal.snapshot import superseded_versions
+from torchtitan_rl_ft.journal.read_only import superseded_versions
 from torchtitan_rl_ft.run_folder import RunFolder
 
 FILE = "mirror.json"

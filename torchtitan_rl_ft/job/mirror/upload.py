@@ -29,7 +29,7 @@ from torchtitan_rl_ft.job.mirror.store import MirrorError, MirrorRefused, Store
 from torchtitan_rl_ft.job.rollback.target import loadable_checkpoints
 from torchtitan_rl_ft.journal.protocol import CheckpointRef
 from torchtitan_rl_ft.journal.reach import Reach
-from torchtitan_rl_ft.journal.snapshot import snapshot
+from torchtitan_rl_ft.journal.read_only import read_journal
 from torchtitan_rl_ft.journal.stored_run import StoredRun
 from torchtitan_rl_ft.reports.redaction import Redactor
 
@@ -138,7 +138,7 @@ class Uploader:
         """Keep those whose blocks are there, and remove those of a discarded history. Returns the
         ones that only the folder has."""
         held, kept, blocks = found.intact[0], self._lasting.found, self._blocks
-        with snapshot(self._job.run_folder.journal, thorough=False) as rows:
+        with read_journal(self._job.run_folder.journal, thorough=False) as rows:
             reach = Reach(rows)
 
             def is_valid(c: lasting.Checkpoint) -> bool:

@@ -19,7 +19,7 @@ from torchtitan_rl_ft import files
 from torchtitan_rl_ft.config.derived import homes
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.events import snapshot
+from torchtitan_rl_ft.events import model_cache
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import Event, EventList, EventLog, Kind, parse_event
@@ -133,7 +133,7 @@ def apply(job: Resolved, journal: Journal, intent: Intent) -> None:
     again = set(journal.discard_after(step, reason=reason, member=ev.ROLLBACK, stopped=True).groups)
     later_files.remove_after(job, step, intent.sealed)
     VersionStore(folder.weights).forget(lambda numbered: numbered.version.step > step)
-    snapshot.forget_metrics(folder)
+    model_cache.forget_metrics(folder)
     later_files.remove_lines(folder.metrics, "step", lambda n: n > step)
     issued = journal.counts()["issued"]
     for path in (folder.older_transcripts, folder.transcripts):

@@ -19,8 +19,8 @@ from torchtitan_rl_ft.journal.checkpoints import (
 )
 from torchtitan_rl_ft.journal.protocol import CheckpointRef
 from torchtitan_rl_ft.journal.reach import Reach
+from torchtitan_rl_ft.journal.read_only import read_journal
 from torchtitan_rl_ft.journal.records import GENESIS
-from torchtitan_rl_ft.journal.snapshot import snapshot
 
 _INITIAL = CheckpointRef(0, GENESIS, "")
 
@@ -48,7 +48,7 @@ def find_target(job: Resolved, step: int, mirrored: Collection[CheckpointRef] = 
     def why_not(base: CheckpointRef, thorough: bool = False) -> str | None:
         return None if base in mirrored else _why_not_loadable(base, thorough)
 
-    with snapshot(job.run_folder.journal, stopped=True) as rows:
+    with read_journal(job.run_folder.journal, stopped=True) as rows:
         reach = Reach(rows)
         tip, freed = reach.tip, reach.freed_through
 

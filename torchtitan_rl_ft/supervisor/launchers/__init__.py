@@ -10,7 +10,7 @@
     node_calls.py     calls on nodes, for tools that have no place there
     node_health.py    which nodes to avoid
     spanning.py       one role on several nodes
-    mirror.py         what a trainer's place and the run folder tell each other
+    file_sync.py      what a trainer's place and the run folder tell each other
 
 To add a launcher, implement the protocols in `base.py` and run
 tests/supervisor/test_launcher_contract.py against it.

@@ -23,7 +23,7 @@ from torchtitan_rl_ft.host.memory import HELD_MEMORY_ENV, HeldMemory
 from torchtitan_rl_ft.host.network import ADDRESS_ENV, interface_of
 from torchtitan_rl_ft.run_folder import LIVE_ENV, ProcessId, RunFolder
 from torchtitan_rl_ft.storage.board import BOARD_ENV, Board
-from torchtitan_rl_ft.supervisor.launchers import mirror
+from torchtitan_rl_ft.supervisor.launchers import file_sync
 from torchtitan_rl_ft.supervisor.launchers.base import Inspection, Process, ProcessSpec
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher, LocalPlace
 
@@ -107,7 +107,7 @@ class Status:
     """How long the answer was held back."""
 
     exited: dict[ProcessId, int | None]
-    report: mirror.Report | None
+    report: file_sync.Report | None
 
 
 class PlaceActor:
@@ -131,7 +131,7 @@ class PlaceActor:
         return self._identity
 
     async def poll(
-        self, running: list[ProcessId], wait_s: float, notice: mirror.Notice | None
+        self, running: list[ProcessId], wait_s: float, notice: file_sync.Notice | None
     ) -> Status:
         """Renew the place. Answers after `wait_s`, or as soon as one of `running` has exited."""
         began_s = time.monotonic()
@@ -139,11 +139,11 @@ class PlaceActor:
         self._receive(notice)
         await self._changes.wait_until(lambda: bool(self._exited(running)), wait_s)
         exited = self._exited(running)  # before the report, which so has their last events
-        report = None if notice is None else mirror.report(self._live, notice.events_offset)
+        report = None if notice is None else file_sync.report(self._live, notice.events_offset)
         now_s = time.monotonic()
         return Status(now_s, now_s - began_s, exited, report)
 
-    async def start(self, start: Start, notice: mirror.Notice | None) -> ProcessId:
+    async def start(self, start: Start, notice: file_sync.Notice | None) -> ProcessId:
         """Raises OSError."""
         if start.key not in self._started:
             self._receive(notice)
@@ -203,10 +203,10 @@ class PlaceActor:
             with contextlib.suppress(OSError):
                 path.unlink()
 
-    def _receive(self, notice: mirror.Notice | None) -> None:
+    def _receive(self, notice: file_sync.Notice | None) -> None:
         """Polls continue until the actor is killed, and must not recreate its folder."""
         if notice is not None and not self._closed:
-            mirror.receive_notice(self._live, notice)
+            file_sync.receive_notice(self._live, notice)
 
     def _exited(self, running: list[ProcessId]) -> dict[ProcessId, int | None]:
         return {p: self._processes[p].returncode for p in running if self._processes[p].ended}

@@ -28,8 +28,8 @@ from torchtitan_rl_ft.supervisor.launchers.base import (
     Process,
     ProcessSpec,
 )
+from torchtitan_rl_ft.supervisor.launchers.file_sync import PlaceSync, RunSync
 from torchtitan_rl_ft.supervisor.launchers.health_command import health_problem
-from torchtitan_rl_ft.supervisor.launchers.mirror import PlaceMirror, RunMirror
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node, NodeHealth
 from torchtitan_rl_ft.supervisor.launchers.node_record import Standing
 from torchtitan_rl_ft.supervisor.launchers.place_actor import Identity, PlaceSetup
@@ -65,14 +65,14 @@ class RayLauncher:
         node_timeout_s: float,
         *,
         keep_s: float | None = None,
-        mirror: RunMirror | None = None,
+        sync: RunSync | None = None,
         health: NodeHealth | None = None,
     ) -> None:
         """Places end with this process, unless `keep_s` is set: they then wait that long for
-        another launcher of the same `owner`. `mirror` is for trainers."""
+        another launcher of the same `owner`. `sync` is for trainers."""
         self._ray, self._plan, self._prefix = ray, plan, f"{owner}/"
         self._planned = dict(plan.nodes)  # for first starts; later ones spread by what runs
-        self._timeout_s, self._keep_s, self._mirror = node_timeout_s, keep_s, mirror
+        self._timeout_s, self._keep_s, self._sync = node_timeout_s, keep_s, sync
         self._health = health or NodeHealth()
         self._running: dict[str, tuple[Sequence[Place], Needs]] = {}
         self._places: dict[str, RemotePlace] = {}
@@ -269,8 +269,8 @@ class RayLauncher:
             if node_id:  # a new actor; a kept one stays for the next launcher
                 actor.kill()
             raise
-        mirror = PlaceMirror(self._mirror, identity.node) if self._mirror else None
-        place = RemotePlace(actor, identity, self._timeout_s, self._health, mirror)
+        sync = PlaceSync(self._sync, identity.node) if self._sync else None
+        place = RemotePlace(actor, identity, self._timeout_s, self._health, sync)
         self._places[place.id] = place
         return place
 

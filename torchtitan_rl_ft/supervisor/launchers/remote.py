@@ -24,13 +24,13 @@ from torchtitan_rl_ft.host import ports
 from torchtitan_rl_ft.liveness import epochs
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.supervisor.launchers.base import Inspection, PlaceLost, ProcessSpec
-from torchtitan_rl_ft.supervisor.launchers.mirror import PlaceMirror
+from torchtitan_rl_ft.supervisor.launchers.file_sync import PlaceSync
 from torchtitan_rl_ft.supervisor.launchers.node_health import NodeHealth
 from torchtitan_rl_ft.supervisor.launchers.place_actor import Identity, Start, Status
 
 logger = logging.getLogger(__name__)
 
-MIRROR_INTERVAL_S = 0.2
+SYNC_INTERVAL_S = 0.2
 """Well below the disorder that readers of the event log allow for."""
 
 POLLS_PER_TIMEOUT = 5
@@ -71,14 +71,14 @@ class RemotePlace:
         identity: Identity,
         timeout_s: float,
         health: NodeHealth,
-        mirror: PlaceMirror | None = None,
+        sync: PlaceSync | None = None,
     ) -> None:
-        """With a `mirror`, the place runs trainers: its processes get epochs."""
+        """With a `sync`, the place runs trainers: its processes get epochs."""
         self.id, self.identity, self.role = actor.id, identity, identity.role
         self.node, self.node_id, self.address = identity.node, identity.node_id, identity.address
         self.draining = asyncio.Event()
         self.lost: str | None = None
-        self._actor, self._timeout_s, self._health, self._mirror = actor, timeout_s, health, mirror
+        self._actor, self._timeout_s, self._health, self._sync = actor, timeout_s, health, sync
         self._running: dict[ProcessId, RemoteProcess] = {}
         self._gone = asyncio.Event()
         self.heard_mono_s, self._silent_s = time.monotonic(), 0.0
@@ -114,8 +114,8 @@ class RemotePlace:
         spec.log.parent.mkdir(parents=True, exist_ok=True)
         spec.log.touch()
         epoch, notice = "", None
-        if self._mirror is not None:
-            epoch, notice = epochs.grant(), self._mirror.notice()
+        if self._sync is not None:
+            epoch, notice = epochs.grant(), self._sync.notice()
             spec = replace(spec, env={**spec.env, epochs.EPOCH_ENV: epoch})
         try:
             target = await self.request("start", Start.of(secrets.token_hex(8), spec), notice)
@@ -162,16 +162,16 @@ class RemotePlace:
         await discard(self._actor, self.node_id, self._health)
 
     async def _poll(self) -> None:
-        mirror, clock = self._mirror, ClockOffset()
-        wait_s = MIRROR_INTERVAL_S if mirror else self._timeout_s / POLLS_PER_TIMEOUT
+        sync, clock = self._sync, ClockOffset()
+        wait_s = SYNC_INTERVAL_S if sync else self._timeout_s / POLLS_PER_TIMEOUT
         while True:
-            sent_s, notice = time.monotonic(), mirror.notice() if mirror else None
+            sent_s, notice = time.monotonic(), sync.notice() if sync else None
             status: Status = await self.request("poll", list(self._running), wait_s, notice)
             self.heard_mono_s, self._silent_s = time.monotonic(), 0.0
             offset_s = clock.update(sent_s, self.heard_mono_s, status)
-            if mirror and status.report:
+            if sync and status.report:
                 with _disk_errors_logged():
-                    mirror.receive(status.report, offset_s)
+                    sync.receive(status.report, offset_s)
             for target, returncode in status.exited.items():
                 self._running.pop(target).finish(returncode)
 
@@ -190,9 +190,9 @@ class RemotePlace:
         self._gone.set()
         for process in self._running.values():
             process.finish(None, why)
-        if self._mirror is not None:
+        if self._sync is not None:
             with _disk_errors_logged():
-                self._mirror.close()
+                self._sync.close()
 
 
 async def discard(actor: Actor, node_id: str, health: NodeHealth) -> None:

@@ -17,8 +17,8 @@ from torchtitan_rl_ft.supervisor import library_env
 from torchtitan_rl_ft.supervisor.borrowing import EngineDevices
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, Preload, ProcessLauncher
 from torchtitan_rl_ft.supervisor.launchers.colocated import ColocatedEngines, ColocatedTrainers
+from torchtitan_rl_ft.supervisor.launchers.file_sync import RunSync
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
-from torchtitan_rl_ft.supervisor.launchers.mirror import RunMirror
 from torchtitan_rl_ft.supervisor.launchers.node_health import NodeHealth
 from torchtitan_rl_ft.supervisor.launchers.ray_launcher import RayLauncher
 from torchtitan_rl_ft.supervisor.role import Cluster
@@ -48,7 +48,7 @@ def trainer_cluster(
     places = {name: roles.nodes for roles in plan.engines for name in roles.names}
     colocated = partial(ColocatedTrainers, session=session_id, engines=places)
     kind = colocated if plan.colocated else RayLauncher
-    launcher = _ray_launcher(kind, resolved, job_id, events, mirror=RunMirror(folder, events))
+    launcher = _ray_launcher(kind, resolved, job_id, events, sync=RunSync(folder, events))
     engines = EngineDevices(lender, job_id, launcher.free_devices, events) if lender else None
     preload = (
         Preload(FORK_SERVER, library_env.of_fork_server) if sections.recovery.fork_server else None
@@ -76,11 +76,11 @@ def _ray_launcher(
     owner: str,
     events: EventLog,
     keep_s: float | None = None,
-    mirror: RunMirror | None = None,
+    sync: RunSync | None = None,
 ) -> RayLauncher:
     from torchtitan_rl_ft.supervisor.launchers import ray_cluster
 
     cluster, plan = resolved.sections.cluster, ClusterPlan.read(resolved.run_folder)
     ray_cluster.connect(cluster.address)
     timeout_s, health = cluster.node_timeout_s, NodeHealth(resolved.run_folder, events)
-    return kind(ray_cluster, plan, owner, timeout_s, keep_s=keep_s, mirror=mirror, health=health)
+    return kind(ray_cluster, plan, owner, timeout_s, keep_s=keep_s, sync=sync, health=health)

@@ -1,6 +1,6 @@
 """A run model in a file, so that a reader need not start at the first event.
 
-A snapshot is a cache. It is ignored if it is damaged, if other code wrote it, or if the run's files
+This cache is ignored if it is damaged, if other code wrote it, or if the run's files
 no longer match it. It is a pickle from which only the model's own classes are loaded.
 """
 

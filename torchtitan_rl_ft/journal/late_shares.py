@@ -37,7 +37,7 @@ class _Attempt:
     recalled: set[str] = field(default_factory=set)
 
 
-class Admission:
+class LateShares:
     def __init__(
         self,
         members: Members,

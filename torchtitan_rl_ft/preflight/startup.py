@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.host.local_folder import local_mirror
+from torchtitan_rl_ft.host.local_folder import local_synced_folder
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.job import setup, transport
 from torchtitan_rl_ft.job.session import Session
@@ -28,7 +28,7 @@ def admit(start: Start, stack: contextlib.ExitStack) -> Resolved:
         table.require(start, Need.MODEL)
     start.size = policy_size(job)
     if on_ray := job.sections.cluster.on_ray:
-        stack.enter_context(local_mirror(job.run_folder.path))
+        stack.enter_context(local_synced_folder(job.run_folder.path))
         stack.enter_context(cluster.request_scope(job))
         Session(job).forget_if_lost(cluster.connect(job.sections.cluster.address))
     elif start.session_lost and (session := Session(job)).idle():

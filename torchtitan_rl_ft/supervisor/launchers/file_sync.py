@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 
 from torchtitan_rl_ft.events.jsonl import whole_lines
 from torchtitan_rl_ft.events.log import EventLog, parse_event
-from torchtitan_rl_ft.host.local_folder import mirror_folder
+from torchtitan_rl_ft.host.local_folder import synced_folder
 from torchtitan_rl_ft.liveness import phase_file
 from torchtitan_rl_ft.liveness.device_claims import Claim, copy_claims, held_claims
 from torchtitan_rl_ft.liveness.leases import Lease, Leases
@@ -79,7 +79,7 @@ def receive_notice(live: RunFolder, notice: Notice) -> None:
             live.announce(address)
     leases = Leases(live)
     for member in set(notice.ended_leases) - set(leases.members()):
-        leases.mirror(member, ended=True)
+        leases.store_remote(member, ended=True)
     if notice.fatal is not None:
         fatal.declare(live, notice.fatal.exit_code, notice.fatal.cause)
 
@@ -99,7 +99,7 @@ def report(live: RunFolder, events_offset: int) -> Report:
 # On the head --------------------------------------------------------------------------------
 
 
-class RunMirror:
+class RunSync:
     """The run folder, as all places of one job see it."""
 
     def __init__(self, folder: RunFolder, events: EventLog) -> None:
@@ -108,12 +108,12 @@ class RunMirror:
         self._folder_read_s = float("-inf")
         self.claims: set[Claim] = set()
         self._copied_claims: set[Claim] = set()
-        phase_file.clear_mirrored(folder.phases)
+        phase_file.clear_remote(folder.phases)
 
     def copy_claims(self) -> None:
         """Show the claims to serving. Raises OSError, and the next report then tries again."""
         if self.claims != self._copied_claims:
-            copy_claims(mirror_folder(self.folder.path), sorted(self.claims))
+            copy_claims(synced_folder(self.folder.path), sorted(self.claims))
             self._copied_claims = set(self.claims)
 
     def notice(self) -> Notice:
@@ -132,10 +132,10 @@ class RunMirror:
         return self._notice
 
 
-class PlaceMirror:
+class PlaceSync:
     """Stores the reports of one place on the head. Methods raise OSError."""
 
-    def __init__(self, run: RunMirror, node: str) -> None:
+    def __init__(self, run: RunSync, node: str) -> None:
         self._run, self._node = run, node
         self._events_offset, self._last_event_s = 0, float("-inf")
         self._last = Report(b"", [], [], {})
@@ -154,10 +154,10 @@ class PlaceMirror:
             if report.complaint and (board := pause.board_for(run.folder.path)):
                 self._complaint.enter_context(board.complaint(f"{self._node}:{report.complaint}"))
         for member in last.leases.keys() - report.leases.keys():
-            run.leases.mirror(member, ended=True)
+            run.leases.store_remote(member, ended=True)
         for member, lease in report.leases.items():
             if lease != last.leases.get(member):
-                run.leases.mirror(member, ended=False)
+                run.leases.store_remote(member, ended=False)
         self._append(report.events.splitlines(), clock_offset_s)
         for address in report.roles:
             if address not in last.roles:
@@ -165,11 +165,11 @@ class PlaceMirror:
         living = {record.id for record in report.phases}
         for record in last.phases:
             if record.id not in living:
-                phase_file.remove_mirrored(run.folder.phases, record)
+                phase_file.remove_remote(run.folder.phases, record)
         for record in report.phases:
             if record not in last.phases:
                 since_s = record.since_mono_s - clock_offset_s
-                phase_file.mirror(run.folder.phases, replace(record, since_mono_s=since_s))
+                phase_file.store_remote(run.folder.phases, replace(record, since_mono_s=since_s))
         run.copy_claims()
 
     def close(self) -> None:

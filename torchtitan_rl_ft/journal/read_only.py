@@ -42,8 +42,8 @@ class Rows:
 
 
 @contextlib.contextmanager
-def snapshot(folder: Path, *, thorough: bool = True, stopped: bool = False) -> Generator[Rows]:
-    """A read-only query function on a consistent snapshot of the journal in `folder`. Unless
+def read_journal(folder: Path, *, thorough: bool = True, stopped: bool = False) -> Generator[Rows]:
+    """A read-only query function on a consistent view of the journal in `folder`. Unless
     `thorough` is set, the pages of a large file are not checked first. If the caller knows that the
     journal has no owner, `stopped` avoids the files that SQLite creates beside it for a reader.
 
@@ -78,7 +78,7 @@ def superseded_versions(folder: Path) -> set[tuple[Any, ...]]:
         "SELECT step, token FROM commits c WHERE superseded_by > 0 AND token IS NOT"
         " (SELECT token FROM commits WHERE superseded_by IS NULL AND step = c.step)"
     )
-    with snapshot(folder, thorough=False) as rows:
+    with read_journal(folder, thorough=False) as rows:
         return set(rows(query))
 
 

@@ -26,7 +26,7 @@ WARN_AFTER_S = 30.0
 """A shorter wait is reported only if it has helped."""
 
 
-class Admission:
+class Capacity:
     def __init__(
         self, may_be_full: Callable[[Exception], bool], warn: Callable[[str], None]
     ) -> None:
