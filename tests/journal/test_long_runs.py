@@ -64,7 +64,7 @@ def test_a_restart_a_step_and_a_report_cost_the_same_in_a_long_run(tmp_path, mon
     for steps, run in runs.items():
         fill(run, steps, 2)
         assert audit(run / "journal").problems == []
-    for module in ("database", "snapshot"):  # only a small file is checked whole
+    for module in ("database", "read_only"):  # only a small file is checked whole
         monkeypatch.setattr(f"torchtitan_rl_ft.journal.{module}.QUICK_CHECK_MAX_BYTES", 0)
     monkeypatch.setattr(sqlite3, "connect", counting)
     monkeypatch.setattr(step_metrics, "TAIL_BYTES", 10)
