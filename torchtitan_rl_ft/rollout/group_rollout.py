@@ -76,6 +76,11 @@ class GroupRollout:
         self._named: set[str] = set()
         self._decoding = asyncio.Lock()
 
+    @property
+    def is_calling(self) -> bool:
+        """Whether the user's code runs or is waited for, under a time limit of its own."""
+        return bool(self.environment and self.environment.calls)
+
     def encode(self, prompt: Prompt) -> list[int]:
         return self._context.codec.encode(prompt.text)
 
