@@ -26,6 +26,7 @@ from torchtitan_rl_ft.config.sections import JobSection
 from torchtitan_rl_ft.config.urls import local_path, refuse_urls
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import caller, open_files
+from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.planning.role_types import ROLE_TYPES
 from torchtitan_rl_ft.preflight.devices import hide_unused_gpus, settle_device
@@ -54,7 +55,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return _COMMANDS[args.command](args, overrides)
     except ConfigError as e:
         for problem in e.problems:
-            _say(f"error: {problem}")
+            say(f"error: {problem}")
         return ExitCode.CONFIG
     except KeyboardInterrupt:
         return ExitCode.INTERRUPTED
@@ -82,7 +83,7 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
         if args.role is not None or not storage_failure(e):
             raise
         cause = f"the storage fails ({e}). Repair it, then start the job again"
-        _say(f"error: {cause}")
+        say(f"error: {cause}")
         caller.report(cause=cause)
         return ExitCode.REQUEUE
     caller.report(run_folder=str(resolved.run_folder.path))
@@ -98,7 +99,7 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
 
         preload_broken_disk(resolved)
     if note := hide_unused_gpus(resolved.sections):
-        _say(note)
+        say(note)
     if args.role is not None and is_supervised():  # the supervisor has checked the job
         return _role_main(args.role, resolved)
     if args.role is not None or not args.own_process:
@@ -121,7 +122,7 @@ def _check_and_run(
         with _reporting_refusal(resolved) if role is None else contextlib.nullcontext():
             start = _checked(resolved, role) if role else _checked_or_none(resolved)
     except OSError as e:
-        _say(f"error: {describe_error(resolved, e)}")
+        say(f"error: {describe_error(resolved, e)}")
         return ExitCode.FAILED
     job = resolved if start is None else start.job
     if role is None:
@@ -197,7 +198,7 @@ def _check(args: argparse.Namespace, overrides: list[Override]) -> int:
             extra_rules=[_chaos_problems],
         )
         _finish_rollback(start.job.run_folder)
-        check.main(start, _say, all_keys=args.all_keys)
+        check.main(start, say, all_keys=args.all_keys)
     return ExitCode.DONE
 
 
@@ -238,7 +239,7 @@ def _status(args: argparse.Namespace, overrides: list[Override]) -> int:
             if not (why := storage_failure(e)):
                 raise
             folder = RunFolder(args.target) if args.target else _default_run_folder()
-            _say(f"error: {status.paused(folder) or f'cannot read the run: {why}'}")
+            say(f"error: {status.paused(folder) or f'cannot read the run: {why}'}")
             return ExitCode.FAILED
     return ExitCode.DONE
 
@@ -260,7 +261,7 @@ def _scale(args: argparse.Namespace, overrides: list[Override]) -> int:
     try:
         lines = scale(RunFolder(args.run), args.replica_groups, args.engines)
     except RoleUnreachable as e:
-        _say(f"error: {e}")
+        say(f"error: {e}")
         return ExitCode.FAILED
     with ignore_broken_pipe():
         print("\n".join(lines))
@@ -296,7 +297,7 @@ def _report(args: argparse.Namespace, overrides: list[Override]) -> int:
         show = report.main_ledger if args.ledger else report.main_summary
         return show(folder, args.json)
     except JournalError as e:
-        _say(f"error: {e}")
+        say(f"error: {e}")
         return ExitCode.FAILED
 
 
@@ -316,7 +317,7 @@ def _export(args: argparse.Namespace, overrides: list[Override]) -> int:
         )
     except ExportError as e:
         raise ConfigError(str(e)) from None
-    _say(f"exported step {step} to {args.out}")
+    say(f"exported step {step} to {args.out}")
     return ExitCode.DONE
 
 
@@ -354,7 +355,7 @@ def _chaos(args: argparse.Namespace, overrides: list[Override]) -> int:
             raise ConfigError(f"no job is running in {args.run}, which is a copy of another run")
         return command.main_inject(args.run, args.lines)
     except (OSError, ValueError) as e:
-        _say(f"error: {args.run}: {e}")
+        say(f"error: {args.run}: {e}")
         return ExitCode.FAILED
 
 
@@ -478,7 +479,3 @@ def _chaos_problems(resolved: Resolved) -> list[str]:
     from torchtitan_rl_ft.chaos import job_faults
 
     return job_faults.problems(resolved)
-
-
-def _say(line: str) -> None:
-    print(f"torchtitan: {line}", file=sys.stderr, flush=True)

@@ -7,7 +7,7 @@ from unittest import mock
 import mirror_scene
 import pytest
 from compat.releases import RELEASES
-from mirror_scene import both_stores, content, killed_at, state, tip
+from mirror_scene import both_stores, content, killed_at, objects, state, tip
 
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job.mirror.manifest import Manifests, block_name
@@ -78,7 +78,7 @@ def test_a_download_follows_a_job_that_replaces_the_upload(scene):
     scene.upload()
     scene.save_step_5()
     uploads = map(scene.upload, ["run"])
-    with mock.patch("torchtitan_rl_ft.job.mirror.download._say", lambda _: list(uploads)):
+    with mock.patch("torchtitan_rl_ft.job.mirror.download.say", lambda _: list(uploads)):
         assert "checkpoint of step 5" in scene.command("download", scene.url, "new")
 
 
@@ -98,7 +98,7 @@ def test_a_rollback_fetches_a_lasting_checkpoint(scene, lasting):
     scene.command("rollback", run, "--to-step", 0)
     assert set(content(scene.files)) == {
         *Manifests(Store(scene.url)).names,
-        *scene.held().objects(),
+        *objects(scene.held()),
     }
 
 
@@ -116,7 +116,7 @@ def test_an_earlier_step_does_not_need_the_newest_checkpoint(scene, lasting):
 def test_a_lasting_checkpoint_goes_with_its_manifest(scene, lasting):
     next(scene.files.glob("lasting-step-4-*")).unlink()
     held = scene.upload(scene.start("new").name).held
-    assert set(content(scene.files, "*/*")) == set(held.objects())
+    assert set(content(scene.files, "*/*")) == set(objects(held))
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ import mirror_scene
 import pytest
 from compat import harness
 from compat.releases import RELEASES
-from mirror_scene import END, both_stores, content, flip, killed_at, on_s3, state, tip
+from mirror_scene import END, both_stores, content, flip, killed_at, objects, on_s3, state, tip
 from run_events import typed
 from s3_server import SECRET, URL
 from waiting import until, wait_for
@@ -74,7 +74,7 @@ def test_only_changes_are_sent_and_only_our_files_are_removed(scene):
     assert content(new / "model_metadata") == content(scene.run / "model_metadata")
     scene.command("rollback", scene.run, "--to-step", 0)
     (manifest,) = Manifests(Store(scene.url)).names
-    assert set(content(scene.files)) == {*theirs, manifest, *scene.held().objects()}
+    assert set(content(scene.files)) == {*theirs, manifest, *objects(scene.held())}
     assert tip(scene.start("at 0")) == 0 and not list(scene.files.glob("export*-step-4*/*"))
 
 

@@ -99,7 +99,7 @@ async def test_errors_name_what_is_wrong(served: Served) -> None:
     client = served.client("a")
     rpc = RoleClient("rollout", lambda: served.url, TOKEN)
     with pytest.raises(RoleRefused, match="there is no batch 9") as gone:
-        await asyncio.to_thread(lambda: rpc.get_bytes("/v1/batches/9", deadline_s=2))
+        await asyncio.to_thread(lambda: rpc.download("/v1/batches/9", deadline_s=2))
     assert gone.value.status == 409
     with pytest.raises(RoleRefused, match="missing required field `member`"):
         await asyncio.to_thread(lambda: rpc.post("/v1/ledger/attach", {}, deadline_s=2))

@@ -81,7 +81,7 @@ class RolloutRole:
 
     def batch(self) -> SealedBatch:
         head = self.client.get("/v1/ledger/status", deadline_s=10)["head"]
-        data = self.client.get_bytes(f"/v1/batches/{head['batch_id']}", deadline_s=10)
+        data = self.client.download(f"/v1/batches/{head['batch_id']}", deadline_s=10)
         return SealedBatch.from_bytes(data, head["digest"])
 
     def _url(self) -> str | None:

@@ -21,7 +21,7 @@ from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.job.mirror.background import BackgroundMirror
-from torchtitan_rl_ft.job.mirror.manifest import Ending, Manifests
+from torchtitan_rl_ft.job.mirror.manifest import Ending, Manifests, block_name
 from torchtitan_rl_ft.job.mirror.restore import restore
 from torchtitan_rl_ft.job.mirror.store import Store
 from torchtitan_rl_ft.job.mirror.upload import Uploader
@@ -135,6 +135,13 @@ def wait_for_requests():
 
 def content(folder, pattern="**/*"):
     return {str(p.relative_to(folder)): p.read_bytes() for p in folder.glob(pattern) if p.is_file()}
+
+
+def objects(manifest):
+    """The names of all that it needs in the store."""
+    entries = manifest.files.values()
+    blocks = {block_name(block) for entry in entries if not entry.whole for block in entry.blocks}
+    return blocks | {entry.whole for entry in entries if entry.whole}
 
 
 def state(run):

@@ -11,7 +11,7 @@ from colocated_runs import assert_nothing_held, assert_same_training, train
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from trainer_run import TrainerRun
 
-from torchtitan_rl_ft.liveness.device_claims import claimants
+from torchtitan_rl_ft.liveness.device_claims import held_claims
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(200)]
 
@@ -38,7 +38,7 @@ def test_a_group_heals_from_one_that_waits_without_its_device(tmp_path: Path) ->
 
     def kill_and_return(run: TrainerRun) -> None:
         run.kill_at(1, "forward_backward", step=2)
-        run.wait_for(lambda: run.events("refuse") and not claimants(run.run), "a group to wait")
+        run.wait_for(lambda: run.events("refuse") and not held_claims(run.run), "a group to wait")
         run.start("trainer-1")
 
     keys = {"groups": 2, "fault_tolerance__min_replica_size": 2, "checkpoint__enable": True}

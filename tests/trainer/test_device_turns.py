@@ -10,7 +10,7 @@ import torch
 
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.events.log import EventList
-from torchtitan_rl_ft.liveness.device_claims import DeviceClaim, claimants
+from torchtitan_rl_ft.liveness.device_claims import DeviceClaim, held_claims
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.colocation import device_turns as turns_module
@@ -63,7 +63,7 @@ class Rank:
         self.found.clear()
 
     def post(self, route: str, body: dict[str, Any], *, deadline_s: float) -> Any:
-        self.found.append((claimants(self.run), size(self.tensor)))
+        self.found.append(([claim.rank for claim in held_claims(self.run)], size(self.tensor)))
         answer = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
         if isinstance(answer, Exception):
             raise answer
@@ -72,7 +72,7 @@ class Rank:
 
 def test_a_rank_claims_first_and_allocates_after_the_engines_have_released(tmp_path: Path) -> None:
     rank = Rank(tmp_path)
-    assert (claimants(rank.run), size(rank.tensor)) == ([], 0)
+    assert (held_claims(rank.run), size(rank.tensor)) == ([], 0)
     rank.answers = [RoleUnreachable("restarts"), PENDING, RoleRefused(504, "retired"), RELEASED]
     rank.turns.take()
     rank.turns.take()

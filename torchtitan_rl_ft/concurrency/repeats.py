@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Hashable, Iterator
 
@@ -21,8 +22,11 @@ class Once:
         self._seen.pop(key, None)
 
 
+def doubled(first: float, times: int, longest: float = math.inf) -> float:
+    """The pause after `times` earlier ones. Each is twice the one before, up to `longest`."""
+    return min(first * 2 ** min(times, 64), longest)
+
+
 def doubling(first: float, longest: float = math.inf) -> Iterator[float]:
-    """Yield pauses without end. Each is twice the one before, up to `longest`."""
-    while True:
-        yield min(first, longest)
-        first = min(2 * first, longest)
+    """Those pauses in order, without end."""
+    return (doubled(first, times, longest) for times in itertools.count())

@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
@@ -45,7 +46,7 @@ class ChatFormat:
         except ValueError as e:
             raise ConfigError(str(e)) from e
         self._limits, self._codec, self._quoter = config.environment, codec, Quoter(codec)
-        self._warn_once = functools.cache(lambda text: warn(text))
+        self._warn, self._once = warn, Once()
         self._style = functools.lru_cache(_CACHED)(self._new_style)
         self._recent: deque[tuple[tuple[Prompt, str], Dialogue]] = deque(maxlen=_CACHED)
 
@@ -71,14 +72,15 @@ class ChatFormat:
     def _open(self, prompt: Prompt, messages: Messages, tools: list[dict[str, Any]]) -> Dialogue:
         own, arguments = self._renderer.inputs(prompt)
         style = self._style(json.dumps([arguments, tools], default=str))
-        if style.template.defect and (tools or any("tool_calls" in m for m in messages)):
-            self._warn_once(
+        has_calls = tools or any("tool_calls" in m for m in messages)
+        if style.template.defect and has_calls and self._once.first(style.template.defect):
+            self._warn(
                 f"{style.template.defect}, so the system message lists the tools and asks for JSON "
                 "in <tool_call> tags; a model that was not trained on this needs worked examples "
                 "(docs/reference/environments.md)"
             )
-        if tools and style.template.form == "loose mistral":
-            self._warn_once(
+        if tools and style.template.form == "loose mistral" and self._once.first():
+            self._warn(
                 "the model's chat template writes [CALL_ID], or no space between [TOOL_CALLS] and "
                 "its list. Such calls run here, but SGLang's mistral parser does not read them; "
                 "see docs/reference/environments.md before you deploy this model with SGLang"

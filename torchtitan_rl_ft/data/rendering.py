@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from itertools import product
 from typing import Any
 
+from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections.data import DataSection
 from torchtitan_rl_ft.data.chat_template import ChatTemplate
@@ -28,7 +29,7 @@ class Renderer:
     def __init__(self, config: DataSection, context: PluginContext) -> None:
         """Raises ValueError."""
         self._config = config
-        self._refusals: set[str] = set()
+        self._refusals = Once()
         self.chat = (
             ChatTemplate.of(context.model_path, context.tokenizer)
             if config.apply_chat_template
@@ -81,8 +82,7 @@ class Renderer:
         except ValueError as e:
             if (text := self.chat.try_render(messages, self._config.chat_template_kwargs)) is None:
                 raise ConfigError(f"{example.origin}: {e}") from e
-            if str(e) not in self._refusals:
-                self._refusals.add(str(e))
+            if self._refusals.first(str(e)):
                 logger.warning("%s: %s", example.origin, _without_arguments(example, e))
             return text
 
@@ -105,7 +105,7 @@ class Renderer:
             text = self.chat.render(messages, arguments)
         except ValueError as e:
             if self.chat.try_render(messages, self._config.chat_template_kwargs) is not None:
-                self._refusals.add(str(e))
+                self._refusals.first(str(e))  # so that it is not logged as well
                 yield _without_arguments(example, e)
             return
         variables = self.chat.variables(arguments)

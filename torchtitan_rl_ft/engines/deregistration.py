@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from torchtitan_rl_ft.concurrency.repeats import doubling
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
@@ -58,12 +59,11 @@ class Deregistration:
         task.add_done_callback(self._pending.pop)
 
     async def _again(self, hook: Hook, engine: Engine) -> None:
-        delay_s, problem = RETRY_S, None
+        pauses, problem = doubling(RETRY_S, LONGEST_RETRY_S), None
         for _ in range(RETRIES):
-            await asyncio.sleep(delay_s)
+            await asyncio.sleep(next(pauses))
             if (problem := await _call(hook, engine)) is None:
                 return
-            delay_s = min(2 * delay_s, LONGEST_RETRY_S)
         self._warn(engine, f"{engine.client.url} stays registered: {problem}")
 
     def _warn(self, engine: Engine, cause: str) -> None:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from torchtitan_rl_ft.concurrency.changes import Changes
+from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.engines.client import EngineClient
 from torchtitan_rl_ft.engines.groups import SlotPlan
 from torchtitan_rl_ft.engines.process import EngineProcess
@@ -79,7 +80,7 @@ class Engine:
         self.version: int | None = None
         self.has_served = False
         self.install_failures = 0  # in a row
-        self.damage_told: int | None = None  # the last version that it reported as damaged
+        self.damage_reports = Once()  # by version number
         self.loading: int | None = None  # version being installed: its files are needed
         self.digest: str | None = None  # model_digest of what it holds, when proved
         self.checksums = ChecksumHistory()

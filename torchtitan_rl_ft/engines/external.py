@@ -11,6 +11,7 @@ from typing import Any, NoReturn
 
 import aiohttp
 
+from torchtitan_rl_ft.concurrency.repeats import doubled
 from torchtitan_rl_ft.engines.client import (
     EngineClient,
     EngineRefused,
@@ -172,14 +173,16 @@ class ExternalSlot(Slot):
             await self.policy.pause(Retry(self._shared.rollout.health_check_interval))
 
     async def _wait_for_answer(self) -> None:
-        interval_s, again_s = self._shared.rollout.health_check_interval, FIRST_POLL_S
+        interval_s, polls = self._shared.rollout.health_check_interval, 0
         while not await self._answers():
             self._park_if_overdue("did not answer")
             left_s = self._limit_left_s()
-            delay_s = min(again_s, interval_s, left_s if left_s > 0 else interval_s)
+            delay_s = doubled(
+                FIRST_POLL_S, polls, left_s if 0 < left_s < interval_s else interval_s
+            )
             await self.policy.pause(Retry(delay_s))
             if self.starts or left_s <= 0:  # otherwise it may still be starting
-                again_s *= 2
+                polls += 1
 
     def _limit_left_s(self) -> float:
         limit_s = self._shared.rollout.engine_start_timeout_s

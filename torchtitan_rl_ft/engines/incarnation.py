@@ -7,6 +7,7 @@ import math
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
+from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.engines.client import EngineRefused, EngineUnreachable
 from torchtitan_rl_ft.engines.drain import preempt
 from torchtitan_rl_ft.engines.engine import Engine
@@ -44,7 +45,7 @@ class Incarnation:
             asyncio.get_running_loop().create_future()
         )
         self._worker: WorkerGone | None = None
-        self._observed_s, self._warned = -math.inf, False
+        self._observed_s, self._once = -math.inf, Once()
         self._unit = shared.unit(engine.plan)
 
     async def run(self) -> str:
@@ -205,8 +206,7 @@ class Incarnation:
             return False
         if await engine.process.listens():
             return True
-        if not self._warned:
-            self._warned = True
+        if self._once.first():
             cause = f"another process listens at its address, {engine.client.url}"
             ev.emit(self._shared.events, ev.Warn, cause=cause, subject=engine.name)
         await asyncio.sleep(OBSERVE_S)

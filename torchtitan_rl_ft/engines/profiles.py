@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from pathlib import Path
 
+from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.engines.client import EngineRefused, EngineUnreachable
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.roles import EngineRole
@@ -31,7 +32,7 @@ class EngineProfiles:
     def __init__(self, engines: Callable[[], Iterable[Engine]], events: EventSink) -> None:
         self._engines, self._events = engines, events
         self._asking = asyncio.Lock()
-        self._warned: set[Path] = set()  # trace folders that were warned about
+        self._once = Once()
 
     async def start(self, folder: Path) -> list[int]:
         """Start profiling the engines that are up and not profiled yet, and return their slots.
@@ -66,8 +67,7 @@ class EngineProfiles:
             async with engine.lock:
                 await act(engine, trace_folder)
         except (EngineUnreachable, EngineRefused, OSError) as e:
-            if trace_folder not in self._warned:  # asked again at each step
-                self._warned.add(trace_folder)
+            if self._once.first(trace_folder):  # asked again at each step
                 cause = f"{engine.name} is not profiled, but keeps serving: {e}"
                 ev.emit(self._events, ev.Warn, cause=cause, subject=engine.name)
             return False

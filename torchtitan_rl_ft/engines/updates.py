@@ -68,8 +68,7 @@ def _is_outdated(engine: Engine, target: Target, shared: Shared) -> bool:
 def _report_damage(engine: Engine, target: Target, shared: Shared, error: WeightsInvalid) -> None:
     """Emits one event per engine and version, although the engine keeps retrying."""
     number = target.numbered.number
-    if engine.damage_told != number:
-        engine.damage_told = number
+    if engine.damage_reports.first(number):
         lost = isinstance(error, WeightsLost)
         cause = f"version {number} is {'lost' if lost else 'damaged'}: {error}"
         ev.emit(shared.events, ev.Fault, cause=cause, version=number, subject=engine.name)

@@ -28,6 +28,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.files import NO_LOCKS
+from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.host.storage import mount_warnings, sharing_problem, without_locks
 from torchtitan_rl_ft.job import resuming, transport
 from torchtitan_rl_ft.job.model_identity import record_model
@@ -98,7 +99,7 @@ def _lock(fd: int, folder: RunFolder, wait: bool) -> None:
     if _acquire(fd, LOCK_RETRY_S):  # `status` and `check` hold the lock for a moment to test it
         return
     if (host := _other_host(fd)) and wait:
-        _say(f"waiting up to {LOST_LOCK_WAIT_S:g} s for host {host} to release {folder.path}")
+        say(f"waiting up to {LOST_LOCK_WAIT_S:g} s for host {host} to release {folder.path}")
         if _acquire(fd, LOST_LOCK_WAIT_S):
             return
     raise _held(folder, host)
@@ -130,10 +131,6 @@ def _acquire(fd: int, limit_s: float) -> bool:
             return False
         time.sleep(LOCK_RETRY_S)
     return True
-
-
-def _say(line: str) -> None:
-    print(f"torchtitan: {line}", file=sys.stderr, flush=True)
 
 
 def decide_start(resolved: Resolved, *, session_lost: bool = False) -> start_state.JobStart:
@@ -242,7 +239,7 @@ def _record(resolved: Resolved, warnings: StartWarnings) -> None:
     if resumes := start_state.holds_run(resolved):
         resume = resuming.Resume(resolved)
         for change in resume.changes():
-            _say(f"resuming with {change}")
+            say(f"resuming with {change}")
         warnings.add(*resume.warnings())
         close_unlisted_series(resume.earlier, resolved)
         if note := resume.note():
@@ -290,7 +287,7 @@ def prepare_model(resolved: Resolved) -> None:
         if start_state.holds_run(resolved):
             resuming.require_same_model(resuming.earlier_job(resolved), resolved)
         if conversion.renamed:
-            _say(f"copying the model to {converted}, with the tensor names that SGLang loads")
+            say(f"copying the model to {converted}, with the tensor names that SGLang loads")
         conversion.write(converted)
 
 

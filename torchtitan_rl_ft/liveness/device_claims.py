@@ -54,11 +54,6 @@ def held_claims(run: RunFolder) -> list[Claim]:
     return sorted(filter(None, map(_claim_at, _folder(run).glob("*"))))
 
 
-def claimants(run: RunFolder) -> list[str]:
-    """The names of those ranks. Raises OSError."""
-    return [claim.rank for claim in held_claims(run)]
-
-
 def copy_claims(folder: Path, claims: Iterable[Claim]) -> None:
     """Store the claims of all nodes in a folder on the head's own disk. Raises OSError."""
     new = folder / f"{COPY_FILE}.new"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -15,6 +14,7 @@ from torchtitan_rl_ft.config.derived.command import argv_of
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.local_folder import synced_folder
+from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.preflight import checks
@@ -117,11 +117,7 @@ def survey(
     logging.getLogger(cluster.__name__).addHandler(logging.NullHandler())
     settings, kept = resolved.sections.cluster, session.kept_places(cluster)
     surveyor = Surveyor(resolved, cluster, kept, planner)
-    work = surveyor.run(settings.join_timeout_s if starting else 0.0, _say)
+    work = surveyor.run(settings.join_timeout_s if starting else 0.0, say)
     if starting and settings.autoscale:
         work = race(work, autoscaling.keep_requested(cluster, resolved.sections))
     return asyncio.run(work)
-
-
-def _say(line: str) -> None:
-    print(f"torchtitan: {line}", file=sys.stderr, flush=True)

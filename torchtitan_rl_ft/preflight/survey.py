@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.session_identity import identify
 from torchtitan_rl_ft.config.errors import ConfigError, counted, listed
@@ -112,7 +113,7 @@ class Surveyor:
             await asyncio.gather(*(probe.close() for probe in self._probes.values()))
 
     async def _wait_for_nodes(self, wait_s: float, say: Callable[[str], None]) -> Survey:
-        kept, end_s, said = await self._kept_engines(), time.monotonic() + wait_s, False
+        kept, end_s, once = await self._kept_engines(), time.monotonic() + wait_s, Once()
         while True:
             nodes = await self._meet_nodes()
             survey, expected = self._judge(nodes, kept), self._settings.expected_nodes
@@ -125,9 +126,8 @@ class Surveyor:
                 survey.warnings.append(f"nodes are missing: {missing}")
             if missing is None or time.monotonic() >= end_s:
                 return survey
-            if not said:
+            if once.first():
                 say(f"waiting up to {wait_s:g} s for nodes (cluster.join_timeout_s): {missing}")
-                said = True
             await asyncio.sleep(POLL_S)
 
     async def _kept_engines(self) -> Nodes:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Protocol
 
+from torchtitan_rl_ft.concurrency.repeats import Once, doubled
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import EventSink, first_line, warn
 from torchtitan_rl_ft.events.metric_rows import Row, read_metrics, read_row
@@ -136,7 +137,7 @@ class MetricSinks:
     def __init__(self, followers: Mapping[str, Follower], events: EventSink) -> None:
         self._followers, self._events = followers, events
         self._closing = threading.Event()
-        self._warned: set[str] = set()
+        self._once = Once()
         self._thread = threading.Thread(target=self._run, name="metric-sinks", daemon=True)
 
     def start(self) -> None:
@@ -150,10 +151,10 @@ class MetricSinks:
             self._thread.join(CLOSE_TIMEOUT_S)
 
     def _run(self) -> None:
-        pause_s = POLL_S
-        while not self._closing.wait(pause_s):
+        failures = 0
+        while not self._closing.wait(doubled(POLL_S, failures, RETRY_MAX_S)):
             fine = [self._guarded(name, f.follow) for name, f in self._followers.items()]
-            pause_s = POLL_S if all(fine) else min(2 * pause_s, RETRY_MAX_S)
+            failures = 0 if all(fine) else failures + 1
         for name, follower in self._followers.items():
             if self._guarded(name, follower.follow):
                 self._guarded(name, follower.close)
@@ -162,8 +163,7 @@ class MetricSinks:
         try:
             act()
         except Exception as e:  # the run does not depend on its sinks
-            if name not in self._warned:
-                self._warned.add(name)
+            if self._once.first(name):
                 cause = f"{type(e).__name__}: {first_line(e)}"
                 warn(self._events, f"cannot write metrics to {name}, will retry: {cause}")
             return False

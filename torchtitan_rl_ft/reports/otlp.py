@@ -40,6 +40,7 @@ from opentelemetry.trace import (
     set_span_in_context,
 )
 
+from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import Event, EventLog, Kind, first_line, warn
 from torchtitan_rl_ft.events.metric_rows import read_row
@@ -113,11 +114,7 @@ class Exporter:
         self._recoveries = RecoverySpans(all_events) if all_events else None
         self._names = MetricNames()
         self._rows = JsonlTail(metrics, from_end=True, parse=read_row) if metrics else None
-        self._closing, self._first_warning, self._complaint = (
-            threading.Event(),
-            threading.Lock(),
-            "",
-        )
+        self._closing, self._once, self._complaint = threading.Event(), Once(), ""
         self.log_handler = _Handler(self._forward)
         sdk_log = logging.getLogger("opentelemetry")
         sdk_log.addHandler(_Handler(self._note_complaint))
@@ -125,7 +122,7 @@ class Exporter:
 
         def watched(exporter: Callable[..., Any], route: str) -> Any:
             url = f"{settings.endpoint.rstrip('/')}/v1/{route}"
-            return _Watched(exporter(url, timeout=REQUEST_TIMEOUT_S), self._warn_once)
+            return _Watched(exporter(url, timeout=REQUEST_TIMEOUT_S), self._failed)
 
         logs, spans = watched(OTLPLogExporter, "logs"), watched(OTLPSpanExporter, "traces")
         self._metrics = watched(OTLPMetricExporter, "metrics")
@@ -174,7 +171,7 @@ class Exporter:
             action()
         except Exception as e:  # the run does not depend on its export
             self._complaint = f"{type(e).__name__}: {e}"
-            self._warn_once()
+            self._failed()
 
     def _note_complaint(self, record: logging.LogRecord) -> None:
         """Keep the SDK's first message, or the root cause of the exception in it."""
@@ -183,8 +180,8 @@ class Exporter:
             error = inner
         self._complaint = self._complaint or str(error or record.getMessage())
 
-    def _warn_once(self) -> None:
-        if not self._closing.is_set() and self._first_warning.acquire(blocking=False):
+    def _failed(self) -> None:
+        if not self._closing.is_set() and self._once.first():
             where = f"the OpenTelemetry collector at {self._settings.endpoint}"
             cause = first_line(self._complaint) or "no reason given"
             warn(

@@ -22,6 +22,7 @@ from urllib.parse import urlsplit
 
 from aiohttp import web
 
+from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.follower import RunFollower
 from torchtitan_rl_ft.events.json_text import text_of
@@ -62,7 +63,7 @@ class StatusPage:
         self._limits, self._events = limits, events
         self._measured, self._measure_at_s = Measured(), 0.0
         self._measured_state: tuple[int, float | None] | None = None
-        self._failed = False
+        self._once = Once()
 
     def app(self) -> web.Application:
         app = web.Application(middlewares=[self._guard])
@@ -92,8 +93,7 @@ class StatusPage:
                 answer.headers["Allow"] = e.headers["Allow"]
         except Exception as e:
             logger.exception("%s failed", request.path)
-            if not self._failed:
-                self._failed = True
+            if self._once.first():
                 warn(self._events, f"status page: {request.path} failed: {type(e).__name__}: {e}")
             answer = _text(500, "internal error; see the supervisor's output")
         answer.headers.update(HEADERS)

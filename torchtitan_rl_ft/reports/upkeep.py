@@ -13,6 +13,7 @@ import sys
 import time
 from pathlib import Path
 
+from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import EventSink, warn
@@ -35,7 +36,7 @@ async def keep_up(resolved: Resolved, events: EventSink) -> None:
     """Runs until cancelled. Each kind of failure causes one warning, and is retried."""
     folder, keys = resolved.run_folder, resolved.sections.observability
     every = min(CACHE_EVERY_BYTES, keys.event_detail_mb * MB / 2 or CACHE_EVERY_BYTES)
-    began_s, done, warned = time.time(), 0, set[int | None]()
+    began_s, done, once = time.time(), 0, Once()
     log = folder.log_file(NAME, folder.next_start_number(NAME))
     while True:
         await asyncio.sleep(INTERVAL_S)
@@ -46,8 +47,11 @@ async def keep_up(resolved: Resolved, events: EventSink) -> None:
             if keys.log_mb:
                 await asyncio.to_thread(shorten_logs, folder, int(keys.log_mb * MB), began_s)
         except OSError as e:
-            if e.errno not in warned and not pause.excuses_failure():
-                warned.add(e.errno)
+            if not once.first(e.errno):
+                continue
+            if pause.excuses_failure():
+                once.forget(e.errno)
+            else:
                 warn(events, f"cannot limit the size of the run folder: {e}")
 
 

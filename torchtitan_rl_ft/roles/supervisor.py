@@ -28,6 +28,7 @@ from torchtitan_rl_ft.host.forking.early import EarlyStart
 from torchtitan_rl_ft.host.forking.server import runs_module
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.memory import HeldMemory
+from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.job import setup as job
 from torchtitan_rl_ft.job.mirror.background import BackgroundMirror
@@ -102,7 +103,7 @@ def main(
         with Notifier(resolved) as notifier:
             return storage.start_job(attempt, notifier)
     except OSError as e:
-        _say(f"error: {describe_error(resolved, e)}")
+        say(f"error: {describe_error(resolved, e)}")
         return ExitCode.FAILED
 
 
@@ -124,7 +125,7 @@ def _prepare_and_run(
         exit_code = run_job(resolved, start, specs, session, warnings, notifier, storage)
         if exit_code == ExitCode.DONE:  # the summary shows the steps of earlier jobs too
             for cause in warnings.starting_with(TRAINS_NOTHING):
-                _say(f"warning: {cause}")
+                say(f"warning: {cause}")
         return exit_code
 
 
@@ -166,7 +167,7 @@ def run_job(
                     events, ev.Run, phase="end", cause=outcome.cause, exit_code=outcome.exit_code
                 )
             except OSError as e:  # a full disk; still print the outcome
-                _say(f"warning: {e}")
+                say(f"warning: {e}")
     finally:
         folder.unregister(NAME)
         folder.forget_secret()
@@ -177,7 +178,7 @@ def run_job(
     _report(resolved, outcome)
     if outcome.kept:
         for line in session.exit_messages():
-            _say(line)
+            say(line)
     return outcome.exit_code
 
 
@@ -276,7 +277,7 @@ def _report(resolved: Resolved, outcome: JobOutcome) -> None:
                     print(line)
             _save_curve(folder, summary)
     if outcome.exit_code != ExitCode.DONE:
-        _say(outcome.cause if outcome.planned and not outcome.detail else f"error: {outcome.cause}")
+        say(outcome.cause if outcome.planned and not outcome.detail else f"error: {outcome.cause}")
         for line in outcome.detail:
             print(f"    {line}", file=sys.stderr, flush=True)
 
@@ -289,7 +290,7 @@ def _save_curve(folder: RunFolder, summary: Summary) -> None:
                 path, summary.reward_steps, summary.rewards, folder.path.name, summary.evaluations
             )
         except OSError as e:
-            _say(f"warning: cannot save the reward curve: {e}")
+            say(f"warning: cannot save the reward curve: {e}")
             return
         with ignore_broken_pipe():
             print(f"{'curve':<11}{path}", flush=True)
@@ -307,7 +308,3 @@ def _log_to(path: Path) -> logging.Handler:
     handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
     logging.getLogger().addHandler(handler)
     return handler
-
-
-def _say(line: str) -> None:
-    print(f"torchtitan: {line}", file=sys.stderr, flush=True)

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import cache
 
+from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.events import types as ev
@@ -33,7 +34,7 @@ class BatchBuilder:
         rl, rollout = context.config.rl, context.config.rollout
         self._context, self._journal = context, context.journal
         self.evaluations, self.dumps = evaluations, dumps
-        self._warned_masked = False
+        self._once = Once()
         self._advantages = own_advantages(rl) or rl.advantage_norm
         groups = groups_per_batch(rl, context.config.fault_tolerance)
         self.rules = schedule.Rules(
@@ -110,8 +111,7 @@ class BatchBuilder:
             newest_version_only=rl.mask_off_policy_prefix,
             mask_truncated=rl.mask_truncated,
         )
-        if rl.mask_truncated and batch.meta["truncated/fraction"] == 1 and not self._warned_masked:
-            self._warned_masked = True
+        if rl.mask_truncated and batch.meta["truncated/fraction"] == 1 and self._once.first():
             cause = (
                 "every response of a batch was cut at the length limit and rl.mask_truncated is "
                 "on, so the step learns nothing; raise rollout.max_response_tokens"

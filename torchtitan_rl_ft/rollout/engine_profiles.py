@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Literal
 
+from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.rollout.serving_client import (
@@ -35,7 +36,7 @@ class ProfileSchedule:
         self._next_step, self._events = next_step, events
         self._finished = any(folder.glob("*/*.trace.json.gz"))
         self._started_at_step = 0
-        self._warned = False
+        self._once = Once()
         self._task: asyncio.Task[None] | None = None
 
     async def follow(self, changed: Callable[[float], Awaitable[None]]) -> None:
@@ -82,8 +83,7 @@ class ProfileSchedule:
         try:
             await self._serving.profile(action, self._folder)
         except (ServingUnavailable, GenerationFailed) as e:
-            if not self._warned:  # the next poll retries
-                self._warned = True
+            if self._once.first():  # the next poll retries
                 ev.emit(self._events, ev.Warn, cause=f"engines are not profiled: {e}")
             return False
         return True

@@ -16,6 +16,7 @@ import aiohttp
 import msgspec
 
 from torchtitan_rl_ft.concurrency.fairness import turn
+from torchtitan_rl_ft.concurrency.repeats import doubled
 from torchtitan_rl_ft.config.derived.groups import POLICY
 from torchtitan_rl_ft.liveness.stall_limit import stall_limit
 from torchtitan_rl_ft.rpc.client import Answer, Request
@@ -271,4 +272,4 @@ def row_seed(seed: int, label: int) -> int:
 
 async def pause(attempt: int, *, longest_s: float = 5.0) -> None:
     """Exponential backoff from 0.2 s, for `attempt` = 0, 1, ..."""
-    await asyncio.sleep(min(0.2 * 2 ** min(attempt, 20), longest_s))
+    await asyncio.sleep(doubled(0.2, attempt, longest_s))

@@ -11,6 +11,7 @@ from typing import Any
 
 from msgspec.structs import asdict
 
+from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.events.json_text import text_of
 from torchtitan_rl_ft.events.log import EventSink, warn
 from torchtitan_rl_ft.plugins.protocols import Prompt
@@ -25,7 +26,7 @@ class TranscriptLog:
         self._folder, self._limit_bytes, self._events = folder, limit_mb * 2**20, events
         self._queue = asyncio.Lock()  # or many groups would take all threads
         self._writing = threading.Lock()  # a cancelled caller's thread goes on
-        self._warned = False
+        self._once = Once()
 
     async def add(
         self, group_id: int, prompt: Prompt, episodes: Sequence[Episode], dropped: str | None = None
@@ -53,8 +54,7 @@ class TranscriptLog:
             async with self._queue:
                 await asyncio.to_thread(self._append, lines)
         except OSError as e:
-            if not self._warned:
-                self._warned = True
+            if self._once.first():
                 warn(self._events, f"cannot write {self._folder.transcripts}: {e.strerror}")
 
     def _append(self, lines: Sequence[dict[str, Any]]) -> None:

@@ -62,11 +62,8 @@ class RoleClient:
     def get(self, path: str, *, deadline_s: float, **params: Any) -> Any:
         return json.loads(self._request("GET", path, deadline_s, params=params))
 
-    def get_bytes(self, path: str, *, deadline_s: float) -> bytes:
-        return self._request("GET", path, deadline_s)
-
     def download(self, path: str, *, deadline_s: float) -> memoryview:
-        """Like `get_bytes`, without a second copy. The deadline ends no transfer that advances."""
+        """Get bytes, without a second copy. The deadline ends no transfer that advances."""
         return self._request("GET", path, deadline_s, read=_into_buffer)
 
     def post(self, path: str, body: dict[str, Any], *, deadline_s: float) -> Any:

@@ -7,6 +7,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable
 
+from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable, call
@@ -39,7 +40,7 @@ class EngineDevices:
         """`nodes_for` names the nodes on which a role may start, best first."""
         self._serving, self._job_id, self._nodes_for = serving, job_id, nodes_for
         self._events = events
-        self._warned: dict[str, int] = {}
+        self._once = Once()
 
     async def ask_for(self, needs: Needs, start_number: int) -> None:
         """Call it repeatedly while the group has no room. Warns of a refusal once per start."""
@@ -50,8 +51,7 @@ class EngineDevices:
         except RoleUnreachable as e:
             logger.warning("cannot ask for the devices of engines: %s", e)
         except RoleRefused as e:
-            if self._warned.get(needs.role) != start_number:
-                self._warned[needs.role] = start_number
+            if self._once.first((needs.role, start_number)):
                 cause = f"no engine gives its devices to {needs.role}: {e}"
                 ev.emit(self._events, ev.Warn, cause=cause, subject=needs.role)
 

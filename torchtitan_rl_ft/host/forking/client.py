@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import IO
 
+from torchtitan_rl_ft.concurrency.repeats import doubling
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.forking.server import OwnServer
 from torchtitan_rl_ft.host.stop_signal import wait_if_terminated
@@ -52,7 +53,7 @@ class ForkServer:
 
     async def run(self) -> None:
         """Keep the server running until cancelled, or until it finds that forks are unsafe."""
-        delay_s = RESTART_DELAY_S
+        pauses = doubling(RESTART_DELAY_S, MAX_RESTART_DELAY_S)
         while True:
             began_s = time.monotonic()
             try:
@@ -62,10 +63,10 @@ class ForkServer:
             if failure is None:
                 return
             if time.monotonic() - began_s > MAX_RESTART_DELAY_S:
-                delay_s = RESTART_DELAY_S
+                pauses = doubling(RESTART_DELAY_S, MAX_RESTART_DELAY_S)
+            delay_s = next(pauses)
             self._warn(f"{failure}; restarting it in {delay_s:g} s")
             await asyncio.sleep(delay_s)
-            delay_s = min(2 * delay_s, MAX_RESTART_DELAY_S)
 
     async def wait_for_imports(self) -> None:
         """Waiting for the server is faster than importing beside it. `run` must be running."""

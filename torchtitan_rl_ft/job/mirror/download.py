@@ -11,7 +11,6 @@ import itertools
 import json
 import os
 import shutil
-import sys
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -27,6 +26,7 @@ from torchtitan_rl_ft.config.markers import COMMAND
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.job.mirror import exports, lasting
 from torchtitan_rl_ft.job.mirror.capture import SCRATCH
 from torchtitan_rl_ft.job.mirror.lineage import Lineage
@@ -93,7 +93,7 @@ def _try_each(store: Store, download: Callable[[Manifest], None]) -> None:
         )
     for held in found.intact:
         if found.damage:
-            _say(f"warning: {found.damage[-1]}")
+            say(f"warning: {found.damage[-1]}")
         try:
             return download(held)
         except Lost as e:
@@ -160,7 +160,7 @@ class Download:
         self._adapt(lasts)
         self._install()
         if lasts:
-            _say(f"this job changes the run, so the checkpoint of step {self._held.step} stays")
+            say(f"this job changes the run, so the checkpoint of step {self._held.step} stays")
 
     def _fetch(self, entries: dict[str, Entry]) -> None:
         self._keep_only(entries)
@@ -172,7 +172,7 @@ class Download:
         for lost in losses:
             if lost.name in entries:
                 what, useless = _lost_with(lost.name)
-                _say(f"warning: {lost}, so the run continues without {what}")
+                say(f"warning: {lost}, so the run continues without {what}")
                 entries = {n: e for n, e in entries.items() if not f"{n}/".startswith(useless)}
         self._keep_only(entries)
 
@@ -254,7 +254,7 @@ class Download:
         for path in later:  # they may be on another disk
             os.renames(path, self._checkpoints / aside.name / path.name)
         places = f"{aside} and {self._checkpoints / aside.name}" if later else aside
-        _say(f"warning: the files that the mirror's run replaces are now in {places}")
+        say(f"warning: the files that the mirror's run replaces are now in {places}")
 
 
 def _lost_with(name: str) -> tuple[str, tuple[str, ...]]:
@@ -287,13 +287,13 @@ def _fetch(store: Store, entries: dict[str, Entry], path_of: Callable[[str], Pat
             file.write(data)
         if time.monotonic() - told_s > REPORT_EVERY_S:
             told_s = time.monotonic()
-            _say(f"downloaded {number / len(lacking):.0%}")
+            say(f"downloaded {number / len(lacking):.0%}")
     return losses
 
 
 def _announce(store: Store, step: int, entries: Iterable[Entry]) -> None:
     size = sum(entry.size for entry in entries)
-    _say(f"downloading step {step} ({size / 1e6:,.1f} MB) from {store.url}")
+    say(f"downloading step {step} ({size / 1e6:,.1f} MB) from {store.url}")
 
 
 def _lacking(path: Path, entry: Entry) -> list[tuple[str, int, int]]:
@@ -303,7 +303,3 @@ def _lacking(path: Path, entry: Entry) -> list[tuple[str, int, int]]:
         file.truncate(min(file.tell(), entry.size))
         fd = file.fileno()
         return [(b, at, n) for b, at, n in entry.spans() if digest(os.pread(fd, n, at)) != b]
-
-
-def _say(line: str) -> None:
-    print(f"torchtitan: {line}", file=sys.stderr, flush=True)

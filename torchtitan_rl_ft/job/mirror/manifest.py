@@ -93,13 +93,6 @@ class Manifest(msgspec.Struct, kw_only=True):
     def is_complete(self) -> bool:
         return self.ending is not None and not self.ending.exit_code
 
-    def objects(self) -> dict[str, int]:
-        """The name and size of all that it needs in the store."""
-        entries = self.files.values()
-        spans = (span for entry in entries if not entry.whole for span in entry.spans())
-        blocks = {block_name(block): length for block, _, length in spans}
-        return blocks | {entry.whole: entry.size for entry in entries if entry.whole}
-
 
 def block_name(block: str) -> str:
     return f"{BLOCKS}/{block}.block"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -40,16 +39,21 @@ def mirror(start: Start) -> Iterator[Finding]:
         yield refusal(problem)
         return
     yield from (warning(f"the mirror {url}: {problem}") for problem in found.damage)
-    if (held := found.newest) is None:
-        if not StoredRun(run.journal).was_used():
-            require_no_rival(job, store, None)
+    held = found.newest
+    if held is None:
+        may_compete = not StoredRun(run.journal).was_used()
+    elif continues_from(job, held):
+        start.downloads, may_compete = True, not start.is_real  # the download asks too
+    else:  # a download of a run that may still be going on
+        may_compete = (held.folder, held.host) != (str(run.path), socket.gethostname())
+    try:
+        if may_compete:
+            require_no_rival(job, store, held)
+    except MirrorError:
+        if held is None or start.downloads:  # otherwise the folder is enough
+            raise
+    if held is None:
         yield fact(f"the mirror {url} holds no run yet")
         return
-    start.downloads = continues_from(job, held)
-    if start.downloads and not start.is_real:  # the download asks too
-        require_no_rival(job, store, held)
-    elif not start.downloads and (held.folder, held.host) != (str(run.path), socket.gethostname()):
-        with contextlib.suppress(MirrorError):  # a download of a run that may still be going on
-            require_no_rival(job, store, held)
     source = "it" if start.downloads else "its folder"
     yield fact(f"the mirror {url} holds step {held.step}, and the job continues from {source}")

@@ -14,6 +14,7 @@ from typing import Any, Protocol
 import aiohttp
 
 from torchtitan_rl_ft.concurrency.changes import Changes
+from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.engines.deregistration import DeregistrationFailed
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.external import EXTERNAL_API_KEY_ENV, external_key
@@ -78,7 +79,7 @@ class Gateway(Sidecar):
         self._ids: dict[str, str] = {}  # worker ids by URL
         self._ready: set[str] = set()
         self._added: dict[str, float] = {}  # when each pending addition was accepted
-        self._warned: set[str] = set()
+        self._once = Once()
         self._silent = self._unsettled = 0
         self._next_client: GatewayClient | None = None
         self.client: GatewayClient | None = None
@@ -137,8 +138,7 @@ class Gateway(Sidecar):
         assert client is not None
         if not await self._wait_until_up(client):
             return f"did not answer within {START_LIMIT_S:g} s"
-        self.client, self._silent = client, 0
-        self._warned.clear()
+        self.client, self._silent, self._once = client, 0, Once()
         self.ready(client.url)
         while self._silent < SILENT_CALLS:
             pause_s = await self._reconcile(client)
@@ -170,10 +170,10 @@ class Gateway(Sidecar):
             workers = await client.workers(CALL_LIMIT_S)
         except GatewayError as e:
             self._silent += 1
-            self._warn_once("list", str(e))
+            self._call_failed("list", str(e))
             return RETRY_S
         self._silent = 0
-        self._warned.discard("list")
+        self._once.forget("list")
         wanted = self._wanted_urls()
         self._ids = {w.url: w.id for w in workers}
         ready = {w.url for w in workers if w.ready}
@@ -233,13 +233,12 @@ class Gateway(Sidecar):
         try:
             await call
         except GatewayError as e:
-            self._warn_once(url, f"{url} was not {what}; retrying: {e}")
+            self._call_failed(url, f"{url} was not {what}; retrying: {e}")
             return False
-        self._warned.discard(url)
+        self._once.forget(url)
         return True
 
-    def _warn_once(self, subject: str, cause: str) -> None:
+    def _call_failed(self, subject: str, cause: str) -> None:
         """Warn once per subject, until a call for it succeeds again."""
-        if subject not in self._warned:
-            self._warned.add(subject)
+        if self._once.first(subject):
             ev.emit(self._events, ev.Warn, cause=f"gateway: {cause}", subject=NAME)

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from torchtitan_rl_ft.concurrency.changes import Changes
+from torchtitan_rl_ft.concurrency.repeats import doubled
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.events import types as ev
@@ -47,17 +48,17 @@ class Transfer:
 
 @dataclass(frozen=True)
 class Failure:
-    """The last transfer between two servers failed `at_s`. They pause for `pause_s`."""
+    """The last `count` transfers between two servers failed, the latest `at_s`."""
 
     at_s: float = 0.0
-    pause_s: float = 0.0
+    count: int = 0
 
     @property
     def active(self) -> bool:
-        return clock.now() < self.at_s + self.pause_s
+        return clock.now() < self.at_s + doubled(FIRST_BACKOFF_S, self.count - 1, MAX_BACKOFF_S)
 
     def repeated(self) -> Failure:
-        return Failure(clock.now(), min(MAX_BACKOFF_S, 2 * self.pause_s or FIRST_BACKOFF_S))
+        return Failure(clock.now(), self.count + 1)
 
 
 class Transfers:

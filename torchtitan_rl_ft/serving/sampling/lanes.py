@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from torchtitan_rl_ft.concurrency.repeats import doubling
 from torchtitan_rl_ft.engines.pair import Server
 from torchtitan_rl_ft.serving.gateway.route import GatewayRoute
 from torchtitan_rl_ft.serving.sampling.suspects import Isolation, SuspectPrompt
@@ -53,7 +54,7 @@ class Lane:
         self.heard_s = 0.0
         self._window = 0
         self._refused_s = self._paused_until_s = float("-inf")
-        self._pause_s = FIRST_PAUSE_S
+        self._pauses = doubling(FIRST_PAUSE_S, LONGEST_PAUSE_S)
 
     def window(self, now_s: float) -> int | None:
         steps = (now_s - self._refused_s) / RELAX_S
@@ -70,8 +71,7 @@ class Lane:
         """Narrow the window. Returns the seconds until the next request may be sent."""
         fits = max(attempt.queued_ahead, attempt.samples // 2, 1)
         if attempt.sent_s >= self._paused_until_s:  # the refusals of one burst count once
-            self._paused_until_s = now_s + self._pause_s
-            self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S)
+            self._paused_until_s = now_s + next(self._pauses)
         self._window, self._refused_s = min(fits, self.window(now_s) or fits), now_s
         return self._paused_until_s - now_s
 
@@ -85,7 +85,7 @@ class Lane:
         """A sample has its first token."""
         attempt.queued -= 1
         self.queued -= 1
-        self._pause_s = FIRST_PAUSE_S
+        self._pauses = doubling(FIRST_PAUSE_S, LONGEST_PAUSE_S)
 
     def remove(self, attempt: LaneRequest) -> None:
         was_oldest = attempt is self._oldest

@@ -17,6 +17,7 @@ from pathlib import Path
 import torch
 from torch.profiler import ProfilerActivity, profile
 
+from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.liveness import pulse
@@ -36,7 +37,7 @@ class StepProfiles:
         """`rank_name` is like "trainer-1.0". `enter` announces a phase."""
         self._folder, self._steps, self._rank_name = folder, steps, rank_name
         self._events, self._enter = events, enter
-        self._warned = False
+        self._once = Once()
 
     def path(self, step: int) -> Path:
         return self._folder / f"step_{step}" / f"{self._rank_name}.json.gz"
@@ -71,8 +72,7 @@ class StepProfiles:
             with contextlib.suppress(OSError):
                 partial.unlink(missing_ok=True)
             logger.warning("could not write the profile of step %d: %s", step, e)
-            if not self._warned:  # one event is enough for a range of steps
-                self._warned = True
+            if self._once.first():  # one event is enough for a range of steps
                 cause = f"could not write the profile of step {step}; the run continues: {e}"
                 ev.emit(self._events, ev.Warn, cause=cause, step=step, subject=self._rank_name)
             return
