@@ -23,15 +23,9 @@ GENERATED: dict[str, Callable[[], str]] = {
 _PROJECT = ("README.md", "BENCHMARKS.md", "CHANGELOG.md", "CONTRIBUTING.md")
 
 
-def is_forwarding(page: Path) -> bool:
-    """Whether the page only keeps a released path alive, with a link to its new place."""
-    text = page.read_text(encoding="utf-8")
-    return re.fullmatch(r"This page has moved to \[\S+\]\(\S+\)\.\n", text) is not None
-
-
 def site_pages() -> list[str]:
     found = [*ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/*/README.md")]
-    return sorted([*_PROJECT, *(str(p.relative_to(ROOT)) for p in found if not is_forwarding(p))])
+    return sorted([*_PROJECT, *(str(p.relative_to(ROOT)) for p in found)])
 
 
 def contents(index: str) -> dict[str, list[tuple[str, str]]]:

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from manual.pages import is_forwarding
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.schema.retired import RETIRED
@@ -56,9 +55,7 @@ def anchors(page):
 
 
 def resolves(target, anchor):
-    if not target.exists() or (target.suffix == ".md" and is_forwarding(target)):
-        return False
-    return not anchor or anchor in anchors(target)
+    return target.exists() and (not anchor or anchor in anchors(target))
 
 
 def broken_links(page):
@@ -187,7 +184,7 @@ def test_mistakes_are_found(tmp_path):
 
 
 def test_wrong_pages_and_keys_are_found():
-    wrong = ["docs/gone.md", "docs/faults.md", "docs/index.md#gone", "README.md#gone"]
+    wrong = ["docs/gone.md", "docs/index.md#gone", "README.md#gone"]
     assert missing_pages(f"see docs/index.md#guide ({', '.join(wrong)}).") == wrong
     right = "`rl.seed = 1` `rl.eval_*` `job.toml` `[[rollout.groups]]` --rollout.no-journal"
     found = unknown_keys(f"{right} `rl.sead = 1` `rl.evil_*` --trainer.steps=3")

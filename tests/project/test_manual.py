@@ -8,16 +8,9 @@ import sys
 import pytest
 
 from manual import commands
-from manual.pages import GENERATED, INDEX, KEYS, ROOT, contents, is_forwarding, site_pages
+from manual.pages import GENERATED, INDEX, KEYS, ROOT, contents, site_pages
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.exit_codes import ExitCode
-
-RELEASED_PAGES = """
-algorithms architecture cluster colocation configuration data demo environment-adapters environments
-ettr evaluation faults gpus journal lora models moe monitoring operations reproducibility rewards
-rollout schedulers security semi_sync serving simulator timeouts trainers troubleshooting tutorial
-updates weights
-"""
 
 
 @pytest.mark.parametrize("name", GENERATED)
@@ -42,11 +35,6 @@ def test_the_index_lists_every_page_once():
     assert sorted([INDEX, *listed]) == site_pages()
 
 
-def test_released_pages_keep_their_paths():
-    kept = {page.stem for page in ROOT.glob("docs/*.md") if is_forwarding(page)}
-    assert kept >= set(RELEASED_PAGES.split())
-
-
 def build(folder, files):
     """Runs the recipe of `make docs` in a checkout with only these pages."""
     shutil.copytree(ROOT / "manual", folder / "manual")
@@ -63,7 +51,6 @@ def test_the_site_has_a_sidebar_linked_files_and_searchable_keys(tmp_path):
         INDEX: "# Manual\n## Reference\n* [All keys](reference/keys.md)\n",
         KEYS: "# Keys\n[a](../../code) [b](../../.ci/run) [c](../../code/c.bin)\n"
         "## [rl]\n| key |\n|---|\n| `seed`<br>int |\n",
-        "docs/keys.md": "This page has moved to [reference/keys.md](reference/keys.md).\n",
         "code/a.py": "# <first>\n",
         "code/c.bin": "\0",
         ".ci/run": "make lint\n",
@@ -76,7 +63,6 @@ def test_the_site_has_a_sidebar_linked_files_and_searchable_keys(tmp_path):
     assert "# &lt;first&gt;" in (site / "files/code/a.py.html").read_text()
     assert list(site.glob("_downloads/*/c.bin"))
     assert '"objects":{"rl":' in (site / "searchindex.js").read_text()
-    assert not (site / "docs/keys.html").exists()
     for built in site.rglob("*.html"):  # every script, style and link is a file of the site
         text = re.sub(r'<a [^>]*href="https:', "", built.read_text())
         for url in re.findall(r'(?:src|href)="([^"#?]+)', text):
