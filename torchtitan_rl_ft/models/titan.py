@@ -7,10 +7,12 @@ and key weights instead, which fails when FSDP shards them in the middle of a he
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any
 
 import torch
-from torchtitan.models.common import Embedding, TransformerBlock
+import torch.nn.functional as F
+from torchtitan.models.common import Embedding, Linear, TransformerBlock
 from torchtitan.models.common.attention import QKVLinear
 from torchtitan.models.common.config_utils import make_ffn_config, make_gqa_config
 from torchtitan.models.common.nn_modules import RMSNorm
@@ -65,7 +67,10 @@ def _layer(arch: Architecture, init: dict[str, Any]) -> TransformerBlock.Config:
     )
     assert isinstance(attention.qkv_linear, QKVLinear.Config)
     attention.qkv_linear.wq.bias = attention.qkv_linear.wkv.bias = arch.qkv_bias
-    attention.wo.bias = arch.output_bias
+    if arch.output_bias:
+        attention.wo = BiasedRowwiseLinear.Config(
+            in_features=attention.wo.in_features, out_features=arch.dim, bias=True, param_init=init
+        )
     dense = make_ffn_config(
         dim=arch.dim, hidden_dim=arch.hidden_dim, w1_param_init=init, w2w3_param_init=init
     )
@@ -80,6 +85,22 @@ def _layer(arch: Architecture, init: dict[str, Any]) -> TransformerBlock.Config:
 
 def _norm(arch: Architecture, size: int) -> RMSNorm.Config:
     return RMSNorm.Config(normalized_shape=size, eps=arch.norm_eps, param_init=_NORM_INIT)
+
+
+class BiasedRowwiseLinear(Linear):
+    """Adds only its share of the bias, because tensor parallelism sums the ranks' outputs.
+
+    A DTensor has the whole weight's shape, and divides the bias itself. TorchTitan's
+    `ScaledBiasRowwiseLinear` would need another sharding than Qwen3's for those back ends.
+    """
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(Linear.Config):
+        pass
+
+    @override
+    def forward(self, input: torch.Tensor) -> torch.Tensor:
+        return F.linear(input, self.weight, self.bias * (self.weight.shape[1] / self.in_features))
 
 
 class DecoderAdapter(Qwen3StateDictAdapter):
