@@ -464,6 +464,7 @@ def test_the_first_wait_may_be_zero_but_not_negative(report: Reporter) -> None:
 SUSPICIOUS = [
     ("--rl.samples_per_prompt 1 --rl.groups_per_step 128", "rl.samples_per_prompt"),
     ("--rollout.temperature 0", "rollout.temperature"),
+    ("--training.dtype bfloat16", "barely learns"),
     (
         "--rollout.health_check_failure_threshold 1",
         "rollout.health_check_failure_threshold",

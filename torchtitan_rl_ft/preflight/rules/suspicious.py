@@ -44,6 +44,13 @@ def _learning(job: CheckedJob) -> Iterator[str]:
             "NaN or infinite gradients will be applied in every replica group",
             "recovery.check_for_nan_in_loss_and_grad",
         )
+    if job.resolved.get("training.dtype") == "bfloat16" and not sections.lora.enabled:
+        yield job.broken(
+            "bfloat16 weights lose every update below about 0.3 % of their size, so at the usual "
+            'learning rates the model barely learns; use "float32", or save memory with lora.rank',
+            "training.dtype",
+            "optimizer.lr",
+        )
     no_signal = "every advantage is 0 and the model does not learn"
     if sections.rl.teacher:
         no_signal = "the teacher corrects only the most likely tokens"
