@@ -83,6 +83,7 @@ def finished(
             clip_ratio_low=rl.clip_ratio_low,
             clip_ratio_high=rl.clip_ratio_high,
             ratio_cap=rl.ratio_cap,
+            trust_region=rl.trust_region,
             kl_coef=rl.kl_coef,
             teacher_coef=rl.teacher_coef if rl.teacher else 0.0,
             teacher_only=rl.teacher_only,

@@ -45,6 +45,7 @@ DOCUMENTED_DEFAULTS = {
     "rl.clip_ratio_low": 0.2,
     "rl.clip_ratio_high": 0.2,
     "rl.ratio_cap": 2.0,
+    "rl.trust_region": 0.0,
     "rl.kl_coef": 0.0,
     "rl.entropy_coef": 0.0,
     "rl.mask_truncated": False,
@@ -200,12 +201,28 @@ class Reference:
         weight = {"tis": capped, "cispo": clipped}[keys["rl.loss"]]
         return -weight.detach() * advantage * logprobs
 
+    def trusted(self, logprobs: Tensor, batch: Batch) -> Tensor:
+        """False for the tokens outside the trust region."""
+        width = self.keys["rl.trust_region"] or math.inf
+        p, sampled, advantage = (
+            logprobs.exp(),
+            batch.engine_logprobs.exp(),
+            batch.advantages[:, None],
+        )
+        return ~((advantage > 0) & (p > sampled + width) | (advantage < 0) & (p < sampled - width))
+
+    def kl(self, logprobs: Tensor, batch: Batch) -> Tensor:
+        reference = self.logprobs(self.policies[0], batch).detach()
+        q = ((reference - logprobs) * batch.mask).exp()
+        limit = (reference - batch.engine_logprobs).exp().clamp(min=10)
+        return torch.where(q > limit, limit / q.detach(), 1.0) * (q - q.log() - 1)
+
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         logprobs = self.logprobs(model, batch)
         losses = self.engine_weights(logprobs, batch) * self.token_losses(logprobs, batch)
+        losses = losses * self.trusted(logprobs, batch)
         if kl_coef := self.keys["rl.kl_coef"]:
-            gap = (self.logprobs(self.policies[0], batch).detach() - logprobs) * batch.mask
-            losses = losses + kl_coef * (gap.exp() - gap - 1)
+            losses = losses + kl_coef * self.kl(logprobs, batch)
         if entropy_coef := self.keys["rl.entropy_coef"]:
             policy = torch.distributions.Categorical(logits=self.every_logprob(model, batch))
             losses = losses - entropy_coef * policy.entropy()

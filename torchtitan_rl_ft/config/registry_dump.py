@@ -30,6 +30,7 @@ _SET_FROM_KEYS = {
     "loss.clip_ratio_low": "rl.clip_ratio_low",
     "loss.clip_ratio_high": "rl.clip_ratio_high",
     "loss.ratio_cap": "rl.ratio_cap",
+    "loss.trust_region": "rl.trust_region",
     "loss.kl_coef": "rl.kl_coef",
 }
 """Fields that the trainer takes from a key. Setting the field therefore sets the key."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self
 
 if TYPE_CHECKING:
     import numpy as np
@@ -10,8 +10,15 @@ if TYPE_CHECKING:
     from numpy.typing import ArrayLike
 
 
-class TokenInputs(NamedTuple):
-    """The argument of a `LossFunction`: four tensors of one shape, with an element for each token.
+class _FourTensors(NamedTuple):
+    logprob: torch.Tensor
+    advantage: torch.Tensor
+    ratio: torch.Tensor
+    clipped_ratio: torch.Tensor
+
+
+class TokenInputs(_FourTensors):
+    """The argument of a `LossFunction`: five tensors of one shape, with an element for each token.
 
     Below, `r` is the token's probability under the policy in training, divided by its probability
     before the batch's first update. With `rl.clip_against = "engine"`, the divisor is the
@@ -20,23 +27,38 @@ class TokenInputs(NamedTuple):
 
     Attributes:
         logprob: The token's log-probability under the policy in training.
-        advantage: The token's advantage. It is the only tensor without a gradient.
+        advantage: The token's advantage, without a gradient.
         ratio: `r`, but at most `rl.ratio_cap`.
         clipped_ratio: `r`, clipped to the range from 1 - `rl.clip_ratio_low` to
             1 + `rl.clip_ratio_high`.
+        engine_logprob: The token's log-probability when the engine sampled it, without a gradient.
+            It is optional in the constructor. As a named tuple, this class has only the other four.
     """
 
-    logprob: torch.Tensor
-    advantage: torch.Tensor
-    ratio: torch.Tensor
-    clipped_ratio: torch.Tensor
+    engine_logprob: torch.Tensor
+
+    def __new__(
+        cls,
+        logprob: torch.Tensor,
+        advantage: torch.Tensor,
+        ratio: torch.Tensor,
+        clipped_ratio: torch.Tensor,
+        engine_logprob: Any = None,
+    ) -> Self:
+        self = tuple.__new__(cls, (logprob, advantage, ratio, clipped_ratio))  # type: ignore
+        self.engine_logprob = engine_logprob
+        return self
+
+    def _replace(self, **changes: Any) -> Self:
+        return type(self)(**{**self._asdict(), **vars(self), **changes})
 
 
 class LossFunction(Protocol):
     """A function that computes the policy loss of each token. `rl.loss_function` names it.
 
-    The trainer corrects for the engine's probabilities, adds the KL and entropy terms, masks the
-    untrained tokens and averages. Options, as in `file.py:name?beta=0.1`, become keyword arguments.
+    The trainer applies `rl.trust_region`, corrects for the engine's probabilities, adds the KL and
+    entropy terms, masks the untrained tokens and averages. Options, as in `file.py:name?beta=0.1`,
+    become keyword arguments.
 
     Example:
         ```python

@@ -119,6 +119,11 @@ class RLSection:
     before any clipping. With clip_against = "trainer", it also limits the weight that corrects each
     token's loss for the difference between the trainer's probability and the engine's."""
 
+    trust_region: Annotated[float, ZERO_TO_ONE, MUTABLE] = 0.0
+    """Leave a token out of the policy loss once its probability has moved by more than this since
+    the engine sampled it, in the direction of its advantage
+    (docs/reference/updates.md#the-trust-region). 0: no limit."""
+
     kl_coef: NonNegativeFloat = 0.0
     """Weight of the KL penalty against the reference model. 0: no reference model is loaded."""
 

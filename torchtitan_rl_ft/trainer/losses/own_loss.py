@@ -32,8 +32,8 @@ def _problem(function: TokenLoss) -> str | None:
     logprob = torch.tensor([[-0.1, -2.0, -0.7, -9.0, -1.2, -3.0]], requires_grad=True)
     advantage = torch.tensor([[1.5, -1.0, 0.5, -0.5, 1.0, 0.0]])
     ratio = (logprob - logprob.detach()).exp() * torch.tensor([0.5, 0.9, 1.1, 1.9, 1.0, 1.0])
-    tokens = TokenInputs(logprob, advantage, ratio, ratio.clamp(0.8, 1.2))
-    losses = function(tokens)
+    tokens = logprob, advantage, ratio, ratio.clamp(0.8, 1.2), (logprob * ratio).detach()
+    losses = function(TokenInputs(*tokens))
     if not isinstance(losses, torch.Tensor) or losses.shape != logprob.shape:
         return "must return a tensor with one loss for each token: do not sum or average them"
     if not losses.requires_grad:

@@ -29,6 +29,9 @@ from torchtitan_rl_ft.trainer.titan import BaseLoss, CompileConfig, compute_logp
 
 MAX_LOG_RATIO = 20.0  # exp(20) is far outside every clip range and far inside float32
 
+MAX_KL_RATIO = 10.0
+"""The KL term is left as it is while ref / pi is at most this. verl limits k3 to the same value."""
+
 ROUNDING = 1e-3
 """An upper bound on how much float32 log-probs of the same weights differ between two batches."""
 
@@ -42,6 +45,7 @@ class Stat(IntEnum):
     CLIPPED = 3
     KL = 4
     ENTROPY = 5
+    MASKED = 6
 
 
 class PolicyLoss(BaseLoss):
@@ -72,6 +76,10 @@ class PolicyLoss(BaseLoss):
 
         ratio_cap: float = 2.0
         """Truncation of the importance ratio."""
+
+        trust_region: float = 0.0
+        """A token has no objective once its probability is this far from the engine's, in the
+        direction of its advantage (arXiv 2602.04879). 0: no limit."""
 
         kl_coef: float = 0.0
         """Weight of the KL term to the reference policy."""
@@ -192,6 +200,17 @@ class PolicyLoss(BaseLoss):
             own = compute_logprobs(pred.detach(), labels[..., TARGET].long())
         return torch.where(labels[..., WEIGHT] > 0, own - labels[..., REFERENCE_LOGPROB], 0.0)
 
+    def _kl_to_reference(self, gap: torch.Tensor, moved: torch.Tensor) -> torch.Tensor:
+        """k3, given log ref - log pi and log pi - log engine.
+
+        Its gradient grows with ref / pi. In a fresh sample, a token with a large ratio is
+        correspondingly rare, but not one whose probability has fallen since. The scale limits the
+        ratio to what it was at sampling, or to MAX_KL_RATIO if that is more.
+        """
+        gap = gap.clamp(-MAX_LOG_RATIO, MAX_LOG_RATIO)
+        scale = torch.maximum(self._without_rounding(moved).exp(), MAX_KL_RATIO / gap.exp())
+        return scale.detach().clamp(max=1.0) * (gap.exp() - gap - 1)
+
     def _token_losses(
         self, pred: torch.Tensor, labels: torch.Tensor
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
@@ -222,15 +241,18 @@ class PolicyLoss(BaseLoss):
         unbounded = log_ratio.clamp(-MAX_LOG_RATIO, MAX_LOG_RATIO).exp()
         ratio = unbounded.clamp(max=c.ratio_cap)
         clipped = unbounded.clamp(1 - c.clip_ratio_low, 1 + c.clip_ratio_high)
-        token_loss = self.objective.token_loss(TokenInputs(logprob, advantage, ratio, clipped))
+        tokens = TokenInputs(logprob, advantage, ratio, clipped, behaviour)
+        token_loss, masked = self.objective.token_loss(tokens), torch.zeros_like(trained)
+        if c.trust_region > 0:
+            masked = advantage.sign() * (logprob.exp() - behaviour.exp()) > c.trust_region
+            token_loss = token_loss * ~masked
         if c.decoupled:
             token_loss = token_loss * self._without_rounding(to_engine).exp().clamp(max=c.ratio_cap)
         if c.entropy_coef > 0:
             token_loss = token_loss - c.entropy_coef * entropy
         if c.kl_coef > 0:
             gap = torch.where(trained, labels[..., REFERENCE_LOGPROB] - logprob, 0.0)
-            gap = gap.clamp(-MAX_LOG_RATIO, MAX_LOG_RATIO)
-            kl = gap.exp() - gap - 1
+            kl = self._kl_to_reference(gap, logprob - behaviour)
             token_loss = token_loss + c.kl_coef * kl
         loss = (token_loss * weight).sum()
         with torch.no_grad():
@@ -242,6 +264,7 @@ class PolicyLoss(BaseLoss):
                     (unbounded != clipped).to(ratio.dtype),
                     kl,
                     entropy,
+                    masked.to(ratio.dtype),
                 ]
             )
             stats = torch.where(trained, per_token, 0.0).double().sum(dim=(1, 2))

@@ -63,6 +63,7 @@ def step_metrics(
         "logprob_diff/mean": float(mean[Stat.ABS_LOGPROB_DIFF]),
         "ratio/mean": float(mean[Stat.RATIO]),
         "ratio/clipped": float(mean[Stat.CLIPPED]),
+        "trust_region/masked": float(mean[Stat.MASKED]),
         "kl/mean": float(mean[Stat.KL]),
         "entropy/mean": float(mean[Stat.ENTROPY]),
         "trained_tokens": float(tokens + trained_tokens(work.batch)[work.skipped].sum()),
