@@ -31,7 +31,7 @@ JOB = (
 )
 STEPS, QUICK_STEPS = 32, 4
 
-ASYNC = "--rl.mode async --rl.max_policy_age 2"
+ASYNC = "--rl.mode async --rl.max_policy_age 2 --rl.trust_region 0"
 UPDATES = "--rl.updates_per_batch 2 --optimizer.lr 1e-3"
 ARMS = {
     "sync": "",
@@ -64,10 +64,13 @@ def mean_age(run: Run) -> float:
 
 
 def gain_kept(
-    runs: Mapping[str, Run], arm: str, reward: Callable[[Run], float] = final_reward
+    runs: Mapping[str, Run],
+    arm: str,
+    reward: Callable[[Run], float] = final_reward,
+    baseline: str = "",
 ) -> tuple[float, ...]:
     """For each seed whose baseline learned, the arm's gain over the baseline's."""
-    baselines, kept = by_seed(runs, BASELINES[arm]), []
+    baselines, kept = by_seed(runs, baseline or BASELINES[arm]), []
     for seed, run in by_seed(runs, arm).items():
         if seed in baselines:
             start = baselines[seed].steps[0].reward

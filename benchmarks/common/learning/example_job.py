@@ -98,7 +98,7 @@ class _Driver:
                 skipped = round(row.get("skipped_samples", 0))
                 calls = row.get("episodes/calls", 0) / row["samples"]
                 means = map(row.get, ("reward/mean", "policy_age/mean", "ratio/clipped"))
-                rest = row["participants"], calls, *means
+                rest = row["participants"], calls, *means, row.get("trust_region/masked")
                 found.append(Step(step, self._since(mono_s), *counts, skipped, *rest))
         return found
 

@@ -12,8 +12,8 @@ import msgspec
 class Step(msgspec.Struct):
     """The first completion of a step. Tokens are totals over its samples, and `skipped` counts the
     samples that needed no forward pass. `groups` counts the replica groups that trained it.
-    Observations count as prompt tokens. `calls` and `reward` are means per sample, and `age` and
-    `clipped` per token."""
+    Observations count as prompt tokens. `calls` and `reward` are means per sample, and `age`,
+    `clipped` and `masked` per token."""
 
     step: int
     at_s: float
@@ -26,6 +26,7 @@ class Step(msgspec.Struct):
     reward: float | None = None
     age: float | None = None
     clipped: float | None = None
+    masked: float | None = None
 
 
 class Evaluation(msgspec.Struct):
