@@ -1,11 +1,13 @@
 """`job.layout = "auto"` on described machines, for models with the dimensions of Qwen3."""
 
+import json
 import re
 from itertools import product
 from types import SimpleNamespace
 
 import pytest
 
+from torchtitan_rl_ft.config.derived.session_identity import frozen
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.models.architecture import Architecture, Experts
@@ -71,7 +73,7 @@ def choose(model, count, gb, *keys, host_gb=0, session=None, earlier=None):
             plan = JobPlan.of(chosen.job.sections).on_host(machine.gpus, machine.memory_bytes)
             assert check(chosen.job).problems == []
             assert list(shortfalls(chosen.job, plan, size)) == []
-            assert plan.engines[0].ranks in tensor_parallel_sizes(size)
+            assert plan.policy_engines[0].ranks in tensor_parallel_sizes(size)
     return chosen
 
 
@@ -286,3 +288,48 @@ def test_the_line_tells_the_groups_of_engines_apart(tmp_path):
     assert (
         "1 engine and 1 frozen engine" in choose("0.6B", 4, 24, f"--rollout.groups={groups}").text
     )
+
+
+def with_judge(tmp_path, judge=(), **policy):
+    make_tiny_model(tmp_path / "m", 0)
+    table = {"name": "judge", "role": "frozen", "model": "m", **dict(judge)}
+    return f"--rollout.groups={json.dumps([table, {'name': 'policy', **policy}])}"
+
+
+def engines_of(job):
+    return [(roles.count, roles.ranks) for roles in JobPlan.of(job.sections).engines]
+
+
+@pytest.mark.parametrize("gpus", range(2, 9))
+def test_the_policy_gets_the_gpus_that_a_judge_leaves(tmp_path, gpus):
+    chosen = choose("1.7B", gpus, 80, *LOAD, with_judge(tmp_path))
+    assert engines_of(chosen.job) == [(1, 1), (gpus - 1, 1)]
+
+
+@pytest.mark.parametrize(
+    ("tables", "engines"),
+    [
+        ({"engines": 1}, [(1, 1), (1, 1)]),
+        ({"engine_args": ["--tp-size=2"], "judge": {"engines": 2}}, [(2, 1), (3, 2)]),
+        ({"judge": {"engine_args": ["--tp-size=2"]}}, [(1, 2), (6, 1)]),
+    ],
+)
+def test_the_sizes_in_a_table_stay(tmp_path, tables, engines):
+    assert engines_of(choose("1.7B", 8, 80, *LOAD, with_judge(tmp_path, **tables)).job) == engines
+
+
+def test_a_judge_does_not_inherit_the_planned_tensor_parallelism(tmp_path):
+    keys = *ASYNC, "--lora.rank=16", "--training.dtype=bfloat16", with_judge(tmp_path)
+    first = choose("14B", 8, 32, *keys).job
+    judge, (_, ranks) = engines_of(first)
+    assert judge == (1, 1) and ranks > 1
+    first.run_folder.path.mkdir(parents=True)
+    first.write()
+    assert engines_of(Resolved.read(first.run_folder.path)) == engines_of(first)
+    kept = choose("14B", 8, 80, *keys, session=frozen(first))
+    assert kept.keeps_engines and engines_of(kept.job) == engines_of(first)
+
+
+def test_one_gpu_has_no_room_for_a_judge(tmp_path):
+    text = choose("0.6B", 1, 80, with_judge(tmp_path)).text
+    assert "frozen group cannot share a GPU" in text and "on 2 such GPUs" in text

@@ -84,6 +84,18 @@ class Resolved:
         }
         object.__setattr__(self, "sections", Sections(**{n: built[n] for n in own}))
         object.__setattr__(self, "extra", {n: s for n, s in built.items() if n not in own})
+        self._size_policy_table()
+
+    def _size_policy_table(self) -> None:
+        """The planner sets `rollout.engines` and the first of `rollout.engine_args`. Among tables
+        of groups, these apply to the policy's alone."""
+        rollout = self.sections.rollout
+        for policy in [group for group in rollout.groups if group.role == "regular"][:1]:
+            if self.origins["rollout.engines"].source is Source.PLANNED:
+                policy.engines = rollout.engines
+            if self.origins["rollout.engine_args"].source is Source.PLANNED:
+                policy.engine_args[:0] = rollout.engine_args[:1]
+                del rollout.engine_args[:1]
 
     @property
     def run_folder(self) -> RunFolder:

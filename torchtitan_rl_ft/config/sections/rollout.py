@@ -93,7 +93,8 @@ class EngineGroup:
     model."""
 
     engines: int = 1
-    """Number of engines in the group."""
+    """Number of engines in the group. If only this group serves the policy, job.layout = "auto"
+    chooses the default on GPUs."""
 
     nodes_per_engine: int = 1
     """Number of processes that one engine spans (SGLang's --nnodes). They start and stop

@@ -38,11 +38,18 @@ def is_planned(job: Resolved, key: str) -> bool:
 
 
 def is_open(job: Resolved, key: str) -> bool:
-    """Whether the planner may set `key`. It adds to the user's engine arguments, unless those or
-    a table of groups already say which GPUs an engine takes."""
-    if key != ARGUMENTS:
+    """Whether the planner may set `key`. It adds to the user's engine arguments, unless those
+    already say which GPUs an engine takes. Among tables of groups, it sizes only a sole table of
+    the policy."""
+    if key not in (ENGINES, ARGUMENTS):
         return job.is_free(key)
-    return not job.sections.rollout.groups and option(_own_arguments(job), DEVICE_OPTIONS) is None
+    tables = job.get("rollout.groups")
+    policy = [table for table in tables or [{}] if table.get("role") != "frozen"]
+    if len(policy) != 1:
+        return False
+    if key == ENGINES:
+        return not ("engines" in policy[0] or job.given(key)) if tables else job.is_free(key)
+    return option([*_own_arguments(job), *policy[0].get("engine_args", ())], DEVICE_OPTIONS) is None
 
 
 def assign(job: Resolved, values: Mapping[str, Any]) -> Resolved:
@@ -77,13 +84,20 @@ def default_layout(job: Resolved) -> Resolved:
     ranks = max(1, _fewest_ranks(job) if job.is_free(RANKS) else job.get(RANKS))
     groups = max(2, plan.min_trainers) if job.is_free(GROUPS) else job.get(GROUPS)
     lent = job.sections.recovery.standby == "from_rollout"
-    engines = max(2, rollout.min_engines + lent - len(rollout.external_urls))
-    if plan.colocated and job.is_free(ENGINES):
-        engines = max(engines, math.ceil(groups * ranks / max(1, plan.engines[0].ranks)))
+    usual = 1 if rollout.groups else 2
+    engines = max(usual, rollout.min_engines + lent - len(rollout.external_urls))
+    if plan.colocated and is_open(job, ENGINES):
+        uncovered = groups * ranks - frozen_ranks(plan)
+        engines = max(engines, math.ceil(uncovered / max(1, plan.policy_engines[0].ranks)))
     elif plan.colocated:
         groups = max(1, min(groups, plan.active_ranks["engine"] // ranks))
     values = {GROUPS: groups, RANKS: ranks, ENGINES: engines}
     return assign(job, {key: value for key, value in values.items() if value != job.get(key)})
+
+
+def frozen_ranks(plan: JobPlan) -> int:
+    """The devices of judges, teachers and other frozen models, which no other engine shares."""
+    return plan.active_ranks["engine"] - sum(roles.total_ranks for roles in plan.policy_engines)
 
 
 def _fewest_ranks(job: Resolved) -> int:
@@ -166,8 +180,9 @@ def layouts(
     ):
         if (trainers := (groups + spares) * plan.trainers.ranks * plan.trains) > gpus:
             continue
-        room = gpus if placement == "colocated" else gpus - trainers
-        most = max(1, room // engine_ranks(words) - rollout.standby_engines)
+        room = (gpus if placement == "colocated" else gpus - trainers) - frozen_ranks(plan)
+        ranks = engine_ranks(words) if is_open(job, ARGUMENTS) else plan.policy_engines[0].ranks
+        most = max(1, room // ranks - rollout.standby_engines)
         (engines,) = options(ENGINES, [most], plan.generates)
         yield assign(
             job, {GROUPS: groups, PLACEMENT: placement, ENGINES: engines, ARGUMENTS: words}

@@ -16,7 +16,7 @@ from torchtitan_rl_ft.host.gpus import Gpu
 from torchtitan_rl_ft.planning.estimates import role_memory
 from torchtitan_rl_ft.planning.fit import misfit
 from torchtitan_rl_ft.planning.job_plan import JobPlan
-from torchtitan_rl_ft.planning.layout.choices import SIZE_KEYS, default_layout
+from torchtitan_rl_ft.planning.layout.choices import SIZE_KEYS, default_layout, frozen_ranks
 from torchtitan_rl_ft.planning.layout.search import Search
 from torchtitan_rl_ft.planning.layout.summary import machine
 from torchtitan_rl_ft.planning.memory import GIB
@@ -185,6 +185,8 @@ def _cause(search: Search) -> str:
     for shape in reversed(list(search.group_shapes())):
         if closest := [max(_misfits(search, *layout)) for layout in search.allowed(shape)]:
             return min(closest)[1]
+    if frozen_ranks(JobPlan.of(search.job.sections)) >= search.gpus > 0:
+        return "a judge, teacher or other frozen group cannot share a GPU with the policy's engines"
     return "the job's settings need more GPUs"
 
 
@@ -196,4 +198,6 @@ def _misfits(search: Search, job: Resolved, plan: JobPlan) -> Iterator[tuple[int
             who = "an engine" if roles.group else "a trainer rank"
             what = f"needs about {gib(found.needed)}"
             what = what if found.limit == "gpu" else "has no room for the cache of one sample"
+            if roles.group and roles.group.role == "frozen":
+                who = f"an engine of {roles.group.name} (see --tp-size in its engine_args)"
             yield found.needed, f"at best, {who} {what}"

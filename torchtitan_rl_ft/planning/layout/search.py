@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from torchtitan_rl_ft.config.derived.groups import engine_groups
+from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.config.loading.automatic import data_parallel_parts
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.size import ModelSize
@@ -167,7 +167,7 @@ class Search:
                 continue
             yield size
             job = assign(self.job, {ARGUMENTS: choices.arguments(self.job, size)})
-            group = engine_groups(job.sections.rollout)[0]
+            group = next(filter(takes_versions, engine_groups(job.sections.rollout)))
             engine = memory.engine(job, group, self.model, on_gpu=True)
             room = WEIGHTS_SHARE * engine.static_fraction(self.gpu_bytes) * self.gpu_bytes
             if engine.device["weights"] <= room and engine.holds_a_sample(self.gpu_bytes):
