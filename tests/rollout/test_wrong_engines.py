@@ -13,7 +13,7 @@ from torchtitan_rl_ft.rollout.serving_client import GenerationFailed
 from torchtitan_rl_ft.rollout.wrong_engines import guard, probes
 from torchtitan_rl_ft.rollout.wrong_engines.hearing import decide
 from torchtitan_rl_ft.rollout.wrong_engines.origins import GroupOrigin, spans_of
-from torchtitan_rl_ft.samples import Sample
+from torchtitan_rl_ft.samples import Column, Sample
 
 
 @pytest.fixture(autouse=True)
@@ -74,12 +74,95 @@ async def test_async_mode_trains_none_of_its_samples(tmp_path, garbage):
     assert [b.arrays["logprobs"].min() for b in batches] == [RIGHT] * 8
 
 
-async def test_a_routine_hearing_finds_an_error_that_age_would_excuse(tmp_path, monkeypatch):
-    monkeypatch.setattr("wrong_engines.WRONG", RIGHT - 0.05)
-    monkeypatch.setattr(guard, "ROUTINE_STEPS", 6)
-    monkeypatch.setattr(guard.EngineGuard, "_is_fresh", lambda *_: False)
-    host, _ = await run(tmp_path, [0], mode="async", max_policy_age=2, steps=7)
-    assert named(host) == [(["engine-0"], 6)]
+def verdicts(host):
+    return [(*e["parts"], e["verdict"]) for e in host.kinds("fault")]
+
+
+def passes_every_test(engines, serving, then=lambda: None):
+    async def examine(request):
+        then()
+        right = Engines(ScriptedServing())
+        right.sources = engines.sources
+        return await right.examine(request)
+
+    serving.examine = examine
+
+
+@pytest.mark.parametrize("fate", ["recovers", "is killed", "is wrong under load"])
+async def test_an_engine_that_fails_no_test_stays_unless_it_errs_again(tmp_path, fate):
+    def at_the_test():
+        if fate == "recovers":
+            engines.wrong = set()
+        elif fate == "is killed":
+            engines.sources = ["engine-1@a"]
+
+    _, expected = await run(tmp_path / "healthy")
+    engines = Engines(serving := ScriptedServing())
+    engines.wrong, again = {"engine-0@a"}, fate == "is wrong under load"
+    passes_every_test(engines, serving, at_the_test)
+    async with Running(host := Host(tmp_path, serving, groups=4)):
+        host.publish()
+        assert contents(await train(host)) == contents(expected)
+    kinds = ["transient_error", *["persistent_error"] * again]
+    assert verdicts(host) == [("engine-0", kind) for kind in kinds]
+    assert ("engine-0@aa" in engines.sources) == again
+
+
+def with_outliers(serving):
+    """The last token of each of engine-0's samples is far off, every time."""
+
+    async def generate(request, on_chunks):
+        for sample in (samples := await engines.generate(request, on_chunks)):
+            sample.logprobs[-1] -= 13 * (sample.sources[0][2] == "engine-0@a")
+        return samples
+
+    engines = Engines(serving)
+    serving.generate = generate
+    return engines
+
+
+@pytest.mark.parametrize("evaluation", [{}, {"eval_prompts": 4, "eval_interval": 1}])
+async def test_odd_samples_are_repeated_once_in_few_steps_and_name_nobody(tmp_path, evaluation):
+    engines = with_outliers(serving := ScriptedServing())
+    async with Running(host := Host(tmp_path, serving, groups=4, steps=5, **evaluation)):
+        host.publish()
+        assert len(await train(host)) == 5 and host.journal.audit().ok
+    assert [e["step"] for e in host.kinds("discard")] == [0, 1, 2]
+    assert named(host) == [] and engines.sources == ["engine-0@a", "engine-1@a"]
+
+
+async def test_one_sample_that_is_wrong_on_every_engine_replaces_none(tmp_path):
+    async def generate(request, on_chunks):
+        samples = await engines.generate(request, on_chunks)
+        if request.input_ids == serving.requests[0].input_ids:
+            for sample in samples:
+                sample.output_ids, sample.logprobs = samples[1].output_ids, Column("f", [-9] * 3)
+        return samples
+
+    engines = Engines(serving := ScriptedServing())
+    serving.generate = generate
+    async with Running(host := Host(tmp_path, serving, groups=2, steps=1)):
+        host.publish()
+        assert len(await train(host)) == len(host.kinds("discard")) == 1
+    assert engines.sources == ["engine-0@a", "engine-1@a"]
+
+
+async def test_odd_samples_cost_no_episode_that_cannot_be_repeated(tmp_path):
+    job = EpisodeJob(tmp_path, environment__recovery="abandon")
+    with_outliers(job.model)
+    async with job.running() as host:
+        (batch,) = await train(host)
+        assert named(host) == [] and host.context.metrics.cleared_refusals == 1
+    assert set(batch.arrays["group_ids"]) == {1}
+
+
+async def test_an_engine_without_a_peer_is_never_replaced(tmp_path):
+    engines = Engines(serving := ScriptedServing())
+    engines.sources = engines.wrong = ["engine-0@a"]
+    async with Running(host := Host(tmp_path, serving)):
+        host.publish()
+        assert len(await train(host)) == 3
+    assert named(host) == host.kinds("discard") == []
 
 
 @pytest.mark.parametrize("case", [{"wrong": [0, 1]}, {"logprob": -1.0}])
@@ -148,7 +231,7 @@ def test_spans_end_at_observations_and_where_a_sample_moved():
     ("groups", "fresh", "tokens", "wrong"),
     [  # each trainer group's gaps: of a's samples, of a now, and of b now
         ([(2, 2, 0.01)], False, 64, {"a"}),
-        ([(2, 0.01, 0.01)], True, 64, {"a"}),  # it was wrong for a while
+        ([(2, 0.01, 0.01)], True, 64, set()),  # it was wrong for a while
         ([(2, 0.01, 0.01)], False, 64, set()),  # age
         ([(2, 2, 2)], True, 64, set()),  # the prompt, the model or the trainer
         ([(0.3, 0.3, 0.15)], True, 64, set()),

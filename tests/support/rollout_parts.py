@@ -27,6 +27,7 @@ from torchtitan_rl_ft.rewards.functions import InProcessReward
 from torchtitan_rl_ft.rewards.weighted import Term, WeightedRewards
 from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
 from torchtitan_rl_ft.rollout.context import RolloutContext
+from torchtitan_rl_ft.rollout.deadlock import DeadlockGuard
 from torchtitan_rl_ft.rollout.dump_writer import DumpSettings, DumpWriter
 from torchtitan_rl_ft.rollout.evaluation.evaluator import Evaluator
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
@@ -39,6 +40,7 @@ from torchtitan_rl_ft.rollout.protocols import PluginContext
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy, ServingUnavailable
 from torchtitan_rl_ft.rollout.tasks.sorting import SortDigits, reward
 from torchtitan_rl_ft.rollout.transcript_log import TranscriptLog
+from torchtitan_rl_ft.rollout.wrong_engines.guard import EngineGuard
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.samples import GenerateRequest, Sample
 from torchtitan_rl_ft.version import Version
@@ -146,6 +148,7 @@ class Host:
         limits: Mapping[str, float] | None = None,
         config: Sections | None = None,
         codec: Codec = CODEC,
+        exports=None,
     ) -> None:
         """A whole `config` replaces the single settings."""
         self.serving = serving
@@ -190,16 +193,13 @@ class Host:
         source = source or SortDigits(context())
         rollout = GroupRollout(shared, judge or judge_of(reward, group_filter, timeout_s=10.0))
         batches = BatchBuilder(shared, steps, evaluations, dumps and DumpWriter(shared, dumps))
+        transcripts = TranscriptLog(RunFolder(folder), 0, shared.events)
+        pool = GroupPool(shared, source, rollout, batches, transcripts)
+        guard, sets = EngineGuard(shared, pool), evaluation_sets(source, config, codec)
+        evaluator = Evaluator(shared, sets, rollout, evaluations, guard, exports)
+        note = ExitNote(folder / "drain.json", attempt) if attempt else None
         self.loop = RolloutLoop(
-            shared,
-            GroupPool(
-                shared, source, rollout, batches, TranscriptLog(RunFolder(folder), 0, shared.events)
-            ),
-            batches,
-            Evaluator(
-                shared, evaluation_sets(source, config, codec), rollout, evaluations, exports=None
-            ),
-            ExitNote(folder / "drain.json", attempt),
+            shared, pool, batches, evaluator, guard, DeadlockGuard(shared), note
         )
 
     def publish(self) -> None:

@@ -10,6 +10,7 @@ from torchtitan_rl_ft.rollout.evaluation.record import record_of
 from torchtitan_rl_ft.rollout.evaluation.sets import EvaluationSet
 from torchtitan_rl_ft.rollout.protocols import Prompt
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
+from torchtitan_rl_ft.rollout.wrong_engines.probes import EvaluationProbes
 from torchtitan_rl_ft.samples import Sample
 from torchtitan_rl_ft.version import Version
 
@@ -25,7 +26,9 @@ async def evaluate_sets(results, floor=0.0):
         EvaluationSet(name, [Prompt("?", row) for row in rows], len(rows[0]))
         for name, rows in results.items()
     ]
-    answers = await sample_answers(SimpleNamespace(run=_run), sets, 1, Sections())
+    answers = await sample_answers(
+        SimpleNamespace(run=_run), sets, 1, Sections(), EvaluationProbes()
+    )
     return record_of(sets, answers, ServedPolicy(1, Version(0, "t")), floor)
 
 

@@ -11,15 +11,10 @@ import math
 
 from msgspec import Struct
 
+from torchtitan_rl_ft.liveness.thresholds import ENOUGH_TOKENS
+
 UNKNOWN = ""
 """The source of the tokens that a sample had when rollout or serving was restarted."""
-
-ENOUGH_TOKENS = 64
-CONTRAST = 3.0
-"""A wrong engine's gap is more than this multiple of a peer's."""
-
-STALE_GAP = 0.1
-"""The least gap that raises a suspicion if the tokens are not fresh."""
 
 
 def allowed_gap(limit: float, tokens: float) -> float:

@@ -61,6 +61,30 @@ seconds. The benchmark's slowest group takes 8 times as long as its peer."""
 
 # Engines' log-probs -------------------------------------------------------------------------
 
+ENOUGH_TOKENS, TEST_TOKENS, TEST_ROUNDS = 64, 16, 3
+"""The tokens for which the tolerance holds, the length of a continuation in the engines' test, and
+the rounds that a wrong engine fails. tests/rollout/test_engine_hearings.py tries these and the next
+three on modelled gaps with means up to 0.4: no equal engine is named, and every gross one is."""
+
+CONTRAST, CERTAIN_CONTRAST = 3.0, 10.0
+"""Multiples of its peers' gap: the first fails an engine, and the second names one that is right
+again, which the benchmark's one-time faults need."""
+
+GROSS_GAP = 1.0
+"""False alarms do not excuse it. It is the tolerance for a quantized engine, the coarsest kind."""
+
+STALE_GAP, LONE_STALE_GAP = 0.1, 0.5
+"""The least suspicious gap of samples from older weights, with and without a peer's of the same
+age. Chosen; a false alarm costs one training pass and the test."""
+
+STALE_ODDS = 1000
+"""Age is no excuse if each prompt of one engine has a far larger gap than each of the others, and
+chance sorts them like that once in so many steps. A gross one-time fault in async mode needs it."""
+
+FALSE_ALARMS, FALSE_ALARM_STEPS = 3, 100
+"""After so many within so many steps, the tolerance rises, and a doubt repeats no samples. Chosen:
+a healthy job then generates at most 3 % of its steps again."""
+
 STALE_WARNING_GAP, STALE_WARNING_STEPS = 1.0, 10
 """Samples from older weights get a warning after so many steps in a row with this gap, at which
 probabilities are off by a factor of e. Chosen; it changes nothing in the job."""

@@ -48,6 +48,7 @@ from torchtitan_rl_ft.rewards.questions import answering
 from torchtitan_rl_ft.rollout import plugins, service
 from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
 from torchtitan_rl_ft.rollout.context import RolloutContext
+from torchtitan_rl_ft.rollout.deadlock import DeadlockGuard
 from torchtitan_rl_ft.rollout.dump_writer import DumpWriter
 from torchtitan_rl_ft.rollout.engine_profiles import ProfileSchedule
 from torchtitan_rl_ft.rollout.evaluation.evaluator import Evaluator
@@ -74,6 +75,7 @@ from torchtitan_rl_ft.rollout.settings import (
 )
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled, serving_timeout_s
 from torchtitan_rl_ft.rollout.transcript_log import TranscriptLog
+from torchtitan_rl_ft.rollout.wrong_engines.guard import EngineGuard
 from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.run_folder import RunFolder, is_supervised, start_count
 from torchtitan_rl_ft.session_folder import Owner
@@ -333,9 +335,12 @@ def _loop(
     for cause in getattr(plugged.source, "resume_warnings", ()):
         ev.emit(context.events, ev.Warn, cause=cause)
     exports = RunExports(resolved, context.events) if context.trains else None
-    evaluator = Evaluator(context, plugged.held_out, rollout, evaluations, exports)
+    guard = EngineGuard(context, groups)
+    evaluator = Evaluator(context, plugged.held_out, rollout, evaluations, guard, exports)
     drain_note = note_of(resolved.run_folder, Owner.from_environment(), "drain.json")
-    return RolloutLoop(context, groups, batches, evaluator, drain_note)
+    return RolloutLoop(
+        context, groups, batches, evaluator, guard, DeadlockGuard(context), drain_note
+    )
 
 
 async def _linger(ledger: Ledger, resolved: Resolved) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.config.derived.groups import teacher_group
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.events import types as ev
@@ -80,14 +81,14 @@ class GroupPool:
         interval = context.config.recovery.partial_interval_tokens
         self.partials = PartialWriter(self._journal, context.events, interval)
         self._load_pending()
-        self.last_prompt_ids: list[int] = []
         self._tasks: dict[int, tuple[PromptGroup, asyncio.Task[None]]] = {}
         self._finished: list[tuple[AcceptedGroup, dict[str, Any]]] = []  # with their event data
         self._commit_delay = clock.Deadline(0.0)
         self._crashes: Counter[int] = Counter()
         self._source_ended = False
         # A file is measured at the start, but without what an environment adds.
-        self._warned_too_long = bool(self._config.data.path) and not rollout.environment
+        self._measured = bool(self._config.data.path) and not rollout.environment
+        self._warnings = Once()
         self._playing: dict[int, PartialGroup] = {}
         if (cursor := self._journal.cursor()) is not None and hasattr(source, "load_state_dict"):
             source.load_state_dict(cursor)
@@ -214,8 +215,7 @@ class GroupPool:
         meta: dict[str, Any] | None = None,
     ) -> None:
         self._context.drop_group(group_id, reason, episodes, meta)
-        if reason.startswith(TOO_LONG) and not self._warned_too_long:
-            self._warned_too_long = True
+        if reason.startswith(TOO_LONG) and not self._measured and self._warnings.first():
             cause = f"{reason}; raise rollout.max_prompt_tokens to train on such prompts"
             ev.emit(self._context.events, ev.Warn, cause=cause)
 
@@ -248,7 +248,7 @@ class GroupPool:
                 self._retry_or_drop(group, error)
             if group_id not in self._suspended:
                 del self._places[group_id], self._crashes[group_id]
-        if (environment := self._rollout.environment) and environment.calls:
+        if self._rollout.is_calling:
             self._context.ledger.note_progress()  # each call has its own time limit
             self._context.starvation.working()
 
@@ -337,7 +337,6 @@ class GroupPool:
             sums_of(scored.transcripts),
             self._origin(group_id, partial, trained=True),
         )
-        self.last_prompt_ids = scored.prompts[0]
         if not self._finished:
             self._commit_delay = clock.Deadline(COMMIT_DELAY_S)
             asyncio.get_running_loop().call_later(COMMIT_DELAY_S, self._context.background.wake)

@@ -43,14 +43,14 @@ class RolloutLoop:
         groups: GroupPool,
         batches: BatchBuilder,
         evaluator: Evaluator,
+        engine_guard: EngineGuard,
+        deadlock_guard: DeadlockGuard,
         drain_note: ExitNote | None,
     ) -> None:
         """`drain_note` stores a request to drain, so that it survives a restart."""
         self._context, self._ledger = context, context.ledger
         self._groups, self._batches, self._evaluator = groups, batches, evaluator
-        self._guard = DeadlockGuard(context)
-        self._engine_guard = EngineGuard(context, groups)
-        evaluator.vouches_for = self._engine_guard.vouches_for
+        self._engine_guard, self._deadlock_guard = engine_guard, deadlock_guard
         self._drain_note = drain_note
         noted = drain_note.read() if drain_note is not None else None
         self._drain_reason = noted[1] if noted is not None else None
@@ -88,7 +88,7 @@ class RolloutLoop:
     async def _advance(self) -> None:
         """Decide, and apply the plan. Only its last action may yield, or it would be outdated."""
         batches, state = self._batches, self._state()
-        self._guard.check(state, self._groups.holds_idle_workers)
+        self._deadlock_guard.check(state, self._groups.holds_idle_workers)
         plan = schedule.decide(state)
         if state.policy_step is not None:
             self._groups.apply(plan, state.policy_step)

@@ -51,7 +51,7 @@ async def sample_answers(
     sets: Sequence[EvaluationSet],
     version_number: int,
     config: Sections,
-    probes: EvaluationProbes | None = None,
+    probes: EvaluationProbes,
 ) -> list[Answer]:
     """In no fixed order. A prompt's k answers are split into groups of the size that training
     uses, so that no request, reward call or number of open episodes grows with k."""
@@ -87,7 +87,7 @@ async def _fill(
     rollout: GroupRollout,
     name: str,
     evaluated: Evaluated,
-    probes: EvaluationProbes | None,
+    probes: EvaluationProbes,
 ) -> None:
     partial = PartialGroup(len(answers))
     try:
@@ -100,8 +100,7 @@ async def _fill(
         for episode in partial.episodes:
             answers[episode.index].transcript = episode.transcript
             answers[episode.index].blamed = episode.blamed
-            if probes is not None:
-                probes.add(episode, evaluated.sampling)
+            probes.add(episode, evaluated.sampling)
         partial.close()
     for i, answer in enumerate(answers):
         answer.response, answer.log = group.texts[i], group.sample_logs[i]

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from torchtitan_rl_ft.events import types as ev
-from torchtitan_rl_ft.journal.specimens import Specimen
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.evaluation.answers import sample_answers
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
@@ -16,6 +15,7 @@ from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
 from torchtitan_rl_ft.rollout.evaluation.sets import EvaluationSet
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
+from torchtitan_rl_ft.rollout.wrong_engines.guard import EngineGuard
 from torchtitan_rl_ft.rollout.wrong_engines.probes import EvaluationProbes
 
 
@@ -26,15 +26,14 @@ class Evaluator:
         sets: Sequence[EvaluationSet],
         rollout: GroupRollout,
         log: EvaluationLog,
+        guard: EngineGuard,
         exports: RunExports | None,
     ) -> None:
         self._context, self._sets, self._rollout = context, sets, rollout
-        self._log, self._exports = log, exports
+        self._log, self._guard, self._exports = log, guard, exports
         self._policy: ServedPolicy | None = None
         self._task: asyncio.Task[None] | None = None
         self._was_due = False
-        self.vouches_for: Callable[[list[Specimen]], Awaitable[bool]] | None = None
-        """Checks some of the answers. If it returns False, they are all sampled again."""
 
     def evaluate_tip(self, allowed: bool) -> None:
         """Evaluate the policy of the last commit for as long as the schedule allows it. No batch
@@ -72,7 +71,7 @@ class Evaluator:
         while True:
             probes = EvaluationProbes()
             answers = await sample_answers(self._rollout, self._sets, policy.number, config, probes)
-            if self.vouches_for is None or await self.vouches_for(probes.specimens()):
+            if await self._guard.vouches_for(probes.specimens()):
                 break
         record = await asyncio.to_thread(record_of, self._sets, answers, policy, self._log.floor)
         record["series"] = self._log.series

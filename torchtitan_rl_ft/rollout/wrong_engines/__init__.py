@@ -7,9 +7,10 @@
           one trainer group scores the specimens ----------> within the limit: go on
                                                         v
           every engine continues the same prompts, and           hearing.py
-          every trainer group scores that too -------------> no engine stands out: go on
+          every trainer group scores that too -------------> nothing stands out: go on
                                                         v
-          retire the engine; generate everything untrained again      guard.py
+          retire an engine that fails while a peer passes,       guard.py
+          and generate everything untrained again
 
 journal/specimens.py defines the terms.
 """

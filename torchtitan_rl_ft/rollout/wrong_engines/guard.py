@@ -16,7 +16,7 @@ from torchtitan_rl_ft.config.derived.windows import in_windows
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.scoring import Reviewer
 from torchtitan_rl_ft.journal.specimens import UNKNOWN, Origins, Specimen, engine_names
-from torchtitan_rl_ft.liveness import clock
+from torchtitan_rl_ft.liveness import clock, thresholds
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.group_pool import GroupPool
@@ -26,19 +26,10 @@ from torchtitan_rl_ft.rollout.wrong_engines.origins import GroupOrigin
 from torchtitan_rl_ft.rollout.wrong_engines.probes import BatchProbes
 from torchtitan_rl_ft.version import Version
 
-ROUTINE_STEPS = 50
-"""If samples are not fresh, their age hides small errors. A hearing this often finds those."""
-
-FUTILE_REFUSALS, FUTILE_STEPS = 3, 100
-"""After so many cleared refusals within so many steps, the next one needs twice their gap."""
-
-GROSS_GAP = 1.0
-"""It always gets a hearing, unless no engine has agreed with the trainers before."""
-
 
 class _Verdict(msgspec.Struct):
     step: int  # the last one that was trained
-    sources: list[str]
+    sources: list[str]  # to retire; the later samples are discarded in any case
 
 
 class EngineGuard(Reviewer):
@@ -52,7 +43,9 @@ class EngineGuard(Reviewer):
         self._has_peers = own + len(context.config.rollout.external_urls) > 1
         self._head: tuple[int, list[GroupOrigin]] = 0, []
         self._probed = self._cleared = 0  # batch ids
-        self._futile: deque[tuple[int, float]] = deque(maxlen=FUTILE_REFUSALS)  # step and gap
+        self._futile: deque[tuple[int, float]] = deque(maxlen=thresholds.FALSE_ALARMS)  # step, gap
+        self._repeats: list[int] = []  # the recent steps that were repeated on a doubt alone
+        self._erred: dict[str, int] = {}  # the step of each source's last transient error
         self._warned = False
         self._one_at_a_time, self._changes = asyncio.Lock(), Changes()
         self._review: asyncio.Task[None] | None = None
@@ -70,9 +63,8 @@ class EngineGuard(Reviewer):
             before = self._journal.plan[tip].batch_id if tip else 0
             dropped = _decode(self._journal.origins_dropped_since(before))
             specimens = self._probes.choose([*self._groups_of(batch_id), *dropped])
-            routine = self._context.config.rl.mode != "sync" and (tip + 1) % ROUTINE_STEPS == 0
-            if specimens or routine:
-                self._review = self._context.background.start(self._probe(specimens, routine))
+            if specimens:
+                self._review = self._context.background.start(self._probe(specimens))
         return self._review is not None or self._verdict is not None
 
     def origins(self, batch_id: int) -> Origins:
@@ -90,7 +82,7 @@ class EngineGuard(Reviewer):
     # What the rollout loop asks -------------------------------------------------------------
 
     async def vouches_for(self, specimens: list[Specimen]) -> bool:
-        """Check answers of the newest policy. If this returns False, the wrong engine is gone."""
+        """Check answers of the newest policy. If this returns False, sample them again."""
         if specimens and self._compares(specimen.source for specimen in specimens):
             await self._judge(self._dated(specimens), self._journal.tip)
         sound = self._verdict is None
@@ -114,7 +106,7 @@ class EngineGuard(Reviewer):
         self._context.starvation.available()
         # After a rewind, the batches that were trained before the verdict are still good.
         step = max(self._journal.tip.step, min(self._verdict.step, len(self._journal.plan)))
-        self._groups.discard_after(step, "an engine computed wrong log-probs")
+        self._groups.discard_after(step, "an engine's log-probs differed from the trainers'")
         self._journal.close_engine_verdict()
         self._verdict = self._retiring = None
         self._changes.notify()
@@ -130,17 +122,13 @@ class EngineGuard(Reviewer):
 
     # Judging --------------------------------------------------------------------------------
 
-    async def _probe(self, specimens: list[Specimen], routine: bool) -> None:
+    async def _probe(self, specimens: list[Specimen]) -> None:
         began_s, tip = clock.real(), self._journal.tip
-        if specimens:
-            await self._judge(self._dated(specimens), tip)
+        await self._judge(self._dated(specimens), tip)
         if not self._scoring.holders(tip):
             self._probed = 0  # their successors will be asked
-        elif specimens and self._verdict is None:
+        elif self._verdict is None:
             self._probes.charge(len(specimens), clock.real() - began_s)
-        if routine and self._verdict is None and (prompt := self._groups.last_prompt_ids):
-            async with self._one_at_a_time:
-                await self._hear([], [prompt], tip)
 
     async def _hear_objection(self, batch_id: int, specimens: list[Specimen], tip: Version) -> None:
         gap = await self._judge(specimens, tip, whole=True)
@@ -168,13 +156,12 @@ class EngineGuard(Reviewer):
 
     async def _hear(self, accused: list[Specimen], prompts: list[list[int]], tip: Version) -> None:
         finding = await hearing.hear(self._context, tip, accused, prompts)
-        if finding is None and accused:
+        if finding is None:
             self._warn_unheard(tip)
-        if finding is None or self._journal.tip != tip:
+        if finding is None or self._journal.tip != tip or self._verdict is not None:
             return
-        if finding.wrong:
-            self._convict(finding, tip.step)
-        elif finding.peer_gap is None and not self._warned:
+        self._rule(finding, accused, tip.step)
+        if not (finding.agrees or finding.wrong or self._warned):
             self._warned = True
             cause = (
                 "no engine agrees with the trainers' log-probs, so none is replaced; check "
@@ -190,23 +177,52 @@ class EngineGuard(Reviewer):
             )
             ev.emit(self._context.events, ev.Warn, cause=cause, step=tip.step + 1)
 
-    def _convict(self, finding: hearing.Finding, step: int) -> None:
-        named = {source: gap for source, gap in finding.wrong.items() if source != UNKNOWN}
+    def _rule(self, finding: hearing.Finding, accused: list[Specimen], step: int) -> None:
+        """Open the verdict that `finding` calls for, if any."""
+        verdicts = dict.fromkeys(finding.wrong, ev.Verdict.PERSISTENT)
+        repeated = step in self._erred.values()
+        for source in sorted(finding.erred.keys() - {*verdicts, UNKNOWN}):
+            if repeated and len({tuple(s.tokens) for s in accused if s.source == source}) == 1:
+                continue  # one odd sample comes back with its seed, on any engine
+            # An engine that fails only under load passes the test, but not the repeated step.
+            again = self._erred.get(source) == step
+            verdicts[source] = ev.Verdict.PERSISTENT if again else ev.Verdict.TRANSIENT
+            self._erred[source] = step
+        if not verdicts and UNKNOWN in finding.erred:
+            verdicts[UNKNOWN] = ev.Verdict.UNDECIDED
+        if not (verdicts or (finding.doubtful and not repeated and self._grant_repeat(step))):
+            return
+        gaps = finding.wrong | finding.erred
         fate = "generated again" if self._groups.may_repeat else "dropped"
         faults = [
             {
                 "phase": str(ev.Symptom.WRONG_LOGPROBS),
-                "verdict": str(_verdict_on(source, finding)),
+                "verdict": str(verdict),
                 "parts": engine_names(source),
                 "step": step + 1,
                 "cause": f"{'its' if source else 'resumed'} log-probs differ from the trainers' by "
-                f"{gap:.2g} on average, another engine's by {finding.peer_gap:.2g}; the untrained "
-                f"samples are {fate}",
+                f"{gaps[source]:.2g} on average, another engine's by {finding.peer_gap:.2g}; the "
+                f"untrained samples are {fate}",
             }
-            for source, gap in (named or finding.wrong).items()
+            for source, verdict in verdicts.items()
         ]
-        self._verdict = _Verdict(step, list(named))
+        retired = [s for s, verdict in verdicts.items() if verdict is ev.Verdict.PERSISTENT]
+        self._verdict = _Verdict(step, retired)
         self._journal.open_engine_verdict(msgspec.json.encode(self._verdict).decode(), faults)
+
+    def _grant_repeat(self, step: int) -> bool:
+        """Allow doubtful samples to be generated again. The job may be healthy, so that happens
+        once in a step, in few steps, and never at the cost of a prompt."""
+        recent = [each for each in self._repeats if each > step - thresholds.FALSE_ALARM_STEPS]
+        if step in recent or len(recent) >= thresholds.FALSE_ALARMS or not self._groups.may_repeat:
+            return False
+        self._repeats = [*recent, step]
+        cause = (
+            "some log-probs differ from the trainers', but no engine has failed its test; the "
+            "untrained samples are generated again, once"
+        )
+        ev.emit(self._context.events, ev.Warn, cause=cause, step=step + 1)
+        return True
 
     def _is_open(self, batch_id: int) -> bool:
         """Whether this is the next batch, and its engines can be judged and have not been."""
@@ -233,16 +249,10 @@ class EngineGuard(Reviewer):
         return self._journal.is_published_as(self._journal.tip, version_number)
 
     def _excused_gap(self) -> float:
-        recent = [gap for step, gap in self._futile if step > self._journal.tip.step - FUTILE_STEPS]
-        gap = 2 * min(recent) if len(recent) == FUTILE_REFUSALS else 0.0
-        return gap if self._warned else min(gap, GROSS_GAP)
-
-
-def _verdict_on(source: str, finding: hearing.Finding) -> ev.Verdict:
-    """An engine that has ended by itself needs no replacement."""
-    if source == UNKNOWN:
-        return ev.Verdict.UNDECIDED
-    return ev.Verdict.PERSISTENT if source in finding.present else ev.Verdict.TRANSIENT
+        since = self._journal.tip.step - thresholds.FALSE_ALARM_STEPS
+        recent = [gap for step, gap in self._futile if step > since]
+        gap = 2 * min(recent) if len(recent) == thresholds.FALSE_ALARMS else 0.0
+        return gap if self._warned else min(gap, thresholds.GROSS_GAP)
 
 
 def _decode(origins: Iterable[str]) -> list[GroupOrigin]:

@@ -1,32 +1,28 @@
 """The second computation, which convicts or clears a suspected engine.
 
-Every engine continues the suspicious prompts from the weights that the trainers hold. A trainer
-group that agrees with one engine there has shown that neither it, nor those prompts, nor the age of
-a sample explains another engine's gap.
+All engines take the same test: they continue the suspicious prompts from the weights that the
+trainers hold. A peer that passes shows that neither the trainers, nor those prompts, nor the age of
+a sample explains another engine's gap. The accused samples are the worst of many, so they are no
+part of that test.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
-from statistics import fmean
+from dataclasses import dataclass, field, replace
+from statistics import fmean, median_low
 
-from torchtitan_rl_ft.journal.specimens import (
-    CONTRAST,
-    STALE_GAP,
-    Scores,
-    Specimen,
-    allowed_gap,
-)
+from torchtitan_rl_ft.journal.specimens import UNKNOWN, Scores, Specimen, allowed_gap
+from torchtitan_rl_ft.liveness import thresholds
 from torchtitan_rl_ft.liveness.clock import Deadline
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, ServingUnavailable
 from torchtitan_rl_ft.rpc.serving import Examine
 from torchtitan_rl_ft.version import Version
 
-SAMPLES, TOKENS = 8, 16
-"""The continuations of all engines together, and the length of each."""
+MAX_SAMPLES = 32
+"""Limits the continuations of all engines together, because every trainer group scores them."""
 
 ANSWER_TIMEOUT_S = 120.0
 RETRY_S = 1.0
@@ -35,85 +31,128 @@ RETRY_S = 1.0
 @dataclass(frozen=True)
 class Finding:
     wrong: dict[str, float] = field(default_factory=dict)
-    """The gap of each convicted source."""
+    """The gap of each source that fails the test while a peer passes."""
 
-    peer_gap: float | None = None
-    """That of the best engine. None if no trainer group agrees with any."""
+    erred: dict[str, float] = field(default_factory=dict)
+    """The gap of each source whose accused samples are wrong beyond doubt."""
 
-    present: frozenset[str] = frozenset()
-    """The sources that have continued the prompts."""
+    doubtful: bool = False
+    """Whether some samples stand out, which a healthy engine's can too."""
+
+    peer_gap: float = 0.0
+    """That of the engines that pass."""
+
+    agrees: bool = False
+    """Whether some engine is within the tolerance of some trainer group."""
 
 
 def suspicious(specimens: Sequence[Specimen], scores: Scores, excused: float) -> list[int]:
     """The indices of the specimens whose gap calls for a hearing, the largest first."""
     means = {i: fmean(gaps) for i, gaps in enumerate(scores.gaps) if gaps}
     limit = max(scores.limit, excused)
-    above = [
-        i for i, gap in means.items() if gap > max(limit, 0 if specimens[i].fresh else STALE_GAP)
-    ]
+    stale_limit = max(limit, thresholds.STALE_GAP)
+    above = [i for i, gap in means.items() if gap > (limit if specimens[i].fresh else stale_limit)]
     return sorted(above, key=means.__getitem__, reverse=True)
 
 
 def prompt_of(specimen: Specimen, gaps: Sequence[float]) -> list[int]:
-    """The tokens before the one with the largest gap."""
-    return specimen.tokens[: gaps.index(max(gaps)) - len(gaps)]
+    """The tokens before the one with the largest gap, or fewer, to leave room for the test."""
+    left = max(thresholds.TEST_TOKENS, len(gaps) - gaps.index(max(gaps)))
+    return specimen.tokens[: -min(left, len(gaps))]
 
 
 def decide(
     accused: Sequence[Specimen], continued: Sequence[Specimen], answers: Iterable[Scores]
 ) -> Finding:
-    """Each answer scores `accused` and then `continued`. Only the groups that agree with some
-    engine count, and a conviction needs all of them."""
-    findings = []
-    for scores in answers:
-        earlier = _by_source(accused, scores.gaps[: len(accused)])
-        now = _by_source(continued, scores.gaps[len(accused) :])
-        sound = {source: gap for source, (gap, _) in now.items() if gap <= scores.limit}
-        wrong = {
-            source: gap
-            for source, (gap, tokens) in (*now.items(), *earlier.items())
-            if gap > allowed_gap(scores.limit, tokens)
-            and any(peer != source and gap > CONTRAST * its for peer, its in sound.items())
-        }
-        if sound:
-            findings.append(Finding(wrong, min(sound.values())))
-    if not findings:
+    """Judge one round of the test. Each answer scores `accused` and then `continued`.
+
+    Naming an engine needs every trainer group, except one that alone agrees with no engine.
+    """
+    findings = [_finding(accused, continued, scores) for scores in answers]
+    first, *others = [each for each in findings if each.agrees] or findings
+    return replace(
+        first,
+        wrong={s: gap for s, gap in first.wrong.items() if all(s in f.wrong for f in others)},
+        erred={s: gap for s, gap in first.erred.items() if all(s in f.erred for f in others)},
+    )
+
+
+def _finding(accused: Sequence[Specimen], continued: Sequence[Specimen], scores: Scores) -> Finding:
+    now = _by_source(zip(continued, scores.gaps[len(accused) :], strict=True))
+    agrees = any(fmean(gaps) <= scores.limit for gaps in now.values())
+    limit = scores.limit if agrees else max(scores.limit, thresholds.GROSS_GAP)
+    passed = {s for s, gaps in now.items() if _trimmed(gaps) <= allowed_gap(limit, len(gaps))}
+    if not passed:
         return Finding()
-    first = findings[0]
-    wrong = {s: gap for s, gap in first.wrong.items() if all(s in f.wrong for f in findings)}
-    return Finding(wrong, first.peer_gap, frozenset(each.source for each in continued))
+    peer_gap = fmean(gap for source in passed for gap in now[source])
+
+    def bar(gaps: list[float], contrast: float = thresholds.CONTRAST) -> float:
+        return max(allowed_gap(limit, len(gaps)), contrast * peer_gap)
+
+    wrong = {source: fmean(gaps) for source, gaps in now.items() if _trimmed(gaps) > bar(gaps)}
+    earlier = list(zip(accused, scores.gaps, strict=False))
+    fresh = [(specimen, gaps) for specimen, gaps in earlier if specimen.fresh]
+    # Neither outliers nor a gap that grows along an answer move the median of its first tokens.
+    erred = {}
+    for source, gaps in _by_source((s, its[: thresholds.TEST_TOKENS]) for s, its in fresh).items():
+        contrast = thresholds.CERTAIN_CONTRAST * max(1, thresholds.ENOUGH_TOKENS / len(gaps))
+        if median_low(gaps) > bar(gaps, contrast):
+            erred[source] = fmean(gaps)
+    doubtful = bool(wrong or erred) or any(fmean(g) > bar(g) for g in _by_source(fresh).values())
+    for source, gaps in _by_source(earlier).items():
+        if source not in (*now, UNKNOWN):  # it has ended, so nothing shows that age is the cause
+            doubtful |= fmean(gaps) > max(thresholds.GROSS_GAP, bar(gaps))
+    erred = erred if passed - erred.keys() else {}
+    return Finding(wrong, erred, doubtful, peer_gap, agrees)
 
 
-def _by_source(
-    specimens: Sequence[Specimen], gaps: Sequence[Sequence[float]]
-) -> dict[str, tuple[float, int]]:
-    """The mean gap and the number of fresh tokens. Equal samples round alike and count once."""
-    found: dict[str, dict[tuple[int, ...], Sequence[float]]] = {}
-    for specimen, its in zip(specimens, gaps, strict=True):
-        if specimen.fresh and its:
-            found.setdefault(specimen.source, {})[tuple(specimen.tokens)] = its
-    pooled = {source: [g for its in by.values() for g in its] for source, by in found.items()}
-    return {source: (fmean(its), len(its)) for source, its in pooled.items()}
+def _trimmed(gaps: list[float]) -> float:
+    """The mean without one outlier for each continuation."""
+    return fmean(sorted(gaps, reverse=True)[len(gaps) // thresholds.TEST_TOKENS :])
+
+
+def _by_source(scored: Iterable[tuple[Specimen, list[float]]]) -> dict[str, list[float]]:
+    """Pool the gaps of each source. Equal samples round alike and count once."""
+    found: dict[str, dict[tuple[int, ...], list[float]]] = {}
+    for specimen, gaps in scored:
+        if gaps:
+            found.setdefault(specimen.source, {})[tuple(specimen.tokens)] = gaps
+    return {source: [g for gaps in by.values() for g in gaps] for source, by in found.items()}
 
 
 async def hear(
     context: RolloutContext, tip: Version, accused: list[Specimen], prompts: list[list[int]]
 ) -> Finding | None:
-    """None if the trainers or serving could not take part. If no engine agrees with the trainers
-    and another one is starting, this waits for it."""
-    rollout, scoring = context.config.rollout, context.ledger.scoring
-    temperature = min((specimen.temperature for specimen in accused), default=1.0)
+    """Test the engines. One is wrong only if it fails every round. Returns None if the trainers
+    or serving could not take part."""
+    rollout, each = context.config.rollout, thresholds.ENOUGH_TOKENS // thresholds.TEST_TOKENS
+    longest = max(len(specimen.tokens) for specimen in accused)  # an evaluation's can be longer
     request = Examine(
         history_id=tip.history_id,
-        prompts=list(map(list, dict.fromkeys(map(tuple, prompts))))[:SAMPLES],
-        samples=SAMPLES,
-        tokens=TOKENS,
-        max_length=rollout.max_prompt_tokens + rollout.max_response_tokens,
-        temperature=temperature,
+        prompts=(list(map(list, dict.fromkeys(map(tuple, prompts)))) * each)[:each],
+        samples=MAX_SAMPLES,
+        tokens=thresholds.TEST_TOKENS,
+        max_length=max(longest, rollout.max_prompt_tokens + rollout.max_response_tokens),
+        temperature=min(specimen.temperature for specimen in accused),
         timeout_s=min(ANSWER_TIMEOUT_S, rollout.request_timeout_s),
     )
+    finding = await _round(context, tip, accused, request)
+    for _ in range(1, thresholds.TEST_ROUNDS):
+        if finding is None or not finding.wrong:
+            break
+        again = await _round(context, tip, [], request) or Finding()
+        still = {source: gap for source, gap in finding.wrong.items() if source in again.wrong}
+        finding = replace(finding, wrong=still)
+    return finding
+
+
+async def _round(
+    context: RolloutContext, tip: Version, accused: list[Specimen], request: Examine
+) -> Finding | None:
+    """If no engine agrees with the trainers and another one is starting, this waits for it."""
+    scoring, temperature = context.ledger.scoring, request.temperature
     finding, heard = None, set()
-    deadline = Deadline(rollout.engine_start_timeout_s)
+    deadline = Deadline(context.config.rollout.engine_start_timeout_s)
     while context.journal.tip == tip and scoring.holders(tip) and not deadline.expired():
         context.ledger.note_progress()
         try:
@@ -132,7 +171,7 @@ async def hear(
             if not (answers := await scoring.ask(accused + continued, tip, everyone=True)):
                 return None
             finding = decide(accused, continued, answers)
-        if not examined.starting or (finding is not None and finding.peer_gap is not None):
+        if not examined.starting or (finding is not None and finding.agrees):
             break
         await asyncio.sleep(RETRY_S)
     return finding

@@ -16,26 +16,13 @@ import numpy as np
 import torch
 
 from torchtitan_rl_ft.journal.records import SealedBatch
-from torchtitan_rl_ft.journal.specimens import (
-    CONTRAST,
-    STALE_GAP,
-    Origins,
-    Specimen,
-    allowed_gap,
-    engine_names,
-)
+from torchtitan_rl_ft.journal.specimens import Origins, Specimen, allowed_gap, engine_names
+from torchtitan_rl_ft.liveness.thresholds import CONTRAST, LONE_STALE_GAP, STALE_GAP, STALE_ODDS
 from torchtitan_rl_ft.trainer.losses.rows import BEHAVIOUR_LOGPROB, OLD_LOGPROB, WEIGHT, MicroBatch
 
 COLUMNS, CELLS = "engine gaps", 256
 WIDTH = 1 + 2 * CELLS  # the limit, each cell's sum of gaps, and its tokens
 NO_LIMIT = 1e30
-
-LONE_STALE_GAP = 0.5
-"""Takes the place of STALE_GAP if no other engine has samples of the same age."""
-
-ODDS = 1000
-"""Prompts go to engines by load. So age is no excuse if each prompt of one engine has a far larger
-gap than each of the others, and chance would sort them like that once in so many steps."""
 
 SPECIMENS, SUSPECTS = 16, 4
 
@@ -148,7 +135,7 @@ class EngineGaps:
             elif self._exceeds(cells, max(limit, STALE_GAP if peers else LONE_STALE_GAP), least):
                 others = [self._gap([cell]) for its in peers for cell in its]
                 apart = self._gap(cells[-1:]) > max(LONE_STALE_GAP, CONTRAST * max([0, *others]))
-                unlikely = math.comb(len(cells) + len(others), len(cells)) >= ODDS
+                unlikely = math.comb(len(cells) + len(others), len(cells)) >= STALE_ODDS
                 yield Suspect(source, cells, fresh=apart and unlikely)
 
     def _exceeds(self, cells: list[int], limit: float, least: float) -> bool:
