@@ -33,6 +33,7 @@ from torchtitan_rl_ft.config.sections import FaultToleranceSection
 from torchtitan_rl_ft.liveness.phase_file import records
 from torchtitan_rl_ft.run_folder import RunFolder
 from trainer_run import TOKEN, TrainerRun, assert_each_step_once
+from warm.client import SWITCH_ENV, WarmStarts
 
 LIMITS = {
     key: getattr(FaultToleranceSection(), key)
@@ -88,6 +89,7 @@ def trainers(path: Path, layout: str) -> Generator[Target]:
 @contextlib.contextmanager
 def whole_job(path: Path) -> Generator[Target]:
     with Job(path) as job:
+        job.env[SWITCH_ENV] = "0"
         keys = [f"--job.dump_folder={path}", f"--training.steps={STEPS}"]
         job.spawn(SUPERVISOR, *COMMAND, "run", "rl_ft.toml", *keys)
         yield Target(job, job.folder, groups=2, ranks=1, restart=lambda: None)
@@ -138,6 +140,7 @@ def write(path: Path, rows: list[list[Any]], aims: dict[str, Aim]) -> None:
 
 
 def main() -> int:
+    WarmStarts().install()  # for the groups of one rank
     parser = options(__doc__, quick="two groups, three points")
     parser.add_argument("--layouts", nargs="+")
     parser.add_argument("--points", nargs="+", choices=POINTS)

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Protocol
 
 import httpx
-from forked_ranks import ForkedRank, forks
 from strength import endless_healing
 from waiting import wait_for
+from warm.client import SWITCH_ENV
 
 from torchtitan_rl_ft.chaos.orders import Orders
 from torchtitan_rl_ft.chaos.plan import parse_command
@@ -37,7 +37,7 @@ class TrainerRun:
 
     `launched`: groups are started by the trainer role itself, so that the death of one rank ends
     its group; else by the test. Each rank is a probe (tests/fakes/trainer_probe.py). `forked`: they
-    are up in about a second (forked_ranks.py).
+    may start warm, in about a second.
     """
 
     def __init__(
@@ -51,7 +51,7 @@ class TrainerRun:
         forked: bool = False,
         **keys,
     ) -> None:
-        self.launched, self.forked = launched, forked
+        self.launched = launched
         self.lighthouse_args: list[str] = []
         self.run, self.steps, self.groups, self.ranks = RunFolder(path), steps, groups, ranks
         self.env = {
@@ -61,6 +61,8 @@ class TrainerRun:
             "TORCHTITAN_RL_FT_RUN": str(path),
             "TORCHTITAN_RL_FT_ATTEMPT": "1",
         }
+        if not forked:
+            self.env[SWITCH_ENV] = "0"
         values = {
             "training.steps": steps,
             "training.seq_len": 64,
@@ -80,7 +82,7 @@ class TrainerRun:
         self._values = values
         self.set(**keys)
         make_tiny_model(self.run.model, 0)
-        self.processes: dict[str, list[subprocess.Popen | ForkedRank]] = {}
+        self.processes: dict[str, list[subprocess.Popen]] = {}
         self._read: dict[Path, tuple[int, list[dict]]] = {}
         self.rank_env: dict[int, dict[str, str]] = {}
         """Environment of one rank of every group."""
@@ -147,14 +149,7 @@ class TrainerRun:
                 {**shared, **self.rank_env.get(r, {}), "RANK": str(r), "LOCAL_RANK": str(r)}
                 for r in range(self.ranks)
             ]
-            if self.forked:
-                self.processes[name] = [self._fork(name, rank) for rank in ranks]
-            else:
-                self._spawn(name, [(probe, rank) for rank in ranks])
-
-    def _fork(self, name: str, env: dict[str, str]) -> ForkedRank:
-        log = self.run.path / f"{name}.{env['RANK']}.log"
-        return forks().start({**self.env, **env}, log, self.run.path)
+            self._spawn(name, [(probe, rank) for rank in ranks])
 
     def promote(self, standby: str, name: str) -> None:
         """Give a waiting standby the place of a trainer group, as the supervisor does."""

@@ -68,7 +68,7 @@ def run(
         os.environ.clear()
         os.environ.update(env)
         show_as(argv, env)
-        _reseed()
+        reseed()
         sys.argv = list(argv[2:])
         program = _until_execute(_run_module)
 
@@ -107,7 +107,7 @@ def _until_execute(function: Callable[[], None]) -> _Execute | None:
     return None
 
 
-def _reseed() -> None:
+def reseed() -> None:
     """Python's own generator is reseeded by the fork."""
     if numpy_random := sys.modules.get("numpy.random"):
         numpy_random.seed()
@@ -131,19 +131,25 @@ def _serve(control: socket.socket) -> NoReturn:
     client, hazard = os.getppid(), fork_hazard()
     control.sendall(f"{hazard or ''}\n".encode())
     while not hazard and (fds := socket.recv_fds(control, 1, 2)[1]):
-        # Fork twice. The orphan is adopted by the client, which is a subreaper meanwhile.
-        if (middle := _fork()) == 0:
+        if fork_orphan():
             control.close()
-            middle = os.getpid()
-            if os.fork():
-                os._exit(0)
-            while os.getppid() == middle:
-                time.sleep(0.001)
             _start(client, *fds)
         for fd in fds:
             os.close(fd)
-        os.waitpid(middle, 0)
     os._exit(0)
+
+
+def fork_orphan() -> bool:
+    """Fork twice, so that a client that is a subreaper adopts the fork. Returns True in it."""
+    if middle := _fork():
+        os.waitpid(middle, 0)
+        return False
+    middle = os.getpid()
+    if os.fork():
+        os._exit(0)
+    while os.getppid() == middle:
+        time.sleep(0.001)
+    return True
 
 
 def _start(client: int, channel_fd: int, log_fd: int) -> NoReturn:
