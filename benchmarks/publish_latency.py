@@ -137,7 +137,9 @@ async def running(run: RunFolder, model: Path, dtype: str) -> AsyncIterator[Job]
         parameters = await asyncio.to_thread(Parameters, model)
         settings = PublishSettings("nixl", model, 1 << 28, 0, True, Precision("float32", "float32"))
         serving = RoleClient("serving", lambda: url, SECRET)
-        publisher = PolicyPublisher(settings, cast(Any, parameters), serving, GroupLink(), run)
+        publisher = PolicyPublisher(
+            settings, cast(Any, parameters), serving, GroupLink(), run, lambda: None
+        )
         stack.callback(publisher.close)
         async with asyncio.timeout(LIMIT_S):
             while not any(engine.up.is_set() for engine in service.pool.engines):

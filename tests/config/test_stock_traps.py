@@ -33,14 +33,6 @@ def one_rank():
         dist.destroy_process_group()
 
 
-class NoProgress:
-    def progress(self):
-        return {}
-
-    def load_progress(self, progress):
-        pass
-
-
 class Net(torch.nn.Module):
     """Offers its state in the middle of its own forward, as a donor's quorum thread does."""
 
@@ -85,7 +77,7 @@ def test_trap_1_stock_state_dict_in_the_middle_of_forward_breaks_the_donor(one_r
 def test_trap_1_our_offer_in_the_middle_of_forward_changes_nothing(one_rank):
     quiet, offering = sharded_net(), sharded_net()
     optimizers = plain_optimizer(offering)
-    state = LiveState([offering], optimizers, schedule(optimizers), NoProgress())
+    state = LiveState([offering], optimizers, schedule(optimizers))
     offering.offer = state.state_dict
     x = torch.ones(2, 4)
     quiet(x).sum().backward()
@@ -134,7 +126,7 @@ def test_trap_2_ours_offers_the_live_one():
     model = torch.nn.Linear(4, 4)
     optimizers = plain_optimizer(model)
     schedulers = schedule(optimizers)
-    state = LiveState([model], optimizers, schedulers, NoProgress())
+    state = LiveState([model], optimizers, schedulers)
     run_steps(model, optimizers, schedulers)
     live = {g["lr"] for o in optimizers for g in o.param_groups}
     assert {g["lr"] for groups in state.state_dict()["param_groups"] for g in groups} == live

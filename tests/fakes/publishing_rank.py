@@ -19,7 +19,9 @@ class Rank:
         shapes = [(1200, 1000), (3,), (0, 2), (70, 513)]  # the first has two chunks
         self.weights = {f"layer.{i}": torch.randn(shape) for i, shape in enumerate(shapes)}
         settings = PublishSettings(transport, path, 1 << 20, 1, sync, precision, on_cluster)
-        self.publish = PolicyPublisher(settings, self, self, GroupLink(), self.run, lora).publish
+        self.publish = PolicyPublisher(
+            settings, self, self, GroupLink(), self.run, lambda: None, lora
+        ).publish
 
     def tensors(self):
         return self.weights

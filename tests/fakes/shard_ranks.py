@@ -105,7 +105,9 @@ def on_a_slow_disk(folder: Path) -> int:
     model, run = Block(), RunFolder(folder / "slow")
     fsdp(model, init_device_mesh("cpu", (RANKS,)))
     settings = PublishSettings("disk", folder, 1 << 20, 0, True)
-    publisher = PolicyPublisher(settings, Live(model), Serving(run.path), GroupLink(), run)  # type: ignore[arg-type]
+    publisher = PolicyPublisher(
+        settings, Live(model), Serving(run.path), GroupLink(), run, lambda: None
+    )  # type: ignore[arg-type]
     delays_s, fsync = [TIMEOUT_S + 1], os.fsync
 
     def slow_fsync(fd: int) -> None:
@@ -132,6 +134,7 @@ def rank_main(folder: Path, rank: int) -> None:
                 Serving(run.path),  # type: ignore[arg-type]
                 GroupLink(),
                 run,
+                lambda: None,
             )
             for transport in ("nixl", "disk")
         }
@@ -143,7 +146,9 @@ def rank_main(folder: Path, rank: int) -> None:
         for step, transport in ((3, "nixl"), (4, "disk")):
             precision = Precision("float32", "float32")
             settings = PublishSettings(transport, folder, 1 << 20, 0, True, precision)
-            casting = PolicyPublisher(settings, live, Serving(run.path), GroupLink(), run)  # type: ignore[arg-type]
+            casting = PolicyPublisher(
+                settings, live, Serving(run.path), GroupLink(), run, lambda: None
+            )  # type: ignore[arg-type]
             casting.publish(Version(step, "ab" * 16))
         if rank == RANKS - 1:
             shard = local_tensor(live.tensors()["model.up.weight"])

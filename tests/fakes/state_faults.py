@@ -13,6 +13,7 @@ import torch
 
 from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager
 from torchtitan_rl_ft.trainer.guards import state_check
+from torchtitan_rl_ft.trainer.learner import Learner
 from torchtitan_rl_ft.trainer.optimizers import RLOptimizers
 from torchtitan_rl_ft.trainer.publishing.publisher import PolicyPublisher
 from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer
@@ -54,8 +55,10 @@ def install():
             setattr(cls, name, wrapped)
 
         wrap(RLFaultTolerantTrainer, "forward_backward", before="pass")
-        wrap(OuterOptimizer if trainer.loop.window else RLOptimizers, "step", after="update")
-        wrap(RLFaultTolerantTrainer, "update", after="updated")
+        wrap(
+            OuterOptimizer if trainer.loop.learner.window else RLOptimizers, "step", after="update"
+        )
+        wrap(Learner, "update", after="updated")
         wrap(PolicyPublisher, "_write", before="publish")
         wrap(RLCheckpointManager, "_write", before="save")
         train(trainer)

@@ -17,14 +17,17 @@ from safetensors.torch import save_file
 from torch.distributed.tensor import DTensor
 
 from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager
+from torchtitan_rl_ft.trainer.learner import Learner
+from torchtitan_rl_ft.trainer.model import trained_parameters
 from torchtitan_rl_ft.trainer.publishing.announcer import Announcer
 from torchtitan_rl_ft.trainer.replica.group import ReplicaGroup
 from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer
+from torchtitan_rl_ft.trainer.step.updates import Updates
 
 POINTS = {  # point: what is called, and whether it is before or after it
     "exchange": (dist, "all_to_all_single", "before"),  # its peers wait in an all-to-all
     "reducing": (ReplicaGroup, "all_reduce", "after"),  # a sum has begun
-    "updated": (RLFaultTolerantTrainer, "_step_optimizer", "after"),  # between two updates
+    "updated": (Updates, "_apply_gradients", "after"),  # between two updates
     "announced": (Announcer, "announce", "after"),  # serving has the policy
     "written": (RLCheckpointManager, "_commit", "before"),  # a checkpoint's files, no marker yet
     "marked": (RLCheckpointManager, "_commit", "after"),  # the ledger has not heard of it
@@ -53,7 +56,7 @@ def _watched(
 
 
 def _keep_gradients(steps: int) -> None:
-    update, compute = RLFaultTolerantTrainer.update, RLFaultTolerantTrainer.forward_backward
+    update, compute = Learner.update, RLFaultTolerantTrainer.forward_backward
 
     def suffix(self: RLFaultTolerantTrainer) -> str:
         return f"{self.ft_manager.replica_id}.{os.environ['RANK']}-{self.train_state.step + 1}"
@@ -63,14 +66,15 @@ def _keep_gradients(steps: int) -> None:
             print(*rows.samples, file=f)
         return compute(self, rows)
 
-    def updated(self: RLFaultTolerantTrainer) -> dict[str, float]:
+    def updated(learner: Any) -> dict[str, float]:
+        self = learner.model
         if self.train_state.step < steps:
             found = {}
-            for i, p in enumerate(self._parameters()):
+            for i, p in enumerate(trained_parameters(self)):
                 whole = p.grad.full_tensor() if isinstance(p.grad, DTensor) else p.grad
                 found[f"{i:04d}"] = whole.clone()
             save_file(found, self.run_folder.path / f"gradients-{suffix(self)}.safetensors")
-        return update(self)
+        return update(learner)
 
-    RLFaultTolerantTrainer.update = updated
+    Learner.update = updated
     RLFaultTolerantTrainer.forward_backward = computed

@@ -66,6 +66,9 @@ class TinyTrainer:
 
     # SaveCoordinator ----------------------------------------------------------------------
 
+    def flaw(self) -> str:
+        return ""
+
     def may_save(self, step: int) -> bool:
         return True
 

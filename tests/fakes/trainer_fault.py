@@ -15,6 +15,7 @@ import os
 import state_faults
 import torch
 
+from torchtitan_rl_ft.trainer.model import trained_parameters
 from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer
 
 FILE_NAME = "faults.json"
@@ -51,10 +52,10 @@ def install() -> None:
     compute, seed = RLFaultTolerantTrainer.forward_backward, RLFaultTolerantTrainer.seed_step
 
     def computing(self, rows):
-        before = [None if p.grad is None else p.grad.clone() for p in self._parameters()]
+        before = [None if p.grad is None else p.grad.clone() for p in trained_parameters(self)]
         loss = compute(self, rows)
         for fault in faults.due(self, "scale", 0):
-            for p, old in zip(self._parameters(), before, strict=True):
+            for p, old in zip(trained_parameters(self), before, strict=True):
                 p.grad.mul_(fault["factor"])
                 if old is not None:
                     p.grad.add_(old * (1 - fault["factor"]))

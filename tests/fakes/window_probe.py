@@ -12,6 +12,7 @@ import time
 import weakref
 from collections.abc import Callable
 
+from torchtitan_rl_ft.trainer.learner import Learner
 from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer
 from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
 
@@ -20,7 +21,7 @@ def install(
     held: Callable[[RLFaultTolerantTrainer], dict],
     append: Callable[[RLFaultTolerantTrainer, str, dict], None],
 ) -> None:
-    train, restore = RLFaultTolerantTrainer.train, RLFaultTolerantTrainer.restore
+    train, restore = RLFaultTolerantTrainer.train, Learner.restore
     run, inner_step = WindowAttempt.run, WindowAttempt._inner_step
     start_sum = WindowAttempt._start_sum
     trainers: list[weakref.ref] = []  # of this process now; a restart in process lets it go
@@ -31,7 +32,7 @@ def install(
 
     def probed_restore(self, *args, **kwargs):
         restore(self, *args, **kwargs)
-        append(self, "window", {"kind": "restored", **held(self)})
+        append(self.model, "window", {"kind": "restored", **held(self.model)})
 
     def probed_run(self, work):
         result = run(self, work)
@@ -52,7 +53,7 @@ def install(
         return pending
 
     WindowAttempt._start_sum = probed_start_sum
-    RLFaultTolerantTrainer.train, RLFaultTolerantTrainer.restore = probed_train, probed_restore
+    RLFaultTolerantTrainer.train, Learner.restore = probed_train, probed_restore
     WindowAttempt.run, WindowAttempt._inner_step = probed_run, probed_inner_step
 
 

@@ -24,11 +24,11 @@ def warmed_up(model, loss, *, compiled=True, on_phase=lambda phase: None, **attr
         _reference=None,
         _lora=None,
         _memory=SimpleNamespace(run=lambda row, batcher, compute: compute()),
-        _batcher=MicroBatcher(rows=1, seq_len=64, shortest=16),
+        batcher=MicroBatcher(rows=1, seq_len=64, shortest=16),
     )
     vars(trainer).update(attributes)
     trainer.config.compile.enable = compiled
-    trainer.config.training.seq_len = trainer._batcher.seq_len
+    trainer.config.training.seq_len = trainer.batcher.seq_len
     phases = SimpleNamespace(enter=on_phase)
     with mock.patch.object(rl_trainer.heartbeat, "begin", return_value=phases):
         trainer._warm_up()

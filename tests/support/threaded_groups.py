@@ -1,35 +1,26 @@
-"""Replica groups as threads that train real tensors."""
+"""Single attempts of replica groups, which are threads. tests/simulation runs whole jobs."""
 
 import contextlib
 import copy
 import threading
-from types import SimpleNamespace
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import torch
 from run_host import made_up_batch
-from torchtitan.components.optimizer import (
-    LRSchedulersContainer,
-    OptimizersContainer,
-    default_adamw,
-)
+from simulation.bigram import Bigram
 
-from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.journal.records import digest
+from torchtitan_rl_ft.planning.host_copies import CopyUses
+from torchtitan_rl_ft.trainer.builder import build_loop
 from torchtitan_rl_ft.trainer.group_link import GroupLink
-from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
-from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
-from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
+from torchtitan_rl_ft.trainer.losses.rows import ADVANTAGE
 from torchtitan_rl_ft.trainer.replica.group import Heal, Quorum, ReplicaGroup
-from torchtitan_rl_ft.trainer.replica.live_state import LiveState
 from torchtitan_rl_ft.trainer.replica.peers import Peers
-from torchtitan_rl_ft.trainer.replica.shards import DataParallel
-from torchtitan_rl_ft.trainer.semi_sync.outer_optimizer import outer_optimizer
-from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
-from torchtitan_rl_ft.trainer.step.attempt import Attempt
+from torchtitan_rl_ft.trainer.rl_trainer import Config
 from torchtitan_rl_ft.version import Version
 
-VOCAB = 16
 SYNC_STEPS = 4
 BATCH = made_up_batch(1, 0, list(range(8)))
 WAIT_S = 20
@@ -103,82 +94,33 @@ class FakeGroup:
         self.steps_set.append(step)
 
 
-class Progress:
-    def progress(self):
-        return {}
+class Trainer(Bigram):
+    """A group of one rank, with the builder's parts and no ledger."""
 
-    def load_progress(self, progress):
-        pass
-
-
-class Trainer:
-    """A group of one rank with a model of bigrams."""
-
-    def __init__(self, method="local_sgd", **outer):
-        torch.manual_seed(5)
-        self.model = torch.nn.Sequential(
-            torch.nn.Embedding(VOCAB, 8), torch.nn.Linear(8, VOCAB)
-        ).float()
-        self.optimizers = OptimizersContainer.Config(
-            param_groups=default_adamw(lr=0.02).param_groups, implementation="for-loop"
-        ).build(model_parts=[self.model])
-        schedulers = LRSchedulersContainer.Config(warmup_steps=1).build(
-            optimizers=self.optimizers, training_steps=20
-        )
-        config = ReplicaGroup.Config(sync_steps=SYNC_STEPS, **outer)
-        self.loss, self.group = PolicyLoss(PolicyLoss.Config()), FakeGroup(config)
-        self.events = EventList()
-        self.outer = outer_optimizer([self.model], method, config)
-        self.state = LiveState(
-            [self.model], self.optimizers, schedulers, Progress(), outer=self.outer.tensors
-        )
+    def __init__(self, method="local_sgd", sections=(), **outer):
+        group = ReplicaGroup.Config(semi_sync_method=method, sync_steps=SYNC_STEPS, **outer)
+        config = Config(fault_tolerance=group, **dict(sections))
+        config.recovery.check_replica_state = False
+        super().__init__(config, lr=0.02)
+        self.load_initial()
         self.poisoned, self.kill_at, self.steps_done = set(), None, []
-        recovery, dp = RecoverySection(), DataParallel()
-        self.attempt = Attempt(
-            model=self,
-            parameters=list(self.model.parameters()),
-            loss=self.loss,
-            batcher=MicroBatcher(rows=4, seq_len=32),
-            group=self.group,
-            dp=dp,
-            guards=NumericGuards(recovery, dp, [self.model], self.events),
-            phases=SimpleNamespace(enter=lambda phase: None),
-        )
-        self.window = WindowAttempt(
-            self.attempt,
-            link=GroupLink(),
-            outer=self.outer,
-            inner_update=self.update,
-            step_size=lambda: 0.02,
-            optimizer_tensors=self.state.optimizer_tensors,
-        )
-
-    def seed_step(self, inner_step=0):
-        pass
-
-    def discard(self):
-        self.optimizers.zero_grad()
-
-    def clip_grad_norm(self, max_norm=None):
-        return torch.nn.utils.clip_grad_norm_(self.model.parameters(), max_norm or 1.0)
+        self.group, self.events = FakeGroup(group), EventList()
+        self._step, self.optimizers.step = self.optimizers.step, self.update
+        rank = Mock(link=GroupLink(), events=self.events, copy_uses=CopyUses())
+        self.loop = build_loop(config, self, self.state, self.outer, self.group, Mock(), rank)
+        self.attempt, self.window = self.loop.attempt, self.loop.method
 
     def forward_backward(self, rows):
-        logits = self.model(rows.input_BS)[:, rows.predictors_A]
-        loss, _ = self.loss(logits, rows.labels_BAC)
         if self.poisoned & set(rows.samples.tolist()):
-            loss = loss * float("nan")
-        loss.backward()
-        return loss
+            rows.labels_BAC[..., ADVANTAGE] = float("nan")
+        return super().forward_backward(rows)
 
     def update(self):
         if self.kill_at is not None and len(self.steps_done) + 1 == self.kill_at:
             self.group.meeting.barrier.abort()
             raise Killed
         self.steps_done.append(self.model[0].weight.detach().clone())
-        self.optimizers.step()
-
-    def parameters(self):
-        return {n: p.detach().clone() for n, p in self.model.named_parameters()}
+        self._step()
 
 
 def work(trainer, quorum, step=0, batch=BATCH):
@@ -186,29 +128,26 @@ def work(trainer, quorum, step=0, batch=BATCH):
     return trainer.attempt.plan(version, batch, digest(batch.to_bytes()), quorum, nonce=3)
 
 
-def together(*trainers, step=0, healed=()):
+def together(*trainers, step=0, healed=(), batch=BATCH, abstains=None):
     """One attempt of a quorum of `trainers`; committed ones apply it. Results, in their order."""
-    meeting, results = Meeting(len(trainers)), [None] * len(trainers)
+    meeting, members = Meeting(len(trainers)), [f"{i}:x" for i in range(len(trainers))]
 
     def one(rank, trainer):
         trainer.group.join(meeting, rank)
         trainer.steps_done.clear()
-        quorum = Quorum(
-            len(trainers), rank, 1, heal=Heal("peer", 0, 0, 0, 0) if trainer in healed else None
-        )
-        try:
-            results[rank] = trainer.window.run(work(trainer, quorum, step))
-        except Killed:
-            return
-        if results[rank].committed:
-            trainer.window.outer_step()
+        trainer.discard()
+        heal = Heal("peer", 0, 0, 0, 0) if trainer in healed else None
+        quorum = Quorum(len(trainers), rank, 1, members, heal=heal)
+        if trainer is abstains:
+            return trainer.loop.method.abstain(batch, quorum)
+        with contextlib.suppress(Killed):
+            result = trainer.loop.method.run(work(trainer, quorum, step, batch))
+            if result.committed:
+                trainer.loop.learner.step_optimizer(last=True)
+            return result
 
-    threads = [threading.Thread(target=one, args=pair) for pair in enumerate(trainers)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(WAIT_S)
-    return results
+    with ThreadPoolExecutor(len(trainers)) as pool:
+        return list(pool.map(one, range(len(trainers)), trainers))
 
 
 def assert_equal(a, b):
@@ -217,5 +156,4 @@ def assert_equal(a, b):
 
 
 def heal(joiner, donor):
-    joiner.state.load_state_dict(copy.deepcopy(donor.state.state_dict()))
-    joiner.window.reset()
+    joiner.loop.learner.load_state_dict(copy.deepcopy(donor.loop.learner.state_dict()))

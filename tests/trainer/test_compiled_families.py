@@ -66,7 +66,7 @@ def trainer_of(folder, compiled, checkpointing=None, lora=False, on_flex=False, 
             base.norm.weight.add_(0.1)
         parts["_reference"] = ReferencePolicy(base, contextlib.nullcontext, loss.recorder, adapter)
     if on_flex:
-        parts["_batcher"] = MicroBatcher(rows=1, seq_len=512, multiple=128, shortest=256)
+        parts["batcher"] = MicroBatcher(rows=1, seq_len=512, multiple=128, shortest=256)
     return warmed_up(model, loss, **parts)
 
 

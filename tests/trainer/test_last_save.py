@@ -14,6 +14,7 @@ from torchtitan_rl_ft.trainer.checkpoint import last_save
 from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator
 from torchtitan_rl_ft.trainer.checkpoint.folder import LOCK_FILE, WriteLock
 from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.guards.state_check import StateCheck
 from torchtitan_rl_ft.trainer.train_state import TrainState
 from torchtitan_rl_ft.version import Version
 
@@ -47,7 +48,9 @@ def writes(path, wait_s=60.0, fence=None):
     checkpointer = Mock(folder=path.parent, write_lock=WriteLock(), fence=fence)
     checkpointer.save_for_exit = lambda step, coordinator: claims.append(coordinator.claim())
     ledger = Mock(state=TrainState(Version(3, "abc")), link=GroupLink())
-    usual = LedgerCoordinator(ledger=ledger, parameters=[], reseed=Mock(), model="m", layout={})
+    usual = LedgerCoordinator(
+        ledger=ledger, parameters=[], state_check=StateCheck(), reseed=Mock(), model="m", layout={}
+    )
     last_save.save_after_failure(checkpointer, usual, 0, wait_s)
     return claims == [True]
 

@@ -18,11 +18,13 @@ from torchtitan_rl_ft.trainer.errors import HealFailed, NumericStop, RunStopped,
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.numeric import Comparison
 from torchtitan_rl_ft.trainer.guards.rerun import Ruling
+from torchtitan_rl_ft.trainer.guards.state_check import StateCheck
 from torchtitan_rl_ft.trainer.loop import Loop
+from torchtitan_rl_ft.trainer.losses.policy_loss import Stat
 from torchtitan_rl_ft.trainer.replica.group import Heal, Quorum, ReplicaGroup
 from torchtitan_rl_ft.trainer.step import ledger as ledger_module
 from torchtitan_rl_ft.trainer.step import recovery as recovery_module
-from torchtitan_rl_ft.trainer.step.attempt import RECALLED, Result, Work
+from torchtitan_rl_ft.trainer.step.attempt import Refusal, Result, Work
 from torchtitan_rl_ft.trainer.step.coverage import StepClaim, StepTotals
 from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
 from torchtitan_rl_ft.trainer.step.phases import PhaseClock
@@ -33,10 +35,12 @@ from torchtitan_rl_ft.version import Version
 
 REF = BatchRef(1, "cd" * 32)
 OWNERS = np.arange(len(SAMPLES)) % 2
-OUTCOME = StepTotals(groups=2, nonce=11, nonfinite=0, loss=0.5, stats=np.ones(6), owners=OWNERS)
-COMMITTED = Result(True, "", False, OUTCOME, 0.25)
-REFUSED = Result(False, "a peer died", False, None, 0.25)
-NOT_FINITE = Result(False, "not finite", True, OUTCOME, float("nan"))
+OUTCOME = StepTotals(
+    groups=2, nonce=11, nonfinite=0, loss=0.5, stats=np.ones(len(Stat)), owners=OWNERS
+)
+COMMITTED = Result(True, "", Refusal.FAILURE, OUTCOME, 0.25)
+REFUSED = Result(False, "a peer died", Refusal.FAILURE, None, 0.25)
+NOT_FINITE = Result(False, "not finite", Refusal.NOT_FINITE, OUTCOME, float("nan"))
 GO = BeginAnswer(Decision.GO, "", REF, None, None)
 
 
@@ -81,9 +85,7 @@ def build(monkeypatch, participants=2, max_refusals=3, **answers):
     group.offering_state = contextlib.nullcontext
     group.config = ReplicaGroup.Config(max_commit_retries=max_refusals)
     transport = script.fake("publisher", publish=7)
-    attempt = script.fake(
-        "attempt", "abstain", "forward_backward", "all_reduce", "check", "keep", vote=COMMITTED
-    )
+    attempt = script.fake("attempt", "abstain", run=COMMITTED)
     attempt.plan, attempt.can_keep = plan, True
     guards = script.fake("guards", on_commit={}, on_refusal=False)
     trainer = script.fake(
@@ -107,17 +109,25 @@ def build(monkeypatch, participants=2, max_refusals=3, **answers):
     )
     shared = {"state": state, "link": link, "phases": phases, "events": events}
     ledger = GroupLedger(client=client, batch_wait_timeout_s=5.0, **shared)
+    trainer.snapshots, trainer.after_stop = Mock(unsaved=False), Mock()
     loop = Loop(
-        trainer=trainer,
-        state=state,
+        model=trainer,
+        learner=trainer,
+        saver=trainer,
         ledger=ledger,
         recovery=Recovery(
-            restore=trainer.restore, group=group, ledger=ledger, guards=guards, **shared
+            restore=trainer.restore, group=group, ledger=ledger, guards=guards, flight=None
         ),
         attempt=attempt,
-        guards=guards,
+        method=attempt,
         publisher=WeightPublisher(transport, ledger),
-        phases=phases,
+        turns=Mock(),
+        dumps=None,
+        guards=guards,
+        state_check=StateCheck(),
+        witness=Mock(report_suspects=lambda batch: False, gaps=Mock(metrics=dict)),
+        watch=None,
+        check_model=Mock(),
     )
     return loop, state, script, events
 
@@ -131,8 +141,8 @@ def test_a_commit_updates_then_reports_and_advances_the_state(monkeypatch):
     loop.step()
     assert state.step == 1 and state.tail.prev_token == "genesis"
     assert state.tail.token == state.version.history_id
-    order = [c for c in script.calls if c in ("attempt.vote", "model.update", "ledger.committed")]
-    assert order == ["attempt.vote", "model.update", "ledger.committed"]
+    order = [c for c in script.calls if c in ("attempt.run", "model.update", "ledger.committed")]
+    assert order == ["attempt.run", "model.update", "ledger.committed"]
     assert state.tokens_seen == sealed(SAMPLES).n_tokens
 
 
@@ -145,8 +155,8 @@ def test_the_order_of_a_whole_run(monkeypatch):
     assert loop.run(iter(())).outcome == "done"
     assert [call for call in script.calls if call != "model.should_continue_training"] == [
         *("ledger.next_batch", "group.set_step", "group.start_quorum", "ledger.begin"),
-        *("ledger.batch", "model.seed_step", "attempt.forward_backward", "attempt.all_reduce"),
-        *("attempt.check", "attempt.vote", "guards.on_commit", "model.update", "model.committed"),
+        *("ledger.batch", "model.seed_step", "attempt.run"),
+        *("guards.on_commit", "model.update", "model.committed"),
         *("ledger.committed", "publisher.publish", "ledger.duty_done", "model.save_if_due"),
         "ledger.next_batch",
     ]
@@ -160,7 +170,7 @@ def test_the_train_state_keeps_its_stored_field_names():
 
 
 def test_a_refused_attempt_leaves_no_trace_and_is_tried_again(monkeypatch):
-    loop, state, script, events = build(monkeypatch, attempt__vote=[REFUSED, COMMITTED])
+    loop, state, script, events = build(monkeypatch, attempt__run=[REFUSED, COMMITTED])
     loop.step()
     assert state.step == 1
     assert script.count("model.update") == 1
@@ -174,7 +184,7 @@ def test_a_refusal_names_the_dead_group_and_who_is_gone_then(monkeypatch):
     rest = Quorum(1, 0, 6, ["torchtitan_ft_00000:x"])
     loop, _, _, events = build(
         monkeypatch,
-        attempt__vote=[REFUSED, REFUSED, COMMITTED],
+        attempt__run=[REFUSED, REFUSED, COMMITTED],
         group__start_quorum=[whole, whole, rest],
         ledger__dead_groups=[{1}, RoleUnreachable("rollout")],
     )
@@ -187,26 +197,31 @@ def test_a_refusal_names_the_dead_group_and_who_is_gone_then(monkeypatch):
 
 
 def test_the_same_members_refusing_again_and_again_end_the_group(monkeypatch):
-    loop, state, script, _ = build(monkeypatch, attempt__vote=[REFUSED] * 9)
+    loop, state, script, _ = build(monkeypatch, attempt__run=[REFUSED] * 9)
     with pytest.raises(TooManyRefusals, match="a peer died.*max_commit_retries = 3"):
         loop.step()
-    assert script.count("attempt.vote") == 4 and state.step == 0
+    assert script.count("attempt.run") == 4 and state.step == 0
 
 
 def test_second_computations_spend_no_budget_but_cannot_go_on_forever(monkeypatch):
-    doubt = Result(False, "not finite", True, comparison=Comparison(ruling=Ruling(dispute="again")))
+    doubt = Result(
+        False,
+        "not finite",
+        Refusal.NOT_FINITE,
+        comparison=Comparison(ruling=Ruling(dispute="again")),
+    )
     doubts = [doubt] * recovery_module.FREE_REFUSALS
-    loop, state, script, _ = build(monkeypatch, attempt__vote=[*doubts, REFUSED, COMMITTED])
+    loop, state, script, _ = build(monkeypatch, attempt__run=[*doubts, REFUSED, COMMITTED])
     loop.step()
     assert state.step == 1 and not script.count("ledger.refused")
-    loop, *_ = build(monkeypatch, attempt__vote=[*doubts, doubt], ledger__refused=["stop"])
+    loop, *_ = build(monkeypatch, attempt__run=[*doubts, doubt], ledger__refused=["stop"])
     with pytest.raises(NumericStop):
         loop.step()
 
 
 def test_numbers_that_are_not_finite_stop_the_run_when_the_ledger_says_so(monkeypatch):
     loop, state, script, _ = build(
-        monkeypatch, attempt__vote=[NOT_FINITE] * 2, ledger__refused=["retry", "stop"]
+        monkeypatch, attempt__run=[NOT_FINITE] * 2, ledger__refused=["retry", "stop"]
     )
     with pytest.raises(NumericStop, match="not finite"):
         loop.step()
@@ -218,7 +233,7 @@ def test_a_group_on_another_history_abstains_heals_and_does_not_train(monkeypatc
     loop, _, script, _ = build(monkeypatch, ledger__begin=[heal, GO])
     loop.step()
     first = script.calls[: script.calls.index("group.set_step") + 1]
-    assert "attempt.abstain" in first and "attempt.forward_backward" not in first
+    assert "attempt.abstain" in first and "attempt.run" not in first
 
 
 @pytest.mark.parametrize("held", [0, 1])
@@ -248,7 +263,7 @@ def test_restore_loads_what_the_ledger_names(monkeypatch):
     loop, _, script, _ = build(monkeypatch, ledger__begin=[restore, GO])
     loop.step()
     assert script.calls.index("model.restore") < script.calls.index("group.set_step")
-    assert script.calls.index("group.set_step") < script.calls.index("attempt.forward_backward")
+    assert script.calls.index("group.set_step") < script.calls.index("attempt.run")
 
 
 def test_a_commit_off_the_chain_heals_at_the_next_quorum(monkeypatch):
@@ -332,13 +347,13 @@ def test_a_joiner_loads_the_initial_weights_only_if_no_heal_comes(monkeypatch, t
     if then == "heal":
         state.version = Version(5, "t5")
     loop.step()
-    uses = ["model.restore", "publisher.publish", "attempt.forward_backward"]
+    uses = ["model.restore", "publisher.publish", "attempt.run"]
     expected = {"heal": uses[2:], "replay": uses[::2], "publish": uses}
     assert [call for call in script.calls if call in uses] == expected[then]
 
 
 def test_a_recall_spends_no_retry(monkeypatch):
-    loop, state, *_ = build(monkeypatch, max_refusals=0, attempt__vote=[Result(cause=RECALLED)])
+    loop, state, *_ = build(monkeypatch, max_refusals=0, attempt__run=[Result(kind=Refusal.RECALL)])
     loop.step()
     assert state.step == 1
 
@@ -368,7 +383,7 @@ def test_a_damaged_checkpoint_is_reported_and_the_previous_one_is_loaded(monkeyp
 def test_a_group_that_is_not_behind_survives_a_process_group_that_does_not_form(monkeypatch):
     """A joiner died while all connected: that attempt is refused, the next quorum is without it."""
     loop, state, script, events = build(
-        monkeypatch, attempt__vote=[REFUSED], group__errored=[OSError("no such peer")]
+        monkeypatch, attempt__run=[REFUSED], group__errored=[OSError("no such peer")]
     )
     loop.step()
     assert state.step == 1 and script.count("group.start_quorum") == 2

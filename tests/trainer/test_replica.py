@@ -27,17 +27,6 @@ from torchtitan_rl_ft.trainer.replica.state_transport import StateTransport
 TOKEN = "secret"
 
 
-class Counter:
-    def __init__(self):
-        self.value = {"step": 0, "token": "genesis", "tail": None}
-
-    def progress(self):
-        return dict(self.value)
-
-    def load_progress(self, progress):
-        self.value = progress
-
-
 def make(seed, width=4):
     torch.manual_seed(seed)
     model = torch.nn.Sequential(torch.nn.Linear(3, width), torch.nn.Linear(width, 2))
@@ -48,11 +37,8 @@ def make(seed, width=4):
     schedulers = LRSchedulersContainer.Config(warmup_steps=3, total_steps=20).build(
         optimizers=optimizers, training_steps=20
     )
-    counter = Counter()
-    state = LiveState([model], optimizers, schedulers, counter)
-    return SimpleNamespace(
-        model=model, optimizers=optimizers, schedulers=schedulers, counter=counter, state=state
-    )
+    state = LiveState([model], optimizers, schedulers)
+    return SimpleNamespace(model=model, optimizers=optimizers, schedulers=schedulers, state=state)
 
 
 def train(t, steps):
@@ -61,14 +47,13 @@ def train(t, steps):
         t.optimizers.step()
         t.schedulers.step()
         t.optimizers.zero_grad()
-        t.counter.value["step"] += 1
 
 
 def assert_equal(a, b):
     left, right = a.state.state_dict(), b.state.state_dict()
     torch.testing.assert_close(left["parameters"], right["parameters"], rtol=0, atol=0)
     torch.testing.assert_close(left["optimizers"], right["optimizers"], rtol=0, atol=0)
-    for key in ("param_groups", "lr_scheduler", "progress"):
+    for key in ("param_groups", "lr_scheduler"):
         assert left[key] == right[key]
 
 

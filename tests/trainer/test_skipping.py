@@ -1,13 +1,12 @@
 """Skipping samples without a gradient changes neither the update nor the ledger's counts."""
 
 import dataclasses
-import threading
 
 import numpy as np
 import pytest
 import torch
 from sealed_batches import sealed
-from threaded_groups import WAIT_S, Meeting, Trainer, work
+from threaded_groups import Trainer, together, work
 
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.skipping import without_gradient
@@ -28,28 +27,15 @@ FLAT = batch_of([0.0] * 6)
 
 def train(batch, groups, *, skip, semi_sync=False):
     """One step. Returns the first group, its work and result, and the samples that were run."""
-    trainers, meeting, done, computed = [Trainer() for _ in range(groups)], Meeting(groups), {}, []
-
-    def one(rank, trainer):
-        attempt, plain = trainer.attempt, trainer.forward_backward
-        trainer.forward_backward = lambda rows: computed.extend(rows.samples) or plain(rows)
-        attempt.skip_zero_gradient = skip
-        trainer.group.join(meeting, rank)
-        members = [f"torchtitan_ft_{n}:id" for n in range(groups)]
-        planned = work(trainer, Quorum(groups, rank, 1, members=members), batch=batch)
-        if semi_sync:
-            done[rank] = planned, trainer.window.run(planned)
-        else:
-            totals = attempt.all_reduce(planned, attempt.forward_backward(planned))
-            done[rank] = planned, attempt.vote(attempt.check(planned, totals))
-
-    threads = [threading.Thread(target=one, args=pair) for pair in enumerate(trainers)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(WAIT_S)
-    assert [done[rank][1].committed for rank in range(groups)] == [True] * groups
-    return trainers[0], *done[0], sorted(computed)
+    trainers, computed = [Trainer("local_sgd" if semi_sync else None) for _ in range(groups)], []
+    for trainer in trainers:
+        run = trainer.forward_backward
+        trainer.forward_backward = lambda rows, run=run: computed.extend(rows.samples) or run(rows)
+        trainer.attempt.skip_zero_gradient = skip
+    results = together(*trainers, batch=batch)
+    assert all(result.committed for result in results)
+    quorum = Quorum(groups, 0, 1, members=[f"torchtitan_ft_{n}:id" for n in range(groups)])
+    return trainers[0], work(trainers[0], quorum, batch=batch), results[0], sorted(computed)
 
 
 def gradient(trainer):

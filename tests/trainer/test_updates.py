@@ -2,25 +2,22 @@
 
 import copy
 import itertools
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import numpy as np
 import pytest
 import threaded_groups
 import torch
-from threaded_groups import BATCH, Killed, Meeting, assert_equal, work
+from threaded_groups import BATCH, assert_equal, work
 
+from torchtitan_rl_ft.config.sections import RLSection
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events.types import Verdict
-from torchtitan_rl_ft.trainer.checkpoint.host_copy import HostCopy
-from torchtitan_rl_ft.trainer.group_link import GroupLink
-from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss, Stat
 from torchtitan_rl_ft.trainer.losses.rows import SAMPLE_LOG_RATIO
 from torchtitan_rl_ft.trainer.replica import peers
 from torchtitan_rl_ft.trainer.replica.group import Quorum
-from torchtitan_rl_ft.trainer.step.updates import Updates, split
+from torchtitan_rl_ft.trainer.step.updates import split
 
 ALONE = Quorum(1, 0, 1)
 IN_THIRD_UPDATE = 17  # BATCH has 8 prompt groups of 4 samples
@@ -28,27 +25,13 @@ IN_THIRD_UPDATE = 17  # BATCH has 8 prompt groups of 4 samples
 
 class Trainer(threaded_groups.Trainer):
     def __init__(self, count=4, recovery=None, **loss):
-        super().__init__()
-        attempt, self.wrong_in = self.attempt, None
-        self.loss = attempt.loss = PolicyLoss.Config(decoupled=count > 1, **loss).build()
-        attempt.one_of_two = attempt.skip_zero_gradient = True
-        attempt.guards = NumericGuards(
-            recovery or RecoverySection(), attempt.dp, [self.model], self.events
-        )
-        self.updates = Updates(
-            attempt,
-            count,
-            link=GroupLink(),
-            logprobs=self.logprobs,
-            step_optimizer=self.update,
-            host_copy=HostCopy(self.state.tensors),
-        )
-
-    @torch.no_grad()
-    def logprobs(self, rows):
-        recorder = PolicyLoss.Config(record=True).build()
-        recorder(self.model(rows.input_BS)[:, rows.predictors_A], rows.labels_BAC)
-        return recorder.take_logprobs()
+        sections = {
+            "loss": PolicyLoss.Config(decoupled=count > 1, **loss),
+            "recovery": recovery or RecoverySection(),
+            "rl": RLSection(updates_per_batch=count, skip_zero_gradient=True),
+        }
+        super().__init__(None, sections)
+        self.attempt.one_of_two, self.wrong_in = True, None
 
     def forward_backward(self, rows):
         return super().forward_backward(rows) + (len(self.steps_done) + 1 == self.wrong_in)
@@ -57,27 +40,8 @@ class Trainer(threaded_groups.Trainer):
         return copy.deepcopy(self.state.tensors())
 
 
-def together(*trainers, batch=BATCH, abstains=None):
-    """One attempt, as the loop runs it. Returns the first trainer's result."""
-    meeting, members = Meeting(len(trainers)), [f"{i}:x" for i in range(len(trainers))]
-
-    def one(rank, trainer):
-        trainer.group.join(meeting, rank)
-        trainer.steps_done.clear()
-        quorum = Quorum(len(trainers), rank, 1, members)
-        if trainer is abstains:
-            return trainer.attempt.abstain(batch, quorum)
-        try:
-            result = trainer.updates.run(work(trainer, quorum, batch=batch))
-        except Killed:
-            return None
-        if result.committed:
-            trainer.optimizers.step()
-        trainer.discard()
-        return result
-
-    with ThreadPoolExecutor(len(trainers)) as pool:
-        return list(pool.map(one, itertools.count(), trainers))[0]
+def together(*trainers, **options):
+    return threaded_groups.together(*trainers, **options)[0]
 
 
 @pytest.mark.parametrize(("count", "sizes"), [(4, [8] * 4), (3, [12, 12, 8]), (9, [4] * 8)])
@@ -112,7 +76,7 @@ def test_the_clip_acts_and_the_four_losses_differ():
         trainers = [Trainer(count, on_policy=True, **keys) for keys in losses]
         for trainer in trainers:
             trainer.optimizers.optimizers[0].param_groups[0]["lr"] = 0.05
-            if trainer.loss.objective.sequence_level:
+            if trainer.loss_fn.objective.sequence_level:
                 trainer.forward_backward = with_sample_ratios(trainer)
         stats = [together(trainer, batch=batch).outcome.stats for trainer in trainers]
         assert [s[Stat.CLIPPED] > 0 for s in stats[:3]] == [count > 1] * 3
@@ -124,7 +88,7 @@ def test_the_clip_acts_and_the_four_losses_differ():
 def with_sample_ratios(trainer):
     def forward_backward(rows):
         labels, now = rows.labels_BAC[0], trainer.logprobs(rows)[0]
-        samples = (now - trainer.loss.old_logprobs(now, labels)).split(rows.answer_lengths)
+        samples = (now - trainer.loss_fn.old_logprobs(now, labels)).split(rows.answer_lengths)
         labels[:, SAMPLE_LOG_RATIO] = torch.cat([s.mean().expand_as(s) for s in samples])
         return Trainer.forward_backward(trainer, rows)
 

@@ -1,7 +1,6 @@
 """Attempts at windows on real tensors: groups are threads, and their sums are made by hand."""
 
 import copy
-import threading
 
 import numpy as np
 import pytest
@@ -9,17 +8,13 @@ import torch
 from threaded_groups import (
     BATCH,
     SYNC_STEPS,
-    WAIT_S,
     FakeGroup,
-    Meeting,
     Trainer,
     assert_equal,
     heal,
     together,
-    work,
 )
 
-from torchtitan_rl_ft.trainer.replica.group import Quorum
 from torchtitan_rl_ft.trainer.semi_sync.window_work import WindowWork
 
 
@@ -136,14 +131,7 @@ def test_a_group_that_was_healed_forgets_its_work():
 
 def test_one_group_on_another_history_refuses_before_any_inner_step():
     a, b = Trainer(), Trainer()
-    meeting = Meeting(2)
-    a.group.join(meeting, 0)
-    b.group.join(meeting, 1)
-    quorum = Quorum(2, 1, 1)
-    other = threading.Thread(target=b.window.abstain, args=(BATCH, quorum))
-    other.start()
-    result = a.window.run(work(a, Quorum(2, 0, 1)))
-    other.join(WAIT_S)
+    result, _ = together(a, b, abstains=b)
     assert not result.committed and "abstained" in result.cause and a.steps_done == []
 
 
@@ -254,7 +242,7 @@ def test_a_base_that_differs_shows_in_the_replicated_tensors():
     assert all(r.committed for r in together(a, b))  # unlike inner optimizers do not matter
     with torch.no_grad():
         b.model[1].bias[0] += 1e-6
-    ours, theirs = a.window.replicated_tensors(), b.window.replicated_tensors()
+    ours, theirs = a.loop.learner.window.base(), b.loop.learner.window.base()
     assert [name for name in ours if not ours[name].equal(theirs[name])] == ["1.bias"]
 
 
@@ -262,8 +250,7 @@ def test_an_inner_step_whose_tokens_are_all_masked_is_done_without_a_step():
     (a,) = (Trainer(),)
     masked = copy.deepcopy(BATCH)
     masked.arrays["weights"][:] = 0
-    a.group.join(Meeting(1), 0)
-    result = a.window.run(work(a, Quorum(1, 0, 1), batch=masked))
+    (result,) = together(a, batch=masked)
     assert result.committed and a.steps_done == [] and result.outcome.loss == 0.0
 
 

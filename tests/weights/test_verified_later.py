@@ -33,7 +33,9 @@ class Trainer:
         self._weights = load_file(pool.model / WEIGHTS_FILE)
         settings = PublishSettings(transport, pool.model, 1 << 20, 0, sync)
         serving = RoleClient("serving", lambda: pool.url, TOKEN)
-        self._publisher = PolicyPublisher(settings, self, serving, GroupLink(), pool.folder)
+        self._publisher = PolicyPublisher(
+            settings, self, serving, GroupLink(), pool.folder, lambda: None
+        )
 
     def tensors(self) -> dict[str, Any]:
         self._weights = {name: tensor * 1.1 for name, tensor in self._weights.items()}

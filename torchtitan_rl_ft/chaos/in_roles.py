@@ -87,8 +87,10 @@ def _throttled(locate: Locate) -> Generator[None]:
 @functools.cache
 def wrap_trainer(rl_trainer: Any) -> None:
     """Patch the module `trainer.rl_trainer`."""
-    cls, attempts = rl_trainer.RLFaultTolerantTrainer, rl_trainer.Attempt
-    accumulate, forward_backward, update = attempts.accumulate, cls.forward_backward, cls.update
+    cls, attempts = rl_trainer.RLFaultTolerantTrainer, rl_trainer.builder.Attempt
+    learners = rl_trainer.builder.Learner
+    accumulate, forward_backward = attempts.accumulate, cls.forward_backward
+    update = learners.update
 
     def accumulate_wrongly(attempt: Any, batch: Any, *args: Any, **kwargs: Any) -> Any:
         result = accumulate(attempt, batch, *args, **kwargs)
@@ -103,17 +105,17 @@ def wrap_trainer(rl_trainer: Any) -> None:
         with _throttled(lambda: _rank(trainer)):
             return forward_backward(trainer, *args, **kwargs)
 
-    def update_wrongly(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        window = trainer.loop.window
+    def update_wrongly(learner: Any) -> Any:
+        trainer, window = learner.model, learner.window
         owner, name = (window, "outer_step") if window else (trainer.optimizers, "step")
         with _followed_by(owner, name, lambda: _flip_state(trainer, Site.UPDATE)):
-            result = update(trainer, *args, **kwargs)
+            result = update(learner)
         _flip_state(trainer, Site.WEIGHTS)
         _flip_state(trainer, Site.OPTIMIZER)
         return result
 
     attempts.accumulate = accumulate_wrongly
-    cls.forward_backward, cls.update = forward_backward_slowly, update_wrongly
+    cls.forward_backward, learners.update = forward_backward_slowly, update_wrongly
 
 
 def _rank(trainer: Any, batch: int = 0) -> tuple[set[str], Position]:

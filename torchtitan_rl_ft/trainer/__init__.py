@@ -1,9 +1,11 @@
 """TorchTitan's trainer in a torchft quorum. Start reading at loop.py.
 
 entry.py        the main function of one rank
-rl_trainer.py   the TorchTitan trainer: it builds the model and the parts of the loop
+rl_trainer.py   the TorchTitan trainer: it builds the model and runs its passes (model.py)
 titan.py        the names that are imported from TorchTitan
+builder.py      connects the parts of the loop
 loop.py         the training loop
+learner.py      updates, restores and heals of the training state
 throughput.py   tokens per second, MFU and peak memory
 step/           the parts of one step: compute, prove, vote, recover, report
 losses/         policy losses and micro-batches

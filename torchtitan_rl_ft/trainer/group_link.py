@@ -28,20 +28,20 @@ class GroupLink:
 
     def __init__(self, group: Any = None) -> None:
         """Collective over the group. A link for another thread needs a gloo `group` of its own."""
-        self._alone = not dist.is_initialized() or dist.get_world_size() == 1
-        self.rank = 0 if self._alone else dist.get_rank()
+        self.alone = not dist.is_initialized() or dist.get_world_size() == 1
+        self.rank = 0 if self.alone else dist.get_rank()
         self.is_leader = self.rank == 0
-        has_gloo = self._alone or group is not None or "gloo" in dist.get_backend()
+        has_gloo = self.alone or group is not None or "gloo" in dist.get_backend()
         self.group: Any = group if has_gloo else dist.new_group(backend="gloo")
 
     def for_thread(self) -> GroupLink:
         """A link whose messages cannot mix with this one's. Collective over the group."""
-        return self if self._alone else GroupLink(dist.new_group(backend="gloo"))
+        return self if self.alone else GroupLink(dist.new_group(backend="gloo"))
 
     def ask(self, call: Callable[[], T]) -> T:
         """Run `call` on rank 0 and return its result on all ranks. If it raises, rank 0 re-raises
         and the other ranks raise PeerRankFailed."""
-        if self._alone:
+        if self.alone:
             return call()
         if not self.is_leader:
             while (answer := self.broadcast(None)) is None:  # rank 0 waits for the storage
@@ -61,7 +61,7 @@ class GroupLink:
 
     def ask_large(self, call: Callable[[], T]) -> T:
         """Like `ask`, for a result with large, writable NumPy arrays. No rank copies them."""
-        if self._alone:
+        if self.alone:
             return call()
         buffers: list[Any] = []
 
@@ -80,7 +80,7 @@ class GroupLink:
 
     def gather(self, value: T) -> list[T]:
         """Every rank's `value`, by rank, on all ranks."""
-        if self._alone:
+        if self.alone:
             return [value]
         values: list[Any] = [None] * dist.get_world_size()
         dist.all_gather_object(values, value, group=self.group)
@@ -92,7 +92,7 @@ class GroupLink:
 
     def broadcast(self, value: Any) -> Any:
         """Return rank 0's `value` on all ranks."""
-        if self._alone:
+        if self.alone:
             return value
         box = [value]
         dist.broadcast_object_list(box, src=0, group=self.group)

@@ -25,21 +25,22 @@ its quorum, pass, sum or publish, and saves the last commit (process/preemption.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import lru_cache, partial
-from typing import Any, Protocol
+from typing import Any
 
 from torchtitan_rl_ft.journal.messages import Donor
 from torchtitan_rl_ft.journal.records import Decision, SealedBatch
 from torchtitan_rl_ft.journal.specimens import Question
-from torchtitan_rl_ft.trainer.checkpoint.memory_snapshot import MemorySnapshots
+from torchtitan_rl_ft.trainer.checkpoint.saver import Saver
 from torchtitan_rl_ft.trainer.colocation.device_turns import Turns
 from torchtitan_rl_ft.trainer.errors import RunStopped, WrongResult
 from torchtitan_rl_ft.trainer.guards.engine_witness import EngineWitness
 from torchtitan_rl_ft.trainer.guards.logprob_watch import LogprobWatch
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
 from torchtitan_rl_ft.trainer.guards.state_check import StateCheck, StateCorrupt
+from torchtitan_rl_ft.trainer.learner import Learner
+from torchtitan_rl_ft.trainer.model import Model
 from torchtitan_rl_ft.trainer.process import preemption
 from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
 from torchtitan_rl_ft.trainer.step.attempt import Attempt, Result, Work
@@ -53,51 +54,51 @@ from torchtitan_rl_ft.trainer.train_dumps import TrainDumps
 from torchtitan_rl_ft.trainer.train_state import TrainState
 
 
-class LoopTrainer(Protocol):
-    """The methods of `RLFaultTolerantTrainer` that the loop calls."""
-
-    def should_continue_training(self) -> bool: ...
-    def around_step(self) -> AbstractContextManager[None]: ...
-    def train_step(self, data_iterator: Iterator[Any]) -> None: ...
-    def seed_step(self) -> None: ...
-    def discard(self) -> None: ...
-    def update(self) -> dict[str, float]: ...
-    def committed(self, metrics: dict[str, float]) -> None: ...
-    def save_if_due(self) -> None: ...
-    def make_save_due(self) -> None: ...
-    def save_now(self) -> None: ...
-    def drop_state(self) -> None: ...
-
-
 @dataclass(frozen=True, kw_only=True)
 class Loop:
-    trainer: LoopTrainer
-    state: TrainState
+    """builder.py makes it."""
+
+    model: Model
+    learner: Learner
     ledger: GroupLedger
     recovery: Recovery
     attempt: Attempt
-    guards: NumericGuards
+    method: Attempt | Updates | WindowAttempt  # one update per batch, several, or semi-sync
     publisher: WeightPublisher
-    phases: PhaseClock
-    window: WindowAttempt | None = None  # in semi-synchronous training
-    updates: Updates | None = None  # with several updates per batch
-    dumps: TrainDumps | None = None
-    state_check: StateCheck = field(default_factory=StateCheck)
-    turns: Turns = field(default_factory=Turns)
-    check_model: Callable[[SealedBatch], None] = lambda batch: None  # before the first step
-    watch: LogprobWatch | None = None
-    witness: EngineWitness | None = None
-    snapshots: MemorySnapshots | None = None
+    saver: Saver
+    turns: Turns
+    dumps: TrainDumps | None
+    guards: NumericGuards
+    state_check: StateCheck
+    witness: EngineWitness
+    watch: LogprobWatch | None
+    check_model: Callable[[SealedBatch], None]  # before the first step
+
+    @property
+    def state(self) -> TrainState:
+        return self.ledger.state
+
+    @property
+    def phases(self) -> PhaseClock:
+        return self.ledger.phases
 
     def run(self, data_iterator: Iterator[Any]) -> RunStopped:
-        """Train until the ledger ends the run, and return the reason."""
+        """Train until the ledger ends the run, leave the quorum, and return the reason. After an
+        exception, call `saver.after_error`."""
+        if self.learner.snapshots.unsaved:  # the predecessor may have died before its save
+            self.saver.save_if_due()
+        stopped = self._steps(data_iterator)
+        self.saver.after_stop(stopped.outcome)
+        return stopped
+
+    def _steps(self, data_iterator: Iterator[Any]) -> RunStopped:
         try:
-            while self.trainer.should_continue_training():
-                with self.trainer.around_step():
-                    self.trainer.train_step(data_iterator)  # TorchTitan's hook; it calls step()
-                    self.trainer.save_if_due()
+            while self.model.should_continue_training():
+                with self.model.around_step():
+                    self.model.train_step(data_iterator)  # TorchTitan's hook; it calls step()
+                    self.saver.save_if_due()
         except preemption.Preempted as preempted:
-            self.trainer.discard()
+            self.model.discard()
             self.state_check.refused()
             self.ledger.give_up(str(preempted))
             return preempted
@@ -115,8 +116,7 @@ class Loop:
                 self.state_check.raise_if_found()  # by the last save
                 return self._attempt_until_committed()
             except StateCorrupt as corrupt:
-                if self.snapshots is not None:
-                    self.snapshots.erase("the state was found corrupt")
+                self.learner.snapshots.erase("the state was found corrupt")
                 if corrupt.persistent:
                     raise WrongResult(str(corrupt)) from None
             self._start_over()
@@ -125,7 +125,7 @@ class Loop:
         """Replace a corrupt state as a new process would: by a peer's, or else a checkpoint."""
         self.turns.take()
         self.phases.enter("attach")
-        self.trainer.drop_state()
+        self.learner.drop_state()
         self.recovery.attach()
         self.recovery.group.set_step(self.state.step, self.state.batches_committed)
 
@@ -143,7 +143,6 @@ class Loop:
                 self.recovery.heal_while_idle(ready)
                 continue
             if isinstance(ready, Question):
-                assert self.witness is not None
                 self._take_state()
                 self.state_check.verify()
                 self.witness.answer(ready)
@@ -151,13 +150,12 @@ class Loop:
             self.state_check.compare()  # if the ledger was down after the last update
             quorum = self.recovery.form_quorum(force_heal=ready.heal)
             self.turns.take()  # in a real quorum this has happened already, before healing
-            keeps_gradients = self.attempt.can_keep and not (self.window or self.updates)
-            answer, nonce = self.ledger.begin(quorum, keeps_gradients)
+            answer, nonce = self.ledger.begin(quorum, self.attempt.can_keep)
             if answer.decision is not Decision.GO:
                 # This group is behind, or on another history. Its peers must not wait for it.
                 if quorum.participants > 1:
-                    (self.window or self.attempt).abstain(download(ready.batch), quorum)
-                    self.trainer.discard()
+                    self.method.abstain(download(ready.batch), quorum)
+                    self.model.discard()
                 self.recovery.catch_up(answer)
                 continue
 
@@ -169,15 +167,15 @@ class Loop:
                 result = self._train(work)
             except StateCorrupt:  # found before the sum, so the peers are unharmed
                 if quorum.participants > 1:
-                    (self.window or self.attempt).abstain(batch, quorum)
+                    self.method.abstain(batch, quorum)
                 raise
             if result.committed:
                 self._commit(work, result)
                 return
             preemption.check(self.ledger.link)  # it may be why the sum has failed
-            self.trainer.discard()
+            self.model.discard()
             self.state_check.refused()
-            if self.witness is not None and self.witness.report_suspects(batch):
+            if self.witness.report_suspects(batch):
                 self.guards.on_refusal(work.step, work.quorum, result.comparison)
             else:  # a suspected engine is no fault of the trainers
                 self.recovery.handle_refusal(work, result)
@@ -195,7 +193,7 @@ class Loop:
 
     def _save_while_waiting(self) -> None:
         self._take_state()
-        self.trainer.save_now()
+        self.saver.save_now()
         self.state_check.raise_if_found()
         self.turns.release()
 
@@ -203,21 +201,9 @@ class Loop:
         if self.state.step == 0:
             self.state_check.verify()
             self.check_model(work.batch)
-        if self.witness is not None:
-            self.witness.begin(work)
-        self.trainer.seed_step()
-        if self.window is not None:  # several inner steps, then the same proof and vote
-            self.state_check.verify()
-            return self.window.run(work)
-        if self.updates is not None:  # pass, sum and check for each update, then one vote
-            return self.updates.run(work)
-        local = self.attempt.forward_backward(work)
-        totals = self.attempt.all_reduce(work, local)
-        result = self.attempt.check(work, totals)
-        result = self.attempt.vote(result)
-        if not result.committed:
-            self.attempt.keep(work, self.ledger.link)
-        return result
+        self.witness.begin(work)
+        self.model.seed_step()
+        return self.method.run(work)
 
     def _commit(self, work: Work, result: Result) -> None:
         # torchft's step has advanced with the vote, and the parameters have not. A peer must never
@@ -228,15 +214,13 @@ class Loop:
         guard_metrics = self.guards.on_commit(
             work.step, work.quorum, outcome.loss, result.grad_norm, result.comparison
         )
-        learning_rates = self.trainer.update()
+        learning_rates = self.learner.update()
         record = commit_record(work, outcome)
         self.state.advance(record, work.batch.n_tokens)
 
         metrics = step_metrics(work, outcome, result.grad_norm, learning_rates, self.phases.lap())
-        metrics |= guard_metrics
-        if self.witness is not None:
-            metrics |= self.witness.gaps.metrics()
-        self.trainer.committed(metrics)
+        metrics |= guard_metrics | self.witness.gaps.metrics()
+        self.model.committed(metrics)
         if self.watch is not None and work.quorum.rank == 0:
             self.watch.observe(work.step, work.batch.meta, metrics["logprob_diff/mean"])
         if self.dumps is not None:
@@ -255,7 +239,6 @@ class Loop:
             self.recovery.request_heal()
         else:
             if reply.save_due:
-                self.trainer.make_save_due()
+                self.saver.make_due()
             self.publisher.after_commit(reply)
-            if self.snapshots is not None:
-                self.snapshots.after_commit()
+            self.learner.snapshots.after_commit()

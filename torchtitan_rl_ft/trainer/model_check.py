@@ -26,11 +26,12 @@ from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
-from torchtitan_rl_ft.trainer.process.addresses import role_client
-from torchtitan_rl_ft.trainer.publishing.announcer import Announcer
+from torchtitan_rl_ft.trainer.model import Model
+from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
+from torchtitan_rl_ft.trainer.step.phases import PhaseClock
 
 if TYPE_CHECKING:
-    from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer
+    from torchtitan_rl_ft.trainer.rl_trainer import Config
 
 logger = logging.getLogger(__name__)
 
@@ -41,43 +42,46 @@ ENGINE_SAMPLES = 4
 PIECE_TOKENS = 1024
 
 
-def build(trainer: RLFaultTolerantTrainer, temperature: float) -> ModelCheck:
+def build(config: Config, model: Model, phases: PhaseClock, temperature: float) -> ModelCheck:
     """Its passes may leave gradients, which the caller must discard."""
-    config, loop = trainer.config, trainer.loop
-    on_cpu = trainer.device.type == "cpu"
+    on_cpu = model.device.type == "cpu"
 
     def forward(row: MicroBatch, recorder: PolicyLoss) -> None:
-        loop.phases.enter(loop.phases.phase)  # reports progress
+        phases.enter(phases.phase)  # reports progress
         # A compiled model would compile again for a pass without gradients.
         with torch.set_grad_enabled(config.compile.enable or not on_cpu):
-            trainer.run_row(row, recorder)
+            model.run_row(row, recorder)
 
     return ModelCheck(
         forward=forward,
-        batcher=loop.attempt.batcher,
-        precision=trainer_precision(trainer),
+        batcher=model.batcher,
+        precision=trainer_precision(config, model),
         temperature=temperature,
         tolerance=config.recovery.logprob_tolerance,
     )
 
 
-def check_model(trainer: RLFaultTolerantTrainer, batch: SealedBatch) -> None:
+def check_model(
+    config: Config,
+    model: Model,
+    ledger: GroupLedger,
+    engine_dtype: Callable[[], str | None],
+    batch: SealedBatch,
+) -> None:
     """Collective over the group. Raises ModelConfigError."""
-    config, loop, link = trainer.config, trainer.loop, trainer.link
-    engines = None
+    link, engines = ledger.link, None
     # A dump or a replayed batch may come from other weights or settings.
-    replayed = link.ask(lambda: loop.ledger.client.status()["rewinds"] > 0)
+    replayed = link.ask(lambda: ledger.client.status()["rewinds"] > 0)
     if not replayed and not config.rollout.load_debug_rollout_data:
-        serving = role_client(trainer.run_folder, "serving", fail_with_job=True)
-        engines = engine_precision(config.rollout, Announcer(serving, link).engine_dtype())
-    loop.phases.enter("forward_backward")
-    check = build(trainer, config.loss.temperature)
+        engines = engine_precision(config.rollout, engine_dtype())
+    ledger.phases.enter("forward_backward")
+    check = build(config, model, ledger.phases, config.loss.temperature)
     found = check.problem(batch, engines)
     if engines is not None and link.broadcast(found):
-        origins = link.ask(lambda: loop.ledger.client.origins(batch.batch_id))
+        origins = link.ask(lambda: ledger.client.origins(batch.batch_id))
         if check.may_blame_an_engine(batch, engines, origins):
             found = check.problem(batch, None)
-    trainer.discard()
+    model.discard()
     if problem := link.broadcast(found):
         raise ModelConfigError(
             f"{problem}. Correct that and use a new job.dump_folder, or raise "
@@ -155,10 +159,10 @@ def logprob_limit(precisions: Iterable[str], temperature: float, tolerance: floa
     return tolerance or max(TOLERANCES[p] for p in precisions) / min(1.0, temperature or 1.0)
 
 
-def trainer_precision(trainer: RLFaultTolerantTrainer) -> str:
+def trainer_precision(config: Config, model: Model) -> str:
     """GPU kernels may multiply float32 with the mantissa of float16."""
-    precision = trainer.config.training.mixed_precision_param
-    return "float16" if precision == "float32" and trainer.device.type != "cpu" else precision
+    precision = config.training.mixed_precision_param
+    return "float16" if precision == "float32" and model.device.type != "cpu" else precision
 
 
 def engine_precision(rollout: RolloutSection, dtype: str | None) -> str:

@@ -12,6 +12,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.checkpoints import Marker
 from torchtitan_rl_ft.journal.protocol import SAVE
 from torchtitan_rl_ft.models.hf_config import config_digest, read_hf_config
+from torchtitan_rl_ft.trainer.guards.state_check import StateCheck
 from torchtitan_rl_ft.trainer.replica.shards import all_finite
 from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
 from torchtitan_rl_ft.trainer.titan import ParallelDims, Trainer
@@ -26,10 +27,14 @@ class LedgerCoordinator:
 
     ledger: GroupLedger
     parameters: Sequence[torch.nn.Parameter]
+    state_check: StateCheck
     reseed: Callable[[], None]
     model: str  # from model_id
     layout: Mapping[str, int]  # from layout_of
     policy_version: int | None = None  # the newest one when this group last began to save
+
+    def flaw(self) -> str:
+        return self.state_check.flaw()
 
     def may_save(self, step: int) -> bool:
         # An optimizer step can overflow although its gradients were finite.

@@ -18,7 +18,7 @@ import gc
 import logging
 import secrets
 import shutil
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -78,6 +78,10 @@ RNG = "rng"
 
 class SaveCoordinator(Protocol):
     """Decides whether this group saves, and hears of the result."""
+
+    def flaw(self) -> str:
+        """Why the state must not be saved, if it is corrupt."""
+        ...
 
     def may_save(self, step: int) -> bool: ...
 
@@ -151,8 +155,6 @@ class RLCheckpointManager(CheckpointManager):
         self.leave_out(DATALOADER)  # the cursor is the journal's
         self._path: Path | None = None  # of the checkpoint that is being loaded or saved
         self.fence: Fence | None = None
-        self.state_flaw: Callable[[], str] = str
-        """Says why the state must not be saved, if it is corrupt. Collective."""
         self.host_copy = HostCopy(dict)
         """What an asynchronous save writes, as far as it covers the state."""
         self.due_step: int | None = None
@@ -350,7 +352,7 @@ class RLCheckpointManager(CheckpointManager):
         last_step = last_step and self._saves_last
         if not self._should_save(curr_step, last_step):
             return False
-        if self.state_flaw() or not self._coordinator.may_save(curr_step):
+        if self._coordinator.flaw() or not self._coordinator.may_save(curr_step):
             return False
         self.finish(wait=True)
         with long_work(self._link):
@@ -391,7 +393,7 @@ class RLCheckpointManager(CheckpointManager):
         except CheckpointException as e:  # the same on all ranks
             self._abort_save(marker, path, _write_failure(e))
             return False
-        if self.state_flaw():  # it has changed while it was read
+        if self._coordinator.flaw():  # it has changed while it was read
             self._abandon(path)
             return False
         if self.async_mode == AsyncMode.DISABLED or last_step:

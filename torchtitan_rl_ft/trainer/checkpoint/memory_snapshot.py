@@ -56,7 +56,7 @@ class MemorySnapshots:
         uses: CopyUses,
         ledger: GroupLedger,
         parts: Mapping[str, Any],
-        checksums: Callable[[], Mapping[str, int]] = dict,
+        checksums: Callable[[], Mapping[str, int]],
     ) -> None:
         """`parts` are the `Stateful`s with the rest of the state. `checksums` returns those that
         the guards took at the commit, so a tensor that has changed since is never restored."""

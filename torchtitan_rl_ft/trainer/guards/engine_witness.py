@@ -10,17 +10,17 @@ import numpy as np
 
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.specimens import Question, Scores, Specimen
-from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.rpc.serving import STATUS_ROUTE
 from torchtitan_rl_ft.trainer import model_check
-from torchtitan_rl_ft.trainer.guards.engine_gaps import COLUMNS, WIDTH, EngineGaps
-from torchtitan_rl_ft.trainer.process.addresses import role_client
+from torchtitan_rl_ft.trainer.guards.engine_gaps import EngineGaps
+from torchtitan_rl_ft.trainer.model import Model
 from torchtitan_rl_ft.trainer.replica.shards import reshard
-from torchtitan_rl_ft.trainer.step.attempt import Attempt, Work
+from torchtitan_rl_ft.trainer.step.attempt import Work
 from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
 
 if TYPE_CHECKING:
-    from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer
+    from torchtitan_rl_ft.trainer.rl_trainer import Config
 
 STATUS_DEADLINE_S = 2.0
 
@@ -29,19 +29,17 @@ class EngineWitness:
     """The methods are collective over the group."""
 
     def __init__(
-        self, trainer: RLFaultTolerantTrainer, attempt: Attempt, ledger: GroupLedger
+        self, config: Config, model: Model, ledger: GroupLedger, serving: RoleClient
     ) -> None:
-        self._trainer, self._client, self._link = trainer, ledger.client, ledger.link
-        self._serving = role_client(trainer.run_folder, "serving")
+        self._config, self._model, self._serving = config, model, serving
+        self._client, self._link, self._phases = ledger.client, ledger.link, ledger.phases
         self._engine_precision: str | None = None
-        self._precisions = [model_check.trainer_precision(trainer)]
-        names = (name for part in trainer.model_parts for name, _ in part.named_parameters())
+        self._precisions = [model_check.trainer_precision(config, model)]
+        names = (name for part in model.model_parts for name, _ in part.named_parameters())
         if any("experts" in name for name in names):  # rounding can change a token's experts
             self._precisions.append("float16")
-        temperature = trainer.config.loss.temperature
+        temperature = config.loss.temperature
         self.gaps = EngineGaps(lambda: self._limit(temperature), temperature)
-        attempt.guards.add_columns(COLUMNS, WIDTH, self.gaps.row)
-        attempt.last_objection = self.gaps.objection
 
     def begin(self, work: Work) -> None:
         origins = self._link.ask(lambda: self._client.origins(work.batch.batch_id))
@@ -64,22 +62,23 @@ class EngineWitness:
         self._learn_precision()
         gaps = []
         for temperature, some in itertools.groupby(question.specimens, lambda s: s.temperature):
-            gaps += score(model_check.build(self._trainer, temperature), list(some))
-        self._trainer.discard()
-        reshard(self._trainer.model_parts)
+            check = model_check.build(self._config, self._model, self._phases, temperature)
+            gaps += score(check, list(some))
+        self._model.discard()
+        reshard(self._model.model_parts)
         scores = Scores(gaps, self._limit(min(s.temperature for s in question.specimens)))
         self._link.ask(lambda: self._client.scored(question.id, scores))
 
     def _limit(self, temperature: float) -> float:
         precisions = *self._precisions, self._engine_precision or "quantized"
-        tolerance = self._trainer.config.recovery.logprob_tolerance
+        tolerance = self._config.recovery.logprob_tolerance
         return model_check.logprob_limit(precisions, temperature, tolerance)
 
     def _learn_precision(self) -> None:
         def ask() -> str | None:
             with contextlib.suppress(RoleUnreachable, RoleRefused):
                 status = self._serving.get(STATUS_ROUTE, deadline_s=STATUS_DEADLINE_S)
-                return model_check.engine_precision(self._trainer.config.rollout, status["dtype"])
+                return model_check.engine_precision(self._config.rollout, status["dtype"])
 
         self._engine_precision = self._engine_precision or self._link.ask(ask)
 

@@ -11,13 +11,14 @@ from torchtitan_rl_ft.config.derived.windows import in_windows
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.rpc.serving import STATUS_ROUTE
+from torchtitan_rl_ft.trainer.model import Model
 from torchtitan_rl_ft.trainer.model_check import engine_precision, logprob_limit, trainer_precision
-from torchtitan_rl_ft.trainer.process.addresses import role_client
+from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
 
 if TYPE_CHECKING:
-    from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer
+    from torchtitan_rl_ft.trainer.rl_trainer import Config
 
 STALE_LIMIT, STALE_STEPS = 1.0, 10
 """For samples from other weights, whose age explains an unknown part of the difference. One large
@@ -72,17 +73,17 @@ class LogprobWatch:
         return limit if fresh else max(limit, STALE_LIMIT)
 
 
-def build_watch(trainer: RLFaultTolerantTrainer) -> LogprobWatch | None:
+def build_watch(
+    config: Config, model: Model, ledger: GroupLedger, serving: RoleClient
+) -> LogprobWatch | None:
     """Only a group's first rank watches, and not if the samples come from a dump."""
-    config = trainer.config
-    if not trainer.link.is_leader or config.rollout.load_debug_rollout_data:
+    if not ledger.link.is_leader or config.rollout.load_debug_rollout_data:
         return None
-    serving = role_client(trainer.run_folder, "serving")
     return LogprobWatch(
         rollout=config.rollout,
-        precision=trainer_precision(trainer),
+        precision=trainer_precision(config, model),
         tolerance=config.recovery.logprob_tolerance,
         in_windows=in_windows(config.fault_tolerance),
         serving_status=lambda: serving.get(STATUS_ROUTE, deadline_s=0.5),
-        events=trainer.events,
+        events=ledger.events,
     )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 import torch
 
@@ -11,8 +11,7 @@ from torchtitan_rl_ft.trainer.guards.update_rehearsal import Expected, rehearse
 from torchtitan_rl_ft.trainer.losses.reference import ReferencePolicy
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
 from torchtitan_rl_ft.trainer.replica.shards import local_shard, plain_name
-from torchtitan_rl_ft.trainer.semi_sync.outer_optimizer import OuterOptimizer
-from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
+from torchtitan_rl_ft.trainer.semi_sync.window_state import WindowState
 
 
 def frozen_parameters(
@@ -31,38 +30,29 @@ def frozen_parameters(
 
 
 def replicated(
-    state: LiveState,
-    frozen: Tensors,
-    optimizers: Iterable[torch.optim.Optimizer],
-    updates: int,
-    window: WindowAttempt | None,
-    outer: OuterOptimizer | None,
+    state: LiveState, frozen: Tensors, updates: int, window: WindowState | None
 ) -> Replicated:
     """In semi-sync, each group has its own inner optimizer state, which is left out."""
 
     def frozen_shards() -> Tensors:
         return {name: local_shard(parameter) for name, parameter in frozen.items()}
 
-    if window is None or outer is None:
+    if window is None:
         return Replicated(
             weights=state.weights,
             optimizer=state.optimizer_state,
             frozen=frozen_shards,
-            rehearse=lambda: rehearse(optimizers),
+            rehearse=lambda: rehearse(state.optimizers),
             one_update=updates == 1,
         )
-    names = outer.names()
-
-    def base() -> Tensors:
-        tensors = window.replicated_tensors()
-        return {name: tensors[name] for name in names.values()}
+    outer, names = window.outer, window.outer.names()
 
     def rehearse_outer() -> Expected:
-        start = base()
+        start = window.base()
         return rehearse([outer.optimizer], lambda parameter: start[names[id(parameter)]])
 
     return Replicated(
-        weights=base,
+        weights=window.base,
         optimizer=lambda: {f"outer {name}": t for name, t in outer.tensors().items()},
         frozen=frozen_shards,
         rehearse=rehearse_outer,

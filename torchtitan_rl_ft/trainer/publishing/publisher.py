@@ -79,19 +79,19 @@ class PolicyPublisher:
         serving: RoleClient,
         link: GroupLink,
         run: RunFolder,
+        after_write: Callable[[], object],
         lora: Adapter | None = None,
     ) -> None:
-        """`lora` is merged into the weights, one buffer at a time."""
-        self._lora = lora
+        """`after_write` raises on all ranks to keep what was written from serving. `lora` is merged
+        into the weights, one buffer at a time."""
+        self._after_write, self._lora = after_write, lora
         self._settings, self._weights, self._link, self._run = settings, weights, link, run
         self._announcer = Announcer(serving, link)
         self._uploader = Uploader(link, settings.buffer_bytes)
         self._name = f"trainer-{settings.replica_id}"
         self._nbytes: dict[torch.dtype | None, int] = {}
-        self._engine_dtype = functools.cache(self._announcer.engine_dtype)
+        self.engine_dtype = functools.cache(self._announcer.engine_dtype)
         self._unannounced: dict[Version, dict[str, Any]] = {}
-        self.after_write: Callable[[], None] = lambda: None
-        """Raises on all ranks to keep what was written from serving."""
 
     def publish(self, version: Version, on_progress: Callable[[], None] = lambda: None) -> int:
         """Returns the number that serving gave to this version. Serving then verifies it, and the
@@ -101,7 +101,7 @@ class PolicyPublisher:
         """
         fields = self._unannounced.pop(version, None) or self._write(version, on_progress)
         self._unannounced.clear()
-        self.after_write()
+        self._after_write()
         try:
             return self._announcer.announce(version, **fields)
         except RoleUnreachable:
@@ -122,7 +122,7 @@ class PolicyPublisher:
             tensors = self._weights.tensors()
             merge = _merging(self._lora.factors(), dtype) if self._lora is not None else None
             manifest, _ = self._uploader.write(tensors, version, uploads, dtype, merge)
-            self.after_write()
+            self._after_write()
             self._announcer.announce_copy(uploads[0], manifest, self._name)
 
     @functools.cached_property
@@ -135,7 +135,7 @@ class PolicyPublisher:
         """The version's dtype, and whether it goes through shared memory."""
         dtype, in_memory = None, self._settings.transport == "nixl"
         if (precision := self._settings.precision) is not None:
-            name = narrowed(precision.trained, self._engine_dtype())
+            name = narrowed(precision.trained, self.engine_dtype())
             if precision.loses(name) and precision.may_export(version.step):
                 # One host's weight servers have room for the engines' dtype only.
                 in_memory = in_memory and self._settings.on_cluster

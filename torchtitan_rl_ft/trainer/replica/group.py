@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 import torchft
+from torch.distributed.checkpoint.stateful import Stateful
 from torchft.coordination import LighthouseClient
 from torchft.manager import REPLICA_ID_KEY, extract_trailing_digits
 from typing_extensions import override
@@ -30,7 +31,6 @@ from torchtitan_rl_ft.trainer.process import preemption
 from torchtitan_rl_ft.trainer.replica.heal_barrier import HealBarrier
 from torchtitan_rl_ft.trainer.replica.idle_heal import IdleHeal
 from torchtitan_rl_ft.trainer.replica.lease_renewal import LeaseRenewal
-from torchtitan_rl_ft.trainer.replica.live_state import LiveState
 from torchtitan_rl_ft.trainer.replica.lost_members import LostMembers
 from torchtitan_rl_ft.trainer.replica.manager import Manager
 from torchtitan_rl_ft.trainer.replica.peers import Peers, QuorumDeadline
@@ -194,7 +194,13 @@ class ReplicaGroup(TorchFTManager):
         self.replica_id = self.config.replica_id = replica_id
 
     def join(
-        self, state: LiveState, secret: str, step: int, batches_committed: int, hooks: GroupHooks
+        self,
+        state: Stateful,
+        device: torch.device,
+        secret: str,
+        step: int,
+        batches_committed: int,
+        hooks: GroupHooks,
     ) -> None:
         """Build torchft's manager. Call it only when the group is ready to train: a manager that
         sends heartbeats without asking for a quorum counts against the majority."""
@@ -213,7 +219,7 @@ class ReplicaGroup(TorchFTManager):
             return {"user": {STATE_KEY: state.state_dict()}}  # as torchft nests it
 
         self._heal_barrier = HealBarrier(
-            self._process_group, state.device, c.process_group_timeout_ms / 1000, progress.advance
+            self._process_group, device, c.process_group_timeout_ms / 1000, progress.advance
         )
         self._transport = StateTransport(
             host,

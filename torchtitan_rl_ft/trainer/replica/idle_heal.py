@@ -9,11 +9,12 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from datetime import timedelta
 
+from torch.distributed.checkpoint.stateful import Stateful
+
 from torchtitan_rl_ft.journal.messages import Donor
 from torchtitan_rl_ft.liveness import progress
 from torchtitan_rl_ft.trainer.errors import HealFailed
 from torchtitan_rl_ft.trainer.group_link import GroupLink
-from torchtitan_rl_ft.trainer.replica.live_state import LiveState
 from torchtitan_rl_ft.trainer.replica.manager import CHECK_INTERVAL_S
 from torchtitan_rl_ft.trainer.replica.process_group import keep_device
 from torchtitan_rl_ft.trainer.replica.state_transport import StateTransfer, StateTransport
@@ -24,7 +25,7 @@ logger = logging.getLogger(__name__)
 @dataclass(frozen=True)
 class IdleHeal:
     transport: StateTransport
-    state: LiveState
+    state: Stateful
     timeout: timedelta
 
     @contextlib.contextmanager

@@ -7,9 +7,8 @@ donor. This class reads the local shards between steps, and loads into them in p
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 
@@ -25,23 +24,14 @@ class StateMismatch(Exception):
     """A peer's state does not fit this group's model or optimizer."""
 
 
-class Counters(Protocol):
-    """The trainer's own counters. Values are JSON."""
-
-    def progress(self) -> dict[str, Any]: ...
-
-    def load_progress(self, progress: dict[str, Any]) -> None: ...
-
-
 class LiveState:
-    """Trained parameters, persistent buffers, optimizer, scheduler and counters of one rank."""
+    """Trained parameters, persistent buffers, optimizers and schedulers of one rank."""
 
     def __init__(
         self,
         model_parts: list[torch.nn.Module],
         optimizers: OptimizersContainer,
         lr_schedulers: LRSchedulersContainer,
-        progress: Counters,
         outer: Callable[[], dict[str, torch.Tensor]] = dict,
     ) -> None:
         """`outer` returns the local shards of the outer optimizer's state, in semi-sync."""
@@ -53,28 +43,25 @@ class LiveState:
             trained = [(n, p) for n, p in part.named_parameters() if p.requires_grad]
             for name, tensor in [*trained, *buffers]:
                 self._parameters[f"{i}.{plain_name(name)}"] = local_shard(tensor.detach())
-        self.device = next(model_parts[0].parameters()).device
-        self._optimizers = list(optimizers)
-        for optimizer in self._optimizers:
+        self.optimizers = optimizers
+        for optimizer in self.optimizers:
             init_optim_state(optimizer)
-        self._lr_schedulers = lr_schedulers
-        self._progress = progress
+        self.lr_schedulers = lr_schedulers
         self._outer = outer
 
     def state_dict(self) -> dict[str, Any]:
         """References to live tensors plus plain values; valid until the next optimizer step."""
         return {
             "parameters": dict(self._parameters),
-            "optimizers": [self._optimizer_tensors(o) for o in self._optimizers],
-            "param_groups": [[_scalars(g) for g in o.param_groups] for o in self._optimizers],
-            "lr_scheduler": self._lr_schedulers.state_dict(),
+            "optimizers": [self._optimizer_tensors(o) for o in self.optimizers],
+            "param_groups": [[_scalars(g) for g in o.param_groups] for o in self.optimizers],
+            "lr_scheduler": self.lr_schedulers.state_dict(),
             "outer": self._outer(),
-            "progress": json.dumps(self._progress.progress()),
         }
 
     def optimizer_tensors(self) -> list[torch.Tensor]:
         """Live shards of the optimizers' state, in a fixed order."""
-        return [t for o in self._optimizers for t in self._optimizer_tensors(o).values()]
+        return [t for o in self.optimizers for t in self._optimizer_tensors(o).values()]
 
     def tensors(self) -> dict[str, torch.Tensor]:
         """The tensors that are equal in all groups at the same step, by name."""
@@ -90,7 +77,7 @@ class LiveState:
 
     def optimizer_state(self) -> dict[str, torch.Tensor]:
         found: dict[str, torch.Tensor] = {}
-        for i, optimizer in enumerate(self._optimizers):
+        for i, optimizer in enumerate(self.optimizers):
             found |= {
                 f"optimizer {i}.{k}": t for k, t in self._optimizer_tensors(optimizer).items()
             }
@@ -108,21 +95,20 @@ class LiveState:
             for mine, theirs in pairs:
                 if mine is not theirs:
                     mine.copy_(theirs)
-        self._lr_schedulers.load_state_dict(state["lr_scheduler"])
-        for optimizer, groups in zip(self._optimizers, state["param_groups"], strict=True):
+        self.lr_schedulers.load_state_dict(state["lr_scheduler"])
+        for optimizer, groups in zip(self.optimizers, state["param_groups"], strict=True):
             for group, values in zip(optimizer.param_groups, groups, strict=True):
                 group.update(values)
-        self._progress.load_progress(json.loads(state["progress"]))
 
     def reset_optimizer(self) -> None:
         """Zero the optimizer state and rewind the scheduler to step 0."""
         with torch.no_grad():
-            for optimizer in self._optimizers:
+            for optimizer in self.optimizers:
                 for tensor in self._optimizer_tensors(optimizer).values():
                     tensor.zero_()
             for tensor in self._outer().values():
                 tensor.zero_()
-        self._lr_schedulers.load_state_dict({"last_epoch": 0})
+        self.lr_schedulers.load_state_dict({"last_epoch": 0})
 
     @staticmethod
     def _optimizer_tensors(optimizer: torch.optim.Optimizer) -> dict[str, torch.Tensor]:

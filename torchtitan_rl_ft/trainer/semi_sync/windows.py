@@ -13,7 +13,6 @@ flapping group can cost the others their work only once.
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import functools
 import logging
@@ -27,21 +26,19 @@ import torch
 
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.trainer.errors import until_it_fits
-from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.fingerprints import fingerprint
 from torchtitan_rl_ft.trainer.guards.numeric import Comparison
 from torchtitan_rl_ft.trainer.guards.rerun import Ruling, in_words, names
 from torchtitan_rl_ft.trainer.replica.gradients import local_gradients, sum_over_groups
 from torchtitan_rl_ft.trainer.replica.group import Quorum
 from torchtitan_rl_ft.trainer.semi_sync import window_plan
-from torchtitan_rl_ft.trainer.semi_sync.fragment_stream import FragmentStream, fragment_stream
+from torchtitan_rl_ft.trainer.semi_sync.fragment_stream import FragmentStream
 from torchtitan_rl_ft.trainer.semi_sync.inner_screen import InnerScreen, within_reach
-from torchtitan_rl_ft.trainer.semi_sync.outer_optimizer import OuterOptimizer
 from torchtitan_rl_ft.trainer.semi_sync.outer_sum import PendingSum, start_sum
 from torchtitan_rl_ft.trainer.semi_sync.window_plan import Plan
-from torchtitan_rl_ft.trainer.semi_sync.window_work import WindowWork
+from torchtitan_rl_ft.trainer.semi_sync.window_state import WindowState
 from torchtitan_rl_ft.trainer.step import coverage
-from torchtitan_rl_ft.trainer.step.attempt import Attempt, Result, Work
+from torchtitan_rl_ft.trainer.step.attempt import Attempt, Refusal, Result, Work
 from torchtitan_rl_ft.trainer.step.coverage import CoverageError
 from torchtitan_rl_ft.version import Version
 
@@ -62,28 +59,25 @@ class WindowAttempt:
     def __init__(
         self,
         attempt: Attempt,
-        *,
-        link: GroupLink,
-        outer: OuterOptimizer,
+        state: WindowState,
         inner_update: Callable[[], None],
-        optimizer_tensors: Callable[[], list[torch.Tensor]],
         step_size: Callable[[], float],
     ) -> None:
-        """`inner_update` steps the inner optimizer, and `optimizer_tensors` returns its state.
-        `step_size` returns about how far it can move one weight."""
+        """`inner_update` steps the inner optimizer. `step_size` returns about how far that can move
+        one weight."""
         self._attempt, self._group, self._config = attempt, attempt.group, attempt.group.config
-        self._link, self._outer = link, outer
+        self._link, self._outer = attempt.link, state.outer
+        self._window, self._stream = state.work, state.stream
         self._inner_update, self._step_size = inner_update, step_size
         self._screen = InnerScreen(attempt.guards.rerun)
-        self._window = WindowWork(attempt.parameters, optimizer_tensors)
-        self._stream = fragment_stream(attempt.parameters, outer, self._config)
         self._started_window: object = None  # the last window in which this group began to train
         self._repeats = False  # this attempt is not its first at that window
         self._non_finite_window: object = None  # the last one in which only this group diverged
         self._heal_requested = False
 
     def run(self, work: Work) -> Result:
-        """After a commit, the parameters hold this group's own work until `outer_step`."""
+        """After a commit, the parameters hold this group's own work until the outer step."""
+        self._attempt.state_check.verify()
         if self._heal_requested and work.quorum.heal is None:
             # There was no peer to heal from. At step 0, torchft would prefer an older state.
             self._group.set_step(work.claim.version.step)
@@ -100,35 +94,11 @@ class WindowAttempt:
             self._window.stash()
         return result
 
-    def outer_step(self) -> None:
-        """Move the base by the groups' mean pseudo-gradient, which the gradients hold."""
-        with self._stream.carry_over() if self._stream else contextlib.nullcontext():
-            self._window.close()
-            self._outer.step()
-
     def abstain(self, batch: SealedBatch, quorum: Quorum) -> None:
         """Make the other groups refuse the window before they train."""
         size = window_plan.status_size(batch.n_samples, quorum.participants)
         self._attempt.sum_over_ranks(coverage.abstain(size, leader=self._attempt.dp.is_leader))
         self._group.should_commit(False)
-
-    def replicated_tensors(self) -> dict[str, torch.Tensor]:
-        """The tensors that are equal in all groups: the base and the outer optimizer's state."""
-        names = self._outer.names()
-        bases = zip(self._attempt.parameters, self._window.base(), strict=True)
-        outer = {f"outer {name}": t for name, t in self._outer.tensors().items()}
-        return {names[id(p)]: base for p, base in bases} | outer
-
-    def own_tensors(self) -> list[torch.Tensor]:
-        """What semi-sync training keeps on the device besides the model and its optimizer."""
-        offsets = self._stream.offsets() if self._stream is not None else []
-        return [*self._outer.tensors().values(), *self._window.stashed(), *offsets]
-
-    def reset(self) -> None:
-        """Forget the current window, because the model was healed or restored."""
-        self._window.forget()
-        if self._stream is not None:
-            self._stream.reset()
 
     def _train(self, work: Work) -> Result:
         self._attempt.phases.enter("reduce")
@@ -287,7 +257,8 @@ class WindowAttempt:
             screen.reported()
         # `numeric` implies that the sums succeeded on all ranks of this group.
         if result.numeric and failed:
-            result = dataclasses.replace(result, numeric=bool(diverged.any()))
+            if not diverged.any():
+                result = dataclasses.replace(result, kind=Refusal.FAILURE)
             if screen.is_news(names(work.quorum, failed)) or not result.numeric:
                 rerun.case.suspect()
                 comparison = Comparison(ruling=Ruling(dispute=cause))

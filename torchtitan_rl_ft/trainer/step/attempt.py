@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import enum
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
-from typing import Protocol
 
 import numpy as np
 import torch
@@ -14,6 +14,7 @@ from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.views import prefix_views
 from torchtitan_rl_ft.trainer.errors import until_it_fits
 from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.guards.engine_gaps import EngineGaps
 from torchtitan_rl_ft.trainer.guards.fingerprints import (
     Fingerprint,
     fingerprint,
@@ -21,10 +22,13 @@ from torchtitan_rl_ft.trainer.guards.fingerprints import (
     sum_of_squares,
 )
 from torchtitan_rl_ft.trainer.guards.numeric import Comparison, NumericGuards
+from torchtitan_rl_ft.trainer.guards.state_check import StateCheck
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.rows import OLD_LOGPROB, WEIGHT, MicroBatch
 from torchtitan_rl_ft.trainer.losses.skipping import without_gradient
+from torchtitan_rl_ft.trainer.model import Model
+from torchtitan_rl_ft.trainer.process import preemption
 from torchtitan_rl_ft.trainer.replica.gradients import local_gradients, sum_gradients
 from torchtitan_rl_ft.trainer.replica.group import Quorum, ReplicaGroup
 from torchtitan_rl_ft.trainer.replica.shards import DataParallel
@@ -37,15 +41,6 @@ from torchtitan_rl_ft.version import Version
 
 NO_SAMPLES = np.empty(0, np.int64)
 RECALLED = "another group is ready to take its share, so the step starts over"
-
-
-class Model(Protocol):
-    """The methods of `RLFaultTolerantTrainer` that an attempt calls."""
-
-    def seed_step(self, inner_step: int = 0) -> None: ...
-    def forward_backward(self, rows: MicroBatch) -> torch.Tensor: ...
-    def clip_grad_norm(self, max_norm: float | None = None) -> torch.Tensor: ...
-    def discard(self) -> None: ...
 
 
 @dataclass(frozen=True)
@@ -105,16 +100,28 @@ class Local:
     shares: list[Views]
 
 
+class Refusal(enum.Enum):
+    """The kinds of cause that recovery.py treats differently."""
+
+    FAILURE = enum.auto()
+    NOT_FINITE = enum.auto()  # a loss or gradient
+    RECALL = enum.auto()
+
+
 @dataclass(frozen=True)
 class Result:
     """The result of an attempt. `outcome` and `grad_norm` are valid only if it was committed."""
 
     committed: bool = False
     cause: str = ""  # why it is refused
-    numeric: bool = False  # the cause is a non-finite loss or gradient
+    kind: Refusal = Refusal.FAILURE
     outcome: StepTotals | None = None
     grad_norm: float = 0.0
     comparison: Comparison = field(default_factory=Comparison)
+
+    @property
+    def numeric(self) -> bool:
+        return self.kind is Refusal.NOT_FINITE
 
 
 @dataclass(kw_only=True)
@@ -125,23 +132,22 @@ class Attempt:
     batcher: MicroBatcher
     group: ReplicaGroup
     dp: DataParallel
-    guards: NumericGuards
+    link: GroupLink
     phases: PhaseClock
-    skip_zero_gradient: bool = False
-    one_of_two: bool = False
+    guards: NumericGuards
+    state_check: StateCheck
+    engine_gaps: EngineGaps
+    skip_zero_gradient: bool
+    keeps_gradients: bool
+    one_of_two: bool
     """When alone, compute the shares of two groups and add them, as their all-reduce would. The
     loss of the other group then changes no bit, at the cost of a second copy of the gradients."""
 
-    keeps_gradients: bool = False
-    last_objection: Callable[[Mapping[str, np.ndarray]], str] = lambda columns: ""
-    """Sees the guards' columns once the whole batch has passed all other checks."""
-
-    max_norm: float | None = None
+    max_norm: float | None
     """Set it if this rank has the whole gradients. The guards' norms then serve clipping too."""
 
-    before_sum: Callable[[], None] = lambda: None
-    is_recalled: Callable[[], bool] = lambda: False
-    """Whether to give up the pass (journal/admission.py). Collective over the group."""
+    is_recalled: Callable[[], bool]
+    """Whether to give up the pass (journal/late_shares.py). Collective over the group."""
 
     _gave_up: bool = False
     _norms: torch.Tensor | None = None  # of the summed gradients, from `all_reduce` until `check`
@@ -165,6 +171,14 @@ class Attempt:
             if (before.version, before.digest) != (version, digest) or quorum.must_heal or grown:
                 self._refused = None
         return Work(claim, batch, quorum, nonce, skipped)
+
+    def run(self, work: Work) -> Result:
+        """Train a batch of one update. After a commit, the parameters hold its gradients."""
+        totals = self.all_reduce(work, self.forward_backward(work))
+        result = self.vote(self.check(work, totals))
+        if not result.committed and self.can_keep:
+            self._keep(work)
+        return result
 
     def forward_backward(self, work: Work) -> Local:
         """Compute the gradients of this rank's samples."""
@@ -195,7 +209,7 @@ class Attempt:
 
     def all_reduce(self, work: Work, local: Local) -> torch.Tensor:
         """Sum the gradients over all groups, in place. Returns the sum of the coverage vectors."""
-        self.before_sum()
+        self.state_check.verify()
         gradients = local_gradients(self.parameters)
         self._norms = norms_of(gradients)
         own = self._fingerprint(local.loss, local.shares, self._norms)
@@ -247,11 +261,11 @@ class Attempt:
         failed = self.group.errored() is not None
         norm = self._clip(None if clip and not failed else math.inf)
         if self._gave_up:
-            return Result(cause=RECALLED)
-        if not self.guards.rerun.link.all_agree(not failed):  # all ranks judge, or none
+            return Result(cause=RECALLED, kind=Refusal.RECALL)
+        if not self.link.all_agree(not failed):  # all ranks judge, or none
             return Result()
         if non_finite:
-            return Result(cause=non_finite, numeric=True)
+            return Result(cause=non_finite, kind=Refusal.NOT_FINITE)
         try:
             outcome = coverage.check(totals, work.claim, work.quorum.participants)
         except CoverageError as e:
@@ -262,9 +276,9 @@ class Attempt:
             return replace(result, cause=comparison.ruling.dispute)
         if self.guards.check_finite and (outcome.nonfinite or not math.isfinite(norm)):
             cause = f"loss or gradients of {outcome.nonfinite} rank(s) are not finite"
-            return replace(result, cause=f"{cause} (gradient norm {norm})", numeric=True)
+            return replace(result, cause=f"{cause} (gradient norm {norm})", kind=Refusal.NOT_FINITE)
         if work.update.last:
-            return replace(result, cause=self.last_objection(comparison.columns))
+            return replace(result, cause=self.engine_gaps.objection(comparison.columns))
         return result
 
     def vote(self, result: Result) -> Result:
@@ -281,11 +295,9 @@ class Attempt:
         """Nothing is kept with `recovery.rerun_mode`, which compares the groups' even shares."""
         return self.keeps_gradients and self.guards.rerun.mode == "disabled"
 
-    def keep(self, work: Work, link: GroupLink) -> None:
+    def _keep(self, work: Work) -> None:
         """Remember a refused attempt before its gradients are dropped. Collective in the group."""
-        if not self.can_keep:
-            return
-        kept = self._unsummed if link.all_agree(self._unsummed is not None) else None
+        kept = self._unsummed if self.link.all_agree(self._unsummed is not None) else None
         if kept is not None:
             kept = replace(kept, gradients=[p.grad for p in self.parameters])
         self._refused = work, kept
@@ -311,14 +323,17 @@ class Attempt:
     ) -> tuple[float, np.ndarray | None]:
         """Accumulate gradients over this rank's view; `views` has one for each data-parallel rank
         of the group. Returns the loss and, if they are recorded, the policy's log-probs [T].
-        `stop` is asked between micro-batches."""
+        `stop` is asked between micro-batches. Raises Preempted."""
         total = 0.0
         logprobs = np.zeros(batch.n_tokens) if self.loss.config.record else None
         for done, rows in enumerate(self.batcher.split(batch, views, self.dp.rank)):
             if done and stop():
                 break
             update.relabel(rows)
-            total += float(self.model.forward_backward(rows).detach())
+            preemption.check(self.link)
+            with self.loss.watching() as computed:
+                total += float(self.model.forward_backward(rows).detach())
+            self.engine_gaps.record(rows, torch.cat(computed))
             self.phases.enter("forward_backward")  # reports progress
             if logprobs is not None:
                 rows.scatter(batch, self.loss.take_logprobs(), logprobs)

@@ -19,7 +19,7 @@ class PhaseClock:
         self, state: TrainState, events: EventSink, file: PhaseFile, heartbeat: LiveBeats
     ) -> None:
         self.state, self.phase = state, "starting"
-        self._events, self._file, self._heartbeat = events, file, heartbeat
+        self._events, self._file, self.heartbeat = events, file, heartbeat
         self._since_s = time.monotonic()
         self._seconds: defaultdict[str, float] = defaultdict(float)
 
@@ -31,7 +31,7 @@ class PhaseClock:
             self._count_time()
             self.phase = phase
             ev.emit(self._events, ev.Phase, phase=phase, step=step)
-        self._heartbeat.update(self.state.version, phase)
+        self.heartbeat.update(self.state.version, phase)
 
     def lap(self) -> dict[str, float]:
         """Seconds per phase since the last call, including the current phase."""

@@ -1,7 +1,8 @@
-"""When a group publishes its weights. This is the only module that calls trainer/publishing/."""
+"""When a group publishes its weights. trainer/publishing/ sends them."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -76,6 +77,7 @@ def build_transport(
     adapter: BaseStateDictAdapter,
     link: GroupLink,
     run: RunFolder,
+    after_write: Callable[[], None],
     *,
     assets: Path,
     replica_id: int,
@@ -94,4 +96,5 @@ def build_transport(
         on_cluster=JobPlan.of(resolved.sections).on_cluster,
     )
     serving = role_client(run, "serving", fail_with_job=True)
-    return PolicyPublisher(settings, LiveWeights(model_parts, adapter), serving, link, run, lora)
+    weights = LiveWeights(model_parts, adapter)
+    return PolicyPublisher(settings, weights, serving, link, run, after_write, lora)

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.events import types as ev
-from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.journal.checkpoints import CheckpointDamaged
 from torchtitan_rl_ft.journal.client import BeginAnswer
 from torchtitan_rl_ft.journal.messages import Donor
@@ -19,15 +19,12 @@ from torchtitan_rl_ft.journal.records import Decision
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.trainer.diagnostics.flight_record import FlightRecord
 from torchtitan_rl_ft.trainer.errors import HealFailed, JobFailed, NumericStop, TooManyRefusals
-from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
 from torchtitan_rl_ft.trainer.process import preemption
 from torchtitan_rl_ft.trainer.replica.group import Heal, Quorum, ReplicaGroup, trainer_name
 from torchtitan_rl_ft.trainer.replica.lost_members import LostMembers
-from torchtitan_rl_ft.trainer.step.attempt import RECALLED, Result, Work
+from torchtitan_rl_ft.trainer.step.attempt import Refusal, Result, Work
 from torchtitan_rl_ft.trainer.step.ledger import DEAD_GROUPS_DEADLINE_S, RETRY_DELAY_S, GroupLedger
-from torchtitan_rl_ft.trainer.step.phases import PhaseClock
-from torchtitan_rl_ft.trainer.train_state import TrainState
 
 logger = logging.getLogger(__name__)
 
@@ -40,14 +37,10 @@ class Recovery:
     restore: Callable[[CheckpointRef | None], None]
     """Loads a checkpoint, or the initial weights. Raises CheckpointDamaged."""
 
-    state: TrainState
     group: ReplicaGroup
-    link: GroupLink
     ledger: GroupLedger
     guards: NumericGuards
-    phases: PhaseClock
-    events: EventSink
-    flight: FlightRecord | None = None
+    flight: FlightRecord | None
     _last_refusal: tuple[int, int, list[str]] | None = None  # its step, batch and members
     _refusals: int = 0  # in a row, with those three
     _free_refusals: int = 0  # likewise
@@ -55,18 +48,21 @@ class Recovery:
     _joined: bool = False  # this process has been in a quorum
     _loaded: bool = True  # False if `attach` has left that to a heal
 
+    def __post_init__(self) -> None:
+        self.state, self.link = self.ledger.state, self.ledger.link
+        self.phases, self.events = self.ledger.phases, self.ledger.events
+
     def attach(self, *, may_skip: bool = False) -> None:
         """Load the state that the ledger names for a new process, skipping damaged checkpoints.
         With `may_skip`, load nothing that a heal is expected to overwrite."""
         self.phases.enter("attach")
-        warned: set[str] = set()
+        warned = Once()
         while True:
             answer = self.ledger.attach()
             for reason in answer.skipped:
-                if reason not in warned:
+                if warned.first(reason):
                     logger.warning("checkpoint skipped: %s", reason)
                     ev.emit(self.events, ev.Warn, cause=f"checkpoint skipped: {reason}")
-            warned.update(answer.skipped)
             if may_skip and answer.heals:
                 self._loaded = False
                 return
@@ -153,7 +149,7 @@ class Recovery:
         if self.flight is not None and self.group.collective_failed:
             self.flight.write_in_background()
         self.guards.on_refusal(work.step, work.quorum, result.comparison)
-        if result.cause.endswith(RECALLED):  # at most once for each batch
+        if result.kind is Refusal.RECALL:  # at most once for each batch
             return
         if pause_s := result.comparison.ruling.pause_s:
             time.sleep(pause_s)

@@ -16,32 +16,22 @@ from dataclasses import replace
 from functools import partial
 
 import numpy as np
-import torch
 
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.trainer.checkpoint.host_copy import Buffer, HostCopy
 from torchtitan_rl_ft.trainer.errors import until_it_fits
-from torchtitan_rl_ft.trainer.group_link import GroupLink
-from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
 from torchtitan_rl_ft.trainer.process import preemption
 from torchtitan_rl_ft.trainer.step.attempt import Attempt, Result, Update, Work
 
 
 class Updates:
     def __init__(
-        self,
-        attempt: Attempt,
-        count: int,
-        *,
-        link: GroupLink,
-        logprobs: Callable[[MicroBatch], torch.Tensor],
-        step_optimizer: Callable[[], None],
-        host_copy: HostCopy,
+        self, attempt: Attempt, count: int, step_optimizer: Callable[[], None], host_copy: HostCopy
     ) -> None:
-        """`logprobs` runs the model without gradients. `host_copy` covers all that
-        `step_optimizer` changes."""
-        self._attempt, self._count, self._link = attempt, count, link
-        self._logprobs, self._step_optimizer, self._copy = logprobs, step_optimizer, host_copy
+        """`host_copy` covers all that `step_optimizer` changes."""
+        self._attempt, self._count, self._link = attempt, count, attempt.link
+        self._step_optimizer, self._copy = step_optimizer, host_copy
+        self.abstain = attempt.abstain  # the others stop after their first update
         self._before: Buffer | None = None  # once this attempt has changed the state
 
     def run(self, work: Work) -> Result:
@@ -80,7 +70,7 @@ class Updates:
         if (old := part.update.old_logprobs) is not None:
             for rows in self._attempt.micro_batches(part):
                 preemption.check(self._link)
-                rows.scatter(part.batch, self._logprobs(rows), old)
+                rows.scatter(part.batch, self._attempt.model.logprobs(rows), old)
                 self._attempt.phases.enter("forward_backward")  # reports progress
 
     def _apply_gradients(self) -> None:

@@ -1,0 +1,43 @@
+"""What the training loop needs from its model. `RLFaultTolerantTrainer` implements it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager
+from typing import Any, Protocol
+
+import torch
+
+from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
+from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
+from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
+from torchtitan_rl_ft.trainer.replica.shards import DataParallel
+
+
+class Model(Protocol):
+    model_parts: list[torch.nn.Module]
+    loss_fn: PolicyLoss
+    batcher: MicroBatcher
+    dp: DataParallel
+    device: torch.device
+    frozen: Mapping[str, torch.Tensor]  # LoRA's base and the KL reference
+
+    def seed_step(self, inner_step: int = 0) -> None: ...
+    def forward_backward(self, rows: MicroBatch) -> torch.Tensor: ...
+    def run_row(self, row: MicroBatch, loss_fn: PolicyLoss) -> torch.Tensor: ...
+    def logprobs(self, row: MicroBatch) -> torch.Tensor: ...
+    def clip_grad_norm(self, max_norm: float | None = None) -> torch.Tensor: ...
+    def discard(self) -> None: ...
+    def abandon_pass(self) -> None: ...
+    def load_initial(self) -> None: ...
+    def load_frozen(self) -> None: ...
+
+    # TorchTitan's hooks and metrics
+    def should_continue_training(self) -> bool: ...
+    def around_step(self) -> AbstractContextManager[None]: ...
+    def train_step(self, data_iterator: Iterator[Any]) -> None: ...
+    def committed(self, metrics: dict[str, float]) -> None: ...
+
+
+def trained_parameters(model: Model) -> list[torch.nn.Parameter]:
+    return [p for part in model.model_parts for p in part.parameters() if p.requires_grad]
