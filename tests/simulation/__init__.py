@@ -1,0 +1,1 @@
+"""The real training loop, guards, checkpoints and ledger in virtual time. Start at world.py."""

@@ -1,0 +1,137 @@
+"""The job that a seed stands for, and the kinds of fault that it meets."""
+
+import random
+from dataclasses import dataclass, field
+
+from torchtitan_rl_ft.trainer.rl_trainer import Config
+
+CHANCES = {
+    # At any request or piece of work of a group:
+    "kill": 0.008,
+    "kill all": 0.002,
+    "freeze": 0.004,
+    "hang": 0.003,
+    "lost request": 0.02,
+    "lost reply": 0.02,
+    "kill rollout": 0.005,
+    "kill lighthouse": 0.004,
+    "kill serving": 0.004,
+    "storage pause": 0.004,
+    "preemption": 0.003,
+    "leave": 0.003,
+    # Where they can happen:
+    "kill rollout after a write": 0.02,
+    "late heartbeat": 0.02,
+    "failed sum": 0.03,
+    "pass out of memory": 0.05,
+    "update out of memory": 0.04,
+    "torn checkpoint": 0.3,
+    "flipped bit": 0.02,
+    "wrong gradient": 0.04,
+    "wrong gradients": 0.02,
+    "wrong update": 0.08,
+    "wrong engine": 0.2,
+    "poisoned batch": 0.15,
+}
+
+REWARDS = {
+    "steady": lambda step: 1.0,
+    "jump": lambda step: 1e7 if step > 2 else 1.0,
+    "spike": lambda step: 1e9 if step == 3 else 1.0,
+    "silent": lambda step: (0.0, 1e-7, 1.0)[(step - 1) % 3],
+    "diverge": lambda step: 40.0**step,
+}
+"""The scale of the advantages at each step. All of these jobs are healthy."""
+
+
+@dataclass(kw_only=True)
+class Scenario:
+    seed: int = 0
+    groups: int = 2
+    min_groups: int = 1
+    steps: int = 6
+    updates: int = 1
+    semi_sync: str | None = None
+    ahead: int = 0  # the batches that rollout may seal in advance
+    pace_s: float = 1.0  # about the length of a micro-batch, publish, save or heal
+    rewards: str = "steady"
+    colocated: bool = False
+    snapshots: bool = True
+    save_interval: int = 3
+    async_saves: bool = False
+    exit_interval: int | None = None
+    large: bool = False  # the state is checked as sparingly as that of a large model
+    remote: bool = False  # only silence tells of a death
+    keys: dict = field(default_factory=dict)  # further settings, as "section.key"
+    kinds: tuple = ()
+    max_faults: int = 0
+
+    @classmethod
+    def of(cls, seed):
+        """Each seed has only some kinds of fault, so that the frequent ones do not hide others."""
+        rng = random.Random(f"scenario {seed}")
+        groups, mode = rng.choice([1, 1, 2, 2, 2, 3, 3, 4, 5]), rng.random()
+        ahead = rng.choice([0, 0, 1, 2])
+        validates = mode < 0.75 and rng.random() < 0.1
+        return cls(
+            seed=seed,
+            groups=groups,
+            min_groups=rng.choice([1, 1, 1, min(2, groups)]),
+            steps=rng.randint(5, 7),
+            updates=rng.randint(2, 3) if mode < 0.2 else 1,
+            semi_sync=rng.choice(["diloco", "diloco", "local_sgd"]) if mode > 0.75 else None,
+            ahead=ahead,
+            pace_s=rng.choice([0.3, 1.0, 1.0, 1.0, 4.0, 60.0]),
+            rewards=rng.choice(["steady"] * 3 + [*REWARDS]),
+            colocated=not ahead and rng.random() < 0.3,
+            snapshots=rng.random() < 0.8,
+            save_interval=rng.choice([2, 3, 3, 100]),
+            async_saves=rng.random() < 0.4,
+            exit_interval=rng.choice([None] * 9 + [3]),
+            large=rng.random() < 0.3,
+            remote=rng.random() < 0.25,
+            keys={"recovery.rerun_mode": "validate_results"} if validates else {},
+            kinds=tuple(rng.sample([*CHANCES], rng.choice([0, 2, 4, 4, 8, 8, 12, len(CHANCES)]))),
+            max_faults=rng.randint(3, 12),
+        )
+
+    @property
+    def adamw(self):
+        """The large epsilon keeps rounding errors of tiny gradients out of the weights."""
+        lr = 0.2 if self.rewards == "diverge" else 0.03
+        return {"lr": lr, "betas": (0.9, 0.95), "eps": 1e-3, "weight_decay": 0.1}
+
+    def rate(self, steps_done):
+        return 1 - steps_done / (self.steps + 2)
+
+    def config(self, replica_id=0):
+        """The limits are a user's defaults."""
+        config = Config()
+        keys = {
+            "fault_tolerance.enable": True,
+            "fault_tolerance.replica_id": replica_id,
+            "fault_tolerance.replica_groups": self.groups,
+            "fault_tolerance.min_replica_size": self.min_groups,
+            "fault_tolerance.semi_sync_method": self.semi_sync,
+            "fault_tolerance.sync_steps": 2,
+            "training.steps": self.steps,
+            "training.max_norm": 0.3,  # about half of all gradients are clipped
+            "training.mixed_precision_param": "float32",
+            "checkpoint.enable": True,
+            "checkpoint.interval": self.save_interval,
+            "checkpoint.keep_latest_k": 0,
+            "checkpoint.last_save_model_only": False,
+            "rl.updates_per_batch": self.updates,
+            "rollout.placement": "colocated" if self.colocated else config.rollout.placement,
+            "recovery.drop_non_finite_batches": True,
+            "loss.kind": "cispo",  # its gradient has no jump at the clip
+            "loss.decoupled": self.updates > 1,
+            "loss.on_policy": not (self.ahead or self.semi_sync),
+        }
+        if self.pace_s > 1:  # the defaults for models of real size
+            keys["fault_tolerance.process_group_timeout_ms"] = 240_000
+            keys["recovery.batch_wait_timeout_s"] = 3600.0
+        for key, value in (keys | self.keys).items():
+            section, name = key.split(".")
+            setattr(getattr(config, section), name, value)
+        return config
