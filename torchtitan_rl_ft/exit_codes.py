@@ -37,3 +37,7 @@ class MemoryExit(IntEnum):
     """Its successor will need less."""
 
     NO_REMEDY = 6
+
+
+SECOND_OPINION = 7
+"""A supervised trainer asks for a successor, to check an absurd gradient. No job exits with it."""

@@ -9,7 +9,7 @@ from threaded_groups import assert_equal
 from weight_distance import load_weights
 
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.exit_codes import SECOND_OPINION, ExitCode
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(480)]
 
@@ -67,4 +67,28 @@ def test_a_batch_that_gives_nan_everywhere_is_dropped_by_the_key_that_the_error_
         assert [row["step"] for row in job.metrics()] == [1, 2, 3, 4, 5]
         assert len(job.events(Kind.DROP, batch=3)) == 1 and "dropped" in job.out() + job.err()
         assert not verdicts(job) and not job.audit().problems
+        job.assert_whole()
+
+
+def test_a_lone_group_takes_its_successor_as_the_second_opinion(tmp_path):
+    keys = """
+        --training.steps 7 --checkpoint.interval 7 --fault_tolerance.replica_groups 1
+        --fault_tolerance.ranks_per_group 2 --rl.updates_per_batch 2 --recovery.role_max_restarts 1
+        --recovery.inprocess_restart --recovery.drop_non_finite_batches
+        --recovery.memory_snapshot false
+    """
+    faults = (
+        "corrupt trainer-0.1 gradient with element 1e12 until replaced in step 2",
+        "corrupt trainer-0.0 gradient with nan until replaced in step 4",
+        "corrupt batch with nan in step 6",
+    )
+    with Job(tmp_path / "run") as job:
+        assert job.start(*flags(*faults, keys=keys)).end() == 0, job.story()
+        assert verdicts(job) == [("transient_error", "trainer-0")] * 2
+        exits = job.events(Kind.EXIT, subject="trainer-0", returncode=SECOND_OPINION)
+        assert [e.phase for e in exits] == ["stopped"] * 3 and not job.events(Kind.PARK)
+        assert [row["step"] for row in job.metrics()] == list(range(1, 8))
+        assert max(row["grad_norm"] for row in job.metrics()) < 100
+        assert len(job.events(Kind.DROP, batch=6)) == 1 and not job.events(Kind.SUPERSEDE)
+        assert not job.audit().problems
         job.assert_whole()

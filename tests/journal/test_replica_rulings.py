@@ -6,7 +6,7 @@ import pytest
 from journal_cases import make_ledger, member, record, seal
 
 from torchtitan_rl_ft.events.log import EventList
-from torchtitan_rl_ft.journal.messages import CompareRequest, CorruptRequest
+from torchtitan_rl_ft.journal.messages import CompareRequest, CorruptRequest, ErrorRequest
 from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE, tip_is_held
 from torchtitan_rl_ft.journal.records import INITIAL
 from torchtitan_rl_ft.journal.store import Journal
@@ -159,7 +159,7 @@ def test_replays_are_bounded(run):
 
 @pytest.mark.parametrize(
     "steps, last",
-    [((5, 5), "leave"), ((5, 6), "leave"), ((5, 9, 60), "leave"), ((5, 9, 200), "drop")],
+    [((5, 5), "leave"), ((5, 6), "leave"), ((5, 9, 200), "leave"), ((5, 9), "drop")],
 )
 def test_a_fault_that_recurs_is_persistent(run, steps, last):
     told = []
@@ -168,6 +168,19 @@ def test_a_fault_that_recurs_is_persistent(run, steps, last):
         told.append(run.corrupt(1, step))
         assert run.corrupt(1, step) == told[-1], "a repeated request"
     assert told == ["drop"] * (len(steps) - 1) + [last] and len(run.verdicts()) == len(steps)
+
+
+@pytest.mark.parametrize(("step", "told"), [(3, "drop"), (9, "leave")])
+def test_wrong_gradients_and_a_corrupt_state_add_up_unless_they_are_one_incident(run, step, told):
+    run.begin(2)
+    assert not any(run.ledger.errors.erred(ErrorRequest(GROUPS[1], n, "NaN")) for n in (1, 3))
+    assert run.corrupt(1, step) == told
+
+
+def test_the_third_error_that_a_replay_finds_is_persistent(run):
+    told = [(run.step(1, 2, step=n), run.step(1, 1, step=n))[1] for n in (5, 205, 405)]
+    assert told == ["keep keep", "keep keep", "keep leave"]
+    assert run.verdicts()[1:] == [(v, "trainer-1") for v in ("transient_error", "persistent_error")]
 
 
 def test_a_group_is_not_blamed_for_its_donors_state(run):

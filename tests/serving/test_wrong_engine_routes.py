@@ -53,6 +53,16 @@ async def test_a_slot_that_stays_wrong_is_parked_however_long_a_step_takes(tmp_p
         await pool.until(lambda: pool.states() == ["serving"] * 2)
 
 
+async def test_convictions_outlast_a_restart_of_serving(tmp_path):
+    for convictions in (1, 2):
+        async with serving(tmp_path, engine_max_restarts=2) as (pool, client):
+            slot = pool.service.pool.slots[0]
+            await pool.until(lambda slot=slot: slot.up)
+            await client.retire_wrong([slot.engine.source])
+            await pool.until(lambda slot=slot: slot.up or slot.parked_reason)
+            assert ("log-probs 2 time(s)" in str(slot.parked_reason)) == (convictions == 2)
+
+
 async def test_colocated_engines_take_their_memory_back_to_be_examined(tmp_path):
     async with serving(tmp_path, placement="colocated") as (_, client):
         await client.free_memory(10, 10)

@@ -135,6 +135,14 @@ def test_a_group_with_wrong_results_is_replaced_once_and_the_last_one_ends_the_r
     assert [len(job.events(Kind.SPAWN, f"trainer-{i}")) for i in (0, 1)] == [2, 2]
 
 
+def test_wrong_results_count_across_a_resume(start):
+    roles = [("trainer-0", "worker", sh("exit 4")), ("rollout", "driver", FOREVER)]
+    for starts in (2, 3):
+        job = start(roles)
+        assert job.outcome()[0] == ExitCode.WRONG_RESULT
+        assert len(job.events(Kind.SPAWN, "trainer-0")) == starts
+
+
 def test_role_that_waits_for_its_restart_is_not_started_once_the_run_ends(start):
     job = start(
         [

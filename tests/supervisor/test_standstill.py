@@ -8,10 +8,11 @@ from memory_limit import CgroupsForbidden, out_of_memory
 from stand_in_job import FOREVER, Job, end_all, sh
 
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.exit_codes import ExitCode, MemoryExit
+from torchtitan_rl_ft.exit_codes import SECOND_OPINION, ExitCode, MemoryExit
 from torchtitan_rl_ft.host import oom_kills, process
 from torchtitan_rl_ft.supervisor.process import KERNEL_KILL
 from torchtitan_rl_ft.supervisor.restarts import Minimum, RestartLimits, RestartPolicy
+from torchtitan_rl_ft.supervisor.role import MAX_CHANGES
 
 DAY_S = 86400.0
 
@@ -144,3 +145,10 @@ def test_each_counter_of_kills_is_read(tmp_path, cgroup, file):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     assert oom_kills.count(tmp_path) == 3
+
+
+def test_restarts_for_a_second_opinion_are_no_faults_but_have_an_end(start):
+    job = start(("trainer-0", "worker", sh(f"exit {SECOND_OPINION}")), max_restarts=1)
+    job.wait_for(Kind.PARK, "trainer-0")
+    phases = [event.phase for event in job.events(Kind.EXIT)]
+    assert phases[: MAX_CHANGES + 2] == ["stopped"] * MAX_CHANGES + ["fault"] * 2

@@ -40,13 +40,12 @@ def test_action(kind, returncode, ending, action):
     assert verdict(kind, returncode, ending=ending).action is action
 
 
-def test_a_group_is_parked_for_good_if_it_is_wrong_twice_in_a_day():
+def test_a_group_is_parked_for_good_if_it_is_wrong_twice():
     policy, code = failed_at([], LIMITS), ExitCode.WRONG_RESULT
-    *replaced, parked = (
-        after_exit(RoleKind.WORKER, code, policy, ending=False, now_s=hours * 3600.0)
-        for hours in (0, 25, 48)
-    )
-    assert [found.action for found in replaced] == [Action.RESTART] * 2
+    policy.convictions = 1
+    assert after_exit(RoleKind.WORKER, code, policy, ending=False, now_s=0).action is Action.RESTART
+    policy.convictions = 2
+    parked = after_exit(RoleKind.WORKER, code, policy, ending=False, now_s=0)
     assert (parked.action, parked.delay_s, parked.exit_code) == (Action.PARK, None, code)
 
 

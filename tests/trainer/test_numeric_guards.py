@@ -1,6 +1,7 @@
 """Anomalies, replica hashes, and the verdicts of computing a result again: pure decisions."""
 
 import math
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -14,7 +15,7 @@ from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.anomalies import AnomalyDetector
 from torchtitan_rl_ft.trainer.guards.fingerprints import Fingerprint, fingerprint
 from torchtitan_rl_ft.trainer.guards.numeric import Comparison, NumericGuards
-from torchtitan_rl_ft.trainer.guards.rerun import Rerun, RerunFinding, Ruling, judge
+from torchtitan_rl_ft.trainer.guards.rerun import Rerun, RerunFinding, Ruling, judge, right_result
 from torchtitan_rl_ft.trainer.guards.state_hashes import tensor_hash
 from torchtitan_rl_ft.trainer.replica.group import Quorum
 from torchtitan_rl_ft.trainer.replica.shards import DataParallel
@@ -101,6 +102,27 @@ def test_verdicts(first, again, verdicts):
     assert [(f.verdict, f.groups) for f in found] == verdicts
 
 
+@pytest.mark.parametrize(
+    ("norms", "loss", "right"),
+    [
+        ((1, 100), 0.1, 1),
+        ((0, 1e6), 0, 0),  # no advantages
+        ((0, 1e6), 0.1, None),  # a gradient may have been zeroed
+        ((1, 1e6), 1e5, None),  # the rewards have jumped
+        ((3, 30), 0.1, None),
+        ((1e3, 1e6), 0.1, None),
+        ((1e3, 1e6, 1e6), 0.1, 1e6),
+        ((1, 100, 100), 0.1, 100),
+        ((1, 1e9, 1e9), 0.1, 1),
+        ((1e6, math.inf, math.inf), 1e5, 1e6),
+    ],
+)
+def test_no_result_wins_on_a_guess(norms, loss, right):
+    votes = {g: Fingerprint(loss, n * n, 0.0, math.isfinite(n)) for g, n in enumerate(norms)}
+    found = right_result(votes, limit=20.0)
+    assert (found and found.norm) == right
+
+
 def test_another_summation_order_is_the_same_result():
     near = Fingerprint(0.5 * (1 + 1e-6), 4.0 * (1 - 1e-6), 1.0 + 1e-6)
     assert RIGHT.same(near) and near.same(RIGHT) and not RIGHT.same(WRONG)
@@ -114,17 +136,20 @@ class Groups:
     def __init__(self, count: int, mode="validate_results", interval=1, exact=True):
         self.members = [f"g{i}:x" for i in range(count)]
         config = RecoverySection(rerun_mode=mode, rerun_interval=interval)
-        self.reruns = [Rerun(config, GroupLink(), exact=exact) for _ in self.members]
+        self.reruns = [
+            Rerun(config, GroupLink(), Mock(), exact=exact, groups=count, supervised=False)
+            for _ in self.members
+        ]
 
     def attempt(self, step: int, wrong=lambda group, share: False, result=WRONG, ranks=1):
         count, rows = len(self.members), []
         quorums = [Quorum(count, rank, 1, self.members) for rank in range(count)]
         for rank, rerun in enumerate(self.reruns):
-            rerun.begin(step, quorums[rank])
+            rerun.begin((None, step, ""), quorums[rank])
             shares = [rank, *rerun.shares(step, count, rank)]
             made = {s: result if wrong(rank, s) else RIGHT for s in shares}
-            rows.append([rerun.row(step, count, made, RIGHT.square)] * ranks)
-        results = [self.reruns[q.rank].compare(step, q, np.array(rows)) for q in quorums]
+            rows.append([rerun.row(count, made, RIGHT.square)] * ranks)
+        results = [self.reruns[q.rank].compare(q, np.array(rows)) for q in quorums]
         assert all(t == results[0] for t in results), "all groups come to the same end"
         return [(f.verdict, f.groups) for f in results[0].findings] or results[0].dispute
 
@@ -156,7 +181,7 @@ def test_reports_only_count_and_one_group_has_nobody_to_ask():
 def test_other_members_are_no_arbitration():
     groups = Groups(3)
     groups.attempt(2, lambda g, s: g == 1)
-    groups.reruns[0].begin(2, Quorum(2, 0, 1, ["g0:x", "g2:x"]))
+    groups.reruns[0].begin((None, 2, ""), Quorum(2, 0, 1, ["g0:x", "g2:x"]))
     assert not groups.reruns[0].case.disputes and groups.reruns[0].shares(2, 2, 0) == [1]
 
 
@@ -181,7 +206,9 @@ QUORUM = Quorum(2, 0, 1, ["a:1", "b:2"])
 
 def guards():
     events = EventList()
-    return NumericGuards(RecoverySection(), DataParallel(), [], events), events
+    return NumericGuards(
+        RecoverySection(), DataParallel(), [], events, Groups(2).reruns[0], Mock()
+    ), events
 
 
 def test_the_group_that_is_wrong_goes_and_the_others_stay():

@@ -8,7 +8,7 @@ import json
 import pytest
 from trainer_run import TrainerRun, steps_of
 
-from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.exit_codes import SECOND_OPINION, ExitCode
 from torchtitan_rl_ft.files import write_atomic
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
@@ -87,6 +87,9 @@ def end_at(run: TrainerRun, fault: dict, code: int) -> None:
     """Everything ends by the fault, and nothing of its step or a later one is left."""
     write_atomic(run.run.path / "faults.json", json.dumps([fault]).encode())
     run.start_all()
+    if code == ExitCode.NUMERIC:
+        assert run.wait_exit("trainer-0") == [SECOND_OPINION] * run.ranks, run.logs()
+        run.start("trainer-0")
     assert run.wait_exit("trainer-0") == [code] * run.ranks, run.logs()
     for made in ("publish", "checkpoint"):
         assert max(e["step"] for e in run.events(made)) == NAN_STEP - 1, made
@@ -100,7 +103,8 @@ def test_a_nan_on_one_rank_stops_all_ranks_of_its_group_before_the_update(tmp_pa
         assert steps_of(run) == [1, 2]
         assert max(run.probe(0, rank=0)) == max(run.probe(0, rank=1)) == NAN_STEP - 1
         refused = [e for e in run.events("refuse") if e["step"] == NAN_STEP]
-        suspicion, *counted = (e["cause"] for e in refused)
+        _, restart, suspicion, *counted = (e["cause"] for e in refused)
+        assert "a new process" in restart
         assert "computed again" in suspicion and len(counted) == 3  # max_numeric_refusals
         assert all("1 rank(s) are not finite" in cause for cause in counted)
 

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 
 from torchtitan_rl_ft.config.errors import ConfigError, listed
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.supervisor.launchers.node_record import Entry, NodeRecord, avoidance
+from torchtitan_rl_ft.liveness.error_record import Entry
+from torchtitan_rl_ft.supervisor.launchers.node_record import NodeRecord, avoidance
 
 
 def nodes(job: Resolved, clear: Sequence[str] | None) -> list[str]:

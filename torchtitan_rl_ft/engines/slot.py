@@ -34,9 +34,6 @@ PARKED_LOG_LINES = 4
 
 ADDRESS_TRIES = 16
 
-TRUSTED_VERSIONS = 50
-"""Convictions of a slot's engines that are this many versions apart are unrelated."""
-
 
 class Slot(SupervisedProcess):
     """Runs one engine after another until `close` or `leave`. The first may be an adopted one."""
@@ -73,7 +70,6 @@ class Slot(SupervisedProcess):
         self._served = False  # an engine that has ended did, or one was adopted
         self._futile_starts = 0  # engines in a row that did not start, or could not take weights
         self._charged: list[tuple[float, Incident]] = []  # deaths that counted as restarts
-        self._convictions: list[int] = []  # the version at each
         self._always_wrong = False
         self._lost: RefillGate | None = None  # None until an engine has been lost
         self._task: asyncio.Task[None] | None = None
@@ -305,7 +301,7 @@ class Slot(SupervisedProcess):
         self._excused = (engine.evicted or engine.incident.excused) and not engine.convicted
         self._served |= engine.has_served
         if pause.excuses_failure():
-            self._refused, self._excused = False, True
+            self._refused, self._excused = False, not self._always_wrong
             return reason
         if engine.has_served or (engine.up.is_set() and not engine.install_failures):
             self._futile_starts = 0
@@ -331,19 +327,11 @@ class Slot(SupervisedProcess):
         why = f"was started {starts} times without serving (rollout.engine_max_restarts)"
         return self.policy.park(f"{why}; last: {self.last_failure}")
 
-    def _count_conviction(self) -> None:
-        """Versions take the place of the budget's window, which long steps would never fill."""
-        version = self._shared.version
-        self._convictions = [
-            v for v in (*self._convictions, version) if v > version - TRUSTED_VERSIONS
-        ]
-        self._always_wrong = len(self._convictions) >= self.policy.limits.max_restarts
-
     def _give_up_if_wrong(self) -> Retry | None:
         """Such a slot is not retried by itself, because each retry would spoil a batch."""
         always_wrong, self._always_wrong = self._always_wrong, False
         why = (
-            f"computed wrong log-probs {len(self._convictions)} time(s) "
+            f"computed wrong log-probs {self.policy.convictions} time(s) "
             "(rollout.engine_max_restarts); "
             "check its device, and retry it with `torchtitan scale`"
         )
@@ -400,10 +388,12 @@ class Slot(SupervisedProcess):
         unparking = asyncio.create_task(self._unpark_when_working(incarnation.engine))
         self._shared.changes.notify()
         try:
-            return await incarnation.run()
+            reason = await incarnation.run()
+            if incarnation.engine.convicted:
+                await self.count_conviction(reason)
+                self._always_wrong = self.policy.convictions >= self.policy.limits.max_restarts
+            return reason
         finally:
             unparking.cancel()
-            if incarnation.engine.convicted:
-                self._count_conviction()
             self._incarnation, self._lost = None, incarnation.lost
             self._shared.changes.notify()

@@ -131,6 +131,15 @@ class LedgerClient:
         """Report that this group's state has changed outside of an update."""
         return self._post("corrupt", request, m.Ruling)
 
+    def erred(self, step: int, cause: str, earlier: int) -> bool:
+        """Report a transient error of this group. Returns whether it is one too many."""
+        return self._post("erred", m.ErrorRequest(self.member, step, cause, earlier), m.Answer).yes
+
+    def confirms(self, digest: str, norm: float, cause: str) -> bool:
+        """Ask whether the batch explains an absurd gradient. If not, a new process must try it."""
+        request = m.OpinionRequest(self.member, digest, min(norm, m.NOT_FINITE), cause)
+        return self._post("opinion", request, m.Answer).yes
+
     def committed(self, record: CommitRecord, metrics: Mapping[str, float]) -> CommitAnswer:
         """Report a commit. Every group that committed the step does so."""
         finite = {k: v if math.isfinite(v) else None for k, v in metrics.items()}

@@ -24,6 +24,7 @@ from torchtitan_rl_ft.journal.checkpoint_register import CheckpointRegister
 from torchtitan_rl_ft.journal.checkpoints import CheckpointFolder
 from torchtitan_rl_ft.journal.duties import LEASE_S, Duties
 from torchtitan_rl_ft.journal.exits import LEFT, REQUEUE, Exits
+from torchtitan_rl_ft.journal.group_errors import GroupErrors
 from torchtitan_rl_ft.journal.group_pace import GroupPace
 from torchtitan_rl_ft.journal.joiners import Joiners
 from torchtitan_rl_ft.journal.late_shares import LateShares
@@ -95,14 +96,32 @@ class Ledger:
         mono_s: Callable[[], float] = clock.now,
         gone: Callable[[Member], bool] = process_gone,
     ) -> None:
-        """`why_incomplete` and `find_checkpoints` inspect the checkpoint folders (checkpoints.py).
-        The newest `keep_checkpoints` are kept; 0 keeps all. One in every `lasting_interval` steps
-        stays for good. A commit is due to be saved if the last save was `save_interval_s` ago.
-        No step after `last_step` begins. Set
-        `publishes` to False if nothing serves policies. `exits` decides when the job stops early.
-        With `copies`, groups that do not publish a commit write it for their own nodes' engines.
-        A quorum waits `join_timeout_s` for a group that has been given its batch.
-        `of_run` returns run-wide values for each line of the metrics file."""
+        """Take charge of a run's history, from where its journal has left off.
+
+        Args:
+            journal: The run's open journal.
+            events: Receives verdicts, warnings and stops.
+            metrics_path: The metrics file. The record of errors is in the same folder.
+            why_incomplete: Returns why a checkpoint cannot be loaded, or None.
+            find_checkpoints: Lists the checkpoint folders, also unreported ones.
+            keep_checkpoints: How many of the newest to keep. 0 keeps all.
+            lasting_interval: One checkpoint in so many steps stays for good.
+            save_interval_s: A commit is due to be saved if the last save is this old.
+            last_step: No later step begins.
+            max_numeric_refusals: How often a batch may be refused as not finite.
+            at_numeric_limit: Whether to drop that batch then, or to stop the run.
+            max_drops_in_a_row: After so many dropped batches, the next one stops the run.
+            publishes: False if nothing serves policies.
+            copies: Groups that do not publish a commit write it for their own nodes' engines.
+            exits: Decides when the job stops early.
+            lease_s: How long a duty stays with a group that sends no heartbeat.
+            live_ttl_s: How long such a group counts as alive.
+            join_timeout_s: How long a quorum waits for a group that has been given its batch.
+            of_run: Returns run-wide values for each line of metrics.
+            evaluations: The evaluations for which lines of metrics wait.
+            mono_s: The clock of all time limits.
+            gone: Returns whether a member's process has ended.
+        """
         self.journal = journal
         self._events, self._mono_s = events, mono_s
         self._last_step = last_step
@@ -125,7 +144,8 @@ class Ledger:
         self._metrics = StepMetrics(metrics_path, journal, of_run, evaluations)
         self._metrics.flush()
         self._duties = Duties(journal, self._members, lease_s=lease_s, mono_s=self._members.clock)
-        self.replicas = Replicas(self._members, events, self._duties.release)
+        self.errors = GroupErrors(metrics_path.parent, events)
+        self.replicas = Replicas(self._members, self.errors, events, self._duties.release)
         self._refusals = Refusals()
         self._answered: dict[str, tuple[str, RefusedAction]] = {}  # uuid -> (attempt, action)
         self._last_begin: dict[str, str] = {}
@@ -540,6 +560,7 @@ class Ledger:
             return CommitAnswer(status, reason, ())
         if self._joiners.commits(member.uuid):
             self._late_shares.healed(metrics)
+        self.errors.committed(record, metrics)
         self._pace.committed(member, record, metrics)
         self._metrics.flush()
         if status == "committed":

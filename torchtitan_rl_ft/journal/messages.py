@@ -164,6 +164,30 @@ class CorruptRequest(MemberRequest):
     inherited: bool  # the state was corrupt when it arrived in a heal
 
 
+class ErrorRequest(MemberRequest):
+    """A group has computed a wrong result once (group_errors.py)."""
+
+    step: Step
+    cause: str
+    earlier: int = 0  # errors that the same guard has found in this process and step
+
+
+NOT_FINITE = 1e300  # stands for such a norm in JSON
+INNER_NORM = "rerun/inner_grad_norm"  # a metric of semi-sync training
+
+
+class OpinionRequest(MemberRequest):
+    """A lone group has computed an absurd gradient twice (group_errors.py)."""
+
+    digest: str  # of the batch
+    norm: float
+    cause: str
+
+
+class Answer(Struct):
+    yes: bool
+
+
 class Ruling(Struct, frozen=True):
     """What a group does with its state."""
 

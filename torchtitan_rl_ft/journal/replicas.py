@@ -7,7 +7,7 @@ A group reports its commit, publishes and saves only after this comparison. If t
 * Without one, all groups drop their state. To `protocol.py` that is the loss of all trainers, so
   they load the newest checkpoint and replay. The replay then names the group that was wrong.
 
-A restarted ledger starts with no state. That can lose the name of a group, or cost another replay.
+A restarted ledger has only the counts. That can lose the name of a group, or cost another replay.
 """
 
 from __future__ import annotations
@@ -18,14 +18,12 @@ from dataclasses import dataclass, field
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
+from torchtitan_rl_ft.journal.group_errors import UNKNOWN, GroupErrors
 from torchtitan_rl_ft.journal.members import Members
-from torchtitan_rl_ft.journal.messages import CompareRequest, CorruptRequest, Ruling
+from torchtitan_rl_ft.journal.messages import CompareRequest, CorruptRequest, ErrorRequest, Ruling
 from torchtitan_rl_ft.journal.records import INITIAL, Member
+from torchtitan_rl_ft.liveness.thresholds import CAREFUL_STEPS, MAX_ERRORS
 from torchtitan_rl_ft.version import Version
-
-MEMORY_STEPS = 100
-MAX_FAULTS = 3
-"""So many faults within MEMORY_STEPS are a persistent one."""
 
 KEPT_ROUNDS = 4
 TENSORS_PER_PARAMETER = 3  # itself and AdamW's two moments
@@ -63,14 +61,20 @@ class _Finding:
 
 
 class Replicas:
-    def __init__(self, members: Members, events: EventSink, on_drop: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        members: Members,
+        errors: GroupErrors,
+        events: EventSink,
+        on_drop: Callable[[str], None],
+    ) -> None:
         """`on_drop` is called with the uuid of each member that gives up its state."""
         self._members, self._clock, self._events = members, members.clock, events
-        self._on_drop = on_drop
+        self._errors, self._on_drop = errors, on_drop
         self._rounds: dict[tuple[Version, bool], _Round] = {}
         self._idle_with: dict[str, Version] = {}  # the members that are in no attempt
         self._dropped: dict[str, Ruling] = {}  # until the member asks for a batch
-        self._faults: defaultdict[int | None, list[int]] = defaultdict(list)  # steps, by group
+        self._last_wrong: dict[int, int] = {}  # the step, by group
         self._dispute: _Dispute | None = None
         self._careful_until = 0
         self._rounding_differs = False
@@ -143,9 +147,8 @@ class Replicas:
                 member = reports[0].member
                 return {member.uuid: self._blame(member, _Finding(step, "update", cause))}
         if not names or self._is_rounding(reports, names):
-            self._check_replay(reports[0], verified=len(reports) > 1 or reports[0].rehearsed)
-            return {r.member.uuid: self._keep() for r in reports}
-        self._careful_until = step + MEMORY_STEPS
+            return {r.member.uuid: self._keep() for r in reports} | self._check_replay(reports)
+        self._careful_until = step + CAREFUL_STEPS
         if not (right := _right_ones(reports, names)):
             return self._replay(reports)
         clean = all(r.parent and r.parent == right[0].parent for r in reports)
@@ -194,9 +197,10 @@ class Replicas:
         step, cause = reports[0].step, _describe(reports)
         since_s = self._clock() if self._dispute is None else self._dispute.since_s
         self._dispute = _Dispute(step, reports, since_s)
-        if hopeless := len(self._count(None, step)) >= MAX_FAULTS:
+        hopeless = self._errors.one_erred(cause)
+        if hopeless:
             cause += (
-                f", and {MAX_FAULTS - 1} replays named no group. Test their hardware, or add a "
+                f", and {MAX_ERRORS - 1} replays named no group. Test their hardware, or add a "
                 "third group. If your optimizer is not deterministic, set "
                 "recovery.check_replica_state = false"
             )
@@ -207,17 +211,22 @@ class Replicas:
             ev.emit(self._events, ev.Warn, cause=warning, step=step)
         return {r.member.uuid: self._drop(r.member, cause, leave=hopeless) for r in reports}
 
-    def _check_replay(self, replayed: CompareRequest, *, verified: bool) -> None:
-        """If a verified replay has reproduced one group's bits, the others were wrong."""
-        if (dispute := self._dispute) is None or replayed.step < dispute.step:
-            return
-        wrong = [r for r in dispute.reports if differing([r.checksums, replayed.checksums])]
-        if verified and len(wrong) < len(dispute.reports):
+    def _check_replay(self, reports: Sequence[CompareRequest]) -> dict[str, Ruling]:
+        """If a verified replay has reproduced one group's bits, the others were wrong. Returns the
+        rulings on those that must leave for it."""
+        dispute, replayed, rulings = self._dispute, reports[0], {}
+        if dispute is None or replayed.step < dispute.step:
+            return {}
+        wrong = [r.member for r in dispute.reports if differing([r.checksums, replayed.checksums])]
+        if (len(reports) > 1 or replayed.rehearsed) and len(wrong) < len(dispute.reports):
             finding = _Finding.of(dispute.reports, "the replay gave another group's result")
-            for r in wrong:
-                self._count(r.member.replica_id, dispute.step)
-                self._emit(ev.Verdict.TRANSIENT, [r.member], finding)
+            for member in wrong:
+                if self._count(member, finding) and any(r.member == member for r in reports):
+                    rulings[member.uuid] = self._blame(member, finding)
+                else:
+                    self._emit(ev.Verdict.TRANSIENT, [member], finding)
         self.close_dispute()
+        return rulings
 
     def _convict(self, wrong: CompareRequest, right: Sequence[CompareRequest]) -> Ruling:
         evidence = "failed its own check of the update" if wrong.doubted else "is outvoted"
@@ -225,26 +234,26 @@ class Replicas:
 
     def _blame(self, member: Member, finding: _Finding) -> Ruling:
         """A fault that recurs within a step, or in the replay of a difference, is persistent."""
-        steps = self._count(member.replica_id, finding.step)
-        again = self._dispute is not None or any(abs(finding.step - s) <= 1 for s in steps[:-1])
-        persistent = again or len(steps) >= MAX_FAULTS
+        last = self._last_wrong.get(member.replica_id)
+        again = self._dispute is not None or (last is not None and abs(finding.step - last) <= 1)
+        persistent = self._count(member, finding) or again
         verdict = ev.Verdict.PERSISTENT if persistent else ev.Verdict.TRANSIENT
         self._emit(verdict, [member], finding)
-        if persistent:
-            steps.clear()  # its replacement starts with a clean record
+        if persistent:  # its replacement starts with a clean record
+            del self._last_wrong[member.replica_id]
+            self._errors.settle(_name(member))
         return self._drop(member, finding.cause, leave=persistent)
 
-    def _count(self, group: int | None, step: int) -> list[int]:
-        """Add a fault of a group, or of an unknown one. Returns the steps of its recent faults."""
-        recent = [s for s in self._faults[group] if step - s < MEMORY_STEPS]
-        self._faults[group] = [*recent, step]
-        return self._faults[group]
+    def _count(self, member: Member, finding: _Finding) -> bool:
+        """Returns whether this error is one too many."""
+        self._last_wrong[member.replica_id] = finding.step
+        return self._errors.erred(ErrorRequest(member, finding.step, finding.cause))
 
     def _emit(self, verdict: ev.Verdict, members: Sequence[Member], finding: _Finding) -> None:
         """Any verdict ends the dispute."""
         dispute, self._dispute = self._dispute, None
         if verdict is not ev.Verdict.UNDECIDED:
-            self._faults[None].clear()
+            self._errors.settle(UNKNOWN)
         ev.emit(
             self._events,
             ev.Fault,

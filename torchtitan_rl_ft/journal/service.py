@@ -124,6 +124,8 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
         ),
         web.post("/v1/ledger/compare", compare),
         post("corrupt", m.CorruptRequest, ledger.replicas.corrupt),
+        post("erred", m.ErrorRequest, lambda r: m.Answer(ledger.errors.erred(r))),
+        post("opinion", m.OpinionRequest, lambda r: m.Answer(ledger.errors.confirms(r))),
         post("refused", m.RefusedRequest, refused),
         post("origins", m.OriginsRequest, lambda r: ledger.scoring.reviewer.origins(r.batch_id)),
         post("objection", m.ObjectionRequest, objection),

@@ -18,14 +18,15 @@ from itertools import zip_longest
 from statistics import median_low
 from typing import NamedTuple
 
-SLOW, NORMAL = 2.0, 1.5
-"""A part is named at the first multiple of its peers' time, and cleared below the second."""
-
-ROUND_S = 0.25
-SLOW_ROUNDS, AMONG_ROUNDS, NORMAL_ROUNDS = 5, 8, 3
-
-COMPARABLE = 4.0
-"""If the bounds of a slowdown are further apart than this factor, their mean says nothing."""
+from torchtitan_rl_ft.liveness.thresholds import (
+    AMONG_ROUNDS,
+    COMPARABLE,
+    NORMAL,
+    NORMAL_ROUNDS,
+    ROUND_S,
+    SLOW,
+    SLOW_ROUNDS,
+)
 
 
 class Effort(NamedTuple):

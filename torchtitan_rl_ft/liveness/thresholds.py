@@ -112,9 +112,9 @@ slow then delays about one round in 17."""
 
 DAY_S = 86400.0
 MAX_ERRORS = 3
-"""So many errors within a day are no coincidence. Llama 3's training had 419 unexpected
-interruptions in 54 days on 2,048 nodes (arXiv 2407.21783), or 0.004 per node and day. At that rate,
-chance gives a node three on one day in 1e8."""
+"""So many errors within a day are no coincidence. Meta reports 419 unexpected interruptions in 54
+days on 16,384 GPUs for Llama 3, or 0.004 per day on a node of eight. At that rate, chance gives a
+node three on one day in 1e8."""
 
 MAX_CONVICTIONS = 2
 """Of a trainer group within a day. The first replacement rules out the process, which leaves the

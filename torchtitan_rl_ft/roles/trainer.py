@@ -24,7 +24,7 @@ from torchtitan_rl_ft.config.derived.debug_mode import roles_of_trainers
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventLog
-from torchtitan_rl_ft.exit_codes import ExitCode, MemoryExit
+from torchtitan_rl_ft.exit_codes import SECOND_OPINION, ExitCode, MemoryExit
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.host.forking.server import execute, fork_own_server
@@ -310,9 +310,8 @@ class RankGroup:
                 if lost[rank] > 0:  # the supervisor takes the cause from this log
                     for line in last_lines(self._ranks[rank].log, 4):
                         print(line, flush=True)
-                regrouping = (
-                    None if finished or lost[rank] in list(MemoryExit) else self._regrouping
-                )
+                ends_group = finished or lost[rank] in (*MemoryExit, SECOND_OPINION)
+                regrouping = None if ends_group else self._regrouping
                 if regrouping is None or not regrouping.may_restart(rank, lost[rank]):
                     return _exit_code(lost[rank])
             if stop.is_set():

@@ -23,7 +23,7 @@ class Action(StrEnum):
     FINISHED = "finished"  # nothing to do
     STOPPED = "stopped"  # it was asked to stop, or the run is ending
     RESTART = "restart"  # start it again after delay_s
-    MOVE = "move"  # it has left a node that is being drained; start it elsewhere
+    MOVE = "move"  # it has made way for a successor without a fault, as on a draining node
     PARK = "park"  # continue without it if the minimums allow; retry after delay_s
     DONE = "done"  # end the run successfully
     FAIL = "fail"  # end the run with exit_code

@@ -24,6 +24,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.host import oom_kills
 from torchtitan_rl_ft.host.log_tail import last_lines
+from torchtitan_rl_ft.liveness.error_record import Entry, ErrorRecord
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.supervisor.launchers.base import (
@@ -77,6 +78,7 @@ class SupervisedProcess(ABC):
         self.was_ready = False
         self.waits_for_node = False
         self.last_failure = ""
+        self._records: dict[Path, ErrorRecord] = {}  # by run folder
 
     @abstractmethod
     async def launch(self, log: Path) -> Process:
@@ -243,6 +245,15 @@ class SupervisedProcess(ABC):
         )
 
     # Restarts ---------------------------------------------------------------------------
+
+    async def count_conviction(self, cause: str) -> None:
+        """Enter in the run's record that an incarnation has ended for wrong results."""
+        folder, entry = self._folder().path, Entry("", "replaced", time.time(), self.name, cause)
+        record = self._records.setdefault(folder, ErrorRecord(folder))
+        record.add(entry)
+        with contextlib.suppress(OSError):  # it counts all the same
+            await pause.patiently_async(folder, lambda: asyncio.to_thread(record.sync))
+        self.policy.convictions = record.count(entry)
 
     def next_retry(self) -> Retry:
         """Charge one start to the restart budget, and decide when it is due."""

@@ -17,8 +17,10 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from torchtitan_rl_ft.concurrency.repeats import doubled
 from torchtitan_rl_ft.concurrency.tasks import wait_up_to
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
+from torchtitan_rl_ft.liveness.thresholds import MAX_CONVICTIONS
 from torchtitan_rl_ft.storage import pause
 
 START_BACKOFF_S = 0.5
@@ -26,9 +28,6 @@ START_BACKOFF_S = 0.5
 
 MAX_PARKED_DOUBLINGS = 3
 """The pause of a parked process grows to eight times its first value."""
-
-PROBATION_S = 24 * 3600.0
-"""Wrong results that come back within this time are put down to the hardware."""
 
 
 @dataclass(frozen=True)
@@ -51,7 +50,7 @@ class RestartLimits:
         """Pause before the next start after `recent` restarts within the window."""
         if recent == 0:
             return 0.0
-        return min(self.backoff_s * 2.0 ** min(recent - 1, 64), self.backoff_max_s)
+        return doubled(self.backoff_s, recent - 1, self.backoff_max_s)
 
     def exhausted(self) -> str:
         """Say that the budget is used up."""
@@ -129,6 +128,9 @@ class RestartPolicy:
         """For the next `failed`: the process had completed its start; it went with its node, or
         has not run yet."""
 
+        self.convictions = 0
+        """How often it has lately ended for wrong results, by the run's record."""
+
         self.parked = False
         """True from the failure that exceeds the budget until `recovered`, retries included."""
 
@@ -138,7 +140,6 @@ class RestartPolicy:
         self._restarts_s: list[float] = []
         self._failures_in_a_row = 0
         self._times_parked = 0
-        self._wrong_s = -math.inf
         self._wake: asyncio.Event | None = None
         self._standstill = Standstill(0)
 
@@ -187,9 +188,8 @@ class RestartPolicy:
         return self.park(reason)
 
     def found_wrong(self, now_s: float) -> Retry:
-        """Record that the process computed wrong results. It is replaced once."""
-        before_s, self._wrong_s = self._wrong_s, now_s
-        if now_s - before_s <= PROBATION_S:
+        """Like `failed`, for wrong results. `convictions` includes these."""
+        if self.convictions >= MAX_CONVICTIONS:
             return self.give_up("it computed wrong results again after it was replaced")
         return self.failed(now_s)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from torchtitan_rl_ft.concurrency.tasks import race
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.exit_codes import ExitCode, MemoryExit
+from torchtitan_rl_ft.exit_codes import SECOND_OPINION, ExitCode, MemoryExit
 from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.liveness import clock
@@ -287,6 +287,8 @@ class Role(SupervisedProcess):
         how = KERNEL_KILL if await self.killed_by_kernel(returncode) else how_it_ended(process)
         if self._lacks_memory(returncode):
             how = "out of memory"
+        if returncode == ExitCode.WRONG_RESULT and self.wanted:
+            await self.count_conviction(how)
         self._job.end_if_fatal()
         verdict = self._verdict = self._judge(process, returncode)
         phase = EXIT_PHASES.get(verdict.action, "fault")
@@ -318,6 +320,10 @@ class Role(SupervisedProcess):
         asked_to = returncode == ExitCode.REQUEUE or self.kind is RoleKind.STANDBY
         if not ending and self.on_draining_node and asked_to:
             return ExitVerdict(Action.MOVE, "its node is being drained")
+        doubts = self.kind is RoleKind.WORKER and returncode == SECOND_OPINION
+        if not ending and doubts and self.policy.standstill.changes < MAX_CHANGES:
+            self.policy.standstill.changes += 1
+            return ExitVerdict(Action.MOVE, "a new process checks an implausible gradient")
         if not ending and job.limits.max_restarts > 0 and died_in_call(job.folder, process.id):
             # Not charged to the budget: the next start finds the prompt and drops it.
             return ExitVerdict(Action.RESTART, "it died in a reward or filter call")

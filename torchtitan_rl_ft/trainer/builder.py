@@ -17,6 +17,7 @@ from torchtitan_rl_ft.journal.client import LedgerClient, LiveBeats
 from torchtitan_rl_ft.liveness.phase_file import PhaseFile
 from torchtitan_rl_ft.planning.host_copies import CopyUses
 from torchtitan_rl_ft.rpc.client import RoleClient
+from torchtitan_rl_ft.run_folder import is_supervised
 from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator
 from torchtitan_rl_ft.trainer.checkpoint.host_copy import HostCopy
 from torchtitan_rl_ft.trainer.checkpoint.manager import OPTIMIZER, RLCheckpointManager
@@ -26,7 +27,6 @@ from torchtitan_rl_ft.trainer.checkpoint.saver import Saver
 from torchtitan_rl_ft.trainer.colocation.device_turns import Turns
 from torchtitan_rl_ft.trainer.diagnostics.flight_record import FlightRecord
 from torchtitan_rl_ft.trainer.group_link import GroupLink
-from torchtitan_rl_ft.trainer.guards import engine_gaps
 from torchtitan_rl_ft.trainer.guards.engine_witness import EngineWitness
 from torchtitan_rl_ft.trainer.guards.logprob_watch import build_watch
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
@@ -206,12 +206,14 @@ def _numeric_guards(
     rerun = Rerun(
         config.recovery,
         ledger.link,
+        ledger.client,
+        supervised=is_supervised(),
         exact=trainer_precision(config, model) == "float32",
         groups=config.fault_tolerance.replica_groups if config.fault_tolerance.enable else 1,
     )
-    guards = NumericGuards(config.recovery, model.dp, model.model_parts, ledger.events, rerun)
-    guards.add_columns(engine_gaps.COLUMNS, engine_gaps.WIDTH, witness.gaps.row)
-    return guards
+    return NumericGuards(
+        config.recovery, model.dp, model.model_parts, ledger.events, rerun, witness.gaps
+    )
 
 
 def _learner(

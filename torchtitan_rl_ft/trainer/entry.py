@@ -18,7 +18,7 @@ import traceback
 from collections.abc import Callable
 
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.exit_codes import ExitCode, MemoryExit
+from torchtitan_rl_ft.exit_codes import SECOND_OPINION, ExitCode, MemoryExit
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.platform.patching import patch
@@ -88,6 +88,9 @@ def main() -> int:
     except errors.WrongResult as e:
         print(f"torchtitan: wrong results: {e}", file=sys.stderr)
         return ExitCode.WRONG_RESULT
+    except errors.SecondOpinionNeeded as e:
+        print(f"torchtitan: {e}", file=sys.stderr)
+        return SECOND_OPINION
     return ExitCode.DONE
 
 

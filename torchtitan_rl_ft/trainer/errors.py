@@ -65,6 +65,10 @@ class WrongResult(Exception):
     """This group computed a wrong result twice and must not train any more."""
 
 
+class SecondOpinionNeeded(Exception):
+    """A new process must compute this step again, because no other group can check it."""
+
+
 class PassTooLarge(MemoryError):
     """A pass ran out of memory. If the run has `adapted`, the next one needs less. That takes a
     new process, unless the caller `can_repeat` all passes since its gradients were empty."""
@@ -104,6 +108,7 @@ _BETWEEN_STEPS = (
     RoleRefused,
     NumericStop,
     TooManyRefusals,
+    SecondOpinionNeeded,
 )
 
 

@@ -17,13 +17,13 @@ from torchtitan_rl_ft.job.rollback import applying
 from torchtitan_rl_ft.job.rollback.later_files import step_files
 from torchtitan_rl_ft.job.rollback.target import Target
 from torchtitan_rl_ft.journal.stored_run import FILE_NAME
+from torchtitan_rl_ft.liveness import error_record
 from torchtitan_rl_ft.models.hub import RECORD_FILE
 from torchtitan_rl_ft.planning import memory_changes
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.rollout.evaluation import series
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.serving.policy.versions import VERSIONS_FILE, VersionStore
-from torchtitan_rl_ft.supervisor.launchers import node_record
 
 
 def files_to_copy(
@@ -39,7 +39,7 @@ def files_to_copy(
     pinned = run.path.glob(f"frozen_models/[!.]*/{RECORD_FILE}")  # the hub has their weights
     paths = [
         *(run.resolved_config, run.path / run_date.FILE, run.path / series.FILE),
-        *(run.path / node_record.FILE, *run.path.glob(f"{memory_changes.FOLDER}/*.json")),
+        *(run.path / error_record.FILE, *run.path.glob(f"{memory_changes.FOLDER}/*.json")),
         *(run.model, converted_folder(job), metadata_folder(job)),
         *(run.journal / name for name in (FILE_NAME, f"{FILE_NAME}-wal", "resume.json")),
         *target.batch_files,

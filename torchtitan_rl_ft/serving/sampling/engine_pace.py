@@ -19,15 +19,13 @@ from torchtitan_rl_ft.engines.samples import Leg
 from torchtitan_rl_ft.events import slow_parts
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.liveness.pace import NORMAL, Effort, Finding, Pace, Round
+from torchtitan_rl_ft.liveness.pace import Effort, Finding, Pace, Round
+from torchtitan_rl_ft.liveness.thresholds import FIRST_REST, LONGEST_REST, NORMAL
 from torchtitan_rl_ft.serving.sampling.lanes import LaneRequest
 from torchtitan_rl_ft.storage import pause
 
 LONGEST_STEP_S = 600.0
 """Without new versions, a step is taken to last this long."""
-
-FIRST_REST, LONGEST_REST = 4, 16
-"""Rounds for which a slow engine is spared before it gets a full share again."""
 
 MAX_WEIGHT = 1e6
 

@@ -14,10 +14,9 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import EventSink, first_line
 from torchtitan_rl_ft.events.processes import role_of
+from torchtitan_rl_ft.liveness.error_record import Entry, NodeKind
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor.launchers.node_record import (
-    Entry,
-    EntryKind,
     NodeRecord,
     Severity,
     Standing,
@@ -136,7 +135,7 @@ class NodeHealth:
         if not starts:
             return
         start, lasts = starts[-1], verdict.verdict == ev.Verdict.PERSISTENT
-        kind: EntryKind
+        kind: NodeKind
         if verdict.phase == ev.Symptom.SLOW:
             if start.slow == lasts:
                 return
@@ -148,7 +147,7 @@ class NodeHealth:
         for name in start.nodes:
             self._enter(name, kind, part, verdict.cause or "")
 
-    def _enter(self, name: str, kind: EntryKind, part: str, cause: str) -> None:
+    def _enter(self, name: str, kind: NodeKind, part: str, cause: str) -> None:
         peers = [starts[-1] for p, starts in self._starts.items() if role_of(p) == role_of(part)]
         among = len({name, *(node for start in peers for node in start.nodes)})
         self._record.add(Entry(name, kind, time.time(), part, first_line(cause), among))

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-HISTORY_STEPS = 100
+from torchtitan_rl_ft.liveness.thresholds import SPIKE_HISTORY_STEPS
 
 
 @dataclass(frozen=True)
@@ -36,7 +36,7 @@ class RecentValues:
 
     def __init__(self, factor: float, warmup_steps: int) -> None:
         self._factor, self._warmup_steps = factor, warmup_steps
-        self._seen: deque[float] = deque(maxlen=HISTORY_STEPS)
+        self._seen: deque[float] = deque(maxlen=SPIKE_HISTORY_STEPS)
         self._outliers_in_a_row = 0
 
     def check(self, value: float) -> float | None:

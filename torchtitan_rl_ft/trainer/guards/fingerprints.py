@@ -8,14 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 
-EXACT = 1e-4
-"""A relative tolerance. A different summation order changes a float32 result by about 1e-6."""
-
-ROUNDED = 0.1
-"""For bfloat16, and for GPU kernels that are not deterministic."""
-
-GROSS = 0.75
-"""One norm may be twice the other, which no rounding explains. Nothing else is compared."""
+from torchtitan_rl_ft.liveness.thresholds import EXACT_TOLERANCE, GROSS_TOLERANCE
 
 COLUMNS = 6  # of `Fingerprint.row`
 
@@ -29,11 +22,11 @@ class Fingerprint:
     total: float  # their sum
     finite: bool = True
     samples: float = 0.0  # a checksum of the share's samples, which adds up over ranks
-    tolerance: float = EXACT
+    tolerance: float = EXACT_TOLERANCE
 
     @classmethod
     def of_norm(cls, norm: float) -> Fingerprint:
-        return cls(0.0, norm * norm, 0.0, math.isfinite(norm), tolerance=GROSS)
+        return cls(0.0, norm * norm, 0.0, math.isfinite(norm), tolerance=GROSS_TOLERANCE)
 
     @property
     def norm(self) -> float:
@@ -49,10 +42,10 @@ class Fingerprint:
             return self.finite == other.finite
         size, tolerance = max(self.square, other.square), self.tolerance
         # The terms of a loss can cancel, and then leave only their rounding errors.
-        floor = 1e-6 if tolerance == EXACT else 1.0
+        floor = 1e-6 if tolerance == EXACT_TOLERANCE else 1.0
         if abs(self.square - other.square) > tolerance * max(size, 1e-8 * floor):
             return False
-        return tolerance == GROSS or (
+        return tolerance == GROSS_TOLERANCE or (
             abs(self.loss - other.loss) <= tolerance * max(abs(self.loss), abs(other.loss), floor)
             # By Cauchy-Schwarz a sum is at most the norm times the root of the count.
             and abs(self.total - other.total) <= tolerance * max(1.0, abs(self.total), size**0.5)

@@ -11,6 +11,7 @@ from torchtitan_rl_ft.config.derived.windows import in_windows
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
+from torchtitan_rl_ft.liveness.thresholds import STALE_WARNING_GAP, STALE_WARNING_STEPS
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.rpc.serving import STATUS_ROUTE
 from torchtitan_rl_ft.trainer.model import Model
@@ -19,10 +20,6 @@ from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.trainer.rl_trainer import Config
-
-STALE_LIMIT, STALE_STEPS = 1.0, 10
-"""For samples from other weights, whose age explains an unknown part of the difference. One large
-update can exceed this limit. So many steps in a row harm training, whatever the cause."""
 
 
 @dataclass(kw_only=True)
@@ -56,7 +53,7 @@ class LogprobWatch:
         fresh &= served == (step - 1, batch_meta.get("policy_version"))
         limit = self._limit(engine_precision(self.rollout, status.get("dtype")), fresh)
         self._in_a_row = self._in_a_row + 1 if difference > limit else 0
-        self._excesses += self._in_a_row >= (1 if fresh else STALE_STEPS)
+        self._excesses += self._in_a_row >= (1 if fresh else STALE_WARNING_STEPS)
         if self._excesses < self._next_warning:
             return
         self._next_warning *= 10
@@ -70,7 +67,7 @@ class LogprobWatch:
 
     def _limit(self, engines: str, fresh: bool) -> float:
         limit = logprob_limit((self.precision, engines), self.rollout.temperature, self.tolerance)
-        return limit if fresh else max(limit, STALE_LIMIT)
+        return limit if fresh else max(limit, STALE_WARNING_GAP)
 
 
 def build_watch(

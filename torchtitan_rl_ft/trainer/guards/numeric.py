@@ -3,24 +3,25 @@
 Each data-parallel rank of each group fills one row of a table, which travels in the coverage
 vector. All ranks therefore see the same table and reach the same verdict. Its columns are:
 
-    | loss | gradient norm | added columns | fingerprints (rerun.py) |
+    | loss | gradient norm | engines' gaps (engine_gaps.py) | fingerprints (rerun.py) |
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
 import torch
-from numpy.typing import ArrayLike
 
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventList, EventSink
-from torchtitan_rl_ft.trainer.errors import WrongResult
-from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.journal.messages import INNER_NORM
+from torchtitan_rl_ft.liveness.thresholds import MAX_ERRORS
+from torchtitan_rl_ft.trainer.errors import SecondOpinionNeeded, WrongResult
 from torchtitan_rl_ft.trainer.guards.anomalies import AnomalyDetector
+from torchtitan_rl_ft.trainer.guards.engine_gaps import COLUMNS, WIDTH, EngineGaps
 from torchtitan_rl_ft.trainer.guards.fingerprints import Fingerprint
 from torchtitan_rl_ft.trainer.guards.rerun import Rerun, RerunFinding, Ruling, in_words, names
 from torchtitan_rl_ft.trainer.replica.gradients import local_gradients
@@ -28,7 +29,8 @@ from torchtitan_rl_ft.trainer.replica.group import Quorum
 from torchtitan_rl_ft.trainer.replica.shards import DataParallel
 
 LOSS, NORM = 0, 1
-FIXED_COLUMNS = 2
+GAPS = slice(2, 2 + WIDTH)
+FIXED_COLUMNS = GAPS.stop
 
 
 @dataclass(frozen=True)
@@ -38,7 +40,7 @@ class Comparison:
     table: np.ndarray = field(default_factory=lambda: np.zeros((0, FIXED_COLUMNS)))
     ruling: Ruling = field(default_factory=Ruling)
     columns: Mapping[str, np.ndarray] = field(default_factory=dict)
-    """The values of `NumericGuards.add_columns` by name, as [groups, ranks, width]."""
+    """For `EngineGaps.objection`, as [groups, ranks, width]."""
 
     @property
     def arbitrating(self) -> bool:
@@ -55,13 +57,12 @@ class NumericGuards:
         dp: DataParallel,
         model_parts: Sequence[torch.nn.Module],
         events: EventSink,
-        rerun: Rerun | None = None,
+        rerun: Rerun,
+        gaps: EngineGaps,
     ) -> None:
         self._dp, self._model_parts, self._events = dp, model_parts, events
         self.check_finite = config.check_for_nan_in_loss_and_grad
-        self._added: dict[str, tuple[slice, Callable[[], ArrayLike]]] = {}
-        self._added_end = FIXED_COLUMNS
-        self.rerun = rerun or Rerun(config, GroupLink())
+        self.rerun, self._gaps = rerun, gaps
         self._anomalies = AnomalyDetector(
             loss=config.check_for_spiky_loss,
             gradients=config.check_for_large_grads,
@@ -70,15 +71,10 @@ class NumericGuards:
             degree=dp.degree,
         )
 
-    def add_columns(self, name: str, width: int, values: Callable[[], ArrayLike]) -> None:
-        """Show `width` numbers of every rank to all ranks, in `Comparison.columns[name]`.
-        `values` is called once for each sum, after the pass."""
-        start, self._added_end = self._added_end, self._added_end + width
-        self._added[name] = slice(start, self._added_end), values
-
     def table_shape(self, quorum: Quorum) -> tuple[int, int]:
         """Independent of the step, so that a group at another step sends as many bytes."""
-        return quorum.participants * self._dp.degree, self._rerun_columns(quorum).stop
+        groups = quorum.participants
+        return groups * self._dp.degree, FIXED_COLUMNS + self.rerun.columns(groups)
 
     def shares_to_rerun(self, step: int, quorum: Quorum, update: int = 0) -> list[int]:
         """Quorum ranks of the groups whose samples this group computes too."""
@@ -87,37 +83,33 @@ class NumericGuards:
 
     def table_row(
         self,
-        step: int,
         quorum: Quorum,
         own: Fingerprint,
         reruns: Mapping[int, Fingerprint],
-        update: int = 0,
         sum_square: float = 0.0,
     ) -> tuple[int, np.ndarray]:
         """The index and the values of this rank's row. `sum_square` is the squared norm of its
         gradients after the sum over groups."""
         assert quorum.rank is not None
-        row, rerun_columns = np.zeros(self.table_shape(quorum)[1]), self._rerun_columns(quorum)
+        row = np.zeros(self.table_shape(quorum)[1])
         if own.finite:
             row[LOSS], row[NORM] = own.loss, own.square**0.5
-        for columns, values in self._added.values():
-            row[columns] = values()
+        row[GAPS] = self._gaps.row()
         computed = {**reruns, quorum.rank: own}
-        row[rerun_columns] = self.rerun.row(step, quorum.participants, computed, sum_square)
+        row[FIXED_COLUMNS:] = self.rerun.row(quorum.participants, computed, sum_square)
         return quorum.rank * self._dp.degree + self._dp.rank, row
 
-    def compare(self, step: int, quorum: Quorum, table: np.ndarray, update: int = 0) -> Comparison:
+    def compare(self, quorum: Quorum, table: np.ndarray, update: int = 0) -> Comparison:
         """Collective over the group."""
-        rerun_columns = self._rerun_columns(quorum)
         by_group = table.reshape(quorum.participants, self._dp.degree, -1)
-        added = {name: by_group[..., columns] for name, (columns, _) in self._added.items()}
-        ruling = self.rerun.compare(step, quorum, by_group[..., rerun_columns], update)
-        return Comparison(table, ruling=ruling, columns=added)
+        ruling = self.rerun.compare(quorum, by_group[..., FIXED_COLUMNS:], update)
+        return Comparison(table, ruling=ruling, columns={COLUMNS: by_group[..., GAPS]})
 
     def on_commit(
         self, step: int, quorum: Quorum, loss: float, grad_norm: float, comparison: Comparison
     ) -> dict[str, float]:
-        """Report anomalies, while the gradients still exist. Returns metrics."""
+        """Report anomalies, while the gradients still exist. Returns metrics. Raises WrongResult
+        if this group has made one error too many."""
         table = comparison.table
         losses, norms = table[:, LOSS].tolist(), table[:, NORM].tolist()
         for anomaly in self._anomalies.check(loss, grad_norm, losses, norms):
@@ -133,7 +125,7 @@ class NumericGuards:
                 parameter=name,
             )
         self._report_findings(step, quorum, comparison.ruling.findings)
-        case = self.rerun.on_commit(quorum)
+        case = self.rerun.on_commit()
         if case.genuine and quorum.participants == 1:
             cause = (
                 f"{in_words(case.genuine)} is unusually large. It counts, because it came back "
@@ -143,23 +135,29 @@ class NumericGuards:
         metrics = {"rerun/suspicions": float(case.suspicions)}
         if self.rerun.mode == "report_stats":
             metrics["rerun/largest_difference"] = case.difference
+        if self.rerun.inner is not None:
+            metrics[INNER_NORM] = max(case.norms[0])
         return metrics
 
     def on_refusal(self, step: int, quorum: Quorum, comparison: Comparison) -> None:
-        """Report the findings. Raises WrongResult if this group computed a wrong result twice."""
+        """Report the findings. Raises WrongResult, SecondOpinionNeeded."""
         self._report_findings(step, quorum, comparison.ruling.findings)
-        for finding in comparison.ruling.findings:
-            if finding.lasts and quorum.rank in finding.groups:
-                raise WrongResult(f"step {step}: {finding.verdict}: {finding.describe(quorum)}")
-
-    def _rerun_columns(self, quorum: Quorum) -> slice:
-        count = self.rerun.columns(quorum.participants)
-        return slice(self._added_end, self._added_end + count)
+        if comparison.ruling.restart:
+            raise SecondOpinionNeeded(f"step {step}: {comparison.ruling.dispute}")
 
     def _report_findings(self, step: int, quorum: Quorum, findings: Sequence[RerunFinding]) -> None:
+        fatal = ""
         for finding in findings:
+            sink, is_own = self._sink(quorum), quorum.rank in finding.groups
+            if finding.verdict is ev.Verdict.TRANSIENT:  # only its own group learns the count
+                sink = self._events if is_own else EventList()
+                if is_own and self.rerun.count_error(step, finding.what):
+                    what = f"{finding.what}; that makes {MAX_ERRORS} errors within a day"
+                    finding = RerunFinding(ev.Verdict.PERSISTENT, finding.groups, what)
+            if is_own and finding.lasts:
+                fatal = f"step {step}: {finding.verdict}: {finding.describe(quorum)}"
             ev.emit(
-                self._sink(quorum),
+                sink,
                 ev.Fault,
                 phase=ev.Symptom.WRONG_SHARE,
                 parts=names(quorum, finding.groups),
@@ -169,6 +167,8 @@ class NumericGuards:
                 subject=_suspects(quorum, finding),
                 verdict=str(finding.verdict),
             )
+        if fatal:
+            raise WrongResult(fatal)
 
     def _sink(self, quorum: Quorum) -> EventSink:
         """All groups find the same, and the first one reports it."""

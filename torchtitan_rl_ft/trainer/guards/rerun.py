@@ -1,14 +1,14 @@
 """Finds a group that computes wrong numbers, by computing a doubtful result on all groups.
 
-A share is one group's part of a batch. It is in doubt if it is not finite, implausibly large or
-lopsided for too long (plausibility.py), or if the neighbor that computes it too under
-`recovery.rerun_mode` disagrees. The step is then refused, and in the next attempt all groups
-compute that share:
+A share is one group's part of a batch. It is in doubt if it is not finite or implausibly large
+(plausibility.py), or if the neighbor that computes it too under `recovery.rerun_mode` disagrees.
+The step is then refused, and in the next attempt all groups compute that share:
 
     a group is wrong again                    persistent error: it exits
     it was wrong only the first time          transient error: the second result counts
     all agree                                 the batch is the cause
     they differ, and nothing says who errs    undecided: all exit
+    a lone group repeats an absurd result     it restarts, and its successor decides
 
 Whatever a verdict depends on travels in the guards' table, so all groups reach the same one.
 Megatron-LM's rerun state machine is the model.
@@ -18,33 +18,35 @@ from __future__ import annotations
 
 import math
 import time
+from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import astuple, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 
 import numpy as np
 
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events.types import Verdict
+from torchtitan_rl_ft.journal.client import LedgerClient
 from torchtitan_rl_ft.liveness import clock
-from torchtitan_rl_ft.trainer.group_link import GroupLink
-from torchtitan_rl_ft.trainer.guards.fingerprints import COLUMNS, EXACT, GROSS, ROUNDED, Fingerprint
-from torchtitan_rl_ft.trainer.guards.plausibility import (
-    ABSURD,
-    LOPSIDED_STEPS,
-    ORDINARY,
-    Scale,
-    Streak,
-    lean,
-    steady_one,
-    sum_is_plausible,
+from torchtitan_rl_ft.liveness.thresholds import (
+    CLEAR_RATIO,
+    EXACT_TOLERANCE,
+    FAR_RATIO,
+    GROSS_TOLERANCE,
+    NOISE_NORM,
+    ORDINARY_NORMS,
+    ROUNDED_TOLERANCE,
 )
+from torchtitan_rl_ft.rpc.client import RoleUnreachable
+from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.guards.fingerprints import COLUMNS, Fingerprint
+from torchtitan_rl_ft.trainer.guards.plausibility import Scale, sum_is_plausible
 from torchtitan_rl_ft.trainer.replica.group import Quorum, trainer_name
-
-STRIKES, STRIKE_STEPS = 3, 1000
-"""So many transient errors of one process within so many steps are a persistent error."""
+from torchtitan_rl_ft.version import Version
 
 NO_PEER = "waiting for a second group to check an implausible result"
+SPLIT = "a wrong result: they disagree again, and no majority says which is right"
 
 Results = Mapping[int, Mapping[int, Fingerprint]]
 """share -> computing group -> result; both keys are quorum ranks."""
@@ -55,13 +57,9 @@ class Column(IntEnum):
 
     TABLES = 0  # that it has judged for this batch and these members
     USUAL = 1  # `Scale.usual`
-    STRIKES = 2
-    SUM = 3  # squared norm of its shards after the sum over groups
-    INNER_NORM = 4
-    INNER_ERROR = 5
-    LEAN = 6  # this and the next two: `Streak`
-    LEAN_LOG_NORMS = 7
-    LEVEL = 8
+    SUM = 2  # squared norm of its shards after the sum over groups
+    INNER_NORM = 3
+    INNER_ERROR = 4
 
 
 @dataclass(frozen=True)
@@ -92,6 +90,7 @@ class Ruling:
     findings: Sequence[RerunFinding] = ()
     dispute: str = ""  # why the step must be computed again
     pause_s: float = 0.0  # before that
+    restart: bool = False  # by a new process
 
 
 @dataclass(frozen=True)
@@ -108,6 +107,7 @@ class Case:
     key: object = None
     tables: int = 0
     disputes: dict[int, _Dispute] = field(default_factory=dict)  # by update
+    split: bool = False  # the groups have disagreed on an inner step, without a majority
     genuine: float = 0.0  # the largest norm that a second computation has confirmed
     suspicions: int = 0  # since the last commit
     since_s: float = math.inf  # the first suspicion whose cost is not reported yet
@@ -152,21 +152,19 @@ def disputed(results: Results) -> list[int]:
     ]
 
 
-def judge(
-    first: Results, again: Results, limit: float = math.inf, steady: int | None = None
-) -> list[RerunFinding]:
+def judge(first: Results, again: Results, limit: float = math.inf) -> list[RerunFinding]:
     """Decide who was wrong in `first`, from the second computation. Norms below `limit` are
-    plausible. A group that is wrong only in `again` gets no verdict yet. The group `steady`
-    wins a tie."""
+    plausible. A group that is wrong only in `again` gets no verdict yet."""
     before: dict[int, str] = {}
     now: set[int] = set()
     doubtful = {s for s, by in first.items() if any(r.norm >= limit for r in by.values())}
     for share in sorted(doubtful.union(disputed(first))):
         votes = again[share]
-        right = right_result(votes, limit) or (None if steady is None else votes[steady])
+        right = right_result(votes, limit)
         if right is None:
-            what = "a wrong result: they disagree again, and no majority says which is right"
-            return [RerunFinding(Verdict.UNDECIDED, tuple(sorted(votes)), what)]
+            if share in disputed(first):
+                return [RerunFinding(Verdict.UNDECIDED, tuple(sorted(votes)), SPLIT)]
+            continue  # their first disagreement
         now |= {g for g, result in votes.items() if not result.same(right)}
         for g, result in first[share].items():
             # The first attempt after the loss of a group has other shares.
@@ -181,12 +179,18 @@ def judge(
 
 
 def right_result(votes: Mapping[int, Fingerprint], limit: float) -> Fingerprint | None:
-    """The majority's result, or else the smallest if all others are implausible."""
-    if any(0 < vote.norm < limit for vote in votes.values()):  # two NaN do not outvote it
-        votes = {g: vote for g, vote in votes.items() if vote.norm < ABSURD * limit}
+    """The majority's result, or else an ordinary one among implausible ones. None if nothing shows
+    which is right: a fault can also shrink a gradient that is really large."""
     least = min(votes.values(), key=lambda vote: vote.norm)
-    clear = all(v.same(least) or v.norm >= max(limit, 2 * least.norm) for v in votes.values())
-    return _majority(votes) or (least if clear else None)
+    others = min((vote.norm for vote in votes.values() if not vote.same(least)), default=math.inf)
+    if math.isinf(others):
+        return least
+    largest_loss = max(limit, ORDINARY_NORMS[1]) if least.norm else NOISE_NORM
+    if least.norm >= limit or abs(least.loss) >= largest_loss:
+        return _majority({g: vote for g, vote in votes.items() if vote.finite})
+    if least.norm:  # two grossly wrong groups do not outvote it
+        votes = {g: vote for g, vote in votes.items() if vote.norm < FAR_RATIO * limit}
+    return _majority(votes) or (least if others >= max(limit, CLEAR_RATIO * least.norm) else None)
 
 
 def _majority(votes: Mapping[int, Fingerprint]) -> Fingerprint | None:
@@ -215,24 +219,34 @@ class Rerun:
     """Chooses the shares that this group recomputes, and compares the results."""
 
     def __init__(
-        self, config: RecoverySection, link: GroupLink, *, exact: bool = True, groups: int = 1
+        self,
+        config: RecoverySection,
+        link: GroupLink,
+        client: LedgerClient,
+        *,
+        exact: bool,
+        groups: int,
+        supervised: bool,
     ) -> None:
-        """`exact` means float32 on a CPU. The job is configured with `groups` groups."""
+        """`exact` means float32 on a CPU. The job is configured with `groups` groups. `supervised`
+        says whether something starts this group again after an exit."""
         self.mode, self.interval = config.rerun_mode, config.rerun_interval
         self.validates = self.mode == "validate_results"
         self.scale, self.case = Scale(config.suspect_gradient_factor), Case()
         self.inner: InnerSteps | None = None  # set before each sum of a semi-sync window
         self.link, self._check_finite = link, config.check_for_nan_in_loss_and_grad
-        self._tolerance = (EXACT if exact else ROUNDED) if self.validates else GROSS
+        tolerance = EXACT_TOLERANCE if exact else ROUNDED_TOLERANCE
+        self._tolerance = tolerance if self.validates else GROSS_TOLERANCE
         self._has_peers, self._patience_s = groups > 1, config.below_minimum_timeout_s
         self._waiting_since_s = math.inf
-        self._strikes: list[int] = []  # the steps of this process's transient errors
-        self._streak = Streak()
-        self._unchecked = 0  # commits in a row with an absurd gradient that no peer has seen
+        self._can_restart = supervised and config.role_max_restarts > 0 and config.save_optimizer
+        self._client, self._digest = client, ""
+        self._errors: Counter[int] = Counter()  # by step, to tell them from a repeated request
 
-    def begin(self, batch: object, quorum: Quorum) -> None:
-        """Call it before each attempt. `batch` identifies the weights and the samples."""
-        if (key := (batch, quorum.members)) != self.case.key:
+    def begin(self, batch: tuple[Version, int, str], quorum: Quorum) -> None:
+        """Call it before each attempt, with the weights' version and the batch's id and digest."""
+        key, self._digest = (batch, quorum.members), batch[-1]
+        if key != self.case.key:
             self.case = Case(key, suspicions=self.case.suspicions)
         if quorum.participants > 1:
             self._has_peers, self._waiting_since_s = True, math.inf
@@ -242,119 +256,99 @@ class Rerun:
 
     def shares(self, step: int, groups: int, rank: int, update: int = 0) -> list[int]:
         """The shares that the group with this quorum rank computes besides its own."""
-        if (dispute := self.case.disputes.get(update)) and dispute.shares:
+        dispute = self.case.disputes.get(update)
+        if dispute and dispute.shares:
             return [share for share in dispute.shares if share != rank]
         if self.mode == "disabled" or groups < 2 or step % self.interval:
             return []
         return [(rank - 1) % groups]
 
     def row(
-        self, step: int, groups: int, computed: Mapping[int, Fingerprint], sum_square: float
+        self, groups: int, computed: Mapping[int, Fingerprint], sum_square: float
     ) -> np.ndarray:
         """This rank's part of the table."""
         cells, inner = np.zeros((groups, COLUMNS)), self.inner or InnerSteps()
         for share, result in computed.items():
             cells[share] = result.row()
-        strikes = sum(step - earlier < STRIKE_STEPS for earlier in self._strikes)
-        head = [self.case.tables, self.scale.usual, strikes, sum_square, inner.norm, inner.erred]
-        return np.concatenate([head, astuple(self._streak), cells.reshape(-1)])
+        head = [self.case.tables, self.scale.usual, sum_square, inner.norm, inner.erred]
+        return np.concatenate([head, cells.reshape(-1)])
 
     def limit(self, norms: Sequence[float] = ()) -> float:
         """Gradient norms below this are plausible for the current batch."""
         return max(self.scale.limit(norms), 2 * self.case.genuine)
 
-    def compare(self, step: int, quorum: Quorum, table: np.ndarray, update: int = 0) -> Ruling:
+    def compare(self, quorum: Quorum, table: np.ndarray, update: int = 0) -> Ruling:
         """Judge `table` [groups, ranks, columns]. Collective over the group, because each of its
         tensor-parallel ranks has a table of its own."""
         cells = np.sum(self.link.gather(table.sum(axis=1)), axis=0) / table.shape[1]
         head, results = table[:, 0], read(cells[:, len(Column) :], self._tolerance)
-        if np.ptp(head[:, Column.TABLES]):  # a group has missed a table, so all start over
-            self.case = Case(self.case.key, suspicions=self.case.suspicions)
-        case, groups = self.case, quorum.participants
-        case.tables += 1
-        pairs = ((a, b) for by in results.values() for a in by.values() for b in by.values())
-        case.difference = max([case.difference, *(a.difference(b) for a, b in pairs)])
-        self.scale.usual = float(head[:, Column.USUAL].max())
-        norms = [results[g][g].norm for g in range(groups)]
-        first = case.disputes.pop(update, _Dispute({}))
+        self._take_in(head, results)
+        norms = [results[g][g].norm for g in range(quorum.participants)]
+        first = self.case.disputes.pop(update, _Dispute({}))
         if self.inner is None:
-            case.norms[update] = norms
-            leans = head[:, Column.LEAN] if case.tables == 1 and self.scale.factor else []
-            due = [g for g, steps in enumerate(leans) if abs(steps) == LOPSIDED_STEPS - 1]
-            lopsided = [g for g in due if lean(norms, g)]
-            streaks = [Streak(*row) for row in head[:, Column.LEAN : len(Column)].tolist()]
-            self._streak.level = max(streak.level for streak in streaks)
-            steady = steady_one(streaks, norms)
-            ruling = self._compare_shares(quorum, first, results, update, lopsided, steady)
+            ruling = self._compare_shares(quorum, first, results, norms, update)
         else:
-            case.norms[update] = head[:, Column.INNER_NORM].tolist()
-            what = "implausible numbers in an inner step, which were discarded"
-            erred = np.flatnonzero(head[:, Column.INNER_ERROR]).tolist()
-            ruling = Ruling([RerunFinding(Verdict.TRANSIENT, (g,), what, False) for g in erred])
-        if groups > 1 and not ruling.dispute and self.scale.factor:
-            sums = cells[:, Column.SUM] ** 0.5
-            wrong = frozenset(g for g in range(groups) if not sum_is_plausible(sums[g], norms))
-            ruling = Ruling([*ruling.findings, *_judge_sums(first.wrong_sums, wrong, groups)])
-            if wrong:
-                case.disputes[update] = _Dispute({}, wrong_sums=wrong)
-                who = ", ".join(names(quorum, sorted(wrong)))
-                ruling = replace(ruling, dispute=f"the sum on {who} does not fit the gradients")
-        findings = [self._strike(f, step, quorum, head[:, Column.STRIKES]) for f in ruling.findings]
-        if self._is_unchecked(quorum) and self._unchecked + 1 >= STRIKES and not ruling.dispute:
-            what = (
-                f"{in_words(case.genuine)} where {self.scale.usual:.3g} is usual, and the like "
-                f"for {STRIKES} batches in a row; no other group could check them. If they are "
-                "genuine, set recovery.suspect_gradient_factor = 0"
-            )
-            findings.append(RerunFinding(Verdict.UNDECIDED, (0,), what))
-        if lasting := [finding.describe(quorum) for finding in findings if finding.lasts]:
-            return Ruling(findings, "; ".join(lasting))
+            ruling = self._read_inner_steps(head)
+        if not ruling.dispute:
+            sums = self._compare_sums(quorum, first, cells[:, Column.SUM] ** 0.5, norms, update)
+            ruling = replace(sums, findings=[*ruling.findings, *sums.findings])
+        lasting = [finding.describe(quorum) for finding in ruling.findings if finding.lasts]
+        if lasting:
+            return Ruling(ruling.findings, "; ".join(lasting))
         if ruling.dispute and not ruling.pause_s:
-            case.suspect()
-        return replace(ruling, findings=findings)
+            self.case.suspect()
+        return ruling
 
-    def pause_for_peer(self, quorum: Quorum, norm: float) -> float:
-        """Seconds for which a group that has lost its peers puts off an implausible result, or 0 if
-        it must decide now. Collective over the group."""
-        mere_spike = norm < max(10 * self.limit(), ORDINARY[1])  # no reason to stall a job
-        if quorum.participants > 1 or not self._has_peers or mere_spike:
-            return 0.0
-        self._waiting_since_s = min(self._waiting_since_s, clock.now())
-        waited_s = self.link.ask(lambda: clock.now() - self._waiting_since_s)
-        return min(1.0 + waited_s / 2, 10.0) if waited_s < self._patience_s else 0.0
+    def second_opinion(self, quorum: Quorum, norm: float) -> Ruling:
+        """Dispute an absurd `norm` that only this process has computed. A peer that returns is the
+        best judge, and a new process the next best. Collective over the group."""
+        if quorum.participants > 1 or not self.scale.is_absurd(norm, self.case.genuine):
+            return Ruling()
+        return self.link.ask(lambda: self._wait_for_peer() or self._ask_for_successor(norm))
 
-    def on_commit(self, quorum: Quorum) -> Case:
+    def count_error(self, step: int, what: str) -> bool:
+        """Report a transient error of this group, and return whether it is one too many.
+        Collective over the group."""
+
+        def request() -> bool:
+            try:
+                return self._client.erred(step, f"computed {what}", self._errors[step] - 1)
+            except RoleUnreachable:  # the result was discarded, so the step does not depend on it
+                return False
+
+        self._errors[step] += 1
+        return self.link.ask(request)
+
+    def on_commit(self) -> Case:
         """Learn from the committed batch, and return what was found about it."""
-        norms = [norm for of_update in self.case.norms.values() for norm in of_update]
-        if self._is_unchecked(quorum):
-            self._unchecked += 1
-        else:
-            self._unchecked = 0
-            self.scale.learn(norms)
-        if 0 in self.case.norms:
-            self._streak.learn(self.case.norms[0], quorum.rank or 0)
+        self.scale.learn([norm for of_update in self.case.norms.values() for norm in of_update])
         closed, self.case = self.case, Case()
         return closed
 
+    def _take_in(self, head: np.ndarray, results: Results) -> None:
+        """Bring all groups to the same knowledge."""
+        if np.ptp(head[:, Column.TABLES]):  # a group has missed a table, so all start over
+            self.case = Case(self.case.key, suspicions=self.case.suspicions)
+        self.case.tables += 1
+        pairs = ((a, b) for by in results.values() for a in by.values() for b in by.values())
+        self.case.difference = max([self.case.difference, *(a.difference(b) for a, b in pairs)])
+        self.scale.usual = float(head[:, Column.USUAL].max())
+
     def _compare_shares(
-        self,
-        quorum: Quorum,
-        first: _Dispute,
-        results: Results,
-        update: int,
-        lopsided: list[int],
-        steady: int | None,
+        self, quorum: Quorum, first: _Dispute, results: Results, norms: list[float], update: int
     ) -> Ruling:
-        case, norms = self.case, self.case.norms[update]
-        findings = judge(first.results, results, self.limit(norms), steady)
+        case = self.case
+        case.norms[update] = norms
+        findings = judge(first.results, results, self.limit(norms))
         shares = disputed(results) if self.validates or first.shares else []
         # A group that is alone has only its first result to agree with.
         agreed = [s for s in first.shares if s not in shares and (len(norms) > 1 or not findings)]
-        if (largest := max((norms[s] for s in agreed), default=0.0)) >= self.limit(norms):
-            pause_s = self.pause_for_peer(quorum, largest)
-            if pause_s or math.isinf(largest):
+        largest = max((norms[s] for s in agreed), default=0.0)
+        if largest >= self.limit(norms):
+            ruling = self.second_opinion(quorum, largest)
+            if ruling.dispute or math.isinf(largest):
                 case.disputes[update] = _Dispute(results, agreed)
-                return Ruling(findings, NO_PEER if pause_s else "", pause_s)
+                return replace(ruling, findings=findings)
             case.genuine = largest
         # Only the worst share, because its verdict often settles the others.
         worst = int(np.argmax(norms))
@@ -364,27 +358,42 @@ class Rerun:
         elif shares:
             sides = sorted({g for share in shares for g in results[share]})
             cause = f"groups {sides} disagree on the result of shares {shares}"
-        elif lopsided:
-            shares = lopsided[:1]
-            cause = f"a share has stood out for {LOPSIDED_STEPS} steps, and is computed again"
         else:
             return Ruling(findings)
         case.disputes[update] = _Dispute(results, shares)
         return Ruling(findings, cause)
 
-    def _strike(
-        self, finding: RerunFinding, step: int, quorum: Quorum, strikes: np.ndarray
-    ) -> RerunFinding:
-        """Count a transient error, and make it persistent if it is one too many."""
-        if finding.verdict is not Verdict.TRANSIENT:
-            return finding
-        if quorum.rank in finding.groups:
-            self._strikes = [*self._strikes, step][-STRIKES:]
-        if strikes[finding.groups[0]] + 1 < STRIKES:
-            return finding
-        what = f"{finding.what}; that makes {STRIKES} errors within {STRIKE_STEPS} steps"
-        return RerunFinding(Verdict.PERSISTENT, finding.groups, what)
+    def _read_inner_steps(self, head: np.ndarray) -> Ruling:
+        self.case.norms[0] = head[:, Column.INNER_NORM].tolist()
+        what = "implausible numbers in an inner step, which were discarded"
+        erred = np.flatnonzero(head[:, Column.INNER_ERROR]).tolist()
+        return Ruling([RerunFinding(Verdict.TRANSIENT, (g,), what, lasts=False) for g in erred])
 
-    def _is_unchecked(self, quorum: Quorum) -> bool:
-        alone = quorum.participants == 1
-        return alone and self.scale.usual > 0 and self.scale.is_absurd(self.case.genuine)
+    def _compare_sums(
+        self, quorum: Quorum, first: _Dispute, sums: np.ndarray, norms: list[float], update: int
+    ) -> Ruling:
+        if len(norms) == 1 or not self.scale.factor:
+            return Ruling()
+        wrong = frozenset(g for g, norm in enumerate(sums) if not sum_is_plausible(norm, norms))
+        findings = _judge_sums(first.wrong_sums, wrong, len(norms))
+        if not wrong:
+            return Ruling(findings)
+        self.case.disputes[update] = _Dispute({}, wrong_sums=wrong)
+        who = ", ".join(names(quorum, sorted(wrong)))
+        return Ruling(findings, f"the sum on {who} does not fit the gradients")
+
+    def _wait_for_peer(self) -> Ruling | None:
+        self._waiting_since_s = min(self._waiting_since_s, clock.now())
+        waited_s = clock.now() - self._waiting_since_s
+        if not self._has_peers or waited_s >= self._patience_s:
+            return None
+        return Ruling(dispute=NO_PEER, pause_s=min(1.0 + waited_s / 2, 10.0))
+
+    def _ask_for_successor(self, norm: float) -> Ruling:
+        try:
+            if not self._can_restart or self._client.confirms(self._digest, norm, in_words(norm)):
+                return Ruling()
+        except RoleUnreachable as e:
+            return Ruling(dispute=str(e), pause_s=1.0)
+        cause = f"no other group can check {in_words(norm)}, so a new process computes it again"
+        return Ruling(dispute=cause, restart=True)

@@ -25,6 +25,7 @@ from xxhash import xxh3_64_hexdigest
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.messages import CompareRequest, CorruptRequest, Ruling
 from torchtitan_rl_ft.journal.replicas import differing
+from torchtitan_rl_ft.liveness.thresholds import PEER_PATIENCE
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.trainer.errors import JobFailed
 from torchtitan_rl_ft.trainer.guards.state_hashes import MODULUS, hashes, platform_of, tensor_hash
@@ -38,9 +39,6 @@ Checksums = dict[str, int]
 
 CHEAP_BYTES = 64 << 20
 """Hashing this much host memory takes a few milliseconds. An accelerator's counts as free."""
-
-PATIENCE = 10
-"""A group waits this many times its own update for a live peer's, and at least as many seconds."""
 
 
 class StateCorrupt(Exception):
@@ -219,7 +217,7 @@ class ChecksumCheck(StateCheck):
             doubted=any(doubts),
             platform=self._platform,
             participants=state.tail.participants if state.tail else 1,
-            patience_s=PATIENCE * max(1.0, self._update_s),
+            patience_s=PEER_PATIENCE * max(1.0, self._update_s),
             rehearsed=self._rehearsed,
             at_exit=at_exit,
             rank_digests=[_digest(sorted(of_rank.items())) for of_rank in checksums],

@@ -43,6 +43,7 @@ from torchtitan_rl_ft.trainer.errors import (
     NoQuorum,
     NumericStop,
     RunNotUp,
+    SecondOpinionNeeded,
     WrongResult,
 )
 from torchtitan_rl_ft.trainer.group_link import PeerRankFailed
@@ -77,7 +78,7 @@ def run_with_restarts(train: Callable[[], None], run: RunFolder, config: Recover
     for restart in itertools.count(1):
         try:
             return train()
-        except JobFailed:
+        except (JobFailed, SecondOpinionNeeded):
             raise
         except Exception as e:
             replica_id = int(os.environ.get(REPLICA_ENV, "0"))  # a promotion changes it

@@ -14,9 +14,10 @@ import numpy as np
 import torch
 
 from torchtitan_rl_ft.events.types import Verdict
+from torchtitan_rl_ft.liveness.thresholds import FAR_RATIO
 from torchtitan_rl_ft.trainer.guards.fingerprints import Fingerprint
 from torchtitan_rl_ft.trainer.guards.rerun import (
-    NO_PEER,
+    SPLIT,
     InnerSteps,
     Rerun,
     RerunFinding,
@@ -36,7 +37,7 @@ class InnerScreen:
         self.doubted, self.doubted_norm = NO_SAMPLES, 0.0  # the worst inner step that was left out
         self._applied = 0.0  # the largest norm
         self._erred = False
-        self._unexplained = 0.0  # an absurd norm; an error, if the window succeeds without it
+        self._unexplained = False  # a NaN; an error, if the window succeeds without it
         self._absurd_before = False
         self._failed: set[str] = set()
 
@@ -57,8 +58,7 @@ class InnerScreen:
 
     def discarded(self, norm: float) -> None:
         """Note a result that this group has left out."""
-        if self._rerun.scale.is_absurd(norm):
-            self._unexplained = max(self._unexplained, norm)
+        self._unexplained |= math.isinf(norm)
 
     def is_news(self, failed: Sequence[str]) -> bool:
         """Whether one of these groups has failed for the first time in this window."""
@@ -71,31 +71,36 @@ class InnerScreen:
         computed `norms` from the base."""
         rerun, votes = self._rerun, dict(enumerate(map(Fingerprint.of_norm, norms)))
         limit = rerun.limit()
-        right = right_result(votes, limit) or votes[suspect]
+        right = right_result(votes, limit)
+        if right is None and norms[suspect] >= limit:
+            finding = RerunFinding(Verdict.UNDECIDED, tuple(votes), SPLIT)
+            findings, rerun.case.split = [finding] if rerun.case.split else [], True
+            return Ruling(findings, "the groups disagree on the result of an inner step")
+        right = right or votes[suspect]
         if norms[suspect] >= limit and not votes[suspect].same(right):
             what = f"{in_words(seen)} (recomputed norm: {right.norm:.3g}), and was wrong again"
             finding = RerunFinding(Verdict.PERSISTENT, (suspect,), what)
             return Ruling([finding], finding.describe(quorum))
-        if pause_s := rerun.pause_for_peer(quorum, right.norm):
-            return Ruling(dispute=NO_PEER, pause_s=pause_s)
         # The inner steps before it can explain a spike that the base does not show. An absurd one
         # must come back once more, after those steps were discarded.
-        absurd = rerun.scale.is_absurd(seen)
-        if math.isfinite(seen) and (right.norm >= limit or not absurd or self._absurd_before):
-            rerun.case.genuine = max(rerun.case.genuine, seen)
+        absurd = rerun.scale.is_absurd(seen) and seen >= FAR_RATIO * right.norm
+        genuine = seen if math.isfinite(seen) and (not absurd or self._absurd_before) else 0.0
+        ruling = rerun.second_opinion(quorum, genuine if right.finite else math.inf)
+        if ruling.dispute:
+            return ruling
+        rerun.case.genuine = max(rerun.case.genuine, genuine)
         self._absurd_before |= absurd
         if suspect == quorum.rank:
             self.doubted, self.doubted_norm = NO_SAMPLES, 0.0
-        if self._unexplained < rerun.limit():
-            self._unexplained = 0.0
+            self._unexplained &= right.norm < limit
         return Ruling()
 
     def account(self) -> InnerSteps:
-        return InnerSteps(self._applied, self._erred or bool(self._unexplained))
+        return InnerSteps(self._applied, self._erred or self._unexplained)
 
     def reported(self) -> None:
         """All groups have read the account."""
-        self._erred, self._unexplained = False, 0.0
+        self._erred = self._unexplained = False
 
 
 def within_reach(

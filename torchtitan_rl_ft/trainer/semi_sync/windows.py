@@ -25,6 +25,7 @@ import numpy as np
 import torch
 
 from torchtitan_rl_ft.journal.records import SealedBatch
+from torchtitan_rl_ft.liveness.thresholds import INNER_REACH
 from torchtitan_rl_ft.trainer.errors import until_it_fits
 from torchtitan_rl_ft.trainer.guards.fingerprints import fingerprint
 from torchtitan_rl_ft.trainer.guards.numeric import Comparison
@@ -45,7 +46,6 @@ from torchtitan_rl_ft.version import Version
 logger = logging.getLogger(__name__)
 
 PEERS_LOST = "another rank of this group lost its peers"
-REACH = 100  # step sizes in one inner step; momentum and Adam can exceed one, but not by this much
 
 
 class _Pass(NamedTuple):
@@ -289,7 +289,7 @@ class WindowAttempt:
         """How far the inner steps of this window can have moved a weight."""
         steps = max(self._config.sync_steps, self._window.totals.inner_steps)
         screens = self._attempt.guards.rerun.scale.factor
-        return REACH * steps * self._step_size() if screens else math.inf
+        return INNER_REACH * steps * self._step_size() if screens else math.inf
 
     def _all_reduce(self, work: Work, left_out: float) -> tuple[torch.Tensor, np.ndarray]:
         """Leave the mean pseudo-gradient in the gradients. Returns the summed coverage vector, and

@@ -247,7 +247,7 @@ class Attempt:
             square = sum_of_squares(self._norms)
         elif work.quorum.participants > 1:
             square = sum_of_squares(norms_of(local_gradients(self.parameters)))
-        return self.guards.table_row(work.step, work.quorum, own, reruns, work.update.index, square)
+        return self.guards.table_row(work.quorum, own, reruns, square)
 
     def check(
         self, work: Work, totals: torch.Tensor, *, clip: bool = True, non_finite: str = ""
@@ -270,7 +270,7 @@ class Attempt:
             outcome = coverage.check(totals, work.claim, work.quorum.participants)
         except CoverageError as e:
             return Result(cause=str(e))
-        comparison = self.guards.compare(work.step, work.quorum, outcome.table, work.update.index)
+        comparison = self.guards.compare(work.quorum, outcome.table, work.update.index)
         result = Result(outcome=outcome, grad_norm=norm, comparison=comparison)
         if comparison.arbitrating:
             return replace(result, cause=comparison.ruling.dispute)
