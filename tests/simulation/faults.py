@@ -61,10 +61,10 @@ class Faults:
         for kind in (*PROCESS_FAULTS, *JOB_FAULTS):
             if process.running and self.strikes(kind, process):
                 getattr(self, kind.replace(" ", "_"))(process)
-        if process.running and (tensors := self._flippable(process)):
-            if self.strikes("flipped bit", process):
-                process.faulty = process.flipped = True
-                self.rng.choice(tensors)[self.rng.randrange(16)] += 1 + self.rng.random()
+        tensors = process.running and self._flippable(process)
+        if tensors and self.strikes("flipped bit", process):
+            process.faulty = process.flipped = True
+            self.rng.choice(tensors)[self.rng.randrange(16)] += 1 + self.rng.random()
 
     # Parts that stop ------------------------------------------------------------------------
 
@@ -144,11 +144,11 @@ class Faults:
         members = [member.process for member in quorum.members]
         witnessed = len(members) > 1 and not quorum.broken and self.world.now > self.over_s
         witnessed &= all(p.running and not p.flipped and not p.notice for p in members)
-        if witnessed and process.loop.phases.phase == "optimizer" and self._may_err(process):
-            if self.strikes("wrong update", process):
-                process.faulty, self.wrong_in[process.step] = True, process
-                self.unreported = members
-                weights[0] += 1 + self.rng.random()
+        witnessed &= process.loop.phases.phase == "optimizer"
+        if witnessed and self._may_err(process) and self.strikes("wrong update", process):
+            process.faulty, self.wrong_in[process.step] = True, process
+            self.unreported = members
+            weights[0] += 1 + self.rng.random()
 
     def after_save(self, process, path):
         """One checkpoint at most, because the journal keeps the batches since the one before."""

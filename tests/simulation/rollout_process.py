@@ -91,8 +91,7 @@ class RolloutProcess:
             elif served.version == journal.tip and journal.tip.step == scenario.steps:
                 self.ledger.set_outcome("done", "all steps are committed")
             elif journal.on_chain(served.version) and world.may_generate(step):
-                if step - 1 - served.version.step <= scenario.ahead:
-                    self._seal(step, served)
+                self._seal(step, served)
 
     def _seal(self, step, policy):
         journal, world = self.journal, self.world

@@ -3,6 +3,7 @@
 import random
 from dataclasses import dataclass, field
 
+from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager
 from torchtitan_rl_ft.trainer.rl_trainer import Config
 
 CHANCES = {
@@ -106,7 +107,7 @@ class Scenario:
 
     def config(self, replica_id=0):
         """The limits are a user's defaults."""
-        config = Config()
+        config = Config(checkpoint=RLCheckpointManager.Config(initial_load_model_only=False))
         keys = {
             "fault_tolerance.enable": True,
             "fault_tolerance.replica_id": replica_id,

@@ -130,9 +130,14 @@ def start_heartbeat(beats, state, phase):
     def beat():
         if process.alive and not beats._stop.is_set():
             if process.running:
-                late_s = 1.5 if world.faults.strikes("late heartbeat", process) else 0.001
-                world.after(late_s, arrive, beats._current, beats.recalled)
+                send(beats._current, beats.recalled)
             world.after(beats._interval_s, beat)
+
+    def send(*message):
+        if world.faults.strikes("late heartbeat", process):
+            world.after(1.5, arrive, *message)
+        else:
+            arrive(*message)
 
     def arrive(news, recalled):
         try:
@@ -142,7 +147,7 @@ def start_heartbeat(beats, state, phase):
             return
 
     beats.update(state, phase)
-    beat()
+    world.after(0, beat)
 
 
 class Model(Bigram):

@@ -8,6 +8,7 @@ import json
 import os
 import random
 import tempfile
+import time
 import warnings
 from collections import Counter
 from pathlib import Path
@@ -27,8 +28,9 @@ from torchtitan_rl_ft.events.types import Verdict
 from torchtitan_rl_ft.journal import ledger, scoring, service
 from torchtitan_rl_ft.journal.client import LiveBeats
 from torchtitan_rl_ft.journal.exits import REQUEUE
+from torchtitan_rl_ft.liveness.error_record import Entry, ErrorRecord
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
-from torchtitan_rl_ft.trainer import errors
+from torchtitan_rl_ft.trainer import builder, errors
 from torchtitan_rl_ft.trainer.checkpoint import memory_snapshot
 from torchtitan_rl_ft.trainer.guards import state_check
 from torchtitan_rl_ft.trainer.memory.advice import lacks_memory
@@ -62,6 +64,7 @@ class World:
             (service, "read_body", read_body),
             (ledger, "RECHECK_S", recheck_s),
             (scoring, "RECHECK_S", recheck_s),
+            (builder, "is_supervised", lambda: True),
             (LiveBeats, "start", start_heartbeat),
             (preemption, "_watching", True),
             (preemption, "_reason", ""),
@@ -146,15 +149,19 @@ class World:
         self.faults.unreported = [p for p in self.faults.unreported if p is not process]
         if isinstance(end, errors.WrongResult):
             assert process.faulty or process.inherited, f"a healthy group was convicted: {end}"
+            record = ErrorRecord(self.folder)
+            record.add(Entry("", "replaced", time.time(), f"trainer-{process.slot}"))
+            record.sync()
         elif end is not None and not self._explains(end):
             raise end
-        assert len(self.processes) < 100, "groups restart without end"
+        assert len(self.processes) < 80, "groups restart without end"
         self.after(self.faults.lasts(self.rng.uniform(1, 8)), self._start, process.slot, self.jobs)
 
     def _explains(self, end):
         if isinstance(end, errors.HealFailed | RoleUnreachable):
             return self.faults.last_s >= 0
-        return isinstance(end, errors.RunStopped | errors.NumericStop) or lacks_memory(end)
+        planned = errors.RunStopped | errors.NumericStop | errors.SecondOpinionNeeded
+        return isinstance(end, planned) or lacks_memory(end)
 
     def restart_rollout(self, down_s):
         if self.rollout.alive:
@@ -177,6 +184,8 @@ class World:
         return self.seen["served"]
 
     def may_generate(self, step):
+        if step - 1 - self.served.version.step > self.scenario.ahead:
+            return False
         if self.scenario.colocated and not all(p.offloaded for p in self.living()):
             return False
         settled = self.faults.calm and self.now > self.faults.over_s + 2 * self.scenario.pace_s
