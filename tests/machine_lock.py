@@ -1,5 +1,6 @@
 """A pytest plug-in that keeps other pytest-xdist workers idle while a test needs the machine."""
 
+from collections import defaultdict
 from fcntl import LOCK_EX, LOCK_SH, LOCK_UN, flock
 from pathlib import Path
 
@@ -10,6 +11,19 @@ def is_alone(item: pytest.Item) -> bool:
     return item.get_closest_marker("alone") is not None
 
 
+def is_long(item: pytest.Item) -> bool:
+    return item.get_closest_marker("extended") is not None or item.path.parent.name == "jobs"
+
+
+def stage(file: list[pytest.Item]) -> int:
+    """Quick files run first, so that real jobs do not slow them down. Long files that need the
+    machine run last, so that they wait only once for the other worker's file to end."""
+    long = [item for item in file if is_long(item)]
+    if all(map(is_alone, file)) or any(map(is_alone, long)):
+        return 2
+    return 1 if long and not any(map(is_alone, file)) else 0
+
+
 class MachineLock:
     def __init__(self, shared_folder: Path) -> None:
         self.machine = (shared_folder / "machine.lock").open("w")
@@ -17,8 +31,12 @@ class MachineLock:
         self.queue = (shared_folder / "queue.lock").open("w")
         self.kept = False
 
+    @pytest.hookimpl(trylast=True)  # after `-m` and `-k`
     def pytest_collection_modifyitems(self, items) -> None:
-        items.sort(key=lambda item: is_alone(item.getparent(pytest.Module)))
+        files = defaultdict(list)
+        for item in items:
+            files[item.path].append(item)
+        items[:] = [item for file in sorted(files.values(), key=stage) for item in file]
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)  # before the test's timeout starts
     def pytest_runtest_protocol(self, item, nextitem):
@@ -29,7 +47,8 @@ class MachineLock:
         result = yield
         # A job keeps running between the tests that share it.
         same_file = nextitem is not None and nextitem.path == item.path
-        self.kept = same_file and is_alone(item) and is_alone(nextitem)
+        same_lock = same_file and is_alone(item) == is_alone(nextitem)
+        self.kept = same_lock and (is_alone(item) or is_long(item))
         if not self.kept:
             flock(self.machine, LOCK_UN)
         return result

@@ -82,7 +82,7 @@ class WarmStarts:
         self.enabled = True
         self._inherited = inherited
         self._servers: dict[bool, Server] = {}
-        self._pid, self._env, self._lock = os.getpid(), dict(os.environ), threading.Lock()
+        self._pid, self.env, self._lock = os.getpid(), dict(os.environ), threading.Lock()
 
     def install(self) -> None:
         def execute_child(popen: subprocess.Popen, *args: object) -> None:
@@ -123,7 +123,7 @@ class WarmStarts:
 
     def _server(self, with_sglang: bool) -> Server:
         if with_sglang not in self._servers:
-            self._servers[with_sglang] = Server.start(self._env, with_sglang=with_sglang)
+            self._servers[with_sglang] = Server.start(self.env, with_sglang=with_sglang)
         return self._servers[with_sglang]
 
 

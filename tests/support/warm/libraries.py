@@ -48,11 +48,14 @@ class Imports:
     env: dict[str, str]
     read: set[str]
     packages: set[str]
+    env_after: dict[str, str]
+    """Imports set variables too, which a program inherits from a caller that has imported torch."""
 
     def mismatch(self, program: Program) -> str | None:
         """Why the program's own imports could turn out differently, or None."""
         ours, theirs = self._relevant(self.env), self._relevant(program.env)
-        if changed := {key for key, _ in ours.items() ^ theirs.items()}:
+        as_after = {key for key, _ in theirs.items() & self.env_after.items()}
+        if changed := {key for key, _ in ours.items() ^ theirs.items()} - as_after:
             return f"another {', '.join(sorted(changed))}"
         if ON_GPUS_ENV in program.env:
             return "a job on GPUs"
@@ -90,12 +93,12 @@ def load(*, with_sglang: bool) -> dict[Kind, Imports]:
         importlib.import_module(f"{PACKAGE}.platform.torchtitan_cpu").install()
         for name in TRAINERS:
             importlib.import_module(name)
-        loaded = {Kind.TRAINER: Imports(env, set(read), _packages())}
+        loaded = {Kind.TRAINER: Imports(env, set(read), _packages(), dict(os.environ))}
         if with_sglang:
             loaded[Kind.PARENT] = loaded[Kind.TRAINER]
         if with_sglang and engine_env:  # GPU engines cannot be forked
             _import_sglang(engine_env)
-            loaded[Kind.ENGINE] = Imports(engine_env, read, _packages())
+            loaded[Kind.ENGINE] = Imports(engine_env, read, _packages(), dict(os.environ))
     _forget(PACKAGE)
     gc.freeze()
     gc.enable()
