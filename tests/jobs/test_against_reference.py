@@ -19,8 +19,6 @@ from weight_distance import load_weights, share_of_update
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 
-pytestmark = pytest.mark.extended
-
 SCHEDULE = {
     "lr_scheduler.warmup_steps": 3,
     "lr_scheduler.decay_ratio": 0.75,
@@ -180,10 +178,21 @@ CASES = {
         },
         wrong_references=(LosesASample, RepeatsAStep),
     ),
-    # Both groups are replaced in turn, so the export comes from a healed optimizer and schedule.
+    # Both groups are replaced in turn, and later the job saves, exits and is resumed. So the export
+    # comes from an optimizer and a schedule that were both healed and restored.
     "grpo_kl_heal": Case(
-        {**ASYNC, **SCHEDULE, "rl.kl_coef": 0.1, "fault_tolerance.min_replica_size": 2},
-        faults=("kill trainer-1 at step 2", "kill trainer-0 at step 7"),
+        {
+            **ASYNC,
+            **SCHEDULE,
+            "training.steps": 14,
+            "rl.kl_coef": 0.1,
+            "fault_tolerance.min_replica_size": 2,
+            "checkpoint.interval": 4,
+            "recovery.exit_interval": 11,
+            "recovery.auto_continue_train": True,
+        },
+        faults=("kill trainer-1 at step 2", "kill trainer-0 at step 6"),
+        exits=(ExitCode.REQUEUE, ExitCode.DONE),
         shows=(healed_both_groups,),
         wrong_keys={"rl.kl_coef": 0, "rl.clip_against": "engine"},
         wrong_references=(LosesASample, RepeatsAStep, ForgetsMoments, LagsInTheSchedule),
@@ -291,9 +300,15 @@ CASES = {
     ),
 }
 
+IN_CI = [pytest.mark.extended, pytest.mark.ci]
+MARKS = {"grpo_kl_heal": [], "grpo_four_updates": IN_CI, "grpo_diloco": IN_CI}
+
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("case", CASES.values(), ids=CASES)
+@pytest.mark.parametrize(
+    "case",
+    [pytest.param(c, id=n, marks=MARKS.get(n, pytest.mark.extended)) for n, c in CASES.items()],
+)
 def test_the_export_equals_the_reference(case, tmp_path):
     compare(run_job(tmp_path, case), case)
 
