@@ -153,6 +153,7 @@ class TestEpisodeJob(ResumedDataJob):
             assert after[: len(before)] == before != after
 
 
+@pytest.mark.ci
 class TestAgentJob(ResumedDataJob):
     release = FOURTH
 

@@ -160,6 +160,7 @@ async def test_requests_are_aborted_and_go_on_at_the_next_version(
             assert all(len(s.output_ids) == 8 and s.max_version == 2 for s in samples)
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize(
     ("fault", "named"),
     [

@@ -199,6 +199,7 @@ async def test_a_unit_beside_another_goes_on(tmp_path: Path, model: Path) -> Non
         assert (entry(pool, 1)["pid"], entry(pool, 3)["pid"]) == (pids[1], pids[3])
 
 
+@pytest.mark.alone
 async def test_every_group_is_watched(tmp_path: Path, model: Path, reference: Path) -> None:
     """A hung engine is found in each, the halves included, and a healthy one is never accused."""
     every = groups(

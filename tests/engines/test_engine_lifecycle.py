@@ -65,6 +65,7 @@ def duties(pool: Pool) -> list[str]:
 # Standby --------------------------------------------------------------------------------------
 
 
+@pytest.mark.alone
 async def test_a_standby_engine_takes_the_place_of_a_dead_one(tmp_path: Path, model: Path) -> None:
     async with open_pool(tmp_path, model, standby_engines=1) as pool:
         await pool.until(lambda: pool.states() == ["stale", "stale", "standby"])
@@ -147,6 +148,7 @@ async def test_a_slot_that_never_came_up_gives_its_place_away(tmp_path: Path, mo
 # Refill ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize("refill", ["at_boundary", "before_update"])
 async def test_a_replacement_joins_with_the_next_version(
     tmp_path: Path, model: Path, refill: str
@@ -280,6 +282,7 @@ async def traffic(pool: Pool) -> AsyncIterator[list]:
         await asyncio.gather(*asking)
 
 
+@pytest.mark.alone
 async def test_nothing_is_sent_to_the_address_of_a_retired_engine(
     tmp_path: Path, model: Path
 ) -> None:
@@ -417,6 +420,7 @@ def shared_memory() -> set[str]:
     return {p.name for p in SHM.iterdir() if p.name.startswith(IPC_PREFIXES)}
 
 
+@pytest.mark.alone
 @pytest.mark.timeout(120)
 async def test_thirty_kills_leave_nothing_behind(tmp_path: Path, model: Path) -> None:
     start = [{"orphan": True}]

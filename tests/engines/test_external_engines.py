@@ -26,7 +26,7 @@ from torchtitan_rl_ft.host.ports import HOST, free_ports
 from torchtitan_rl_ft.platform.sglang_server import ADMIN_KEY_ENV
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.alone]
 
 
 @pytest.fixture(scope="module")

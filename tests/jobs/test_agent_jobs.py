@@ -70,6 +70,7 @@ def replayed_turns(job, keys):
     return recovery["turns"]
 
 
+@pytest.mark.ci
 def test_an_openai_agent(tmp_path):
     with Job(tmp_path / "run") as job:
         assert replayed_turns(job, {"environment.agent": "mine.py:play"}) == 1
@@ -89,6 +90,7 @@ def test_a_verifiers_environment(tmp_path):
         assert replayed_turns(job, keys) == 0
 
 
+@pytest.mark.ci
 def test_a_skyrl_environment(tmp_path):
     (tmp_path / "twice.py").write_text(SKYRL)
     keys = {

@@ -12,7 +12,7 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.job.session import GPUS_FILE
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.ci]
 
 LAYOUTS = {
     1: "1 replica group and 1 engine, colocated",

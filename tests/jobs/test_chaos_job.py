@@ -12,7 +12,7 @@ from torchtitan_rl_ft.chaos.trace import load
 from torchtitan_rl_ft.events.log import Event, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(240)]
 
 STEPS = 140
 """Long enough for an engine to come back, whatever else the machine does."""

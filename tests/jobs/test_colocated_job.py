@@ -11,7 +11,7 @@ from job_run import Job
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.host import process
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.ci]
 
 STEPS = 6
 

@@ -7,7 +7,7 @@ from memory_limit import CgroupsForbidden, out_of_memory
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(480)]
+pytestmark = [pytest.mark.extended, pytest.mark.ci, pytest.mark.timeout(480)]
 
 KEYS = """
     --fault_tolerance.replica_groups 1 --rollout.engines 1 --rl.eval_prompts 0

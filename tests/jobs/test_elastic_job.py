@@ -87,6 +87,7 @@ def assert_last_commit_saved(job):
     assert job.left(within_s=10) == []
 
 
+@pytest.mark.ci
 def test_a_broken_group_is_parked_and_the_job_is_scaled(job):
     job.start(*ENDLESS, *ONE_ENGINE, "--recovery.parked_retry_s", "3600")
     wait_for_step_with(job, participants=2)

@@ -10,7 +10,7 @@ from job_run import SUPERVISOR, Job
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.liveness import phase_file
 
-pytestmark = [pytest.mark.extended, pytest.mark.cold, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.extended, pytest.mark.cold, pytest.mark.ci, pytest.mark.timeout(300)]
 
 
 def ranks(job: Job) -> dict[str, psutil.Process]:

@@ -58,7 +58,7 @@ def health(job, query=""):
 @pytest.mark.parametrize(
     ("work", "ranks", "who"),
     [
-        ("compute", ["1.1"], "trainer-1 rank 1"),
+        pytest.param("compute", ["1.1"], "trainer-1 rank 1", marks=pytest.mark.ci),
         ("generate", [], "engine-0 scheduler"),
         (None, [], "rollout"),
     ],

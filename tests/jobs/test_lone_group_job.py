@@ -15,7 +15,7 @@ from weight_distance import load_weights, share_of_update
 from torchtitan_rl_ft.chaos import faults
 from torchtitan_rl_ft.events.log import Kind
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.extended, pytest.mark.ci, pytest.mark.timeout(600)]
 
 KEYS = """
     --fault_tolerance.replica_groups 1 --rollout.engines 1 --rl.samples_per_prompt 4

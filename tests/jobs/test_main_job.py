@@ -40,7 +40,7 @@ from torchtitan_rl_ft.run_folder import SECRET_ENV
 from torchtitan_rl_ft.serving.service import ServingService
 from torchtitan_rl_ft.trainer.train_dumps import load_train_dump
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.extended, pytest.mark.ci, pytest.mark.timeout(180)]
 
 STEPS = 8
 GROUPS_PER_STEP = 4  # as in rl_ft_debug.toml

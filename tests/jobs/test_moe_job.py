@@ -11,6 +11,7 @@ from torchtitan_rl_ft.events.log import Kind
 pytestmark = pytest.mark.extended
 
 
+@pytest.mark.ci
 @pytest.mark.timeout(500)
 def test_a_killed_group_heals_its_experts_and_the_engine_gets_exact_weights(tmp_path):
     model = make_moe(tmp_path / "model")

@@ -13,7 +13,7 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.events.types import decode
 from torchtitan_rl_ft.host.ports import free_port
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.extended, pytest.mark.ci, pytest.mark.timeout(240)]
 
 STEPS = 4
 ROLES = {"supervisor", "lighthouse", "serving", "rollout", "trainer-0"}

@@ -11,7 +11,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.host import process
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.extended, pytest.mark.ci, pytest.mark.timeout(300)]
 
 REWARDS = """
 import os, time

@@ -15,7 +15,7 @@ from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.rollout.dumps import load_dump
 from torchtitan_rl_ft.rollout.starvation import FLAT_GROUP
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.extended, pytest.mark.ci, pytest.mark.timeout(300)]
 
 REWARD = """
 import os, time

@@ -14,7 +14,7 @@ from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.footprint import SHM, Footprint
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.extended, pytest.mark.cold, pytest.mark.timeout(120)]
 
 MEMBERS = 8
 """Lighthouse, serving, its relay, two engines, rollout, two trainers."""

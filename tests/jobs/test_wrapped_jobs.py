@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
     ("variant", "proof", "keys"),
     [
         ("qwen3_5", "witness", ""),
-        ("gemma3", "witness", "--rollout.weight_transport=disk"),
+        pytest.param("gemma3", "witness", "--rollout.weight_transport=disk", marks=pytest.mark.ci),
         ("mistral", "exact", "--rl.kl_coef=0.01"),
         ("phi3", "exact", ""),
         ("olmo2", "witness", ""),

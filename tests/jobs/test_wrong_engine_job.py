@@ -7,7 +7,7 @@ from gated_job import GatedJob
 
 from torchtitan_rl_ft.events.log import Kind
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.ci]
 
 KEYS = """--rl.eval_interval 4 --rl.updates_per_batch 2 --export.best=true
     --rollout.max_response_tokens 8 --rollout.retain_ttl 0"""

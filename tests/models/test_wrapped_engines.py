@@ -9,7 +9,7 @@ from wrapped_models import make_wrapped, released_class
 
 from torchtitan_rl_ft.models.conversion import Conversion
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.extended, pytest.mark.cold, pytest.mark.timeout(300)]
 PROMPT = [3 + i * i % 13 for i in range(70)]
 
 

@@ -27,6 +27,8 @@ from torchtitan_rl_ft.preflight.devices import settle_device
 from torchtitan_rl_ft.run_folder import START_NUMBER_ENV
 from torchtitan_rl_ft.weights.transports.probe import Probe
 
+pytestmark = pytest.mark.cold
+
 MIB = 1 << 20
 MODEL = ModelSize(
     parameters=MIB, layers=1, vocab_size=1, dim=1, hidden_dim=1, q_dim=1, kv_dim=1,

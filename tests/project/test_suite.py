@@ -30,6 +30,13 @@ def test_waits_for_a_second_file():
     while len(open("log").read()) < 2: time.sleep(0.01)
 def test_lasts(): time.sleep(0.2)
 """
+TAKES_LONGER_THAN_ITS_FIRST_LIMIT = """
+import time
+import pytest
+@pytest.mark.timeout(1)
+def test_1(): pass
+def test_2(): time.sleep(1.5)
+"""
 HANGS_AFTER_FAILING = """
 import threading
 import pytest
@@ -86,6 +93,11 @@ def test_no_worker_runs_beside_a_file_that_needs_the_machine(suite):
     log = (suite / "log").read_text()
     assert "aaaa" in log and "cccc" in log
     assert set(log[:2]) == {"b", "d"}
+
+
+def test_waiting_for_the_machine_counts_against_no_timeout(suite):
+    write(suite, "ab", TAKES_LONGER_THAN_ITS_FIRST_LIMIT, alone="ab")
+    assert len(passed_tests(suite, *PARALLEL)) == 4
 
 
 def test_a_worker_that_stops_at_a_failure_frees_the_machine(suite):

@@ -28,7 +28,7 @@ from torchtitan_rl_ft.rollout.judging import open_scorer
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, ServingUnavailable
 from torchtitan_rl_ft.samples import Sample
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.alone]
 
 HEAD = """
 import asyncio

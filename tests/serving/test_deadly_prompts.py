@@ -65,6 +65,7 @@ async def test_a_prompt_that_crashes_any_engine(tmp_path: Path, model: Path, lay
     await check_deadly(tmp_path, model, "poison", **LAYOUTS[layout])
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize(
     "keys",
     [{"request_timeout_s": 1.5}, {"health_check_first_wait": 0.0, "health_check_interval": 0.5}],
@@ -84,6 +85,7 @@ async def test_a_full_queue_fails_nothing(tmp_path: Path, model: Path, layout: s
         assert {move["phase"] for move in pool.seen("move")} == {"overload"}
 
 
+@pytest.mark.alone
 def test_neither_a_full_queue_nor_a_stall_of_serving_fails_a_health_check(
     tmp_path: Path, model: Path
 ) -> None:

@@ -137,6 +137,7 @@ async def test_a_gateway_that_refuses_a_removal_once_keeps_nobody_from_the_rest(
         await until_listed(pool, 2)
 
 
+@pytest.mark.alone
 async def test_a_killed_gateway_is_replaced_and_requests_go_on(tmp_path: Path, model: Path) -> None:
     async with open_pool(tmp_path, model, router="smg", faults=SLOW) as pool:
         await pool.publish(0)

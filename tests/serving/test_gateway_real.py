@@ -22,7 +22,7 @@ from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.engines.launch import SGLangCommands
 from torchtitan_rl_ft.run_folder import RunFolder
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(240)]
 
 
 @dataclass

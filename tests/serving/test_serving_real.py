@@ -51,7 +51,7 @@ from torchtitan_rl_ft.weights.proof import EngineLayout, Proof, make_proofs
 from torchtitan_rl_ft.weights.transports.base import NumberedVersion
 from torchtitan_rl_ft.weights.transports.disk import DiskTransport
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(150)]
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(150)]
 
 LONG = {"max_new_tokens": 480, "ignore_eos": True}
 

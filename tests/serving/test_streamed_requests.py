@@ -52,6 +52,7 @@ def engine_pid(pool: Pool, slot: int) -> int:
     return engine.process.id.pid
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize("fault", ["killed", "frozen", "errors"])
 async def test_samples_of_a_lost_engine_are_those_of_an_undisturbed_run(
     tmp_path: Path, model: Path, fault: str

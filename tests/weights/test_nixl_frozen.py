@@ -14,7 +14,7 @@ from server_site import LIMIT_S, server_site, stop_in_transfer
 from torchtitan_rl_ft.weights.server.messages import Copy
 
 pytest.importorskip("nixl_cu13")
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(180)]
 
 OVER = pytest.mark.parametrize("tls", ["", "tcp"], ids=["default", "tcp"])
 MIB = 48

@@ -28,7 +28,7 @@ from torchtitan_rl_ft.serving.routes import Routes
 from torchtitan_rl_ft.serving.session.ownership import NotOwner
 from torchtitan_rl_ft.weights.manifest import Manifest
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.alone]
 
 MANY_STARTS = {"engine_max_restarts": 30}
 NORM = "model.norm.weight"

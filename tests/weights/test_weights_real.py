@@ -29,6 +29,7 @@ def scheduler_of(engine: dict[str, Any]) -> ProcessId:
     return ProcessId.of(found)
 
 
+@pytest.mark.alone
 def test_a_real_engine_that_dies_in_an_update_holds_nobody_up(real_serving: ServingRole) -> None:
     """Its scheduler is stopped, so that the death falls into the update for certain."""
     real_serving.publish(200, scale=1.2)
