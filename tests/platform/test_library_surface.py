@@ -29,6 +29,7 @@ OVERRIDES = table("""
 data.chat_template:_GenerationTag parse
 models.float32_head:Float32Head forward
 models.float32_head:_Float32Logits forward backward
+models.titan:BiasedRowwiseLinear forward
 models.titan:DecoderAdapter to_hf from_hf
 models.titan_moe:AnyDtypeExperts forward
 models.titan_moe:BalanceableExperts forward
@@ -49,8 +50,7 @@ trainer.checkpoint.storage:Writer finish prepare_local_plan write_data
 trainer.checkpoint.storage:_SyncingFiles create_stream
 trainer.checkpoint.storage:LoadPlanner commit_tensor
 trainer.context_parallel.layout:GroupLayout get_all_one_dimensional_meshes non_data_parallel_size
-trainer.losses.policy_loss:PolicyLoss __call__
-trainer.losses.recorder:Recorder __call__
+trainer.losses.recorder:RecordingLoss __call__
 trainer.optimizers:RLOptimizers _resolve_optimizer_factory
 trainer.replica.group:ReplicaGroup enabled get_dp_info maybe_set_all_reduce_hook
 trainer.replica.manager:Manager wait_quorum

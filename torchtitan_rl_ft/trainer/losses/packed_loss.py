@@ -14,7 +14,7 @@ from torchtitan_rl_ft.platform.packed_attention import packed_mask
 from torchtitan_rl_ft.platform.patching import patch
 from torchtitan_rl_ft.trainer.context_parallel.row_part import RowPart, part_of
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
-from torchtitan_rl_ft.trainer.losses.recorder import Recorder
+from torchtitan_rl_ft.trainer.losses.recorder import RecordingLoss
 from torchtitan_rl_ft.trainer.losses.rows import (
     SAMPLE_LOG_RATIO,
     WEIGHT,
@@ -73,7 +73,7 @@ def packed_loss(
 class _PartialLoss:
     """Holds back the results of one rank's chunks, so that `loss` records only whole rows."""
 
-    def __init__(self, loss: PolicyLoss | Recorder) -> None:
+    def __init__(self, loss: RecordingLoss) -> None:
         self._loss = loss
         self._chunks: list[tuple[torch.Tensor, ...]] = []
 

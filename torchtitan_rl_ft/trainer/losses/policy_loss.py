@@ -9,13 +9,12 @@ from enum import IntEnum
 from typing import Any
 
 import torch
-from typing_extensions import override
 
 from torchtitan_rl_ft.plugins.algorithm import TokenInputs
 from torchtitan_rl_ft.trainer.losses.entropy import logprobs_and_entropy
 from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES
 from torchtitan_rl_ft.trainer.losses.own_loss import load_loss
-from torchtitan_rl_ft.trainer.losses.recorder import Recorder, tempered
+from torchtitan_rl_ft.trainer.losses.recorder import Recorder, RecordingLoss, tempered
 from torchtitan_rl_ft.trainer.losses.rows import (
     ADVANTAGE,
     BEHAVIOUR_LOGPROB,
@@ -48,7 +47,7 @@ class Stat(IntEnum):
     MASKED = 6
 
 
-class PolicyLoss(BaseLoss):
+class PolicyLoss(RecordingLoss):
     """`sum_t w_t (l_t + kl_coef k_t - entropy_coef H_t)` over the tokens of a micro-batch.
 
     l is the objective and H the entropy. k is the k3 estimate of the KL divergence, exp(d) - d - 1
@@ -120,21 +119,7 @@ class PolicyLoss(BaseLoss):
         self._logprobs: list[torch.Tensor] = []
         self._watched: list[torch.Tensor] | None = None
 
-    @override
-    def __call__(
-        self,
-        pred: torch.Tensor,
-        labels: torch.Tensor,
-        global_valid_tokens: torch.Tensor | None = None,
-        **kwargs: Any,
-    ) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-        """`pred` logits [B, S, V], `labels` [B, S, C]; returns the scalar weighted sum."""
-        loss, stats, logprobs = self.compute(pred, labels)
-        self.keep(stats, logprobs)
-        return loss, {}
-
     def compute(self, pred: torch.Tensor, labels: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        """The loss, and the arguments of `keep`."""
         # A chunk has the strides of its whole row, for which a compiled loss would recompile.
         labels = labels.clone(memory_format=torch.contiguous_format)
         loss, stats, logprobs = self.fn(pred, labels)

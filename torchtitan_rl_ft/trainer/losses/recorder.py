@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from abc import abstractmethod
 from collections.abc import Generator
 from typing import Any
 
@@ -18,7 +19,31 @@ def tempered(pred: torch.Tensor, temperature: float) -> torch.Tensor:
     return pred if temperature == 1.0 else pred.float() / temperature
 
 
-class Recorder(BaseLoss):
+class RecordingLoss(BaseLoss):
+    """Computes and records in two steps, so that context-parallel ranks can sum in between."""
+
+    @override
+    def __call__(
+        self,
+        pred: torch.Tensor,
+        labels: torch.Tensor,
+        global_valid_tokens: torch.Tensor | None = None,
+        **kwargs: Any,
+    ) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
+        """`pred` logits [B, S, V], `labels` [B, S, C]; returns the scalar weighted sum."""
+        loss, stats, logprobs = self.compute(pred, labels)
+        self.keep(stats, logprobs)
+        return loss, {}
+
+    @abstractmethod
+    def compute(self, pred: torch.Tensor, labels: torch.Tensor) -> tuple[torch.Tensor, ...]:
+        """The loss, and the arguments of `keep`."""
+
+    @abstractmethod
+    def keep(self, stats: torch.Tensor, logprobs: torch.Tensor) -> None: ...
+
+
+class Recorder(RecordingLoss):
     """A loss of 0 that keeps the log-probs of each chunk. Those of untrained tokens are 0."""
 
     def __init__(
@@ -36,20 +61,7 @@ class Recorder(BaseLoss):
         with torch.no_grad():
             yield self._chunks
 
-    @override
-    def __call__(
-        self,
-        pred: torch.Tensor,
-        labels: torch.Tensor,
-        global_valid_tokens: torch.Tensor | None = None,
-        **kwargs: Any,
-    ) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-        loss, stats, logprobs = self.compute(pred, labels)
-        self.keep(stats, logprobs)
-        return loss, {}
-
     def compute(self, pred: torch.Tensor, labels: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        """Like `PolicyLoss.compute`, with no statistics."""
         logprobs = self.fn(pred, labels.clone(memory_format=torch.contiguous_format))
         return labels.new_zeros(()), labels.new_zeros(0), logprobs
 
