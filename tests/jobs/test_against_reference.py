@@ -130,6 +130,10 @@ def clipped_in_every_step(job):
     return min(shares) > 0
 
 
+def masked_tokens(job):
+    return 0 < max(row["trust_region/masked"] for row in job.metrics()) < 1
+
+
 def published_once_per_batch(job):
     return all(row["policy_version"] == row["step"] for row in job.metrics())
 
@@ -271,10 +275,18 @@ CASES = {
             "rl.clip_ratio_high": 0.04,
             "rl.kl_coef": 0.1,
             "rl.mask_truncated": True,
+            "rl.trust_region": 0.1,
+            "rollout.top_p": 0.95,
             "rollout.temperature": 0.8,
         },
         reference=UpdatesReference,
-        wrong_keys={"rl.loss": "grpo", "rl.mask_truncated": False, "rl.ratio_cap": 10.0},
+        shows=(masked_tokens,),
+        wrong_keys={
+            "rl.loss": "grpo",
+            "rl.mask_truncated": False,
+            "rl.ratio_cap": 10.0,
+            "rl.trust_region": 0,
+        },
         wrong_references=(ClipsAgainstTheEngine, IgnoresTheEngine, RenewsOldLogprobs),
     ),
     "tis_local_sgd": Case(
@@ -289,9 +301,11 @@ CASES = {
         wrong_references=(ForgetsInnerMoments,),
     ),
     "grpo_diloco": Case(
-        {**WINDOWS, "fault_tolerance.semi_sync_method": "diloco"},
+        {**WINDOWS, "fault_tolerance.semi_sync_method": "diloco", "rl.trust_region": 0.05},
         reference=SemiSyncReference,
+        shows=(masked_tokens,),
         wrong_keys={
+            "rl.trust_region": 0,
             "fault_tolerance.outer_lr": 1.0,
             "fault_tolerance.outer_momentum": 0.8,
             "fault_tolerance.replica_groups": 1,

@@ -22,6 +22,7 @@ CASES = {
         "gspo": Case(loss={"kind": "gspo", "temperature": 0.6}),
         "later-update": Case(loss={"kind": "gspo", "decoupled": True}),
         "kl-entropy": Case(loss={"kind": "cispo", "kl_coef": 0.1, "entropy_coef": 0.1}),
+        "trust-region": Case(loss={"kind": "gspo", "decoupled": True, "trust_region": 0.02}),
         "teacher": Case(loss={"teacher_coef": 0.5, "temperature": 0.6}),
         "own-loss": Case(loss={"function": "split_rows:squared"}),
         "full": Case("gemma3", checkpointing="full"),

@@ -26,7 +26,7 @@ FEATURES = {
     "mode": {
         "sync": "",
         "semi_async": "--rl.mode semi_async --rl.max_policy_age 1",
-        "async": "--rl.mode async --rl.max_policy_age 1",
+        "async": "--rl.mode async --rl.max_policy_age 1 --rl.trust_region 0.2",
     },
     "groups": {
         "1 group": "--fault_tolerance.replica_groups 1",
