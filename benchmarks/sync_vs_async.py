@@ -31,7 +31,7 @@ JOB = (
 )
 STEPS, QUICK_STEPS = 32, 4
 
-ASYNC = "--rl.mode async --rl.max_policy_age 2 --rl.trust_region 0"
+ASYNC = "--rl.mode async --rl.max_policy_age 2"
 UPDATES = "--rl.updates_per_batch 2 --optimizer.lr 1e-3"
 ARMS = {
     "sync": "",

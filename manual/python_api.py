@@ -59,8 +59,11 @@ def _entry(found: Definition) -> Iterator[str]:
 def _declaration(found: Definition) -> str:
     node = found.node
     if isinstance(node, ast.ClassDef):
-        bases = f"({', '.join(map(ast.unparse, node.bases))})" if node.bases else ""
+        names = [*map(ast.unparse, node.bases)]
         members = [member.node for member in found.members.values()]
+        if names and names[0].startswith("_"):  # a private base shows only as its fields
+            members[:0] = [m.node for m in find(found.module, names.pop(0)).members.values()]
+        bases = f"({', '.join(names)})" if names else ""
         body = [_field(m) for m in members if isinstance(m, ast.AnnAssign)]
         if (init := found.members.get("__init__")) and isinstance(init.node, Function):
             body.append(("\n" if body else "") + _signature(init.node))

@@ -23,6 +23,7 @@ from benchmarks.sections import (
     sync_vs_async,
     trainer_recovery,
     training,
+    trust_region,
     versus_trl,
     weights,
 )
@@ -79,6 +80,7 @@ SECTIONS: dict[str, Callable[[Result], list[str]]] = {
         accuracy_under_faults.accuracy_under_faults,
         episodes.episodes,
         sync_vs_async.sync_vs_async,
+        trust_region.trust_region,
         lora.lora,
         bfloat16.bfloat16,
         fault_cost.fault_cost,

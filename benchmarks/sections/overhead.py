@@ -50,4 +50,10 @@ def overhead(r: Result) -> list[str]:
         timer separates the journal's writes during generation from rollout's other work, so the
         last column adds all of rollout's CPU time. Neither figure includes the disk's latency for
         those writes, the events and traces that other roles write, or effects on CPU caches.""",
+        """`--part partials` measures the cost of journaling unfinished responses. In a separate run
+        on two cores (recorded in commit 7dc1a181, without a result file), with 64 samples of 400
+        tokens, rollout and serving used 7 µs of CPU time per token with
+        `recovery.partial_interval_tokens` at 0 (off), 10 at 256, 16 at 64 and 31 at 16. The tiny
+        model's engines used about 300. `--part streaming` measures the cost of
+        `rollout.stream_interval_tokens`.""",
     ]

@@ -52,4 +52,7 @@ def sync_vs_async(r: Result) -> list[str]:
         run of the same seed and number of updates. Its rewards come from weights that are up to two
         steps older, which understates what it has learned.""",
         "\n".join(markdown_table(head, rows)),
+        """The `tis` row has the same gradient as the default loss. With a clip against the engine,
+        learning is slower while the policy changes fast, and catches up later. Three seeds do not
+        show whether two updates help. No pretrained model has been compared.""",
     ]

@@ -122,7 +122,7 @@ class RLSection:
     trust_region: Annotated[float, ZERO_TO_ONE, MUTABLE] = 0.0
     """Leave a token out of the policy loss once its probability has moved by more than this since
     the engine sampled it, in the direction of its advantage
-    (docs/reference/updates.md#the-trust-region). 0: no limit."""
+    (docs/reference/updates.md#the-trust-region). Try 0.2 if an async run is unstable. 0: off."""
 
     kl_coef: NonNegativeFloat = 0.0
     """Weight of the KL penalty against the reference model. 0: no reference model is loaded."""
@@ -194,8 +194,8 @@ class RLSection:
     """Weight of each reward in the sum. Empty: 1 for each."""
 
     reward_timeout_s: Annotated[PositiveFloat, MUTABLE] = 30.0
-    """Seconds after which a reward call in a worker process is killed. The response then has no
-    reward and is not trained on. The wait for a judge does not count."""
+    """Seconds after which a reward call in a worker process is killed. A response on which that
+    repeats gets environment.error_reward. The wait for a judge does not count."""
 
     reward_workers: Annotated[NonNegativeInt, MUTABLE] = 0
     """Worker processes for each reward. 0: one per core, from 2 to 8."""
@@ -210,7 +210,8 @@ class RLSection:
 
     max_reward_failures: Annotated[NonNegativeInt, MUTABLE] = 8
     """Stop the job when a reward or the filter fails on this many prompts before its first success.
-    0: only max_dropped_batches applies."""
+    With fewer than 8 samples per prompt, the default rises to cover 64 samples. 0: only
+    max_dropped_batches applies."""
 
     filter: Annotated[str, PLUGIN, SHAPES_SAMPLES] = ""
     """Function that decides which rewarded prompt groups to drop, as module:name or file.py:name
@@ -263,7 +264,8 @@ class RLSection:
     advantages of their prompt group."""
 
     max_prompt_failures: PositiveInt = 3
-    """Drop a prompt after this many failed attempts to generate or reward its samples."""
+    """Attempts to generate or filter the samples of a prompt before it is dropped, and to score a
+    response before it gets environment.error_reward."""
 
     warn_silent_s: PositiveFloat = 60.0
     """Warn, with the reason, when prompts are in flight but no prompt group is accepted for this
