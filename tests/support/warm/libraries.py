@@ -144,14 +144,18 @@ def _run_hooks(program: Program) -> None:
             pkgutil.resolve_name(f"{PACKAGE}.chaos.{hook.WRAPPERS[name]}")(sys.modules[name])
 
 
+class _Listed(str):
+    """A name that comes from iterating over the environment."""
+
+    def __reduce__(self) -> tuple:
+        return str, (str(self),)
+
+
 @contextlib.contextmanager
 def _recording_reads() -> Iterator[set[str]]:
     """The variables that are asked for by name. A copy of the whole environment does not count."""
     read, kind = set(), type(os.environ)
     get, names = kind.__getitem__, kind.__iter__
-
-    class Listed(str):
-        pass
 
     def recorded(environ, key):
         if type(key) is str:
@@ -159,7 +163,7 @@ def _recording_reads() -> Iterator[set[str]]:
         return get(environ, key)
 
     def listed(environ):
-        return map(Listed, names(environ)) if environ is os.environ else names(environ)
+        return map(_Listed, names(environ)) if environ is os.environ else names(environ)
 
     with patch.multiple(kind, __getitem__=recorded, __iter__=listed):
         yield read
