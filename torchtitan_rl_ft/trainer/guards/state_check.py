@@ -112,7 +112,7 @@ class ChecksumCheck(StateCheck):
         self._cheap_optimizer = self._is_cheap(state.optimizer())
         self._cheap = self._is_cheap(self._tensors(with_optimizer=True))
         self._platform = platform_of(next(iter(state.weights().values())).device)
-        self._frozen: Checksums = {}
+        self._frozen = _checksums(state.frozen())
         self._committed: Checksums = {}
         self._current: Checksums = {}  # differs from `_committed` between the updates of a step
         self._parent = ""  # a digest of the weights before the last commit
@@ -123,7 +123,8 @@ class ChecksumCheck(StateCheck):
         self._ruling = Ruling()
 
     def loaded(self) -> None:
-        self._frozen = _checksums(self._state.frozen())
+        if self._ruling.drop:  # only then were the frozen tensors read again
+            self._frozen = _checksums(self._state.frozen())
         self._ruling = Ruling(careful_until=self._ruling.careful_until)
         self._start_over()
 
@@ -131,7 +132,6 @@ class ChecksumCheck(StateCheck):
         return {"checksums": self._committed, "careful_until": self._ruling.careful_until}
 
     def healed(self, donor: dict[str, Any]) -> None:
-        self._frozen = self._frozen or _checksums(self._state.frozen())  # if nothing was loaded
         self._ruling = Ruling(careful_until=donor["careful_until"])
         self._start_over()
         self._with_optimizer = donor["checksums"].keys() == self._committed.keys()
