@@ -11,9 +11,10 @@ import torch
 from simulation.rollout_process import SAMPLES
 from simulation.scenario import CHANCES
 
-PROCESS_FAULTS = ("kill", "kill all", "freeze", "hang", "leave")
+PROCESS_FAULTS = ("kill", "kill all", "freeze", "hang", "cut off", "leave")
 JOB_FAULTS = ("kill rollout", "kill lighthouse", "kill serving", "storage pause", "preemption")
 SMALL = ("lost request", "lost reply", "late heartbeat")
+DELICATE = ("heal", "load", "save", "publish", "update", "compare", "committed", "corrupt")
 
 
 class Faults:
@@ -30,17 +31,24 @@ class Faults:
         self.planned += [(kind, slot, step, at)] * times
 
     def strikes(self, kind, process=None, step=None):
-        if not self._is_planned(kind, process, step):
-            if self.calm or self.left <= 0 or kind not in self.scenario.kinds or self.unreported:
-                return False
-            recovering = self.world.now - self.last_s < 10 * self.scenario.pace_s
-            if self.rng.random() >= CHANCES[kind] * (3 if recovering else 1):
-                return False
+        if not (self._is_planned(kind, process, step) or self._is_drawn(kind, process)):
+            return False
         if kind not in SMALL:
             self.left, self.last_s = self.left - 1, self.world.now
             self.lasts(0)
         self.world.emit(kind, who=process and process.member.uuid, at=process and process.point)
         return True
+
+    def _is_drawn(self, kind, process):
+        """Faults favor delicate moments, and the recovery from the last one."""
+        if self.calm or self.left <= 0 or kind not in self.scenario.kinds or self.unreported:
+            return False
+        chance = CHANCES[kind] * (self.world.seen["commit"] >= self.scenario.quiet_steps)
+        if self.world.now - self.last_s < 10 * self.scenario.pace_s:
+            chance *= 3
+        if kind in PROCESS_FAULTS or kind in JOB_FAULTS:
+            chance *= (4 if process.point.startswith(DELICATE) else 1) / self.scenario.groups
+        return self.rng.random() < chance
 
     def _is_planned(self, kind, process, step):
         for planned in self.planned:
@@ -82,6 +90,10 @@ class Faults:
         """Its heartbeats continue until the supervisor kills it."""
         process.sleep(self.lasts(self.rng.uniform(15, 60) + 2 * self.scenario.pace_s))
         process.kill()
+
+    def cut_off(self, process):
+        """It reaches its peers, but not the ledger."""
+        process.cut_off_s = self.world.now + self.lasts(self.rng.choice([8, 25, 100]))
 
     def leave(self, process):
         if self.world.rollout.alive:
@@ -151,8 +163,10 @@ class Faults:
             weights[0] += 1 + self.rng.random()
 
     def after_save(self, process, path):
-        """One checkpoint at most, because the journal keeps the batches since the one before."""
-        if not self.world.seen["torn checkpoint"] and self.strikes("torn checkpoint", process):
+        """One checkpoint at most, and only if the run can go back to an earlier one."""
+        earlier = 0 < self.world.rollout.journal.freed_through < int(path.name.split("-")[1])
+        first = not self.world.seen["torn checkpoint"]
+        if earlier and first and self.strikes("torn checkpoint", process):
             file = path / "__0_0.distcp"
             file.write_bytes(bytes(file.stat().st_size // self.rng.randint(1, 2)))
 

@@ -134,6 +134,7 @@ class Manager:
             if len(parts) == len(members):
                 break
             if lost:
+                self.world.seen["sum timed out"] += waited_s > timeout_s
                 return self.close("a collective did not complete")
             self.process.wait(max(1.0, self.world.scenario.pace_s / 4))
         return [parts[member] for member in members]

@@ -147,8 +147,11 @@ async def read_body(request, kind):
 class Connection:
     """Stands in for `RoleClient`: it repeats a request until its deadline."""
 
-    def __init__(self, world):
-        self.world = world
+    def __init__(self, process):
+        self.process, self.world = process, process.world
+
+    def _connects(self):
+        return self.world.rollout.alive and self.world.now >= self.process.cut_off_s
 
     def post(self, path, body, deadline_s, **query):
         route = path.rstrip("0123456789")
@@ -163,7 +166,7 @@ class Connection:
         while not deadline.expired():
             process.sleep(self.world.timers.pause_left_s() + self.world.rng.uniform(0.001, 0.02))
             rollout = self.world.rollout
-            if rollout.alive and not faults.strikes("lost request", process):
+            if self._connects() and not faults.strikes("lost request", process):
                 task = rollout.spawn(rollout.routes[route](request))
                 task.add_done_callback(lambda _: process.wake())
                 while not task.done() and not deadline.expired():
@@ -182,7 +185,7 @@ class Connection:
 
     def _at_once(self, route, request):
         """A request that another thread of the process would make."""
-        if self.world.rollout.alive and not self.world.timers.pause_left_s():
+        if self._connects() and not self.world.timers.pause_left_s():
             try:
                 self.world.rollout.routes[route](request).send(None)
             except StopIteration as answer:

@@ -12,6 +12,7 @@ CHANCES = {
     "kill all": 0.002,
     "freeze": 0.004,
     "hang": 0.003,
+    "cut off": 0.005,
     "lost request": 0.02,
     "lost reply": 0.02,
     "kill rollout": 0.005,
@@ -26,12 +27,12 @@ CHANCES = {
     "failed sum": 0.03,
     "pass out of memory": 0.05,
     "update out of memory": 0.04,
-    "torn checkpoint": 0.3,
+    "torn checkpoint": 0.7,
     "flipped bit": 0.02,
     "wrong gradient": 0.04,
     "wrong gradients": 0.02,
     "wrong update": 0.08,
-    "wrong engine": 0.2,
+    "wrong engine": 0.4,
     "poisoned batch": 0.15,
 }
 
@@ -66,6 +67,7 @@ class Scenario:
     keys: dict = field(default_factory=dict)  # further settings, as "section.key"
     kinds: tuple = ()
     max_faults: int = 0
+    quiet_steps: int = 0  # before the first fault
 
     @classmethod
     def of(cls, seed):
@@ -94,6 +96,7 @@ class Scenario:
             keys={"recovery.rerun_mode": "validate_results"} if validates else {},
             kinds=tuple(rng.sample([*CHANCES], rng.choice([0, 2, 4, 4, 8, 8, 12, len(CHANCES)]))),
             max_faults=rng.randint(3, 12),
+            quiet_steps=rng.choice([0, 1, 2]),
         )
 
     @property

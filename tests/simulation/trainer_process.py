@@ -35,17 +35,18 @@ class TrainerProcess(Process):
         self.name = f"{replica_name(slot)}:{pid}"
         self.member = Member(slot, f"{slot}-{pid}", pid, 0.0, "host")
         self.loop = self.group = self.checkpointer = self.end = None
-        self.notice, self.point, self.stopped_s = "", "start", 0.0
+        self.notice, self.point, self.stopped_s, self.cut_off_s = "", "start", 0.0, 0.0
+        self.trail, self.passes = [], []  # its points, and the samples that it has computed
         self.faulty = self.flipped = self.inherited = self.stays_wrong = self.offloaded = False
 
     def main(self):
         config, scenario = self.world.scenario.config(self.slot), self.world.scenario
         self.model, self.group = Model(config, self), Group(config.fault_tolerance, self)
-        self.checkpointer, connection = Checkpoints(self.model), Connection(self.world)
+        self.checkpointer, connection = Checkpoints(self.model), Connection(self)
         rank = builder.Rank(
             link=GroupLink(),
             events=self,
-            phase_file=SimpleNamespace(enter=lambda phase, step: None, progress=lambda: None),
+            phase_file=SimpleNamespace(enter=self._report_progress, progress=lambda: None),
             quick_client=LedgerClient(connection, self.member, 1.0),
             serving=SimpleNamespace(get=lambda route, deadline_s: {"dtype": "float32"}),
             transport=lambda after_write: Publisher(self, after_write),
@@ -90,6 +91,10 @@ class TrainerProcess(Process):
         """Faults strike at these points."""
         if self.alive:
             self.point = point
+            self.trail.append((self.step, self.loop.phases.phase, point))
+            if point == "next":
+                assert self.model.model[1].bias.grad is None, "it waits with gradients"
+                assert self.offloaded == self.world.scenario.colocated, "it waits on the device"
             self.world.faults.at(self)
         if not self.running:
             self.sleep(0)
@@ -98,6 +103,9 @@ class TrainerProcess(Process):
         self.at(point)
         self.sleep(share * self.world.scenario.pace_s * self.world.rng.uniform(0.7, 1.3))
         self.at(f"{point} done")
+
+    def _report_progress(self, phase, step):
+        self.passes_in_silence = 0
 
     def resume(self):
         preemption._reason = self.notice
@@ -183,15 +191,19 @@ class Model(Bigram):
         bias = self.model[1].bias
         assert self.seeded or bias.grad is not None, "a pass began without a seed"
         self.seeded = False
+        self.process.passes += [(self.process.step, sample) for sample in rows.samples.tolist()]
         loss = super().forward_backward(rows)
         self.world.faults.after_pass(self.process, rows, bias.grad)
         return loss
 
     def run_row(self, row, loss_fn):
         assert not self.process.offloaded, "a pass ran while the engines had the device"
+        self.process.passes_in_silence += 1
+        assert self.process.passes_in_silence == 1, "the hang detector saw no progress"
         self.process.work("pass", 1.0 if torch.is_grad_enabled() else 0.1)
         loss = super().run_row(row, loss_fn)
         if self.world.faults.strikes("pass out of memory", self.process):
+            self.process.passes_in_silence = 0
             self.abandon_pass()
             self.batcher.limit = self.batcher.half_of(row)
             repeats = self.batcher.limit and self.world.rng.random() < 0.6
@@ -206,6 +218,7 @@ class Model(Bigram):
     def committed(self, metrics):
         record, manager = self.loop.state.tail, self.process.group.model
         assert manager.step == record.step, f"torchft is at {manager.step}, not {record.step}"
+        assert manager.batches == self.loop.state.batches_committed
         self.world.oracle.commits[record.token] = record, [*manager.round.last_inner_steps.values()]
 
     def state_dict(self):

@@ -37,6 +37,7 @@ from torchtitan_rl_ft.trainer.memory.advice import lacks_memory
 from torchtitan_rl_ft.trainer.process import preemption
 
 CALM_STEPS = 2
+DELAYS = [k for k in CHANCES if k.startswith(("kill", "freeze", "hang", "cut off", "storage"))]
 
 
 class World:
@@ -140,7 +141,7 @@ class World:
         await asyncio.sleep(0.01)
 
     def _start(self, slot, job):
-        if job == self.jobs and self.outcome is None:
+        if job == self.jobs and not (self.outcome or self.rollout.ledger.outcome):
             self.processes.append(TrainerProcess(self, slot))
 
     def ended(self, process):
@@ -160,7 +161,9 @@ class World:
     def _explains(self, end):
         if isinstance(end, errors.HealFailed | RoleUnreachable):
             return self.faults.last_s >= 0
-        planned = errors.RunStopped | errors.NumericStop | errors.SecondOpinionNeeded
+        if isinstance(end, errors.RunStopped):
+            return end.outcome != "failed" or self.rollout.ledger.outcome is not None
+        planned = errors.NumericStop | errors.SecondOpinionNeeded
         return isinstance(end, planned) or lacks_memory(end)
 
     def restart_rollout(self, down_s):
@@ -222,6 +225,7 @@ class World:
         assert all(np.allclose(gaps, 3, atol=1e-3) for gaps in self.scores)
         assert not self.faults.planned, f"these never struck: {self.faults.planned}"
 
+        self.dumps = {p.name: p.read_bytes() for p in self.folder.glob("dumps/*")}
         self.rewinds, self.tip_saved = journal.rewinds, self.rollout.ledger.tip_saved()
         self.seen["adopted commit"] = sum(commit.adopted for commit in commits)
         self.metrics = [*map(json.loads, (self.folder / "metrics.jsonl").read_text().splitlines())]
@@ -245,6 +249,8 @@ class World:
         if not self.faults.late:
             last, _ = self.oracle.commits[tip.history_id]
             assert last.participants == self.scenario.groups, "the job is not whole"
+        if not any(self.seen[kind] for kind in DELAYS):
+            assert not self.seen["sum timed out"], "a group has let its peers wait"
         if self.faults.last_s < 0:
             assert not self.rewinds, "a healthy job has lost steps"
             if self.scenario.rewards == "steady":
