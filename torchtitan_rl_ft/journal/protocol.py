@@ -196,10 +196,11 @@ def members_ahead(view: LedgerView, uuid: str, step: int) -> list[MemberView]:
 
 
 def donors(view: LedgerView, uuid: str) -> list[MemberView]:
-    """Other live members from which a trainer of another history can heal."""
+    """Other live members from which a trainer of another history can heal. torchft sends no state
+    of step 0."""
 
     def usable(version: Version) -> bool:
-        return view.on_chain(version) and (not version.fresh or view.tip.step == 0)
+        return view.on_chain(version) and not version.fresh
 
     return [m for m in view.others(uuid) if m.state is None or usable(m.state)]
 
@@ -237,7 +238,7 @@ def _off_chain(view: LedgerView, uuid: str, version: Version) -> BeginAnswer:
     what = f"{version} is not in the ledger's history"
     if donor := donors(view, uuid):
         return BeginAnswer(Decision.HEAL, f"{what}: heal from {donor[0].uuid}")
-    if not view.known_history:
+    if not view.known_history and not any(m.state == view.tip for m in view.others(uuid)):
         return _stop(
             "failed",
             f"{what}, which is empty: this trainer belongs to another run, or this run's journal "

@@ -30,7 +30,7 @@ from functools import lru_cache, partial
 from typing import Any
 
 from torchtitan_rl_ft.journal.messages import Donor
-from torchtitan_rl_ft.journal.records import Decision, SealedBatch
+from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.specimens import Question
 from torchtitan_rl_ft.trainer.checkpoint.saver import Saver
 from torchtitan_rl_ft.trainer.colocation.device_turns import Turns
@@ -42,6 +42,7 @@ from torchtitan_rl_ft.trainer.guards.state_check import StateCheck, StateCorrupt
 from torchtitan_rl_ft.trainer.learner import Learner
 from torchtitan_rl_ft.trainer.model import Model
 from torchtitan_rl_ft.trainer.process import preemption
+from torchtitan_rl_ft.trainer.replica.group import Quorum
 from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
 from torchtitan_rl_ft.trainer.step.attempt import Attempt, Result, Work
 from torchtitan_rl_ft.trainer.step.commit import commit_record, step_metrics
@@ -151,23 +152,20 @@ class Loop:
             quorum = self.recovery.form_quorum(force_heal=ready.heal)
             self.turns.take()  # in a real quorum this has happened already, before healing
             answer, nonce = self.ledger.begin(quorum, self.attempt.can_keep)
-            if answer.decision is not Decision.GO:
-                # This group is behind, or on another history. Its peers must not wait for it.
-                if quorum.participants > 1:
-                    self.method.abstain(download(ready.batch), quorum)
-                    self.model.discard()
+            if answer.batch is None:  # this group is behind, or on another history
+                self._abstain(download(ready.batch), quorum)
                 self.recovery.catch_up(answer)
                 continue
 
-            assert answer.batch is not None
             self.recovery.load_if_skipped()
             batch = download(answer.batch)
+            if batch is None:  # the others have committed it meanwhile
+                continue
             work = self.attempt.plan(self.state.version, batch, answer.batch.digest, quorum, nonce)
             try:
                 result = self._train(work)
             except StateCorrupt:  # found before the sum, so the peers are unharmed
-                if quorum.participants > 1:
-                    self.method.abstain(batch, quorum)
+                self._abstain(batch, quorum)
                 raise
             if result.committed:
                 self._commit(work, result)
@@ -179,6 +177,12 @@ class Loop:
                 self.guards.on_refusal(work.step, work.quorum, result.comparison)
             else:  # a suspected engine is no fault of the trainers
                 self.recovery.handle_refusal(work, result)
+
+    def _abstain(self, batch: SealedBatch | None, quorum: Quorum) -> None:
+        """Keep the peers from waiting for this group. Nobody trains a batch that is freed."""
+        if batch is not None and quorum.participants > 1:
+            self.method.abstain(batch, quorum)
+            self.model.discard()
 
     def _take_state(self) -> None:
         """Prepare for work between two steps."""

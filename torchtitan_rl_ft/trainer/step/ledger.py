@@ -7,6 +7,7 @@ import secrets
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from http import HTTPStatus
 from typing import Any, Protocol
 
 from torchtitan_rl_ft.events import types as ev
@@ -178,8 +179,18 @@ class GroupLedger:
         """Report that this group has abandoned its step, because the job exits."""
         self.link.ask(lambda: self.client.give_up(reason))
 
-    def batch(self, ref: BatchRef) -> SealedBatch:
-        return self.link.ask_large(lambda: self.client.batch(ref))
+    def batch(self, ref: BatchRef) -> SealedBatch | None:
+        """Download a batch. Returns None if the run has gone on, and the journal has freed it."""
+
+        def request() -> SealedBatch | None:
+            try:
+                return self.client.batch(ref)
+            except RoleRefused as e:
+                if e.status != HTTPStatus.CONFLICT:
+                    raise
+                return None
+
+        return self.link.ask_large(request)
 
     def report(self, record: CommitRecord, metrics: dict[str, float]) -> CommitAnswer | None:
         """Report a commit. Returns None if the ledger is unreachable."""
