@@ -22,12 +22,14 @@ class Faults:
         self.world, self.rng, self.scenario = world, world.rng, world.scenario
         self.left, self.last_s, self.over_s = world.scenario.max_faults, -math.inf, 0.0
         self.calm, self.planned, self.bad_batches = False, [], set()
+        self.delayed = False  # by a planned fault, so that a sum may time out
         self.late = False  # a planned fault struck in the calm steps
         self.wrong_in = {}  # by step, the one process that may compute it wrongly
         self.unreported = []  # the groups that have yet to report beside a wrong update
 
     def plan(self, kind, *, slot=None, step=None, at=None, times=1):
-        """Strike when group `slot`, on its way to `step`, is at the point `at`."""
+        """Strike when group `slot`, on its way to `step`, is at the point `at`. `kind` can also be
+        a function of the process."""
         self.planned += [(kind, slot, step, at)] * times
 
     def strikes(self, kind, process=None, step=None):
@@ -66,6 +68,10 @@ class Faults:
     def at(self, process):
         if process in self.unreported and process.point in ("committed", "attach", "next"):
             self.unreported.remove(process)
+        for action in [kind for kind, *_ in self.planned if callable(kind)]:
+            if self._is_planned(action, process, None):
+                self.last_s = self.world.now
+                action(process)
         for kind in (*PROCESS_FAULTS, *JOB_FAULTS):
             if process.running and self.strikes(kind, process):
                 getattr(self, kind.replace(" ", "_"))(process)
@@ -152,6 +158,8 @@ class Faults:
         if self.strikes("update out of memory", process):
             weights += 1
             raise torch.OutOfMemoryError("CUDA out of memory")
+        if self.scenario.groups == 1:
+            return
         quorum = process.group.model.round
         members = [member.process for member in quorum.members]
         witnessed = len(members) > 1 and not quorum.broken and self.world.now > self.over_s

@@ -222,6 +222,8 @@ class Group(ReplicaGroup):
 
     def join(self, state, device, secret, step, batches_committed, hooks):
         self.hooks = hooks
+        if not self.enabled:
+            return
         self.model = self._manager = self._process_group = Manager(self, state)
         self._client = RendezvousClient(
             self.model, self._on_quorum, hooks.any_replaced, self._is_complete

@@ -18,7 +18,8 @@ from torchtitan_rl_ft.journal.exits import ExitNote, ExitRules, Exits
 from torchtitan_rl_ft.journal.specimens import Origins, Span
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.liveness.clock import Deadline
-from torchtitan_rl_ft.rpc.client import RoleUnreachable
+from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.rpc.server import RequestError
 
 PROMPTS, SAMPLES = 4, 3
 
@@ -60,7 +61,7 @@ class RolloutProcess:
 
     def _ended(self, task):
         del self.tasks[task]
-        if not task.cancelled():
+        if not task.cancelled() and not isinstance(task.exception(), RequestError):
             task.result()  # an error fails the simulation
 
     def kill(self):
@@ -106,7 +107,7 @@ class RolloutProcess:
         arrays["advantages"] *= REWARDS[world.scenario.rewards](step)
         if batch_id % 2:  # all answers to one prompt have the same reward
             arrays["advantages"][-SAMPLES:] = 0
-        world.sampled_from[batch_id] = policy.version
+        world.sampled_from[batch_id] = policy.version.step
         world.faults.before_seal(batch_id, step, arrays)
         journal.seal(batch, ids)
 
@@ -114,7 +115,10 @@ class RolloutProcess:
         return batch_id == self.heard
 
     def origins(self, batch_id):
-        if self.world.scenario.semi_sync or self.world.sampled_from[batch_id] != self.journal.tip:
+        if (
+            self.world.scenario.semi_sync
+            or self.world.sampled_from[batch_id] != self.journal.tip.step
+        ):
             return Origins()
         batch = self.world.oracle.batches[batch_id]
         columns = batch["group_ids"], batch["prompt_lens"], np.diff(batch["sample_offsets"])
@@ -127,12 +131,12 @@ class RolloutProcess:
     def objected(self, batch_id, specimens):
         assert batch_id in self.world.faults.bad_batches, "trainers accused a healthy engine"
         assert {specimen.source for specimen in specimens} == {"engine-0@1"}
-        if self.heard is None:
+        if self.heard is None and self.world.sampled_from[batch_id] == self.journal.tip.step:
             self.heard = batch_id
             self.spawn(self._hear(batch_id, specimens))
 
     async def _hear(self, batch_id, specimens):
-        answers = await self.ledger.scoring.ask(specimens, self.world.sampled_from[batch_id])
+        answers = await self.ledger.scoring.ask(specimens, self.journal.tip)
         head = self.journal.head()
         if answers and head is not None and head.batch_id == batch_id:
             self.world.scores.append(np.concatenate(answers[0].gaps))
@@ -173,6 +177,8 @@ class Connection:
                     process.wait(deadline.left_s() + self.world.timers.pause_left_s())
                 answered = not task.cancel() and not task.cancelled()
                 if answered and not faults.strikes("lost reply", process):
+                    if isinstance(error := task.exception(), RequestError):
+                        raise RoleRefused(error.status, str(error))
                     reply = task.result()
                     return reply._path.read_bytes() if point == "batch" else json.loads(reply.text)
             process.sleep(pause_s := min(2 * pause_s, 1.0))

@@ -53,9 +53,11 @@ class Scenario:
     min_groups: int = 1
     steps: int = 6
     updates: int = 1
+    rows: int = 6  # with 2, a whole batch has about three micro-batches
     semi_sync: str | None = None
     ahead: int = 0  # the batches that rollout may seal in advance
     pace_s: float = 1.0  # about the length of a micro-batch, publish, save or heal
+    generation: float = 0.0  # the least length of a rollout, in multiples of the pace
     rewards: str = "steady"
     colocated: bool = False
     snapshots: bool = True
@@ -97,6 +99,8 @@ class Scenario:
             kinds=tuple(rng.sample([*CHANCES], rng.choice([0, 2, 4, 4, 8, 8, 12, len(CHANCES)]))),
             max_faults=rng.randint(3, 12),
             quiet_steps=rng.choice([0, 1, 2]),
+            rows=rng.choice([2, 6]),
+            generation=rng.choice([0, 3]),
         )
 
     @property
@@ -119,7 +123,7 @@ class Scenario:
             "fault_tolerance.semi_sync_method": self.semi_sync,
             "fault_tolerance.sync_steps": 2,
             "training.steps": self.steps,
-            "training.max_norm": 0.3,  # about half of all gradients are clipped
+            "training.max_norm": 0.12,  # some gradients are clipped
             "training.mixed_precision_param": "float32",
             "checkpoint.enable": True,
             "checkpoint.interval": self.save_interval,

@@ -162,7 +162,7 @@ class Model(Bigram):
     def __init__(self, config, process):
         self.process, self.world = process, process.world
         super().__init__(config, self.world.scenario.rate, **self.world.scenario.adamw)
-        self.batcher.rows, self.seeded, self.inner_step = 6, False, None
+        self.batcher.rows, self.seeded, self.inner_step = self.world.scenario.rows, False, None
         # It travels with the optimizer's state, and tells the oracle which inner steps that holds.
         self.last_inner_step = torch.zeros(())
         optimizer = self.optimizers.optimizers[0]
@@ -217,9 +217,12 @@ class Model(Bigram):
 
     def committed(self, metrics):
         record, manager = self.loop.state.tail, self.process.group.model
-        assert manager.step == record.step, f"torchft is at {manager.step}, not {record.step}"
-        assert manager.batches == self.loop.state.batches_committed
-        self.world.oracle.commits[record.token] = record, [*manager.round.last_inner_steps.values()]
+        inner_steps = []
+        if manager is not None:
+            assert manager.step == record.step, f"torchft is at {manager.step}, not {record.step}"
+            assert manager.batches == self.loop.state.batches_committed
+            inner_steps += manager.round.last_inner_steps.values()
+        self.world.oracle.commits[record.token] = record, inner_steps
 
     def state_dict(self):
         return self.loop.learner.progress.state_dict()

@@ -50,7 +50,7 @@ class World:
             self.timers.call_later,
         )
         self.events, self.seen, self.processes = [], Counter(), []
-        self.sampled_from, self.scores = {}, []
+        self.sampled_from, self.scores, self.restart_s = {}, [], (1, 8)
         self.jobs, self.serving_back_s, self.failure = 0, 0.0, None
 
     @property
@@ -156,7 +156,12 @@ class World:
         elif end is not None and not self._explains(end):
             raise end
         assert len(self.processes) < 80, "groups restart without end"
-        self.after(self.faults.lasts(self.rng.uniform(1, 8)), self._start, process.slot, self.jobs)
+        self.after(
+            self.faults.lasts(self.rng.uniform(*self.restart_s)),
+            self._start,
+            process.slot,
+            self.jobs,
+        )
 
     def _explains(self, end):
         if isinstance(end, errors.HealFailed | RoleUnreachable):
@@ -183,10 +188,12 @@ class World:
         if self.now < self.serving_back_s:
             raise RoleUnreachable("serving")
         self.emit("served", who=virtual_time.current().member.uuid, step=version.step)
-        self.served = SimpleNamespace(version=version, weights=weights)
+        self.served = SimpleNamespace(version=version, weights=weights, at_s=self.now)
         return self.seen["served"]
 
     def may_generate(self, step):
+        if self.now < self.served.at_s + self.scenario.generation * self.scenario.pace_s:
+            return False
         if step - 1 - self.served.version.step > self.scenario.ahead:
             return False
         if self.scenario.colocated and not all(p.offloaded for p in self.living()):
@@ -245,11 +252,11 @@ class World:
 
     def _check_end(self):
         tip = self.rollout.journal.tip
-        assert self.tip_saved, "the last step is not saved"
+        assert self.tip_saved or self.config.recovery.disable_last_saving, "the end is not saved"
         if not self.faults.late:
             last, _ = self.oracle.commits[tip.history_id]
             assert last.participants == self.scenario.groups, "the job is not whole"
-        if not any(self.seen[kind] for kind in DELAYS):
+        if not any(self.seen[kind] for kind in DELAYS) and not self.faults.delayed:
             assert not self.seen["sum timed out"], "a group has let its peers wait"
         if self.faults.last_s < 0:
             assert not self.rewinds, "a healthy job has lost steps"
