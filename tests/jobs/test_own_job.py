@@ -66,9 +66,10 @@ def test_log_probs_agree_below_temperature_one(job):
 def test_the_crash_is_counted_and_named(job):
     rows = job.metrics()
     assert sum(row["rewards/closeness/failed"] for row in rows) == 4
-    assert sum(row["reward/missing"] for row in rows) == 4
+    assert sum(row["error_reward/fraction"] * row["samples"] for row in rows) == 4
+    assert not any(row["reward/missing"] for row in rows)
     assert "mine.py:closeness failed on prompt '21>'" in job.out() and "exit code 41" in job.out()
-    for row in (row for row in rows if not row["reward/missing"]):
+    for row in (row for row in rows if not row["error_reward/fraction"]):
         parts = row["rewards/closeness/mean"] + 0.5 * row["rewards/digits/mean"]
         assert row["reward/mean"] == pytest.approx(parts)
 

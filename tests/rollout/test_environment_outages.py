@@ -8,9 +8,10 @@ from episode_hosts import GAME, EpisodeJob
 from waiting import until
 
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.plugins import outages
 from torchtitan_rl_ft.plugins.protocols import Prompt
-from torchtitan_rl_ft.rollout import environment_episode, environment_outages
-from torchtitan_rl_ft.rollout.environment_outages import EnvironmentDown
+from torchtitan_rl_ft.rollout import environment_episode
+from torchtitan_rl_ft.rollout.starvation import NothingToLearn
 
 pytestmark = pytest.mark.extended
 
@@ -24,6 +25,8 @@ def use(where):
         return
     if where in places:
         time.sleep(600 * (error == "hang"))
+        if error == "wrapped":
+            raise RuntimeError("the sandbox is away") from ConnectionResetError()
         raise getattr(builtins, error)("the sandbox is away")
 
 def boots():
@@ -80,19 +83,22 @@ class SandboxJob(EpisodeJob):
 
 @pytest.fixture
 def sandbox(tmp_path, monkeypatch):
+    wait = outages.Call._wait
+
     def make(source="Sandbox", folder="job", **keys):
         job = SandboxJob(tmp_path / folder, source, rl__samples_per_prompt=2, **keys)
         (job.folder / "game.py").write_text(GAME + SANDBOX)
 
-        async def pause(attempt):
+        async def counted(*arguments):
             job.pauses += 1
-            await asyncio.sleep(0.03)
+            return await wait(*arguments)
 
-        monkeypatch.setattr(environment_outages, "pause", pause)
+        monkeypatch.setattr(outages.Call, "_wait", counted)
         return job
 
     monkeypatch.setattr(environment_episode, "pause", lambda attempt: asyncio.sleep(0))
-    monkeypatch.setattr(environment_outages, "FIRST_WARNING_S", 0.01)
+    monkeypatch.setattr(outages, "FIRST_WARNING_S", 0.01)
+    monkeypatch.setattr(outages, "LONGEST_PAUSE_S", 0.03)
     return make
 
 
@@ -113,12 +119,14 @@ async def whole_batch(host, groups, dropped=0):
     ("where", "error", "keys"),
     [
         ("constructor", "ConnectionError", {}),
-        ("reset", "RuntimeError", {"environment__workers": 1}),
+        ("constructor", "RuntimeError", {}),
+        ("reset", "wrapped", {"environment__workers": 1}),
+        ("step", "wrapped", {}),
         ("step", "ConnectionError", {"environment__workers": 1}),
         ("step", "ConnectionError", {"environment__recovery": "resume"}),
         ("step", "ConnectionError", {"environment__recovery": "abandon"}),
         ("step", "hang", {"environment__timeout_s": 2}),
-        ("reward", "OSError", {"rl__max_prompt_failures": 1}),
+        ("reward", "TimeoutError", {"rl__max_prompt_failures": 1}),
     ],
 )
 async def test_an_outage_leaves_no_trace_on_the_only_prompt(sandbox, where, error, keys):
@@ -132,6 +140,23 @@ async def test_an_outage_leaves_no_trace_on_the_only_prompt(sandbox, where, erro
         await job.up_after()
         np.testing.assert_equal((await whole_batch(host, {2})).arrays, calm.arrays)
     assert job.warnings and all("has been unavailable" in text for text in job.warnings)
+
+
+@pytest.mark.parametrize(
+    ("where", "error", "recovery"),
+    [
+        ("reset", "RuntimeError", "replay"),
+        ("reward", "OSError", "abandon"),
+        ("step", "hang", "abandon"),
+    ],
+)
+async def test_any_error_is_an_outage_if_it_suddenly_meets_all(sandbox, where, error, recovery):
+    job = sandbox(rl__groups_per_step=4, environment__recovery=recovery, environment__timeout_s=3)
+    async with job.running(steps=2) as host:
+        await fail_in_step_2(job, host, where, error)
+        await job.up_after(12)
+        batch = await whole_batch(host, {5, 6, 7, 8})
+    assert batch.arrays["rewards"].tolist() == [3, 6] * 4
 
 
 @pytest.mark.parametrize("source", ["Sandbox", "UnseededSandbox"])
@@ -167,28 +192,29 @@ async def test_an_evaluation_waits_too(sandbox, monkeypatch):
 
 @pytest.mark.parametrize("where", ["constructor", "step"])
 async def test_a_permanent_outage_ends_the_job_and_a_resume_waits(sandbox, where):
-    job, message = sandbox(environment__outage_timeout_s=0.2), "unavailable for 0.2 s.*is away"
+    job = sandbox(environment__outage_timeout_s=0.2, rl__groups_per_step=2)
+    message = "unavailable for 0.2 s.*is away"
     async with job.running(steps=2) as host:
         await fail_in_step_2(job, host, where)
-        with pytest.raises(EnvironmentDown, match=message):
+        with pytest.raises(NothingToLearn, match=message):
             await host.task
-    with pytest.raises(ConfigError if where == "constructor" else EnvironmentDown, match=message):
+    with pytest.raises(ConfigError if where == "constructor" else NothingToLearn, match=message):
         async with job.running(steps=2) as host:
             await host.task
     del job.keys["environment__outage_timeout_s"]
     repair = asyncio.create_task(job.up_after(2))
     async with job.running(steps=2) as host:
         await repair
-        await whole_batch(host, {2})
+        await whole_batch(host, {3, 4})
 
 
 @pytest.mark.parametrize("how", [("reset-q1", "KeyError"), ("step-q1", "ConnectionError")])
-async def test_a_prompt_that_breaks_its_environment_is_dropped_without_a_wait(sandbox, how):
-    job = sandbox(environment__workers=1)
+async def test_a_prompt_that_breaks_its_environment_is_dropped(sandbox, how):
+    job = sandbox(environment__workers=1, environment__outage_timeout_s=0.5)
     async with job.running(steps=2) as host:
         await fail_in_step_2(job, host, *how)
         await whole_batch(host, {3}, dropped=1)
-    assert not job.pauses
+    assert bool(job.pauses) == ("ConnectionError" in how)
 
 
 async def test_a_first_prompt_that_never_connects_is_dropped_at_the_limit(sandbox):
@@ -199,7 +225,7 @@ async def test_a_first_prompt_that_never_connects_is_dropped_at_the_limit(sandbo
 
 
 async def test_a_prompt_that_takes_the_sandbox_down_is_dropped_alone(sandbox):
-    job = sandbox(rl__groups_per_step=2)
+    job = sandbox(rl__groups_per_step=2, environment__outage_timeout_s=8)
     (job.folder / "kills-q2").touch()
 
     async def restart():

@@ -82,7 +82,7 @@ async def test_a_full_server_costs_only_time(tmp_path, source, places, refusal):
     assert "set environment.workers" in warning
 
 
-async def test_a_bad_row_and_a_crash_are_found_although_controls_must_wait(tmp_path):
+async def test_a_bad_row_and_a_crash_are_found_on_a_full_server(tmp_path):
     (tmp_path / "exit-1").touch()
     async with served(tmp_path, "PerEpisode", 1, bad_rows=["q0"]) as job, job.running() as host:
         job.refused = 8

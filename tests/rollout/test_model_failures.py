@@ -30,6 +30,8 @@ class Fates:
     def step(self, message):
         call = message["tool_calls"][0]["function"]["arguments"]
         self.fate = self.fates[int(self.task[1]) if self.task[0] == "e" else call["sample"]]
+        with open(Path(__file__).with_name("calls"), "a") as file:
+            print(f"{self.task}/{call['sample']}", call["turn"], file=file)
         if self.fate == "early":
             raise ValueError("no such move")
         if call["turn"] == 1 or self.fate == "loops":
@@ -66,6 +68,12 @@ def batched(completions):
 def hosted(completions, environments):
     return batched(completions)
 
+def limited(completions, environments):
+    environments[0].asked = getattr(environments[0], "asked", 0) + 1
+    if environments[0].asked % 2:
+        raise ConnectionError("the grader is busy")
+    return [1]
+
 def declines(prompt, response):
     return None if \'"sample": 1\' in response.transcript else 1
 
@@ -77,11 +85,12 @@ def remote(prompt, response):
 
 
 def in_process(prompt, response):
-    return 1 / ('"sample": 1' not in response.transcript)
+    return 1 / ('"sample": 1' not in (response.transcript or response.text))
 
 
 def job_of(folder, fates, cost=None, clock=False, agent=False, **keys):
     defaults = {"environment__max_turns": 3, "rl__max_prompt_failures": 2}
+    defaults["environment__outage_timeout_s"] = 0.5
     job = EpisodeJob(folder, "Fates", environment__options__fates=fates, **defaults | keys)
     (folder / "game.py").write_text(SOURCE)
     if cost is not None:
@@ -156,7 +165,15 @@ async def test_failing_early_does_not_avoid_the_overlong_penalty(tmp_path):
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("function", "reward"),
-    [("one", -1), ("batched", -1), ("hosted", -1), ("", -1), ("remote", np.nan), ("declines", 5)],
+    [
+        ("one", -1),
+        ("batched", -1),
+        ("hosted", -1),
+        ("", -1),
+        ("remote", np.nan),
+        ("declines", 5),
+        ("limited", 6),
+    ],
 )
 async def test_a_reward_that_fails_on_one_response(tmp_path, function, reward):
     spec = f"{tmp_path}/game.py:{function}" if function else f"{__name__}:in_process"
@@ -213,3 +230,61 @@ def test_passing_outages_and_a_low_share_never_stop_a_job(tmp_path):
         limit.count_unjudged(["away"] * 4, 16)
     limit.close()
     new_limit().count_unjudged(["away"] * 16, 16)  # a resumed job starts anew
+
+
+@pytest.mark.parametrize(
+    ("recovery", "runs"),
+    [("abandon", {(1, 1): 6, (2, 1): 2}), ("replay", {(1, 1): 2, (2, 1): 2, (1, 2): 4})],
+)
+async def test_malformed_moves_repeat_no_call_of_another_episode(tmp_path, recovery, runs):
+    job = job_of(tmp_path, [1, "early", "early"], environment__recovery=recovery)
+    async with job.running(steps=2) as host:
+        for _ in range(2):
+            assert (await host.batch(60)).arrays["rewards"].tolist() == [1, 0, 0]
+            await host.train()
+    assert job.runs() == runs
+
+
+def first_prompt(prompt, response):
+    return in_process(prompt, response) / (prompt.index == 0)
+
+
+def plain_job(folder, **keys):
+    job = EpisodeJob(
+        folder, rl__reward=f"{__name__}:first_prompt", rl__max_prompt_failures=1, **keys
+    )
+    del job.keys["environment__factory"]
+    return job
+
+
+@pytest.mark.parametrize(("keys", "reward"), [({}, 0), ({"environment__error_reward": -2}, -2)])
+async def test_a_job_without_an_environment_scores_failures_too(tmp_path, keys, reward):
+    async with plain_job(tmp_path, rl__eval_prompts=2, **keys).running() as host:
+        batch = await host.batch(60)
+        await host.train()
+        await host.task
+    assert batch.arrays["rewards"].tolist() == [1, reward, 1] and any(rows(batch, "loss_mask")[1])
+    assert (batch.meta["error_reward/fraction"], batch.meta["reward/missing"]) == (1 / 3, 0)
+    expected = {"reward/mean": (1 + reward) / 2, "accuracy": 0.5, "failed_samples": 1}
+    assert json.loads(host.eval_path.read_text()).items() >= expected.items()
+
+
+@pytest.mark.parametrize("dynamic", [False, True])
+async def test_a_reward_that_breaks_in_mid_run_stops_the_job(tmp_path, dynamic):
+    job = plain_job(tmp_path, rl__max_dropped_batches=2, rl__dynamic_sampling=dynamic)
+    async with job.running(steps=9) as host:
+        for _ in range(1 if dynamic else 2):
+            await host.train()
+        with pytest.raises(ConfigError, match="failed on 2 prompts in a row.*ZeroDivisionError"):
+            await host.task
+
+
+@pytest.mark.parametrize(("keys", "prompts"), [({}, 22), ({"rl__max_reward_failures": 8}, 8)])
+async def test_small_groups_get_more_prompts_to_find_the_format(tmp_path, keys, prompts):
+    job = plain_job(
+        tmp_path, rl__dynamic_sampling=True, rl__max_dropped_batches=99, training__steps=99, **keys
+    )
+    job.model.sample_of = dict.fromkeys(job.model.sample_of, 1)
+    async with job.running() as host:
+        with pytest.raises(ConfigError, match=f"failed on {prompts} prompts in a row"):
+            await host.task

@@ -50,7 +50,9 @@ class Run:
         while self.crashed():
             self.crashes += 1
             assert self.crashes < 30
-        self.error, self.step, self.unjudged = json.loads(Path("result.json").read_text())
+        self.error, self.step, self.unjudged, self.blamed = json.loads(
+            Path("result.json").read_text()
+        )
         with closing(sqlite3.connect("run/journal/journal.sqlite")) as db:
             rows = db.execute("SELECT prompt, reason FROM groups WHERE state = 'dropped'")
             self.drops = sorted((json.loads(prompt)["text"], reason) for prompt, reason in rows)
@@ -80,20 +82,22 @@ class Run:
         Path("result.json").write_text(json.dumps(result))
 
     async def train(self, source, judge):
-        error, unjudged = None, 0
+        error, unjudged, blamed = None, 0, 0
         sizes = {"groups": 4, "samples": 2, "steps": STEPS, "eval_prompts": 4}
         host = Host(Path("run"), ScriptedServing(), judge=judge, source=source, **sizes)
         loop = asyncio.create_task(host.loop.run())
         host.serving.serve(host.journal.tip.step + 1, host.journal.tip)
         while not loop.done():
             if host.journal.head() is not None:
-                unjudged += (await host.train()).meta["reward/missing"]
+                meta = (await host.train()).meta
+                unjudged += meta["reward/missing"]
+                blamed += 8 * meta["error_reward/fraction"]
             await asyncio.sleep(0.005)
         try:
             loop.result()
         except ConfigError as e:
             error = str(e)
-        return [error, host.journal.tip.step, unjudged]
+        return [error, host.journal.tip.step, unjudged, blamed]
 
 
 @pytest.fixture(scope="module")
@@ -150,7 +154,7 @@ def test_several_culprits_in_training_and_evaluation(run):
 
 def test_sys_exit_is_an_ordinary_failure(run):
     done = run(reward={"08>": "quits"}, filter={"09>": "quits"})
-    assert (done.step, done.crashes, done.dropped) == (STEPS, 0, ["08>", "09>"])
+    assert (done.step, done.crashes, done.dropped) == (STEPS, 0, ["09>"]) and done.blamed == 2
     assert all("SystemExit" in why and f"prompt {text!r}" in why for text, why in done.drops)
 
 
@@ -158,12 +162,12 @@ def test_sys_exit_is_an_ordinary_failure(run):
 def test_kills_from_outside_lose_no_sample(run, keys, kills, crashes):
     done = run(*keys, kills=kills, reward={"02>": "awaits_kill"})
     assert (done.step, done.kills, done.crashes) == (STEPS, 0, crashes)
-    assert (done.dropped, done.unjudged) == ([], 0)
+    assert (done.dropped, done.unjudged, done.blamed) == ([], 0, 0)
 
 
 def test_workers_need_no_restart(run, capfd):
     done = run(*WORKERS, reward={"08>": "segfaults"}, filter={"09>": "exits"})
-    assert (done.step, done.crashes, done.dropped, done.unjudged) == (STEPS, 0, ["09>"], 2)
+    assert (done.step, done.crashes, done.dropped, done.blamed) == (STEPS, 0, ["09>"], 2)
     log = capfd.readouterr().err
     assert "in segfaults" in log and "in exits" in log
 
@@ -246,11 +250,10 @@ async def test_fast_failures_wait_for_a_slow_success_and_then_the_later_limit_ap
         await outcome(limit, "bad")
 
 
-@pytest.mark.parametrize(("texts", "tries"), [("x", 1), ("1x", 2)])
-async def test_first_tries_and_partial_failures_do_not_stop_the_job(limit, texts, tries):
+async def test_first_tries_do_not_stop_the_job(limit):
     reward = InProcessReward(lambda prompt, response: int(response.text), 60)
-    responses = [Response(text, [], "stop") for text in texts]
-    for index in list(range(5)) * tries:
+    responses = [Response("x", [], "stop")]
+    for index in range(5):
         with pytest.raises(RewardFailed):
             await limit.watch(
                 "f", Prompt("p", index=index), lambda: reward.scores(Prompt("p"), responses)

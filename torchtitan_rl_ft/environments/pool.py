@@ -30,6 +30,7 @@ from torchtitan_rl_ft.environments.worker import OVERTIME_S
 from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
+from torchtitan_rl_ft.plugins.outages import Call, Outages
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.plugins.workers.channel import WorkerTimeout
 from torchtitan_rl_ft.plugins.workers.process import Worker, WorkerDied, WorkerRefused, kill
@@ -80,6 +81,10 @@ class InstanceLost(Exception):
         return self.worker_ended and str(self).endswith(("SIGKILL)", "ended"))
 
 
+class NoInstance(InstanceLost):
+    """The worker or the constructor failed, before either saw a row."""
+
+
 class CallTimeout(InstanceLost):
     """A call exceeded environment.timeout_s, and its worker was killed."""
 
@@ -100,6 +105,9 @@ class Step:
 
     digest: str = ""
     """`Mask.digest` of the messages before they were shortened."""
+
+    unreachable: str = ""
+    """The error of a tool whose connection failed. It is among the messages too."""
 
 
 class Instance:
@@ -158,7 +166,11 @@ class Instance:
         answer = answer or await self._ask("step", job=pool._job, cue=vars(cue or Cue()), **request)
         pool._progress_s = clock.now()
         for name, failure in answer.pop("calls"):
-            pool._count_call(name, failure)
+            # An address that the model has chosen says nothing about the tool's own service.
+            if failure and failure.get("disconnected") and "://" not in str(calls):
+                answer["unreachable"] = f"step: the tool {name} {failure['error']}"
+            else:
+                pool._count_call(name, failure)
         ask = answer.pop("ask", None)
         return Step(**answer, error=self.model_error, ask=Ask(**ask) if ask else None)
 
@@ -166,9 +178,10 @@ class Instance:
         return (await self._ask_reward("get_reward"))["reward"]
 
     async def finish(
-        self, prompt: Prompt, response: Response
+        self, prompt: Prompt, response: Response, outages: Outages | None = None
     ) -> tuple[float | None, dict[str, Score]]:
-        """The result of `get_reward`, and that of each hosted reward by its spec."""
+        """The result of `get_reward`, and that of each hosted reward by its spec. With `outages`,
+        those wait for their services, which can raise ServiceDown."""
         pool, limit_s = self._pool, self._pool._reward_timeout_s
         reward = await self.get_reward()
         scores = dict.fromkeys(pool.hosted_rewards, Score())
@@ -181,12 +194,24 @@ class Instance:
                 "step": pool._step(),
             }
             try:
-                answer = await self._ask_reward("score", limit_s, spec=spec, request=request)
+                tries = Call(outages, f"rl.reward = {spec!r}", prompt.index) if outages else None
+                scores[spec] = await self._score(tries, limit_s, spec=spec, request=request)
             except CallTimeout:
                 scores[spec] = Score(error=f"timed out after {limit_s:g} s (rl.reward_timeout_s)")
                 break
-            scores[spec] = Score(**answer["score"])
         return reward, scores
+
+    async def _score(self, tries: Call | None, limit_s: float, **arguments: Any) -> Score:
+        while True:
+            score = Score(**(await self._ask_reward("score", limit_s, **arguments))["score"])
+            if tries is None:
+                return score
+            if not score.error:
+                tries.succeeded()
+                return score
+            if not await tries.excused(score.error, disconnected=score.cause == "service"):
+                return score
+            tries.begin()
 
     def release(self) -> None:
         """Close the episode in the background, then free the worker. Never raises."""
@@ -323,7 +348,7 @@ class EnvironmentPool:
         except BaseException as e:
             self._free.release()
             if isinstance(e, WorkerDied | WorkerTimeout | OSError):
-                raise InstanceLost(f"cannot start a worker: {e}") from e
+                raise NoInstance(f"cannot start a worker: {e}") from e
             raise
 
     async def start(

@@ -14,6 +14,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.liveness.stall_limit import stall_limit
 from torchtitan_rl_ft.plugins.guard import Quarantined
 from torchtitan_rl_ft.plugins.history import PluginHistory
+from torchtitan_rl_ft.plugins.outages import ServiceDown
 from torchtitan_rl_ft.plugins.protocols import Prompt, describe_prompt
 from torchtitan_rl_ft.rewards.functions import RewardFailed
 from torchtitan_rl_ft.rewards.questions import judge_is_awaited
@@ -50,9 +51,6 @@ class FailureLimits:
     batch: int = 1
     """Prompts in a batch."""
 
-    caps: dict[str, int] = field(default_factory=dict)
-    """Lowers `initial` for these functions."""
-
 
 @dataclass
 class _Streak:
@@ -82,15 +80,19 @@ class FailureLimit:
         *,
         error_of: Callable[[T], str | None] = lambda result: None,
         held_out: bool = False,
-        slow: bool = False,
+        slow: Callable[[], bool] = lambda: False,
     ) -> T:
         """Make the call and count its outcome. Neither an empty error nor a failure on a held-out
-        prompt counts. `slow` calls in progress get as long as they need to succeed.
-        Raises RewardBroken, or what `call` raises."""
+        prompt counts. While `slow()`, calls in progress get as long as they need to succeed.
+        Raises ConfigError, or what `call` raises."""
         if self._verdict:
             raise RewardBroken(self._verdict)
         try:
             result = await self._run(function, call)
+        except ServiceDown as e:
+            if function not in self._history.proven:  # its address may be wrong
+                raise ConfigError(str(e)) from e
+            raise
         except (RewardFailed, Quarantined) as e:
             # The rollout loop limits dropped prompts; only the early stop is decided here.
             if not held_out and self.is_initial(function):
@@ -144,8 +146,6 @@ class FailureLimit:
     async def _raised(self, function: str, prompt: Prompt, e: RewardFailed | Quarantined) -> None:
         if isinstance(e, Quarantined):
             await self._failed(function, prompt, e.error)
-        elif e.partial:
-            self._succeeded(function)
         else:
             tries = self._streaks[function].tries
             tries[prompt.epoch, prompt.index] += 1
@@ -156,12 +156,14 @@ class FailureLimit:
         self._streaks[function].prompts = 0
         self._history.add_success(function)
 
-    async def _failed(self, function: str, prompt: Prompt, error: str, slow: bool = False) -> None:
+    async def _failed(
+        self, function: str, prompt: Prompt, error: str, slow: Callable[[], bool] = lambda: False
+    ) -> None:
         streak = self._streaks[function]
         streak.prompts += 1
         with contextlib.suppress(TimeoutError):
             async with stall_limit(
-                self._limits.grace_s, lambda: None, paused=lambda: slow or judge_is_awaited()
+                self._limits.grace_s, lambda: None, paused=lambda: slow() or judge_is_awaited()
             ):
                 while streak.running and streak.prompts >= self._limit(function):
                     await asyncio.sleep(POLL_S)
@@ -171,10 +173,7 @@ class FailureLimit:
             raise RewardBroken(self._verdict)
 
     def _limit(self, function: str) -> int:
-        limits = self._limits
-        if self.is_initial(function):
-            return min(limits.initial, limits.caps.get(function) or limits.initial)
-        return limits.later
+        return self._limits.initial if self.is_initial(function) else self._limits.later
 
     def _message(self, function: str, count: int, prompt: str, error: str) -> str:
         key = "rl.max_reward_failures" if self.is_initial(function) else "rl.max_dropped_batches"

@@ -47,18 +47,16 @@ async def unguarded(prompt: Prompt, launch: Launch) -> asyncio.Future[Any]:
 class RewardFailed(Exception):
     """An in-process reward or the filter raised, was late, or returned something invalid."""
 
-    partial = False
-    """The reward did score another response of the group."""
-
-    score: Score | None = None
-    """The first one that failed, unless the whole call did."""
+    scores: list[Score] | None = None
+    """One per response, unless the whole call failed."""
 
 
 class RewardFunction(Protocol):
     convention: str
+    batched: bool
 
     async def scores(self, prompt: Prompt, responses: Sequence[Response]) -> list[Score]:
-        """One score per response. Raises RewardFailed if the whole group should be retried."""
+        """One score per response. Raises RewardFailed."""
         ...
 
     async def close(self) -> None: ...
@@ -68,6 +66,7 @@ class InProcessReward:
     """A `(prompt, response)` plug-in, which may share state with the data source and the filter."""
 
     convention: str = NATIVE.name
+    batched: bool = False
 
     def __init__(
         self, reward: Reward, timeout_s: float, start: Start = unguarded, concurrency: int = 0
@@ -90,7 +89,7 @@ class InProcessReward:
             raise RewardFailed(f"no reward within {self._timeout_s:g} s") from e
         if errors := [score for score in scores if score.error]:
             failure = RewardFailed(errors[0].error)
-            failure.partial, failure.score = len(errors) < len(scores), errors[0]
+            failure.scores = scores
             raise failure
         return scores
 
@@ -119,15 +118,15 @@ class InProcessReward:
     async def _in_thread(
         self, prompt: Prompt, responses: Sequence[Response], ticket: Ticket | None
     ) -> list[Score]:
-        def score_all() -> list[Score]:
-            scores = []
+        def score(response: Response) -> Score:
             try:
-                with holding(ticket):
-                    for response in responses:
-                        scores.append(Score.of(self._call(prompt, response)))
+                return Score.of(self._call(prompt, response))
             except BaseException as e:  # the user's code
-                scores.append(_failed(e))
-            return scores
+                return _failed(e)
+
+        def score_all() -> list[Score]:
+            with holding(ticket):
+                return list(map(score, responses))
 
         async with self._free:
             call = await self._start(prompt, lambda: self._threads.submit(score_all))
@@ -220,9 +219,15 @@ class PluginWorkers:
                 answer = await self.pool.ask(request)
         except WorkerTimeout:
             limit_s = self._settings.timeout_s
-            return {"error": f"timed out after {limit_s:g} s (rl.reward_timeout_s)"}
-        except WorkerDied as e:
-            return {"error": str(e)}
+            return {
+                "error": f"timed out after {limit_s:g} s (rl.reward_timeout_s)",
+                "cause": "timeout",
+            }
+        except WorkerDied as e:  # no response can make an import fail
+            return {
+                "error": str(e),
+                "cause": "service" if isinstance(e, WorkerRefused) else "response",
+            }
         if "traceback" in answer:
             logger.info("%s:\n%s", self._name, answer["traceback"])
         return answer
@@ -238,12 +243,12 @@ class WorkerReward(PluginWorkers):
     def __init__(self, spec: str, context: PluginContext, settings: WorkerSettings) -> None:
         super().__init__("rl.reward", spec, context, settings)
         self._tokenizer = context.tokenizer
-        self.convention, self._batched = NATIVE.name, False
+        self.convention, self.batched = NATIVE.name, False
 
     async def start(self) -> None:
         """Import the function and learn its convention. Raises ConfigError."""
         greeting = await self.greeting()
-        self.convention, self._batched = greeting["convention"], greeting["batched"]
+        self.convention, self.batched = greeting["convention"], greeting["batched"]
 
     async def scores(self, prompt: Prompt, responses: Sequence[Response]) -> list[Score]:
         request = {
@@ -251,7 +256,7 @@ class WorkerReward(PluginWorkers):
             "prompt_ids": self._tokenizer.encode(prompt.text, add_special_tokens=False).ids,
             "step": self._settings.step(),
         }
-        parts = [responses] if self._batched else [[response] for response in responses]
+        parts = [responses] if self.batched else [[response] for response in responses]
         calls = (self._call({**request, "sample": i}, part) for i, part in enumerate(parts))
         return [score for scores in await asyncio.gather(*calls) for score in scores]
 
@@ -259,7 +264,6 @@ class WorkerReward(PluginWorkers):
         request = {**request, "responses": list(map(vars, responses))}
         answer = await with_judges(lambda t: self.ask({**request, "ticket": t and vars(t)}))
         if "error" in answer:
-            return [Score.failed(answer["error"], answer.get("disconnected", False))] * len(
-                responses
-            )
+            cause = "service" if answer.get("disconnected") else answer.get("cause", "")
+            return [Score(error=answer["error"], cause=cause)] * len(responses)
         return [Score(**score) for score in answer["scores"]]

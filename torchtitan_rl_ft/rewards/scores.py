@@ -23,8 +23,8 @@ class Score:
     """Other numbers that the function reported."""
 
     error: str | None = None
-    cause: Literal["", "service", "response"] = ""
-    """Of the error, if it is known: a service was unavailable, or this response provokes it."""
+    cause: Literal["", "service", "timeout", "response"] = ""
+    """Of the error, if it is known: a failed connection, the time limit, or this response."""
 
     @classmethod
     def failed(cls, error: str, disconnected: bool) -> Score:

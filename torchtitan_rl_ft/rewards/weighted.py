@@ -10,13 +10,14 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived.plugin_spec import BUILT_IN_REWARDS, PluginSpec, reward_specs
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.guard import CallGuard
+from torchtitan_rl_ft.plugins.outages import Outages
 from torchtitan_rl_ft.plugins.protocols import (
     PluginContext,
     Prompt,
@@ -25,7 +26,7 @@ from torchtitan_rl_ft.plugins.protocols import (
     describe_prompt,
 )
 from torchtitan_rl_ft.rewards.conventions import NATIVE, detect
-from torchtitan_rl_ft.rewards.culprits import scores_with_culprits
+from torchtitan_rl_ft.rewards.culprits import GroupScoring
 from torchtitan_rl_ft.rewards.failure_limit import FailureLimit
 from torchtitan_rl_ft.rewards.functions import (
     InProcessReward,
@@ -57,6 +58,7 @@ class GivenReward:
     """A reward that has already run, because it needs the episode's environment."""
 
     convention: str = ENVIRONMENT
+    batched: bool = False
 
     async def scores(self, prompt: Prompt, responses: Sequence[Response]) -> list[Score]:
         return [Score()] * len(responses)
@@ -92,10 +94,17 @@ class WeightedRewards:
         limit: FailureLimit | None = None,
         *,
         optional: bool = False,
+        outages: Outages | None = None,
+        tries: int = 1,
     ) -> None:
-        """If rewards are `optional`, a training group that gets none trains with rewards of 0."""
+        """If rewards are `optional`, a training group that gets none trains with rewards of 0.
+        Without `outages`, no call is repeated or waited for."""
+        self.outages, self._tries = outages, tries
         self.terms, self._warn, self._limit, self._optional = terms, warn, limit, optional
         self._failures: Counter[str] = Counter()
+
+    def is_waiting(self) -> bool:
+        return bool(self.outages and self.outages.waits)
 
     async def judge(
         self,
@@ -105,7 +114,7 @@ class WeightedRewards:
         *,
         held_out: bool = False,
     ) -> Judged:
-        """Raises RewardFailed, Quarantined, RewardBroken."""
+        """Raises RewardFailed, Quarantined, RewardBroken, ServiceDown."""
         call = functools.partial(self._judge, prompt, responses, given, held_out)
         if self._optional:
             return _filled(await call(), len(responses), math.nan if held_out else 0.0)
@@ -113,7 +122,9 @@ class WeightedRewards:
         name = f"the reward ({', '.join(term.spec for term in self.terms)})"
         if self._limit is None or not self._limit.is_initial(name):
             return await call()
-        return await self._limit.watch(name, prompt, call, error_of=_no_number, held_out=held_out)
+        return await self._limit.watch(
+            name, prompt, call, error_of=_no_number, held_out=held_out, slow=self.is_waiting
+        )
 
     async def _judge(
         self, prompt: Prompt, responses: Sequence[Response], given: Given, held_out: bool
@@ -136,15 +147,20 @@ class WeightedRewards:
         given: Given,
         held_out: bool,
     ) -> list[Score]:
+        function, count = term.function, len(responses)
+
         async def score(positions: Sequence[int]) -> list[Score]:
-            if isinstance(function := term.function, GivenReward) and given:
-                return [given[i].get(term.spec, Score()) for i in positions]
             return await function.scores(prompt, [responses[i] for i in positions])
 
         async def call() -> list[Score]:
-            if any(given):  # only episodes with an environment have an error reward
-                return await scores_with_culprits(score, len(responses))
-            return await score(range(len(responses)))
+            if isinstance(function, GivenReward) and given:
+                found = (each.get(term.spec, Score()) for each in given)
+                return [replace(s, cause=s.cause or "response") if s.error else s for s in found]
+            if self.outages is None:
+                return await score(range(count))
+            which = hash((prompt.index, prompt.text))
+            group = GroupScoring(score, self.outages, _label(term.spec), which, self._tries)
+            return await (group.together if function.batched and count > 1 else group.each)(count)
 
         if self._limit is None:  # as in `preview` and `check`
             try:
@@ -152,7 +168,12 @@ class WeightedRewards:
             except NoJudge:
                 return [Score()] * len(responses)
         return await self._limit.watch(
-            _label(term.spec), prompt, call, error_of=_group_error, held_out=held_out
+            _label(term.spec),
+            prompt,
+            call,
+            error_of=_group_error,
+            held_out=held_out,
+            slow=self.is_waiting,
         )
 
     def report(self, what: str, prompt: Prompt, error: str, result: str = "") -> None:
@@ -201,6 +222,7 @@ async def open_rewards(
     *,
     guard: CallGuard | None = None,
     limit: FailureLimit | None = None,
+    outages: Outages | None = None,
     given: Collection[str] = (),
 ) -> WeightedRewards:
     """Load `rl.reward`, except the specs whose scores are `given` by the environment's workers.
@@ -214,7 +236,8 @@ async def open_rewards(
     settings = WorkerSettings(
         rl.reward_timeout_s, rl.reward_workers, args, step, rl.reward_concurrency, warn
     )
-    rewards = WeightedRewards([], warn, limit, optional=bool(rl.teacher) and not rl.reward)
+    optional, tries = bool(rl.teacher) and not rl.reward, rl.max_prompt_failures
+    rewards = WeightedRewards([], warn, limit, optional=optional, outages=outages, tries=tries)
     try:
         for name, spec, weight in zip(_names(specs), specs, weights, strict=True):
             if spec in given:

@@ -12,21 +12,23 @@ import msgspec
 
 from torchtitan_rl_ft.concurrency import fairness
 from torchtitan_rl_ft.environments.asking import Cue
-from torchtitan_rl_ft.environments.controls import Control
 from torchtitan_rl_ft.environments.pool import (
     CallTimeout,
     Instance,
     InstanceLost,
+    NoInstance,
     Step,
 )
+from torchtitan_rl_ft.environments.processes import Disconnected
 from torchtitan_rl_ft.environments.protocol import Message
 from torchtitan_rl_ft.journal.drop_kinds import TOO_LONG
 from torchtitan_rl_ft.journal.episode_turns import TurnRow
 from torchtitan_rl_ft.liveness import clock
+from torchtitan_rl_ft.plugins.connections import PARSING_ERRORS
+from torchtitan_rl_ft.plugins.outages import Call
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rewards.weighted import ENVIRONMENT
-from torchtitan_rl_ft.rollout.environment_outages import TurnOutages
 from torchtitan_rl_ft.rollout.episode import Episode, GroupDropped
 from torchtitan_rl_ft.rollout.episode_state import (
     End,
@@ -47,8 +49,7 @@ T = TypeVar("T")
 
 ROLE_RESTARTED = "the rollout role was restarted"
 
-RESET, PLAY = "reset", "play"
-"""The operations that have control episodes, beside each tool. PLAY is a whole episode."""
+RESET = "reset"
 
 
 class EnvironmentEpisode(Episode):
@@ -72,10 +73,11 @@ class EnvironmentEpisode(Episode):
         self._state = EpisodeState(self._config, environment.chat, prompt, held_out)
         self._instance: Instance | None = None
         self._loss = ROLE_RESTARTED
-        outages = environment.outages
-        self._outages = TurnOutages(outages, self._seed) if outages else None
-        self._operations = [RESET]  # of the last call
-        self._furthest_turn = -1
+        self._outages = environment.outages
+        if self._outages:
+            self._outages.callers.add(self)
+        self._calls: dict[tuple[str, int], Call] = {}  # by operation and turn
+        self._last = RESET, 0
         self._needs_new_worker = self._excused = False
         self._excused_restarts = 0
         self._suspect: InstanceLost | None = None  # the last loss, if the model may have caused it
@@ -106,6 +108,8 @@ class EnvironmentEpisode(Episode):
     def close(self) -> None:
         assert self.acting is not None
         self.acting.cancel()
+        if self._outages:
+            self._outages.callers.discard(self)
         self.acting.add_done_callback(lambda task: task.cancelled() or task.exception())
         self.acting.add_done_callback(lambda task: self._release())
 
@@ -125,8 +129,6 @@ class EnvironmentEpisode(Episode):
         self.acting = asyncio.create_task(self._until_next_reply(reply))
         self._environment.tasks.add(self.acting)
         self.acting.add_done_callback(self._environment.tasks.discard)
-        if outages := self._outages:
-            self.acting.add_done_callback(lambda task: outages.admit_others())
 
     async def _until_next_reply(self, reply: Sample | None) -> None:
         state, losses = self._state, 0
@@ -147,44 +149,55 @@ class EnvironmentEpisode(Episode):
                     return self._prepare_reply()
             except InstanceLost as e:
                 self._release()
-                losses = await self._after_loss(e, losses + 1, acts)
+                if not await self._is_excused(e):
+                    losses += 1
+                    await self._after_loss(e, losses, acts)
             except ValueError as e:  # the chat template refuses the environment's messages
                 await self._end("failed", str(e))
         self._release()
         self._acquit()
-        if state.observations and not state.end.error:
-            await self._succeeded([PLAY])
         if self._outages:
-            self._outages.advanced()
+            self._outages.callers.discard(self)
         self._conclude(state.end)
 
-    async def _after_loss(self, error: InstanceLost, losses: int, acted: bool) -> int:
-        """Wait for the next try, or end the episode. Returns how many of the turn's losses count.
-
-        Controls run before and after the last try, so an outage cannot end unnoticed between them.
-        `acted`: the call was the step of the newest reply, or the reward. If that fails again, and
-        not for a lost connection, the model has caused it.
-        """
+    async def _is_excused(self, error: InstanceLost, *, disconnected: bool = False) -> bool:
+        """Whether an outage explains the failure of the last call. If so, the instance is released,
+        and this returns when the episode should try again. Raises ServiceDown."""
         self._loss, self._needs_new_worker = str(error), not error.worker_ended
-        outages, tries = self._outages, max(2, self._config.rl.max_prompt_failures)
-        abandons = self._environment.pool.recovery == "abandon"
-        decisive = losses >= tries - 1 or self._state.restarts or abandons
-        self._excused = False
-        if outages and decisive and not error.worker_ended:
-            self._excused = await outages.excuses(error, self._to_control(error))
+        self._excused, call = False, self._calls.get(self._last)
+        if call is None:
+            return False
+        resets, disconnected = self._last[0] == RESET, disconnected or error.disconnected
+        # Starting over repeats side effects, so "abandon" gives no benefit of the doubt.
+        strict = self._environment.pool.recovery == "abandon" and not (resets or disconnected)
+        malformed = any(f"raised {each.__name__}:" in str(error) for each in PARSING_ERRORS)
+        if error.worker_ended or (strict and malformed):
+            call.failed(str(error))
+            return False
+        self._excused = await call.excused(
+            str(error),
+            disconnected=disconnected,
+            hung=isinstance(error, CallTimeout) and not strict,
+            certain=isinstance(error, NoInstance) or (resets and call.has_worked),
+        )
         if self._excused:
-            losses = tries - 2
-        gives_up = outages is None or outages.guilty or losses >= tries
+            self._release()
+        return self._excused
+
+    async def _after_loss(self, error: InstanceLost, losses: int, acted: bool) -> None:
+        """Wait for the next try, or end the episode. `acted`: the call was the step of the newest
+        reply, or the reward. If that fails again, and not for a lost connection, the model has
+        caused it."""
+        gives_up = not self._outages or losses >= max(2, self._config.rl.max_prompt_failures)
         repeated = self._suspect is not None
-        self._suspect = error if outages and acted and not error.blameless else None
-        only_try = abandons and not (self._excused or error.killed)
+        self._suspect = error if self._outages and acted and not error.blameless else None
+        only_try = self._environment.pool.recovery == "abandon" and not error.killed
         if self._suspect and (only_try or (gives_up and repeated)):
             await self._blame(error)
         elif gives_up:
             await self._end("failed", str(error))
-        elif losses > 1 and not self._excused:
+        elif losses > 1:
             await pause(losses)
-        return losses
 
     async def _blame(self, error: InstanceLost) -> None:
         self._unreported.clear()
@@ -197,67 +210,36 @@ class EnvironmentEpisode(Episode):
 
     async def _fails_again(self, suspect: InstanceLost) -> bool:
         """Whether the same replies lead to the same kind of error, whatever they get as
-        observations, while the controls pass. A restart would replace them with luckier ones."""
+        observations, outside an outage. A restart would replace them with luckier ones."""
         state, number = self._state, 0
-        assert self._outages is not None
         instance, _ = await self._start(self._cue(0).expected)
         last = len(state.observations) + 1
         try:
             for number in range(1, last + 1):
                 if number == last and state.outcome:
-                    self._operations = [PLAY]
-                    await self._call(instance.finish(self._prompt, self.response()))
+                    await self._rewards(instance)
                 elif (await self._send(instance, number)).done and number < len(state.turns):
                     break
         except InstanceLost as e:
             self._release()
             if number == last and str(e).split(":")[:2] == str(suspect).split(":")[:2]:
-                return not (e.killed or await self._outages.excuses(e, self._to_control(e)))
+                return not (e.killed or await self._is_excused(e))
         return False
 
-    async def _after_timeout(self, error: CallTimeout, began_s: float) -> None:
-        """A step that hangs ends its episode, unless no such step has succeeded meanwhile and
-        the controls fail too."""
-        self._release()
-        self._loss, self._needs_new_worker, outages = str(error), True, self._outages
-        shared, operations = self._environment.outages, self._to_control(error)
-        self._excused = False
-        if outages and shared and shared.controls.added_s(operations) < began_s:
-            self._excused = await outages.excuses(error, operations)
-        if not self._excused or (outages and outages.guilty):
-            await self._end("timeout", str(error))
+    def _trying(self, operation: str, turn: int = 0) -> None:
+        """Note that a call begins. Each factory of a dict may have its own sandbox."""
+        self._last = operation, turn
+        if self._last in self._calls:
+            self._calls[self._last].begin()
+        elif self._outages:
+            if self._environment.pool.by_column:
+                operation = f"{self._row().get('environment')}: {operation}"
+            key = self._config.environment.key
+            self._calls[self._last] = Call(self._outages, key, self._seed, operation)
 
-    def _to_control(self, error: InstanceLost) -> list[str]:
-        """The operations whose controls can show whether the last call met an outage."""
-        outages, failed = self._environment.outages, self._qualified(self._operations)
-        if error.disconnected or (outages and outages.controls.of(failed)):
-            return failed
-        return self._qualified([PLAY])
-
-    def _qualified(self, operations: list[str]) -> list[str]:
-        """Each factory of a dict may have its own sandbox."""
-        if not self._environment.pool.by_column:
-            return operations
-        return [f"{self._row().get('environment')}: {each}" for each in operations]
-
-    async def _succeeded(self, operations: list[str]) -> None:
-        """Keep the episode so far as a control for these operations."""
-        state, outages, turns = (
-            self._state,
-            self._environment.outages,
-            len(self._state.observations),
-        )
-        if not (outages and self._outages and state.start):
-            return
-        if turns > self._furthest_turn:
-            self._furthest_turn = turns
-            self._outages.advanced()
-        ends = bool(state.end and self._environment.rewards)
-        cues = [vars(self._cue(n)) for n in range(turns + 1)] if state.start.ask else []
-        for operation in self._qualified(operations):
-            replies = [state.sent(turn) for turn in state.turns[:turns]]
-            control = Control(self._row(), self._seed, state.start.messages, replies, ends, cues)
-            await outages.controls.add(operation, control)
+    def _succeeded(self) -> None:
+        if self._outages:
+            self._calls[self._last].succeeded()
 
     async def _load(self) -> None:
         for row in self._partial.turns.pop(self.index, ()):
@@ -305,8 +287,7 @@ class EnvironmentEpisode(Episode):
             self._unreported.append(recovery)
         else:
             self._on_recovery(**recovery)
-        if difference and not abandons and not self._environment.warned_of_restart:
-            self._environment.warned_of_restart = True
+        if difference and not abandons and self._environment.warned.first("restart"):
             self._environment.warn(f"an episode starts over after a fault, because {difference}")
         self._excused_restarts += bool(difference and self._excused)
         restarts = state.restarts - self._excused_restarts
@@ -319,10 +300,11 @@ class EnvironmentEpisode(Episode):
     async def _start(self, expected: str = "") -> tuple[Instance, EpisodeStart]:
         """Replace the instance with one that has just been reset."""
         self._release()
-        self._operations = [RESET]
+        self._trying(RESET)
         self._instance, start = await self._environment.pool.start(
             lambda instance: self._reset(instance, expected), fresh=self._needs_new_worker
         )
+        self._succeeded()
         return self._instance, start
 
     def _row(self) -> dict[str, Any]:
@@ -343,7 +325,6 @@ class EnvironmentEpisode(Episode):
             raise GroupDropped(f"{TOO_LONG}: {length} tokens, at most {limit}")
         start.took_s = self.times.unsettled_s
         await self._record(start)
-        await self._succeeded([RESET])
 
     async def _catch_up(
         self, instance: Instance, old: EpisodeStart, new: EpisodeStart
@@ -351,24 +332,36 @@ class EnvironmentEpisode(Episode):
         """Returns what the new instance does differently, if anything."""
         state, resumes = self._state, self._environment.pool.recovery == "resume"
         if resumes and state.snapshot is not None:
-            self._operations = [PLAY]
-            return await self._call(instance.restore(state.snapshot))
+            self._trying("restore")
+            await self._call(instance.restore(state.snapshot))
+            return self._succeeded()
         mask = self._environment.pool.mask
         if change := reset_difference(old, new, mask):
             return f"reset gave another prompt for the same seed: {change}"
         # A class has no snapshot if an earlier job ran it with another recovery.
         if not resumes or self._config.environment.factory:
             for turn in range(1, len(state.observations) + 1):
-                if change := step_difference(state, turn, await self._send(instance, turn), mask):
+                step = await self._send(instance, turn)
+                change = step_difference(state, turn, step, mask)
+                if change and step.unreachable:
+                    raise InstanceLost(step.unreachable) from Disconnected()
+                if change:
                     return f"the replay of turn {turn} gave another result: {change}"
         return None
 
     async def _step(self, instance: Instance) -> None:
-        began_s = clock.real()
         try:
             step = await self._send(instance, len(self._state.turns))
         except CallTimeout as e:
-            return await self._after_timeout(e, began_s)
+            self._release()
+            if not await self._is_excused(e):
+                await self._end("timeout", str(e))
+            return
+        error, away = step.unreachable or step.error, bool(step.unreachable)
+        if not away and error:  # the next episode may need its worker to bring evidence
+            self._release()
+        if error and await self._is_excused(InstanceLost(error), disconnected=away):
+            return
         if step.error:
             return await self._end("error", step.error)
         try:
@@ -377,8 +370,6 @@ class EnvironmentEpisode(Episode):
             return await self._end("error" if step.ask or self._outages else "failed", str(e))
         observation.took_s = self.times.unsettled_s
         await self._record(observation, step.snapshot)
-        failed = any(message.get("error") for message in observation.news)
-        await self._succeeded([] if failed else _tools(self._state.turns[-1].message))
 
     def _cue(self, number: int) -> Cue:
         return self._state.cue(number, self.index)
@@ -386,20 +377,27 @@ class EnvironmentEpisode(Episode):
     async def _send(self, instance: Instance, number: int) -> Step:
         state, turn = self._state, self._state.turns[number - 1]
         assert state.start is not None
-        self._operations = _tools(turn.message) or [PLAY]
+        self._trying(_operation(turn.message), number)
         message, cue = state.sent(turn), self._cue(number)
         step = await self._call(instance.step(message, state.start.id, number, cue))
+        if not (step.error or step.unreachable):
+            self._succeeded()
         if step.ask and step.ask.opens:  # the caller tokenizes a whole prompt
             await fairness.turn(sum(len(each["content"]) for each in step.messages))
         return step
 
     async def _finish(self, instance: Instance, outcome: Outcome) -> None:
         await fairness.turn(sum(row.used for row in self._state.rows))
-        self._operations = [PLAY]
-        reward, scores = await self._call(instance.finish(self._prompt, self.response()))
+        reward, scores = await self._rewards(instance)
         await self._record(
             End(outcome, instance.model_error, self.times.unsettled_s, reward, scores)
         )
+
+    async def _rewards(self, instance: Instance) -> tuple[float | None, dict[str, Score]]:
+        self._trying("get_reward")
+        found = await self._call(instance.finish(self._prompt, self.response(), self._outages))
+        self._succeeded()
+        return found
 
     async def _end(self, outcome: Outcome, error: str = "") -> None:
         await self._record(End(outcome, error, self.times.unsettled_s))
@@ -447,7 +445,7 @@ class EnvironmentEpisode(Episode):
             self._instance = None
 
 
-def _tools(reply: Message) -> list[str]:
-    """The operations of the calls in a reply."""
+def _operation(reply: Message) -> str:
+    """Steps that call the same tools are evidence for each other."""
     calls = [call for call in reply.get("tool_calls") or () if not call.get("error")]
-    return sorted({f"tool {call['function']['name']}" for call in calls})
+    return " ".join(["step", *sorted({call["function"]["name"] for call in calls})])

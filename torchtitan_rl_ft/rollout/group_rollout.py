@@ -10,6 +10,7 @@ reply ends them.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -22,6 +23,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.drop_kinds import ENVIRONMENT, FILTER, GENERATION, REWARD
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.plugins.guard import Quarantined
+from torchtitan_rl_ft.plugins.outages import ServiceDown
 from torchtitan_rl_ft.plugins.protocols import describe_prompt
 from torchtitan_rl_ft.rewards.functions import RewardFailed
 from torchtitan_rl_ft.rewards.overlong import overlong_penalty
@@ -37,7 +39,7 @@ from torchtitan_rl_ft.rollout.protocols import Prompt
 from torchtitan_rl_ft.rollout.replies import Evaluated, Replies
 from torchtitan_rl_ft.rollout.sample_times import GroupTimes
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed
-from torchtitan_rl_ft.rollout.starvation import FLAT_GROUP
+from torchtitan_rl_ft.rollout.starvation import FLAT_GROUP, NothingToLearn
 from torchtitan_rl_ft.rollout.transcript import Transcript
 from torchtitan_rl_ft.samples import Sample
 
@@ -79,7 +81,9 @@ class GroupRollout:
     @property
     def is_calling(self) -> bool:
         """Whether the user's code runs or is waited for, under a time limit of its own."""
-        return bool(self.environment and self.environment.calls)
+        return (
+            bool(self.environment and self.environment.calls) or self._scorer.rewards.is_waiting()
+        )
 
     def encode(self, prompt: Prompt) -> list[int]:
         return self._context.codec.encode(prompt.text)
@@ -93,7 +97,7 @@ class GroupRollout:
         *,
         evaluated: Evaluated | None = None,
     ) -> ScoredGroup:
-        """Play and score the group. Raises GroupDropped, RewardBroken.
+        """Play and score the group. Raises GroupDropped, ConfigError, NothingToLearn.
 
         It resumes from `partial`, but discards open replies if `why_too_old` objects to their
         oldest version. An `evaluated` group has no filters and no length penalty. The caller closes
@@ -106,12 +110,16 @@ class GroupRollout:
         partial.episodes = episodes
 
         async def play() -> None:
-            await _play_all(await _sharing_requests(episodes), replies)
+            outages = self._scorer.rewards.outages
+            with outages.expecting() if outages else contextlib.nullcontext():
+                await _play_all(await _sharing_requests(episodes), replies)
 
         try:
             await self._scorer.watch_environment(prompt, episodes, play, held_out=held_out)
             played_s = clock.real()
             group = await self._score_with_retries(prompt, episodes, replies, held_out)
+        except ServiceDown as e:
+            raise NothingToLearn(str(e)) from e
         except Quarantined as e:
             raise GroupDropped(f"{REWARD} failed: {e}") from e
         except (GenerationFailed, RewardFailed) as e:
@@ -198,13 +206,15 @@ class GroupRollout:
         # The penalty comes last: DAPO filters by accuracy, which lengths must not blur.
         rl = self._context.config.rl
         if rl.dynamic_sampling:
+            for scores in judged.scores.values():  # a broken reward is no mastered task
+                if all(score.error for score in scores):
+                    raise GroupDropped(f"{REWARD} failed: {scores[0].error}")
             self._require_signal(group)
         if rl.overlong_buffer_tokens:
             self._penalize_overlong(group, episodes)
             if self._context.config.environment.error_reward is None:
                 group.rewards = ranked_last(group.rewards, episodes)
-        if self.environment is not None:
-            group.reward_log["error_reward/fraction"] = [float(e.blamed) for e in episodes]
+        group.reward_log["error_reward/fraction"] = [float(e.blamed) for e in episodes]
         return group
 
     def _require_signal(self, group: ScoredGroup) -> None:

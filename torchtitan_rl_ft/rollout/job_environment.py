@@ -6,14 +6,15 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.data.dialogue import ChatFormat
 from torchtitan_rl_ft.environments.pool import (
     EnvironmentPool,
 )
+from torchtitan_rl_ft.plugins.outages import Outages
 from torchtitan_rl_ft.rewards.weighted import ENVIRONMENT
-from torchtitan_rl_ft.rollout.environment_outages import Outages
 
 
 @dataclass
@@ -26,7 +27,7 @@ class JobEnvironment:
     """None: the first lost instance fails its episode, so no call is repeated."""
 
     warn: Callable[[str], None]
-    warned_of_restart: bool = False
+    warned: Once = field(default_factory=Once)
     episode_calls: int = 0
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
 

@@ -16,20 +16,19 @@ from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.data.dialogue import ChatFormat
-from torchtitan_rl_ft.environments.controls import Controls
 from torchtitan_rl_ft.environments.pool import EnvironmentPool
 from torchtitan_rl_ft.environments.processes import Disconnected
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.call_log import CallLog, plugins_folder, take_crashes
 from torchtitan_rl_ft.plugins.guard import CallGuard
 from torchtitan_rl_ft.plugins.history import PluginHistory
+from torchtitan_rl_ft.plugins.outages import DOUBT_S, Call, Outages, ServiceDown
 from torchtitan_rl_ft.plugins.stacks import summarize
 from torchtitan_rl_ft.rewards.failure_limit import FailureLimit, FailureLimits
 from torchtitan_rl_ft.rewards.filters import InProcessFilter, WorkerFilter
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rewards.weighted import Judged, WeightedRewards, open_rewards
 from torchtitan_rl_ft.rollout.environment_episode import ROLE_RESTARTED
-from torchtitan_rl_ft.rollout.environment_outages import Outages, OutageTimer
 from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.rollout.error_reward import blame, with_error_rewards
 from torchtitan_rl_ft.rollout.job_environment import JobEnvironment
@@ -46,6 +45,10 @@ AsyncFilter = Callable[[Prompt, Sequence[float]], Awaitable[str | None]]
 logger = logging.getLogger(__name__)
 
 BLAMED = ". The episode gets environment.error_reward"
+
+FIRST_SAMPLES = 64
+"""By default, this many must fail before a job stops at its start. If nine in ten answers are
+malformed, that happens to one job in 850."""
 
 BLOCKED_SHARE = 0.8
 """Share of recovery.rank_silence_timeout_s after which a blocked process writes its stacks and
@@ -136,7 +139,7 @@ class Scorer:
             return next(iter(errors), pool.tools_broken)
 
         await self.limit.watch(
-            section.key, prompt, play, error_of=error_of, held_out=held_out, slow=True
+            section.key, prompt, play, error_of=error_of, held_out=held_out, slow=lambda: True
         )
 
 
@@ -167,9 +170,8 @@ async def open_environment(
         return
     chat = ChatFormat(config, codec, context.model_path, warn)
     if recovers:
-        controls = Controls(plugins_folder(resolved.run_folder) / "controls.json")
+        outages = _outages(resolved, warn)
         pool = await _open_after_outage(resolved, warn, step)
-        outages = Outages(config.environment, pool, controls, warn)
     else:
         pool, outages = await EnvironmentPool.open(resolved, warn, step), None
     environment = JobEnvironment(config, codec, chat, pool, outages, warn)
@@ -182,22 +184,30 @@ async def open_environment(
         yield environment
 
 
+def _outages(resolved: Resolved, warn: Callable[[str], None]) -> Outages:
+    limit_s = resolved.sections.environment.outage_timeout_s
+    is_set = resolved.is_set("environment.outage_timeout_s")
+    return Outages(limit_s, limit_s if is_set else DOUBT_S, warn)
+
+
 async def _open_after_outage(
     resolved: Resolved, warn: Callable[[str], None], step: Callable[[], int]
 ) -> EnvironmentPool:
     """Wait for an environment that this run has opened before. A new job waits only for a failed
     connection, because its code may have changed. Raises ConfigError."""
-    timer = OutageTimer(resolved.sections.environment, warn)
+    call = Call(_outages(resolved, warn), resolved.sections.environment.key, None)
     while True:
+        call.begin()
         try:
             return await EnvironmentPool.open(resolved, warn, step)
         except ConfigError as e:
             may_pass = start_count() > 1 or isinstance(e.__cause__, Disconnected)
             if not (may_pass and holds_run(resolved)):
                 raise
-            if timer.expired():
-                raise ConfigError(timer.verdict(e)) from e
-            await timer.pause(e)
+            try:
+                await call.excused(str(e), disconnected=True, certain=True)
+            except ServiceDown as down:
+                raise ConfigError(str(down)) from e
 
 
 @contextlib.asynccontextmanager
@@ -212,15 +222,17 @@ async def open_scorer(
     ConfigError, OSError."""
     rl, timeout_s = resolved.sections.rl, resolved.sections.rollout.request_timeout_s
     silence_s = BLOCKED_SHARE * resolved.sections.recovery.rank_silence_timeout_s
-    # Failed episodes fill batches, so a short job could complete before it reaches the limit.
-    caps = {resolved.sections.environment.key: resolved.get("training.steps") * rl.groups_per_step}
+    initial, prompts = rl.max_reward_failures, resolved.get("training.steps") * rl.groups_per_step
+    if not resolved.is_set("rl.max_reward_failures"):
+        # Failed samples fill batches, so a short job could complete before it reaches the limit.
+        initial = max(initial, math.ceil(FIRST_SAMPLES / rl.samples_per_prompt))
+        initial = min(initial, prompts or initial)
     limits = FailureLimits(
-        initial=rl.max_reward_failures,
+        initial=initial,
         later=rl.max_dropped_batches * rl.groups_per_step,
         tries=rl.max_prompt_failures,
         grace_s=rl.reward_timeout_s,
         batch=rl.groups_per_step,
-        caps={} if resolved.is_set("rl.max_reward_failures") else caps,
     )
     async with contextlib.AsyncExitStack() as stack:
         log = stack.enter_context(contextlib.closing(CallLog(resolved.run_folder)))
@@ -230,8 +242,9 @@ async def open_scorer(
         limit = stack.enter_context(contextlib.closing(FailureLimit(history, limits)))
         ask = await _open_filter(resolved, context, guard, limit, stack)
         given = environment.rewards if environment else ()
+        outages = _outages(resolved, warn)
         rewards = await open_rewards(
-            resolved, context, warn, step, guard=guard, limit=limit, given=given
+            resolved, context, warn, step, guard=guard, limit=limit, outages=outages, given=given
         )
         stack.push_async_callback(rewards.close)
         opened = stack.pop_all()

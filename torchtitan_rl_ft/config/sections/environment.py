@@ -58,12 +58,13 @@ class EnvironmentSection:
     """Seconds after which a call of the environment is killed, which ends its episode."""
 
     outage_timeout_s: Annotated[PositiveFloat, MUTABLE] = 300.0
-    """Seconds for which episodes wait while the environment is unavailable. Then the job ends, and
-    a resume retries their prompts."""
+    """Seconds for which samples wait while the service of the environment or of a reward is
+    unavailable. Then the job ends, and a resume retries their prompts. Applies to every job."""
 
     error_reward: Annotated[float | None, SHAPES_SAMPLES, SHAPES_SCORES] = None
-    """The reward of an episode that failed because of the model's action, or that reached a limit
-    without a reward. None: the lowest reward of its prompt group, and at most 0."""
+    """The reward of a sample that made the environment or a reward function fail, or that reached
+    a limit without a reward. None: the lowest reward of its prompt group, and at most 0. Applies
+    to every job."""
 
     timeout_reward: Annotated[float | None, SHAPES_SAMPLES, SHAPES_SCORES] = None
     """The reward of an episode in which a call of the environment timed out. None: the turns so far

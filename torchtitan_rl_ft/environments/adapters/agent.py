@@ -243,7 +243,8 @@ class _Run:
             ) from error
         if error is None:
             return
-        if self.exchanges.delivered and not (isinstance(error, BadResult) or disconnected(error)):
+        in_doubt = isinstance(error, BadResult | TimeoutError) or disconnected(error)
+        if self.exchanges.delivered and not in_doubt:
             text = describe_error(error).encode(errors="replace").decode()  # it may quote a reply
             raise ModelError(f"the agent raised {text}") from error
         if isinstance(error, Exception):
