@@ -57,7 +57,7 @@ def test_a_reward_that_always_fails_stops_the_job_with_one_error(job):
 
     assert job.end() == ExitCode.CONFIG, job.story()
     (error,) = job.error_lines()
-    assert "rl.reward = 'poison_plugins:reward' failed on 8 prompts in a row" in error
+    assert "rl.reward = 'poison_plugins:reward' failed on 16 prompts in a row" in error
     assert "KeyError: 'label' (poison_plugins.py:" in error
-    assert job.step() == 1 and job.attempts("rollout") == 1
+    assert job.step() == 3 and job.attempts("rollout") == 1
     assert job.left(within_s=10) == []

@@ -212,9 +212,9 @@ class Reward(Protocol):
     the instance, and at the end calls its `close()`, if it has one. Functions with the signatures
     of verl, TRL and slime work too.
 
-    A reward named `file.py:name` runs in worker processes, where an exception leaves the response
-    unjudged. One named `module:name` runs in the rollout process unless `rl.isolate_rewards` is
-    set, and there an exception counts as a failure of the prompt.
+    A reward named `file.py:name` runs in worker processes. One named `module:name` runs in the
+    rollout process unless `rl.isolate_rewards` is set. A response on which it keeps raising gets
+    `environment.error_reward`, and after a failed connection the job waits and calls it again.
 
     Example:
         ```python

@@ -107,7 +107,7 @@ async def _fill(
         answer.truncated = group.samples[group.episode_of.index(i)].finish_reason == "length"
         if math.isfinite(group.rewards[i]):
             answer.reward = group.rewards[i]
-        elif any(sum(values) for key, values in answer.log.items() if key.endswith("/failed")):
+        if any(sum(values) for key, values in answer.log.items() if key.endswith("/failed")):
             answer.failed = "a reward function failed"
-        elif answer.transcript and not answer.log:
+        elif answer.reward is None and answer.transcript and not answer.log:
             answer.failed = f"{ENVIRONMENT} failed: {answer.transcript.error}"
