@@ -102,6 +102,13 @@ def test_a_lone_first_call_waits_too(job, error):
     assert job.batch([[1]]) == [[1]]
 
 
+def test_a_busy_server_is_told_from_bad_requests_that_raise_in_the_same_line(job):
+    job.batch([[Score(error=REFUSED.error), 1]] * 4)
+    answers = iter([REFUSED, None, *[REFUSED] * 9, None])
+    job.service = lambda: next(answers)
+    assert job.batch([[1, 0]]) == [[1, 0]]
+
+
 def test_waiting_calls_take_turns(job):
     job.away(REFUSED, 60)
     job.batch([[1] * 64])

@@ -215,7 +215,7 @@ async def test_a_later_prompt_that_the_template_refuses_is_scored(tmp_path):
 
 
 @pytest.mark.extended
-async def test_controls_with_rows_carry_episodes_through_an_outage(tmp_path):
+async def test_episodes_with_rows_outlast_an_outage(tmp_path):
     job, refused = agent_job(tmp_path), tmp_path / "refused"
     async with job.running(steps=2) as host:
         await host.batch(120)

@@ -139,10 +139,11 @@ class Call:
                 outages._over_s[kind] = clock.now()
         self.kind, self._waited, self.has_worked = "", False, True
 
-    def failed(self, error: str) -> None:
+    def failed(self, error: str, disconnected: bool = False) -> None:
         if not self.kind:
             self._failed_s = clock.now()
-        self.kind = _kind(error)
+        # One line of a client raises for a bad request and for a busy server.
+        self.kind = _kind(error) + ", disconnected" * disconnected
 
     async def excused(
         self, error: str, *, disconnected: bool, hung: bool = False, certain: bool = False
@@ -151,7 +152,7 @@ class Call:
         `hung`: the job has ended the try. `certain`: no sample can cause this failure.
         Raises ServiceDown."""
         outages, first = self._outages, not self.kind
-        self.failed(error)
+        self.failed(error, disconnected)
         kind = self.kind
         if certain or self._is_in_streak(disconnected):
             outages._over_s[kind] = clock.now()
