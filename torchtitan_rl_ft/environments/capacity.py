@@ -12,6 +12,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from torchtitan_rl_ft.concurrency.repeats import Once, doubling
 from torchtitan_rl_ft.concurrency.tasks import wait_up_to
 
 T = TypeVar("T")
@@ -30,7 +31,7 @@ class Capacity:
     def __init__(
         self, may_be_full: Callable[[Exception], bool], warn: Callable[[str], None]
     ) -> None:
-        self._may_be_full, self._warn, self._warned = may_be_full, warn, False
+        self._may_be_full, self._warn, self._once = may_be_full, warn, Once()
         self._holders: set[object] = set()
         self._tries: set[asyncio.Future[None]] = set()
         self._queue: list[asyncio.Event] = []
@@ -48,7 +49,8 @@ class Capacity:
     async def enter(self, start: Callable[[bool], Awaitable[T]], *, fresh: bool) -> T:
         """Call `start(fresh)`, which acquires and resets an instance, and releases it if that
         fails. Later tries accept an idle worker, because its instance may have kept its place."""
-        waited, pause_s, refusal, first_s = False, RETRY_S, "", time.monotonic()
+        waited, refusal, first_s = False, "", time.monotonic()
+        pauses = doubling(RETRY_S, MAX_RETRY_S)
         try:
             while True:
                 began_s = time.monotonic()
@@ -63,19 +65,17 @@ class Capacity:
                     if not await self._contended(began_s):
                         raise
                 if began_s - first_s > WARN_AFTER_S:
-                    self._warn_once(refusal)
+                    self._explain_wait(refusal)
                 waited = True
-                await self._wait(pause_s)
-                pause_s = min(2 * pause_s, MAX_RETRY_S)
+                await self._wait(next(pauses))
         finally:
             if waited:  # there may be more room, or nobody left to wait for
                 self._wake_next()
-        self._warn_once(refusal)
+        self._explain_wait(refusal)
         return result
 
-    def _warn_once(self, refusal: str) -> None:
-        if refusal and not self._warned:
-            self._warned = True
+    def _explain_wait(self, refusal: str) -> None:
+        if refusal and self._once.first():
             self._warn(
                 f"{refusal}. Such episodes wait for others to end. If the environment's server is "
                 "full, set environment.workers to its capacity"

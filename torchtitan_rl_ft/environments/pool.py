@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from torchtitan_rl_ft.concurrency.repeats import Once, doubling
 from torchtitan_rl_ft.concurrency.tasks import wait_up_to
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
@@ -126,7 +127,7 @@ class Instance:
         self, row: dict[str, Any], seed: int, expected: str = ""
     ) -> tuple[list[Message], list[Tool]]:
         """Waits while the environment is busy. For `expected`, see `Cue`."""
-        pool, began_s, pause_s = self._pool, clock.now(), BUSY_RETRY_S
+        pool, began_s, pauses = self._pool, clock.now(), doubling(BUSY_RETRY_S, MAX_BUSY_RETRY_S)
         try:
             while "busy" in (
                 answer := await self._ask("reset", row=row, seed=seed, expected=expected)
@@ -137,8 +138,7 @@ class Instance:
                         f"(environment.timeout_s) while no episode advanced: {answer['busy']}"
                     )
                 freed = pool._waiting[self] = asyncio.Event()
-                await wait_up_to(freed.wait(), pause_s)
-                pause_s = min(2 * pause_s, MAX_BUSY_RETRY_S)
+                await wait_up_to(freed.wait(), next(pauses))
         finally:
             pool._waiting.pop(self, None)
         pool._progress_s = clock.now()
@@ -307,7 +307,7 @@ class EnvironmentPool:
         self._progress_s = 0.0
         self._failures: Counter[str] = Counter()
         self._succeeded: set[str] = set()
-        self._warned_of_close = self._warned_of_model = self._closed = False
+        self._once, self._closed = Once(), False
         self.capacity = Capacity(lambda e: isinstance(e, InstanceLost) and not e.worker_ended, warn)
         # Under a supervisor, a step outlives this process and is handed over to the next.
         hands_over = self.recovery == "resume" and is_supervised()
@@ -447,9 +447,8 @@ class EnvironmentPool:
 
     def _show_first(self, error: str, traceback: str) -> None:
         """It may be a bug in the agent. The console shows only a warning's first line."""
-        if self._warned_of_model:
+        if not self._once.first("model"):
             return
-        self._warned_of_model = True
         found = re.findall(r'File "(.+)", line (\d+), in (.+)', traceback)
         frames = [
             f"{Path(file).name}:{line} in {name}"
@@ -464,9 +463,8 @@ class EnvironmentPool:
         )
 
     def _close_failed(self, error: InstanceLost) -> None:
-        report = logger.info if self._warned_of_close else self._warn
+        report = self._warn if self._once.first("close") else logger.info
         report(f"{self._config.key} failed after an episode, and its worker is replaced: {error}")
-        self._warned_of_close = True
 
 
 def _setup(resolved: Resolved) -> Setup:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import msgspec
 
+from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.config.derived.frozen_models import (
     frozen_context,
     frozen_errors,
@@ -103,7 +104,7 @@ class Judges:
         self._model = functools.cache(self._load)
         # Rewards that wait for a reply may occupy all of asyncio's own threads.
         self._encoder = ThreadPoolExecutor(1, "judge")
-        self._warned: set[tuple[str, str]] = set()
+        self._once = Once()
         self.unanswered: dict[str, str] = {}
         """Without `frozen`, the first prompt for each judge."""
 
@@ -116,7 +117,8 @@ class Judges:
                 raise NoJudge("a judge answers only in a running job")
             return await self._generate(self._frozen, prompt)
         except JudgeError as e:  # the reward may catch it
-            self._warn_once("", str(e).partition(":")[0], str(e))
+            if self._once.first(str(e).partition(":")[0]):
+                self._warn(str(e))
             raise
 
     def _prompt(self, text: bytes) -> _Prompt:
@@ -167,23 +169,18 @@ class Judges:
             raise JudgeError(f"Judge({model.name!r}) cannot answer a question: {e}") from e
         if reply.finish_reason == "length" and prompt.max_tokens is None:
             cause = f"a reply of Judge({model.name!r}) was cut at {limit} tokens: pass max_tokens"
-            self._warn_once(model.name, "cut", cause)
+            if self._once.first((model.name, "cut")):
+                self._warn(cause)
         return model.codec.response_text(reply.output_ids)
 
     def _note(self, prompt: _Prompt) -> None:
         model, key = prompt.model, "rollout.max_response_tokens"
         text = model.codec.tokenizer.decode(prompt.ids, skip_special_tokens=False)
         self.unanswered.setdefault(model.name, text)
-        if prompt.spare_tokens < self._rollout.max_response_tokens:
-            self._warn_once(
-                model.name,
-                "room",
+        is_tight = prompt.spare_tokens < self._rollout.max_response_tokens
+        if is_tight and self._once.first((model.name, "room")):
+            self._warn(
                 f"Judge({model.name!r}) has room for only {prompt.spare_tokens} more tokens, so a "
                 f"long response may not fit ({self._resolved.where(key)}): shorten its text in the "
                 "reward, or catch JudgeError",
             )
-
-    def _warn_once(self, group: str, kind: str, cause: str) -> None:
-        if (group, kind) not in self._warned:
-            self._warned.add((group, kind))
-            self._warn(cause)
