@@ -1,0 +1,206 @@
+"""Real trainers in the test's own process, with a real ledger in a thread."""
+
+import asyncio
+import atexit
+import contextlib
+import gc
+import multiprocessing
+import os
+import threading
+import traceback
+from types import SimpleNamespace
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+from aiohttp import web
+from reference_trainer import Batch, Reference
+from run_host import made_up_batch, seal_one
+from safetensors.torch import load_file
+
+from torchtitan_rl_ft import config_registry
+from torchtitan_rl_ft.config.resolve import Resolved, resolve
+from torchtitan_rl_ft.events.log import EventLog, read_events
+from torchtitan_rl_ft.host.ports import free_port
+from torchtitan_rl_ft.journal.checkpoints import checker, finder
+from torchtitan_rl_ft.journal.ledger import Ledger
+from torchtitan_rl_ft.journal.service import routes
+from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.liveness import pulse
+from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
+from torchtitan_rl_ft.rpc.server import make_app, start
+from torchtitan_rl_ft.run_folder import RUN_ENV, START_NUMBER_ENV, RunFolder
+from torchtitan_rl_ft.supervisor.exits import exits_of
+from torchtitan_rl_ft.trainer import rl_trainer
+from torchtitan_rl_ft.trainer.process import heartbeat
+from torchtitan_rl_ft.trainer.titan import dist_utils
+
+SPEC = TinySpec(layers=1)
+KEYS = {
+    "training.steps": 2,
+    "training.seq_len": 64,
+    "training.max_norm": 0.05,
+    "optimizer.lr": 0.01,
+    "optimizer.eps": 1e-3,  # so that the size of a gradient matters, and its rounding does not
+    "checkpoint.enable": False,
+    "fault_tolerance.enable": False,
+    "fault_tolerance.replica_groups": 1,
+    "rl.mode": "async",
+    "rl.trust_region": 0.0,
+    "rl.samples_per_prompt": 4,
+    "rollout.weight_transport": "disk",
+    "recovery.exit_signal_handler": False,
+    "recovery.logprob_tolerance": 1000,  # the engines' log-probs are made up
+}
+
+
+def sealed_batch(step):
+    return made_up_batch(step, 0, [0, 1])
+
+
+class Run(contextlib.ExitStack):
+    """A run folder. Leaving it undoes what trainers do to their process."""
+
+    def __init__(self, path):
+        super().__init__()
+        self.folder, self.trainer = RunFolder(path), None
+        self.model = make_tiny_model(path.with_name("policy"), 0, SPEC)
+        self.keys = KEYS | {"job.dump_folder": path, "model.hf_assets_path": self.model}
+        self.heap, self.requests = [], []
+        place = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1"}
+        place |= {"MASTER_PORT": str(free_port()), RUN_ENV: str(path), START_NUMBER_ENV: "1"}
+        for context in (
+            mock.patch.dict(os.environ, place, TORCHTITAN_RL_FT_TOKEN="built-trainer-token"),
+            mock.patch.object(heartbeat, "_heartbeat", None),
+            mock.patch.object(heartbeat.Heartbeat, "start"),  # it could end the process
+            mock.patch.object(pulse, "offer_stacks"),
+            mock.patch.object(rl_trainer, "keep_heap", lambda: self.heap.append("keep")),
+            mock.patch.object(rl_trainer, "trim_heap", lambda: self.heap.append("trim")),
+            mock.patch("sys.excepthook"),
+            torch.autograd.set_multithreading_enabled(True),
+        ):
+            self.enter_context(context)
+        self.callback(dist_utils.set_spmd_backend, dist_utils.get_spmd_backend())
+        self.callback(gc.enable)
+        self.callback(self._end_trainer)
+
+    def set(self, **keys):
+        self.keys |= {key.replace("__", "."): value for key, value in keys.items()}
+        words = {k: str(v).lower() if isinstance(v, bool) else v for k, v in self.keys.items()}
+        resolve([f"--{key}={word}" for key, word in words.items()]).write()
+        return self
+
+    def build(self):
+        """A new trainer, in the place of the last one."""
+        self._end_trainer()
+        self.trainer = config_registry.from_run().build()
+        return self.trainer
+
+    def _end_trainer(self):
+        if self.trainer is not None:
+            self.trainer.close()
+        if dist.is_initialized():
+            dist.destroy_process_group()
+            os.environ["MASTER_PORT"] = str(free_port())
+
+    def serve(self, outcome="done", at_step=None):
+        """Start a ledger that ends the run once `at_step` is published, and a fake serving."""
+        self.stop_serving()
+        ready, ended = threading.Event(), threading.Event()
+        host = self._host(outcome, at_step or self.keys["training.steps"], ready, ended)
+        thread = threading.Thread(target=asyncio.run, args=(host,), daemon=True)
+        thread.start()
+        self.stop_serving = self.callback(lambda: (ended.set(), thread.join()))
+        assert ready.wait(30)
+        return self
+
+    def stop_serving(self):
+        pass
+
+    async def _host(self, outcome, last, ready, ended):
+        run = self.folder
+        events = EventLog(run.events, run=run.path.name, role="rollout", name="rollout")
+        journal = Journal.open(run.journal, events=events)
+        ledger = Ledger(
+            journal,
+            events=events,
+            metrics_path=run.metrics,
+            why_incomplete=checker(run.path),
+            find_checkpoints=finder(run.path / "checkpoint"),
+            last_step=self.keys["training.steps"],
+            exits=exits_of(Resolved.read(run.path)),
+        )
+        while len(journal.plan) < last:
+            seal_one(journal, SimpleNamespace(groups=2, seed=0, samples=4, longest=8, nan_step=0))
+
+        async def serving(request):
+            route, body = request.match_info["route"], await request.json()
+            self.requests.append((route, body))
+            if route == "publish" and body["step"] == last and outcome:
+                ledger.set_outcome(outcome, "the test says so")
+            answer = {"version": len(self.requests), "installed": [], "released": []}
+            return web.json_response(answer)
+
+        own = [web.post("/v1/{route:publish|release|trainers}", serving)]
+        async with contextlib.AsyncExitStack() as stack:
+            stack.callback(events.close)
+            stack.callback(journal.close)
+            for role, table in (("rollout", routes(ledger)), ("serving", own)):
+                url, runner = await start(make_app(run.secret(), table))
+                stack.push_async_callback(runner.cleanup)
+                run.register(role, url)
+            ready.set()
+            await asyncio.to_thread(ended.wait)
+
+    def sent(self, route):
+        """The requests that serving has received."""
+        return [body for name, body in self.requests if name == route]
+
+    def published(self):
+        return load_file(f"{self.sent('publish')[-1]['path']}/model.safetensors")
+
+    def events(self, kind):
+        return [event for event in read_events(self.folder.events) if event.kind == kind]
+
+    def reference(self, kind=Reference, **keys):
+        """The independent trainer, on this run's batches."""
+        reference = kind(self.folder.path, self.keys | keys, reward=None)
+        reference.batch = _padded
+        return reference
+
+
+def _padded(step):
+    arrays = {key: torch.tensor(array) for key, array in sealed_batch(step).arrays.items()}
+    lengths = arrays["sample_offsets"].diff()
+    tokens, mask, logprobs = (
+        torch.nn.utils.rnn.pad_sequence(arrays[key].split(lengths.tolist()), batch_first=True)
+        for key in ("tokens", "loss_mask", "logprobs")
+    )
+    mask = mask[:, 1:].bool()
+    return Batch(tokens.long(), lengths, arrays["advantages"], mask, logprobs[:, 1:], mask * step)
+
+
+def in_forks(main, ranks=1):
+    """Call `main(rank)` in each rank of a forked group, and return the exit codes. For several
+    ranks, and for what a process cannot undo. Start the ledger inside, not before."""
+
+    def rank_main(rank):
+        atexit._clear()  # pytest's
+        torch.set_num_threads(1)
+        os.environ.update(RANK=str(rank), WORLD_SIZE=str(ranks))
+        try:
+            main(rank)
+        except BaseException:
+            traceback.print_exc()
+            os._exit(1)
+        os._exit(0)  # without waiting for threads
+
+    fork = multiprocessing.get_context("fork").Process
+    processes = [fork(target=rank_main, args=(rank,)) for rank in range(ranks)]
+    with contextlib.ExitStack() as stack:
+        for process in processes:
+            process.start()
+            stack.callback(process.kill)
+        for process in processes:
+            process.join()
+    return [process.exitcode for process in processes]
