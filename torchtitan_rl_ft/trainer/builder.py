@@ -187,7 +187,8 @@ def join(config: Config, loop: Loop, rank: Rank, secret: str) -> None:
         any_replaced=any_replaced,
         is_complete=dataclasses.replace(loop.ledger, link=link).is_complete,
     )
-    group.join(loop.learner, model.device, secret, state.step, state.batches_committed, hooks)
+    device = loop.attempt.parameters[0].device  # the host, with CPU offload
+    group.join(loop.learner, device, secret, state.step, state.batches_committed, hooks)
     # A colocated group's state is off its device while it waits.
     if group.idle_heal is not None and not _colocated(config):
         addresses = rank.link.gather(group.idle_heal.transport.metadata())
