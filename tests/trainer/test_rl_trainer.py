@@ -43,6 +43,7 @@ from torchtitan_rl_ft.trainer.memory.savings import MemorySaver, Savings
 from torchtitan_rl_ft.trainer.model import trained_parameters
 from torchtitan_rl_ft.trainer.process import addresses, heartbeat, preemption
 from torchtitan_rl_ft.trainer.titan import dist_utils
+from torchtitan_rl_ft.version import Version
 
 assert_close = partial(torch.testing.assert_close, rtol=0, atol=2e-5)
 
@@ -209,6 +210,14 @@ def test_a_resumed_job_continues_its_steps_and_their_hooks(run, monkeypatch, cap
     profiler.build.assert_called_with(global_step=1, **folders)
     assert marks == [pulse.FOR_OTHERS] * 2
     trainer.validator.validate.assert_called_once_with(trainer.model_parts, 3)
+
+
+def test_the_first_commit_after_a_heal_is_logged_with_its_own_step(run, monkeypatch):
+    trainer = run.set().build()
+    logged = before(monkeypatch, trainer.metrics_processor, "log", lambda step, *_: step)
+    trainer.train_state.version = Version(7, "ab" * 16)
+    trainer.committed(dict.fromkeys(["loss", "grad_norm", "time/wait_batch_s", "time/reduce_s"], 1))
+    assert logged == [7]
 
 
 def test_profiles_are_named_after_the_step_and_the_group(run, lighthouse):
@@ -463,7 +472,7 @@ def test_the_outcome_decides_the_exit_code(run, monkeypatch, sleeps, outcome, co
     closed = before(monkeypatch, trainer.metrics_processor, "close", pulse.current_wait)
     with pytest.raises(SystemExit) as exit:
         trainer.train()
-    assert exit.value.code == code
+    assert exit.value.code == code and sleeps.called == (outcome == "failed")
     assert closed == [pulse.FOR_OTHERS] * (outcome == "left")
 
 

@@ -343,8 +343,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self._copy_counters()
         if stopped.outcome == REQUEUE:
             self.link.gather(None)  # a barrier
-        elif self.link.is_leader and not self.link.alone:
-            time.sleep(EXIT_DELAY_S)
+        elif self.link.is_leader and (stopped.outcome == "failed" or not self.link.alone):
+            time.sleep(EXIT_DELAY_S)  # the group that caused a failure reports its exit code first
         return stopped
 
     @override
