@@ -77,7 +77,7 @@ class InnerScreen:
             findings, rerun.case.split = [finding] if rerun.case.split else [], True
             return Ruling(findings, "the groups disagree on the result of an inner step")
         right = right or votes[suspect]
-        if norms[suspect] >= limit and not votes[suspect].same(right):
+        if norms[suspect] >= rerun.scale.limit() and not votes[suspect].same(right):
             what = f"{in_words(seen)} (recomputed norm: {right.norm:.3g}), and was wrong again"
             finding = RerunFinding(Verdict.PERSISTENT, (suspect,), what)
             return Ruling([finding], finding.describe(quorum))
