@@ -5,6 +5,7 @@ from run_events import typed
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.events.model import JobRecord, RunModel
+from torchtitan_rl_ft.exit_codes import SECOND_OPINION
 
 KILLED = (Kind.EXIT, "fault", "trainer-0", "killed by SIGKILL")
 BROKEN = (Kind.FAULT, None, "engine-0", "a broken connection")
@@ -63,3 +64,12 @@ def test_faults_that_are_no_longer_listed_still_count():
     for _ in range(1100):
         model.add(typed(Kind.EXIT, phase="fault", data={"subject": "standby-0"}))
     assert (model.faults.count, len(model.faults.records)) == (1100, 1000)
+
+
+def test_a_restart_for_a_second_opinion_costs_time_and_is_no_fault():
+    model, data = RunModel(JobRecord()), {"subject": "trainer-0", "returncode": SECOND_OPINION}
+    model.add(typed(Kind.PHASE, "trainer-0", phase="commit"))
+    model.add(typed(Kind.EXIT, phase="stopped", cause="a doubt", data=data))
+    model.add(typed(Kind.RESTART, data={"subject": "trainer-0"}))
+    model.add(typed(Kind.PHASE, "trainer-0", pid=2, phase="attach"))
+    assert model.faults.count == 0 and [o.cause for o in model.outages.all()] == ["a doubt"]

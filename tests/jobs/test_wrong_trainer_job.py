@@ -91,5 +91,5 @@ def test_a_lone_group_takes_its_successor_as_the_second_opinion(tmp_path):
         assert [row["step"] for row in job.metrics()] == list(range(1, 8))
         assert max(row["grad_norm"] for row in job.metrics()) < 100
         assert len(job.events(Kind.DROP, batch=6)) == 1 and not job.events(Kind.SUPERSEDE)
-        assert not job.audit().problems
+        assert not job.audit().problems and "2 survived (trainer 2)" in job.out()
         job.assert_whole()

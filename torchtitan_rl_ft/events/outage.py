@@ -37,7 +37,7 @@ class Outage:
     injected: str | None = None  # the kind of an injected fault
     nodes: tuple[str, ...] = ()  # on a cluster, where the process ran
     lost_node: str | None = None  # the process was lost with this node
-    drained: bool = False  # it left a drained node, which is no fault
+    drained: bool = False  # it left a drained node, or for a second opinion, which is no fault
     restored_from: str | None = None  # in a job with memory snapshots
 
     @property

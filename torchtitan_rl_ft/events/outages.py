@@ -7,6 +7,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
+from torchtitan_rl_ft import exit_codes
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.events.outage import Outage
@@ -203,7 +204,10 @@ class Outages:
             case ev.Exit(phase="fault") if outage is None and subject.relieved is not None:
                 subject.relieved.retired_s = at_s
                 _blame_node(subject.relieved, event)
-            case ev.Exit(drained_node=str()):
+            case (
+                ev.Exit(drained_node=str())
+                | ev.Exit(phase="stopped", returncode=exit_codes.SECOND_OPINION)
+            ):
                 subject.drained = event
             case ev.Exit(phase="fault"):
                 gone_s = at_s if subject.retired_s is None else min(subject.retired_s, at_s)
@@ -238,8 +242,11 @@ class Outages:
                 self._transition(name, subject, event)
 
     def _move(self, subject: _Subject, left: ev.Exit) -> None:
-        """Leaving a drained node is no fault, but the time until it works again is lost."""
-        outage = self._begin(left.subject, f"node {left.drained_node} was drained", left.mono_s)
+        """Making way for a successor is no fault, but the time until it works again is lost."""
+        cause = (
+            f"node {left.drained_node} was drained" if left.drained_node else first_line(left.cause)
+        )
+        outage = self._begin(left.subject, cause, left.mono_s)
         _mark_detected(outage, "", left.mono_s)
         outage.retired_s, outage.drained, subject.drained = left.mono_s, True, None
 

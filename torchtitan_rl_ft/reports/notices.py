@@ -6,6 +6,7 @@ import re
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
 
+from torchtitan_rl_ft import exit_codes
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.events.nodes import Nodes, on_nodes
@@ -28,6 +29,8 @@ def notice(event: ev.TypedEvent) -> str | None:
             return f"{subject} {cause}"
         case ev.Exit(phase="fault"):
             return _exit_line(event, cause)
+        case ev.Exit(returncode=exit_codes.SECOND_OPINION):
+            return f"{subject}: {cause}"
         case ev.Restart():
             return f"restarting {subject}, attempt {event.attempt}"
         case ev.Park(phase="parked", delay_s=None):

@@ -57,6 +57,8 @@ EXIT_PHASES = {
 }
 """The `phase` of the EXIT event. It is "fault" for all other actions."""
 
+DOUBT = "a new process must check an implausible gradient"
+
 MAX_CHANGES = 24
 """Free restarts within one step. No micro-batch can be halved this often."""
 
@@ -287,6 +289,8 @@ class Role(SupervisedProcess):
         how = KERNEL_KILL if await self.killed_by_kernel(returncode) else how_it_ended(process)
         if self._lacks_memory(returncode):
             how = "out of memory"
+        elif self._doubts(returncode):
+            how = DOUBT
         if returncode == ExitCode.WRONG_RESULT and self.wanted:
             await self.count_conviction(how)
         self._job.end_if_fatal()
@@ -320,10 +324,9 @@ class Role(SupervisedProcess):
         asked_to = returncode == ExitCode.REQUEUE or self.kind is RoleKind.STANDBY
         if not ending and self.on_draining_node and asked_to:
             return ExitVerdict(Action.MOVE, "its node is being drained")
-        doubts = self.kind is RoleKind.WORKER and returncode == SECOND_OPINION
-        if not ending and doubts and self.policy.standstill.changes < MAX_CHANGES:
+        if not ending and self._doubts(returncode) and self.policy.standstill.changes < MAX_CHANGES:
             self.policy.standstill.changes += 1
-            return ExitVerdict(Action.MOVE, "a new process checks an implausible gradient")
+            return ExitVerdict(Action.MOVE, DOUBT)
         if not ending and job.limits.max_restarts > 0 and died_in_call(job.folder, process.id):
             # Not charged to the budget: the next start finds the prompt and drops it.
             return ExitVerdict(Action.RESTART, "it died in a reward or filter call")
@@ -335,6 +338,9 @@ class Role(SupervisedProcess):
         if returncode == ExitCode.CONFIG and pause.excuses_failure():
             returncode = ExitCode.FAILED  # it may have taken an unreadable file for a wrong one
         return after_exit(self.kind, returncode, self.policy, ending=ending, now_s=time.monotonic())
+
+    def _doubts(self, returncode: int | None) -> bool:
+        return self.kind is RoleKind.WORKER and returncode == SECOND_OPINION
 
     def _lacks_memory(self, returncode: int | None) -> bool:
         return self.kind is RoleKind.WORKER and returncode in list(MemoryExit)
