@@ -2,7 +2,16 @@
 
 import pytest
 
-from simulation.plans import fields, first_of, flip, flip_frozen, flip_moment, rollout_away, run
+from simulation.plans import (
+    fields,
+    first_of,
+    flip,
+    flip_frozen,
+    flip_moment,
+    freeze,
+    rollout_away,
+    run,
+)
 from torchtitan_rl_ft.events.types import Verdict
 from torchtitan_rl_ft.trainer.errors import WrongResult
 
@@ -98,3 +107,13 @@ def test_a_group_with_a_flipped_bit_gives_no_evidence():
 def test_a_wrong_gradient_is_reported_beside_a_wrong_engine():
     world = run(("wrong engine", None, 2), ("wrong gradient", 1, 2))
     assert verdicts(world) == [(Verdict.TRANSIENT, "trainer-1")] and len(world.scores) == 1
+
+
+def test_a_pass_on_corrupt_weights_is_no_evidence_against_an_engine():
+    world = run((flip, 1, 2, "begin"), ("kill", 0, 2, "pass"), groups=3, min_groups=2, pace_s=0.3)
+    assert verdicts(world) == [(Verdict.TRANSIENT, "trainer-1")] and not world.scores
+
+
+def test_a_group_that_wakes_after_the_first_batch_was_dropped_does_not_blame_the_model():
+    world = run(("wrong engine", None, 1), (freeze(25), 1, 1, "status"), steps=9)
+    assert len(world.processes) == 2 and len(world.scores) == 1

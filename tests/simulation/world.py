@@ -37,7 +37,9 @@ from torchtitan_rl_ft.trainer.memory.advice import lacks_memory
 from torchtitan_rl_ft.trainer.process import preemption
 
 CALM_STEPS = 2
-DELAYS = [k for k in CHANCES if k.startswith(("kill", "freeze", "hang", "cut off", "storage"))]
+DELAYS = [
+    k for k in CHANCES if k.startswith(("kill", "freeze", "hang", "cut off", "storage", "pass"))
+]
 
 
 class World:

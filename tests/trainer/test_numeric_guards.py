@@ -102,6 +102,11 @@ def test_verdicts(first, again, verdicts):
     assert [(f.verdict, f.groups) for f in found] == verdicts
 
 
+def test_one_group_does_not_overturn_a_large_result_on_which_two_have_agreed():
+    large, nan = Fingerprint.of_norm(70.0), Fingerprint.of_norm(float("inf"))
+    assert judge({1: {0: large, 1: large}}, {1: {1: nan}}, limit=20) == []
+
+
 @pytest.mark.parametrize(
     ("norms", "loss", "right"),
     [

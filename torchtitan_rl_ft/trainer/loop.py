@@ -127,6 +127,7 @@ class Loop:
         self.turns.take()
         self.phases.enter("attach")
         self.learner.drop_state()
+        self.witness.gaps.forget()
         self.recovery.attach()
         self.recovery.group.set_step(self.state.step, self.state.batches_committed)
 

@@ -79,7 +79,10 @@ def check_model(
     found = check.problem(batch, engines)
     if engines is not None and link.broadcast(found):
         origins = link.ask(lambda: ledger.client.origins(batch.batch_id))
-        if check.may_blame_an_engine(batch, engines, origins):
+        head = link.ask(lambda: ledger.client.status()["head"])
+        # Faster groups may have had the batch dropped for its engine already.
+        is_over = head is None or head["batch_id"] != batch.batch_id
+        if is_over or check.may_blame_an_engine(batch, engines, origins):
             found = check.problem(batch, None)
     model.discard()
     if problem := link.broadcast(found):

@@ -70,6 +70,10 @@ class EngineGaps:
             if cells := self._cells.get(key := (span.source, span.version)):
                 self._cell_of[i] = cells[groups[key][span.group_id] % each]
 
+    def forget(self) -> None:
+        """Reuse no earlier pass, because its weights were corrupt."""
+        self._key = None
+
     def record(self, rows: MicroBatch, logprobs: torch.Tensor) -> None:
         """Take the log-probs of one micro-batch. A repeated pass replaces the earlier one."""
         if not len(self._starts):

@@ -157,7 +157,8 @@ def judge(first: Results, again: Results, limit: float = math.inf) -> list[Rerun
     plausible. A group that is wrong only in `again` gets no verdict yet."""
     before: dict[int, str] = {}
     now: set[int] = set()
-    doubtful = {s for s, by in first.items() if any(r.norm >= limit for r in by.values())}
+    # A result on which several groups have agreed stands, however large it is.
+    doubtful = {s for s, by in first.items() if len(by) == 1 and by[s].norm >= limit}
     for share in sorted(doubtful.union(disputed(first))):
         votes = again[share]
         right = right_result(votes, limit)
