@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 import torch
 
+from torchtitan_rl_ft.trainer.losses.policy_loss import Stat
 from torchtitan_rl_ft.trainer.step import coverage
 from torchtitan_rl_ft.trainer.step.coverage import CoverageError, StepClaim
 from torchtitan_rl_ft.version import Version
@@ -20,7 +21,7 @@ def vector(samples, claim=CLAIM, rank=0, nonce=5, leader=True, nonfinite=False, 
         leader=leader,
         nonfinite=nonfinite,
         loss=loss,
-        stats=torch.arange(6, dtype=torch.float64),
+        stats=torch.arange(len(Stat), dtype=torch.float64),
     )
 
 
@@ -31,7 +32,7 @@ def test_every_sample_once_proves_the_step():
     assert outcome.nonce == 11
     assert outcome.loss == 1.0
     assert outcome.owners.tolist() == [0] * 4 + [1] * 6
-    assert list(outcome.stats) == [0, 2, 4, 6, 8, 10]
+    assert list(outcome.stats) == [2 * stat for stat in Stat]
 
 
 def test_an_empty_view_takes_part():
