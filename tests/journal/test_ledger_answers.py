@@ -11,6 +11,7 @@ from jumping_clock import on_jumping_clock
 
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.journal import group_pace
+from torchtitan_rl_ft.journal.checkpoints import CheckpointFolder
 from torchtitan_rl_ft.journal.exits import LEFT, REQUEUE, Exits
 from torchtitan_rl_ft.journal.messages import (
     CompareRequest,
@@ -18,6 +19,7 @@ from torchtitan_rl_ft.journal.messages import (
     Donor,
     NextBatch,
     Offer,
+    OpinionRequest,
     Stop,
 )
 from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE, CheckpointRef, Outcome
@@ -418,3 +420,23 @@ async def test_only_a_refusal_of_the_next_batch_counts(start):
     seal(run.journal)
     assert [refuse(1), refuse(2)] == ["retry", "drop"]
     assert [e["step"] for e in run.kinds("warn")] == [2]
+
+
+@on_jumping_clock
+async def test_an_ordinary_commit_names_the_process_whose_gradient_was_absurd(start):
+    run = start(A)
+    seal(run.journal)
+    opinion = OpinionRequest(A, digest=run.journal.head().digest, norm=1e12, cause="too much")
+    assert not run.ledger.errors.confirms(opinion)
+    run.step(member("successor"), metrics=lambda who: {"grad_norm": 1.0})
+    assert [e["parts"] for e in run.kinds("fault")] == [["trainer-0"]]
+
+
+@on_jumping_clock
+async def test_a_newcomer_is_told_of_checkpoints_that_nobody_has_reported(start):
+    folders = [CheckpointFolder(1, None, "unreadable")]
+    run = start(A, steps=1, find_checkpoints=lambda: folders)
+    run.dead.add(A)
+    assert run.ledger.attach(B).skipped == ("unreadable: its marker has an unknown format",)
+    folders.append(CheckpointFolder(1, run.journal.tip.history_id, "step-1"))
+    assert run.ledger.attach(C).checkpoint.path == "step-1"
