@@ -49,13 +49,8 @@ class Job(World):
         scenario.save_interval, scenario.snapshots = 100, recovery.get("memory_snapshot", True)
         super().__init__(scenario)
         self.scales, self.errors = dict(scales), {}
-        if mode == "streamed":
-            self.without_oracle()
-
-    def without_oracle(self):
-        self.oracle.require = lambda *_, **__: None
-        self._check_metrics = lambda *_: None
-        return self
+        if mode == "streamed":  # the oracle knows neither fragments nor quantization
+            self.oracle.require = self._check_metrics = lambda *_, **__: None
 
     def wrong(self, slot, step, errors, where="pass"):
         """Write `errors` into the gradients of the first process that trains this step, one in each
@@ -86,7 +81,15 @@ class Job(World):
             wait = all_reduce(group, tensor)
             return lambda: (wait(), tensor.dtype == torch.float64 or self._strike("sum", tensor))
 
+        def all_to_all(group, received, sent):
+            rank = [member.process for member in group.model.round.members].index(current())
+            parts = sent.new_zeros(len(sent), *sent.shape, dtype=torch.float32)
+            parts[rank] = sent
+            wait = all_reduce(group, parts)
+            return lambda: (wait(), received.copy_(parts[:, rank]))
+
         with (
+            patch.object(Group, "all_to_all", all_to_all),
             patch.object(Attempt, "accumulate", wrong_pass),
             patch.object(Group, "all_reduce", wrong_sum),
             patch.dict(REWARDS, own=lambda step: self.scales.get(step, 1.0)),
@@ -306,7 +309,7 @@ def test_a_pass_that_is_given_up_is_no_wrong_share(groups, mode):
 def test_a_large_gradient_counts_if_all_agree_and_hides_no_later_error(mode, count, spike):
     job = Job(count, mode, {2: spike}).wrong(0, 3, [500.0]).run()
     assert job.verdicts() == [(TRANSIENT, 0)] and job.of_kind("fault")[0]["step"] == 3
-    assert job.metrics[1]["rerun/suspicions"] and job.restarts() == (count == 1)
+    assert job.metrics[1]["rerun/suspicions"] and job.restarts() == ((count, spike) == (1, HUGE))
 
 
 @each_mode
