@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import socket
 import struct
+import subprocess
 import threading
 import urllib.request
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -66,7 +67,7 @@ CLIENTS = {
 @pytest.mark.parametrize("client", CLIENTS)
 def test_only_an_absent_or_busy_server_is_a_failed_connection(url_of, client, monkeypatch):
     monkeypatch.setenv("no_proxy", "*")
-    away = ["refused", "reset", "closed", "cut", "hang", "429", "502", "503", "504"]
+    away = ["refused", "reset", "closed", "cut", "hang", "401", "429", "502", "503", "504"]
     for fault in [*away, "400", "404", "409", "422", "500"]:
         with pytest.raises(Exception) as raised:
             CLIENTS[client](url_of(fault), 0.1 if fault == "hang" else 60)
@@ -82,7 +83,9 @@ def test_only_an_absent_or_busy_server_is_a_failed_connection(url_of, client, mo
         (RuntimeError("the judge returned 503"), True),
         (RuntimeError("gave up: [Errno 111] Connection refused"), True),
         (type("RateLimitError", (Exception,), {})(), True),
-        (RuntimeError("expected 503"), False),
+        (RuntimeError("expected 7, returned 503"), False),
+        (NameError("name 'rate_limit' is not defined"), False),
+        (subprocess.CalledProcessError(1, "class RateLimiter"), False),
         (RuntimeError("the program failed:\nConnection refused"), False),
         (ValueError("not a number: 'HTTP 503'"), False),
         (TimeoutError("the program ran for too long"), False),

@@ -16,6 +16,7 @@ REFUSED = Score(error="raised ConnectionError: refused (client.py:7)", cause="se
 OPAQUE = Score(error="raised KeyError: 'score' (mine.py:3)")
 HUNG = Score(error="timed out after 10 s (rl.reward_timeout_s)", cause="timeout")
 LATE = Score(error="raised TimeoutError:  (mine.py:5)")
+HTTP_500 = Score(error="raised HTTPError: 500 Server Error (models.py:9)")
 MALFORMED = Score(error="raised ValueError: not a number (mine.py:9)")
 
 each_form = pytest.mark.parametrize("form", ["each", "together"])
@@ -96,7 +97,7 @@ def test_every_outage_of_a_minute_only_costs_time(job, form, error, groups):
     assert 3 <= len(job.warnings) <= 15 and error.error in job.warnings[0]
 
 
-@pytest.mark.parametrize("error", [REFUSED, HUNG, LATE])
+@pytest.mark.parametrize("error", [REFUSED, HUNG, LATE, HTTP_500])
 def test_a_lone_first_call_waits_too(job, error):
     job.away(error, 60)
     assert job.batch([[1]]) == [[1]]
@@ -147,16 +148,38 @@ def test_only_the_failed_call_is_repeated(job, error, tries):
 
 
 @pytest.mark.parametrize(
-    ("error", "cause", "wait_s"), [(REFUSED, "service", 300), (LATE, "response", 90)]
+    ("error", "cause", "wait_s"),
+    [(REFUSED, "service", 300), (HTTP_500, "response", 90), (LATE, "response", 0)],
 )
 def test_answers_that_look_like_an_outage_are_waited_for_once(job, error, cause, wait_s):
-    groups = [[1, error, 0]] * 4
+    groups = [[1, error, 0, error]] * 4
     assert job.batch(groups) == scored(groups, cause) and wait_s < job.took_s < wait_s + 40
     assert job.batch(groups) == scored(groups, cause) and job.took_s < 5
 
 
 def test_the_last_answer_of_a_batch_cannot_end_the_job(job):
     assert job.batch([*GOOD, [1, REFUSED]]) == [*GOOD, [1, "service"]]
+
+
+def test_nor_can_the_last_group_and_the_answer_before_it(job):
+    groups = [*GOOD, [1, REFUSED], [REFUSED] * 8]
+    assert job.batch(groups) == scored(groups, "service")
+
+
+def test_answers_that_skip_the_service_hide_no_outage(job):
+    job.batch(GOOD)
+    job.away(HTTP_500, 60)
+    groups = [[1, 1, 1, Score(0)]] * 4
+    assert job.batch(groups) == [[1, 1, 1, 0]] * 4
+    job.away(REFUSED, 9999)
+    with pytest.raises(outages.ServiceDown):
+        job.batch(groups)
+
+
+def test_a_usual_hang_is_not_repeated(job):
+    for _ in range(2):
+        assert job.batch([[1, HUNG, 0]]) == [[1, "response", 0]]
+    assert job.calls[1, 1] == 1
 
 
 @each_form

@@ -288,3 +288,11 @@ async def test_small_groups_get_more_prompts_to_find_the_format(tmp_path, keys, 
     async with job.running() as host:
         with pytest.raises(ConfigError, match=f"failed on {prompts} prompts in a row"):
             await host.task
+
+
+async def test_a_job_with_few_steps_left_stops_before_it_completes(tmp_path):
+    job = plain_job(tmp_path, training__steps=2, rl__dynamic_sampling=True)
+    async with job.running(steps=2) as host:
+        await host.train()
+        with pytest.raises(ConfigError, match="failed on 2 prompts in a row"):
+            await host.task

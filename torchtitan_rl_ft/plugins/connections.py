@@ -7,9 +7,10 @@ import errno
 import re
 import socket
 import traceback
+from subprocess import SubprocessError
 
 _NO_ROUTE = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ENETDOWN)
-_UNAVAILABLE = (429, 502, 503, 504, 529)
+_UNAVAILABLE = (401, 402, 429, 502, 503, 504, 529)
 # By name, because requests, httpx, aiohttp and Python 3.10's asyncio have their own classes.
 _CLASSES = {
     "ConnectionError",
@@ -21,7 +22,8 @@ _CLASSES = {
 _HTTPX_CLASSES = {"NetworkError", "RemoteProtocolError", "TimeoutException"}
 _NETWORK_CODE = re.compile(r"socket$|ssl$|asyncio\.streams|aiohttp|http|openai|grpc|websockets")
 _SAYS_UNAVAILABLE = re.compile(
-    r"(http|status|code|error|returned|answered)\W{1,3}(429|50[234])\b|too many requests"
+    r"(http|status|code|error|(judge|grader|sandbox|server|service) \w+)\W{1,3}(429|50[234])\b"
+    r"|too many requests"
     r"|rate.?limit|(service|statuscode).?unavailable|bad gateway|connection (refused|reset)",
     re.IGNORECASE,
 )
@@ -31,7 +33,9 @@ PARSING_ERRORS = (
     IndexError,
     TypeError,
     AttributeError,
+    NameError,
     SyntaxError,
+    SubprocessError,
     AssertionError,
 )
 """What a malformed answer usually raises. The message may quote it."""

@@ -36,6 +36,11 @@ NEW_CHANCE, USUAL_CHANCE = 1e-4, 1e-8
 """Failures in a row are an outage if they are less likely than this. A job tests a new error a few
 times, and a usual one millions of times."""
 
+CLEAN_CALLS = 16
+"""An error that most samples cause would have shown in this many calls."""
+
+_SERVER_ERROR = re.compile(r"server ?error|http (error )?5\d\d", re.IGNORECASE)
+
 
 class ServiceDown(Exception):
     """An outage has lasted longer than environment.outage_timeout_s."""
@@ -49,6 +54,7 @@ class _Operation:
     count: int = 0
     first_s: float = field(default_factory=clock.now)
     worked_s: float = -math.inf  # when the newest try began that has succeeded
+    worked_prompt: Hashable = None  # of that try
     recovered_s: float = -math.inf  # when a call last succeeded after a wait
     gave_up_s: float = -math.inf
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -82,7 +88,7 @@ class Outages:
     def is_usual(self, kind: str) -> bool:
         """Whether the error has counted against a sample, and a later call has worked."""
         call = self._counted.get(kind)
-        return call is not None and call._operation.worked_s > call._tried_s
+        return call is not None and call._operation.worked_s > max(call._tried_s, call._failed_s)
 
     def _report(self, name: str, waited_s: float, limit_s: float, error: str) -> None:
         if waited_s >= FIRST_WARNING_S and clock.now() - self._warned_s >= waited_s / 2:
@@ -128,7 +134,8 @@ class Call:
         outages, own = self._outages, self._operation
         if self.has_worked and not self.kind:  # a replayed turn may not need the service
             return
-        own.worked_s = max(own.worked_s, self._tried_s)
+        if self._tried_s >= own.worked_s:
+            own.worked_s, own.worked_prompt = self._tried_s, self._prompt
         if self._waited:
             own.recovered_s = clock.now()
         if self._waited or outages._counted.get(self.kind) is self:
@@ -143,14 +150,21 @@ class Call:
         if not self.kind:
             self._failed_s = clock.now()
         # One line of a client raises for a bad request and for a busy server.
-        self.kind = _kind(error) + ", disconnected" * disconnected
+        detail = ", away" if disconnected else ", 5xx" if _SERVER_ERROR.search(error) else ""
+        self.kind = _kind(error) + detail
 
     async def excused(
-        self, error: str, *, disconnected: bool, hung: bool = False, certain: bool = False
+        self,
+        error: str,
+        *,
+        disconnected: bool,
+        hung: bool = False,
+        certain: bool = False,
+        strict: bool = False,
     ) -> bool:
         """Whether an outage explains the failed try. If so, returns when the next one is due.
-        `hung`: the job has ended the try. `certain`: no sample can cause this failure.
-        Raises ServiceDown."""
+        `hung`: the job has ended the try. `certain`: no sample can cause this failure. `strict`: a
+        repeat does harm, so a single hang or server error is not enough. Raises ServiceDown."""
         outages, first = self._outages, not self.kind
         self.failed(error, disconnected)
         kind = self.kind
@@ -164,12 +178,12 @@ class Call:
         try:
             if first and not disconnected:
                 await self._await_evidence()
-            limit_s = self._patience_s(disconnected, hung)
+            limit_s = self._patience_s(disconnected, hung, strict)
             if limit_s and await self._wait(limit_s, error):
                 return True
         finally:
             outages.waits -= 1
-        if disconnected and kind in outages._down:
+        if disconnected and limit_s and (kind in outages._down or self._most_began_to_fail()):
             raise ServiceDown(
                 f"{self._name} was unavailable for {limit_s:g} s (environment.outage_timeout_s). "
                 f"The last error: {error}. The waiting prompts are kept: repair its service, and "
@@ -197,7 +211,7 @@ class Call:
         left, right = (list(takewhile(lambda call: call.kind, side)) for side in (earlier, later))
         prompts = [call._prompt for call in (*left, self, *right) if call.kind == self.kind]
         before = [call.kind for call in earlier[len(left) :] if call.kind or call.has_worked]
-        if len(set(prompts)) < 2:
+        if len(set(prompts) - {self._operation.worked_prompt if disconnected else None}) < 2:
             return False
         usual, failures = self._outages.is_usual(self.kind), before.count(self.kind)
         if disconnected and not (usual or failures):
@@ -206,6 +220,14 @@ class Call:
         length = len(set(prompts) if usual else prompts)
         chance = math.prod((failures + 1 + i) / (len(before) + 2 + i) for i in range(length))
         return chance < (USUAL_CHANCE if usual else NEW_CHANCE)
+
+    def _most_began_to_fail(self) -> bool:
+        """Whether most calls have this error since it appeared. The rest may need no service."""
+        calls = self._operation.calls.values()
+        clean = len(list(takewhile(lambda call: call.kind != self.kind, calls)))
+        prompts = [call._prompt for call in calls if call.kind == self.kind]
+        most = 2 * len(prompts) > len(calls) - clean
+        return most and clean >= CLEAN_CALLS and len(set(prompts)) > 2
 
     @property
     def _met_outage(self) -> bool:
@@ -227,16 +249,20 @@ class Call:
             if len(outages.callers) <= outages.waits:
                 outages._idle_s = clock.now()
 
-    def _patience_s(self, disconnected: bool, hung: bool) -> float:
+    def _patience_s(self, disconnected: bool, hung: bool, strict: bool) -> float:
         """For how long the error is taken for an outage."""
         outages, usual = self._outages, self._outages.is_usual(self.kind)
+        others_work = self.overtaken or self._operation.worked_prompt == self._prompt
         if disconnected:
             if self.kind in outages._down or not usual:
                 return outages.limit_s
             # Some samples are known to break their own connection.
-            return outages.doubt_s if self._met_outage or not self.overtaken else 0.0
-        late = self.kind.startswith("TimeoutError") or (hung and not self.overtaken)
-        likely = self._met_outage or (late and not usual)
+            return outages.doubt_s if self._met_outage or not others_work else 0.0
+        if self.kind.startswith("TimeoutError"):
+            doubtful = not others_work
+        else:
+            doubtful = not strict and (self.kind.endswith("5xx") or (hung and not self.overtaken))
+        likely = self._met_outage or (doubtful and not usual)
         return outages.doubt_s if likely and not self.hopeless else 0.0
 
     async def _wait(self, limit_s: float, error: str) -> bool:

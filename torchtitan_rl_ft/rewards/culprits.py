@@ -78,7 +78,7 @@ class GroupScoring:
             with self.outages.expecting():
                 if not await call.excused(score.error, disconnected=away, hung=hung):
                     failures += 1
-                    slow = hung and failures > 1 and self.outages.is_usual(call.kind)
+                    slow = hung and self.outages.is_usual(call.kind)
                     if failures >= self.tries or slow or (hung and call.hopeless):
                         return score if away else replace(score, cause="response")
                     await call.pause()

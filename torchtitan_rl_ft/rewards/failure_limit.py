@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
@@ -50,6 +51,9 @@ class FailureLimits:
 
     batch: int = 1
     """Prompts in a batch."""
+
+    left: Callable[[], float] = lambda: math.inf
+    """Prompts until the job's end. Lowers `later`, or the job could complete on error rewards."""
 
 
 @dataclass
@@ -161,13 +165,14 @@ class FailureLimit:
     ) -> None:
         streak = self._streaks[function]
         streak.prompts += 1
+        most = max(self._limits.initial, self._limits.batch, self._limits.left())
         with contextlib.suppress(TimeoutError):
             async with stall_limit(
                 self._limits.grace_s, lambda: None, paused=lambda: slow() or judge_is_awaited()
             ):
-                while streak.running and streak.prompts >= self._limit(function):
+                while streak.running and streak.prompts >= min(most, self._limit(function)):
                     await asyncio.sleep(POLL_S)
-        if streak.prompts >= self._limit(function):
+        if streak.prompts >= min(most, self._limit(function)):
             message = self._message(function, streak.prompts, describe_prompt(prompt), error)
             self._verdict = self._verdict or message
             raise RewardBroken(self._verdict)

@@ -177,7 +177,8 @@ class EnvironmentEpisode(Episode):
         self._excused = await call.excused(
             str(error),
             disconnected=disconnected,
-            hung=isinstance(error, CallTimeout) and not strict,
+            hung=isinstance(error, CallTimeout),
+            strict=strict,
             certain=isinstance(error, NoInstance) or (resets and call.has_worked),
         )
         if self._excused:

@@ -227,12 +227,14 @@ async def open_scorer(
         # Failed samples fill batches, so a short job could complete before it reaches the limit.
         initial = max(initial, math.ceil(FIRST_SAMPLES / rl.samples_per_prompt))
         initial = min(initial, prompts or initial)
+    shrinks = initial and prompts and not resolved.is_set("rl.max_dropped_batches")
     limits = FailureLimits(
         initial=initial,
         later=rl.max_dropped_batches * rl.groups_per_step,
         tries=rl.max_prompt_failures,
         grace_s=rl.reward_timeout_s,
         batch=rl.groups_per_step,
+        left=lambda: prompts - step() * rl.groups_per_step if shrinks else math.inf,
     )
     async with contextlib.AsyncExitStack() as stack:
         log = stack.enter_context(contextlib.closing(CallLog(resolved.run_folder)))
