@@ -177,8 +177,6 @@ def probe_commits() -> None:
 
 
 def main() -> int:
-    if "TORCH_LOGS" in os.environ:  # a forked rank has imported torch without it
-        torch._logging._init_logs()
     if "PROBE_DEVICE" in os.environ:
         simulated_device.train_on_device()
     in_roles.wrap_trainer(rl_trainer)  # for TrainerRun.inject

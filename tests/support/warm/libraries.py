@@ -129,6 +129,9 @@ def _import_sglang(env: Mapping[str, str]) -> None:
     _undo_sglang.enter_context(warnings.catch_warnings())
     for owner, name in ((threading, "_register_atexit"), (multiprocessing, "set_start_method")):
         _undo_sglang.callback(setattr, owner, name, getattr(owner, name))
+    # The trainers' libraries have imported the hub's client without the engines' variable.
+    offline = env["HF_HUB_OFFLINE"] == "1"
+    _undo_sglang.enter_context(patch("huggingface_hub.constants.HF_HUB_OFFLINE", offline))
     os.environ.update(env)
     before = dict(os.environ)
     sglang_cpu.begin_imports()

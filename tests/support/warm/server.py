@@ -97,12 +97,21 @@ def _become(
 def _fork_server(fds: list[int]) -> Server:
     """A process can adopt only its descendants, so each parent needs a server below it."""
     parent, (ours, theirs) = os.getpid(), socket.socketpair(type=socket.SOCK_SEQPACKET)
-    if os.fork() == 0:
+    if (pid := os.fork()) == 0:
         _close([ours.detach(), *fds])
         die_with(parent)
         _serve(theirs)
     theirs.close()
+    atexit.register(_end_server, _move_up(os.pidfd_open(pid)))
     return Server(socket.socket(fileno=_move_up(ours.detach())), _imports)
+
+
+def _end_server(pidfd: int) -> None:
+    """Tests expect that nothing outlives a job, even by a moment."""
+    with contextlib.suppress(ChildProcessError):  # the job has ended it, or this is a later fork
+        if not os.waitid(os.P_PIDFD, pidfd, os.WEXITED | os.WNOHANG):
+            signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+            os.waitid(os.P_PIDFD, pidfd, os.WEXITED)
 
 
 def _reset_interpreter(program: Program) -> None:
