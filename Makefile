@@ -1,8 +1,8 @@
 # make run        create the environment, install, train a tiny model (a few minutes on 2 cores)
 # make demo       train a pretrained model while a trainer group and an engine are killed
-# make test-fast  the quick tests, without real jobs (about 3 minutes)
-# make test       the core tests, with real kills of every role (about 14 minutes)
-# make test-all   the core and the extended tests (about 6 hours); see CONTRIBUTING.md
+# make test-fast  the core tests, without real jobs
+# make test       the core tests, with real kills of every role (under 15 minutes)
+# make test-all   the core and the extended tests (an estimated 3 hours); see CONTRIBUTING.md
 # make test-ci    the extended tests that .ci/run adds; `make ci-plan` lists them
 # make soak       long runs with random faults
 # make slurm      jobs on a real Slurm that are preempted or lose their head (needs Slurm's packages)

@@ -19,7 +19,7 @@ from relay_run import RelayRun
 from serving_role import ServingRole
 
 pytest.importorskip("nixl_cu13", reason="weights over UCX need the extra ucx")
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(400)]
 
 START_LIMIT_S = 240.0
 ROUNDS = 15

@@ -192,7 +192,7 @@ CASES = {
             "rl.kl_coef": 0.1,
             "fault_tolerance.min_replica_size": 2,
             "checkpoint.interval": 4,
-            "recovery.exit_interval": 11,
+            "recovery.exit_interval": 10,  # the last batch needs an engine of the second start
             "recovery.auto_continue_train": True,
         },
         faults=("kill trainer-1 at step 2", "kill trainer-0 at step 6"),

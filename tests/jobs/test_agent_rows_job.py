@@ -164,6 +164,7 @@ def kill_among_sub_agents(job, step, delegating):
         faults.resume(frozen)
 
 
+@pytest.mark.alone
 def test_kills_leave_no_trace(calm, tmp_path):
     reference = reference_for(calm)
     with Job(tmp_path / "run") as job:

@@ -13,7 +13,7 @@ from torchtitan_rl_ft.chaos import faults
 from torchtitan_rl_ft.models.tokenizer import stored_tokenizer
 from torchtitan_rl_ft.rollout.dumps import load_dump
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.alone]
 
 STOPS, THOUGHT, STEPS = ["12", "34", "56", "70"], "<think>12</think>", (1, 2)
 KEYS = {"training.steps": len(STEPS), "fault_tolerance.replica_groups": 1, "rollout.stop": STOPS}

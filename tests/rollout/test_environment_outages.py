@@ -13,7 +13,7 @@ from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.rollout import environment_episode
 from torchtitan_rl_ft.rollout.starvation import NothingToLearn
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.alone]
 
 SANDBOX = """
 import builtins
