@@ -202,3 +202,13 @@ def test_a_batch_that_nobody_can_train_stops_the_run_with_its_last_step_saved():
     assert any(isinstance(process.end, NumericStop) for process in world.processes)
     assert fields(world, "checkpoint", "step") == [2]
     assert "are not finite (gradient norm" in fields(world, "refuse", "cause")[-1]
+
+
+def test_a_second_writer_of_a_step_does_not_spoil_its_only_checkpoint():
+    def save_again(process):
+        process.checkpointer._coordinator.claim = lambda: True
+        process.world.faults.plan("kill", at="save done")
+        process.loop.saver.save_now()
+
+    world = run((save_again, 0, 4, "begin"), groups=1, snapshots=False)
+    assert fields(world, "restore", "step") == [3]

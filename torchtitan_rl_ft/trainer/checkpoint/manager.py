@@ -7,7 +7,7 @@ that `add_part` added. An asynchronous save also writes its marker in the backgr
 whatever the training loop is doing.
 
 A writer that was given up on may wake at any moment and go on writing. So a group that takes over a
-save uses a new folder if the old one is locked, and always on a cluster.
+save uses a new folder if the old one is locked or complete, and always on a cluster.
 """
 
 from __future__ import annotations
@@ -422,9 +422,9 @@ class RLCheckpointManager(CheckpointManager):
             with contextlib.suppress(OSError):  # the write reports it
                 # A frozen group may hold it.
                 free = patiently(usual, lambda: self.write_lock.acquire(usual))
+            free &= not (usual / MARKER).exists()  # the journal may have freed its batches
             if not free or (self.fence is not None and self.write_lock.created != usual):
                 return f"{usual.name}-{secrets.token_hex(4)}"
-            (usual / MARKER).unlink(missing_ok=True)  # it must not look complete while overwritten
             return usual.name
 
         return usual.with_name(self._link.ask(lambda: patiently(usual, name)))
