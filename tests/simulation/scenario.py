@@ -78,7 +78,7 @@ class Scenario:
         groups, mode = rng.choice([1, 1, 2, 2, 2, 3, 3, 4, 5]), rng.random()
         ahead = rng.choice([0, 0, 1, 2])
         validates = mode < 0.75 and rng.random() < 0.1
-        return cls(
+        job = cls(
             seed=seed,
             groups=groups,
             min_groups=rng.choice([1, 1, 1, min(2, groups)]),
@@ -102,6 +102,9 @@ class Scenario:
             rows=rng.choice([2, 6]),
             generation=rng.choice([0, 3]),
         )
+        if "torn checkpoint" in job.kinds and job.save_interval == 2:
+            job.save_interval = 1  # it needs an earlier checkpoint
+        return job
 
     @property
     def adamw(self):

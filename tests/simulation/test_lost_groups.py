@@ -98,6 +98,13 @@ def test_after_the_loss_of_all_groups_the_steps_since_the_checkpoint_are_replaye
     assert fields(world, "commit", "step") == [1, 2, 3, 3, 4, 5, 6]
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_a_torn_checkpoint_is_passed_over(seed):
+    faults = ("torn checkpoint", None, 3), ("kill all", 0, 3, "pass")
+    world = run(*faults, save_interval=1, seed=seed)
+    assert fields(world, "commit", "step") == [1, 2, 2, 3, 4, 5]
+
+
 def test_a_joiner_whose_donor_is_lost_loads_the_initial_weights_after_all():
     world = run(("kill", 1, 3, "sum"), ("hang", 0, 3, "pass"), save_interval=9)
     assert fields(world, "supersede", "to_step") == [0]
