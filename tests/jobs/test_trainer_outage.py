@@ -130,7 +130,7 @@ def test_everything_is_killed_and_goes_on_with_blank_engines(job: Job) -> None:
     steps, versions = len(before.history), [e.version for e in job.events(Kind.PUBLISH)]
     saved = job.newest_checkpoint()
     began = time.monotonic()
-    last = steps + 3
+    last = steps + MAX_AGE + 2  # one batch more than rollout can have sealed
     job.start(*KEYS, "--training.steps", str(last), "--recovery.auto_continue_train")
     assert job.end(timeout_s=150) == ExitCode.DONE, job.story()
     assert {n: job.process_of(n) for n in engines}.items().isdisjoint(engines.items())
