@@ -318,6 +318,13 @@ def test_the_sizes_in_a_table_stay(tmp_path, tables, engines):
     assert engines_of(choose("1.7B", 8, 80, *LOAD, with_judge(tmp_path, **tables)).job) == engines
 
 
+def test_a_later_size_in_a_table_replaces_the_planned_one(tmp_path):
+    job = choose("1.7B", 8, 80, *LOAD, with_judge(tmp_path)).job
+    judge, policy = job.get("rollout.groups")
+    changed = job.with_choice("rollout.groups", [judge, policy | {"engines": 3}], "a test")
+    assert engines_of(changed) == [(1, 1), (3, 1)]
+
+
 def test_a_judge_does_not_inherit_the_planned_tensor_parallelism(tmp_path):
     keys = *ASYNC, "--lora.rank=16", "--training.dtype=bfloat16", with_judge(tmp_path)
     first = choose("14B", 8, 32, *keys).job

@@ -90,8 +90,9 @@ class Resolved:
         """The planner sets `rollout.engines` and the first of `rollout.engine_args`. Among tables
         of groups, these apply to the policy's alone."""
         rollout = self.sections.rollout
-        for policy in [group for group in rollout.groups if group.role == "regular"][:1]:
-            if self.origins["rollout.engines"].source is Source.PLANNED:
+        tables = zip(rollout.groups, self.values["rollout"]["groups"], strict=True)
+        for policy, given in [pair for pair in tables if pair[0].role == "regular"][:1]:
+            if self.origins["rollout.engines"].source is Source.PLANNED and "engines" not in given:
                 policy.engines = rollout.engines
             if self.origins["rollout.engine_args"].source is Source.PLANNED:
                 policy.engine_args[:0] = rollout.engine_args[:1]
