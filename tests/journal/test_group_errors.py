@@ -6,6 +6,8 @@ from dataclasses import replace
 import pytest
 from journal_cases import member
 
+from torchtitan_rl_ft.commands.nodes import nodes
+from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.journal.group_errors import GroupErrors
 from torchtitan_rl_ft.journal.messages import INNER_NORM, NOT_FINITE, ErrorRequest, OpinionRequest
@@ -96,3 +98,17 @@ def test_two_false_alarms_excuse_only_their_like(run, norm, other):
     for batch, (process, successor) in enumerate(["ab", "bc"]):
         assert not run.confirms(process, batch, norm) and run.confirms(successor, batch, norm)
     assert run.confirms("c", 2, norm) and not run.confirms("c", 3, other)
+
+
+def test_clearing_the_record_after_a_repair_resets_every_count(tmp_path):
+    job = resolve(["--job.config_file=rl_ft_debug.toml", f"--job.dump_folder={tmp_path}"])
+    record = ErrorRecord(tmp_path)
+    kinds = ("host", "error", "trainer-0"), ("", "error", "trainers"), ("", "replaced", "engine-0")
+    entries = [Entry(node, kind, time.time(), part) for node, kind, part in kinds]
+    for entry in entries:
+        record.add(entry)
+    record.sync()
+    for clear, count in ((None, 1), ([], 0)):
+        nodes(job, clear)
+        record.sync()
+        assert list(map(record.count, entries)) == [count] * 3

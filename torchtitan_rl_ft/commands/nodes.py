@@ -12,10 +12,13 @@ from torchtitan_rl_ft.supervisor.launchers.node_record import NodeRecord, avoida
 
 
 def nodes(job: Resolved, clear: Sequence[str] | None) -> list[str]:
-    """Returns the lines to print. An empty `clear` means all nodes. Raises ConfigError."""
+    """Returns the lines to print. An empty `clear` means all nodes, and the counts of all parts.
+    Raises ConfigError."""
     record = NodeRecord(job.run_folder)
     try:
         record.sync()
+        if clear is not None and not clear and record.entries:
+            record.add(Entry("", "cleared", time.time()))
         lines = [] if clear is None else _clear(record, clear or sorted(record.avoided))
     except OSError as e:
         raise ConfigError(f"cannot use {record.path}: {e.strerror}") from None

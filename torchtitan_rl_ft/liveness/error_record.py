@@ -70,9 +70,10 @@ class ErrorRecord:
         found: list[Entry] = []
         for e in self.entries:
             settles = e.part == like.part and e.kind in ("settled", "replaced")
+            cleared = e.kind == "cleared" and e.node in ("", like.node)  # "": the whole record
             if (e.node, e.part, e.kind) == (like.node, like.part, like.kind):
                 found.append(e)
-            elif like.kind == "error" and (settles or (e.node, e.kind) == (like.node, "cleared")):
+            elif cleared or (like.kind == "error" and settles):
                 found.clear()
         return repeats(found, time.time())
 

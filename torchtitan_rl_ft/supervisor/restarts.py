@@ -114,6 +114,8 @@ class Standstill:
     failures_at_work: int = 0
     changes: int = 0
     """Restarts with a remedy, which are free."""
+    doubts: int = 0
+    """Restarts for a second opinion, which are free too."""
     hopeless: bool = False
 
 

@@ -324,8 +324,8 @@ class Role(SupervisedProcess):
         asked_to = returncode == ExitCode.REQUEUE or self.kind is RoleKind.STANDBY
         if not ending and self.on_draining_node and asked_to:
             return ExitVerdict(Action.MOVE, "its node is being drained")
-        if not ending and self._doubts(returncode) and self.policy.standstill.changes < MAX_CHANGES:
-            self.policy.standstill.changes += 1
+        if not ending and self._doubts(returncode) and self.policy.standstill.doubts < MAX_CHANGES:
+            self.policy.standstill.doubts += 1
             return ExitVerdict(Action.MOVE, DOUBT)
         if not ending and job.limits.max_restarts > 0 and died_in_call(job.folder, process.id):
             # Not charged to the budget: the next start finds the prompt and drops it.
