@@ -166,7 +166,8 @@ def test_a_long_heal_costs_no_step_and_survives_the_loss_of_a_third_group(tmp_pa
         run.wait_for(lambda: not (run.run.path / "order-1.0").exists(), "the transfer")
         time.sleep(1)
         run.kill("trainer-2")
-        run.wait_for(lambda: len(run.probe(1)) >= 2, "two steps of the joiner", 30)
+        # By its third step, the donor has recorded the second too.
+        run.wait_for(lambda: len(run.probe(1)) >= 3, "three steps of the joiner", 30)
         assert len(run.events("heal")) == 2
         assert_groups_equal(run, (0, 1), at_least=2)
         assert_each_step_once(run)
