@@ -15,7 +15,7 @@ from torchtitan_rl_ft.journal.records import CommitRecord
 from torchtitan_rl_ft.liveness.error_record import FILE, Entry, ErrorRecord
 from torchtitan_rl_ft.liveness.thresholds import DAY_S
 from torchtitan_rl_ft.run_folder import RunFolder
-from torchtitan_rl_ft.supervisor.launchers.node_record import NodeRecord
+from torchtitan_rl_ft.supervisor.launchers.node_record import NodeRecord, avoided_nodes
 
 
 class Run:
@@ -105,10 +105,12 @@ def test_clearing_the_record_after_a_repair_resets_every_count(tmp_path):
     record = ErrorRecord(tmp_path)
     kinds = ("host", "error", "trainer-0"), ("", "error", "trainers"), ("", "replaced", "engine-0")
     entries = [Entry(node, kind, time.time(), part) for node, kind, part in kinds]
-    for entry in entries:
+    faults = [Entry("host", "fault", time.time(), "trainer-0", cause) for cause in "abc"]
+    for entry in entries + faults[:2]:
         record.add(entry)
     record.sync()
     for clear, count in ((None, 1), ([], 0)):
         nodes(job, clear)
         record.sync()
         assert list(map(record.count, entries)) == [count] * 3
+        assert len(avoided_nodes([*record.entries, faults[2]], time.time())) == count

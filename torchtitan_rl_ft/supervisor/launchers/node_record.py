@@ -41,7 +41,9 @@ def avoided_nodes(entries: Iterable[Entry], now_s: float) -> dict[str, Standing]
     common, by_node = set(_common_faults(recent)), defaultdict[str, list[Entry]](list)
     for entry in recent:
         own = by_node[entry.node]
-        if entry.kind == "cleared":
+        if entry.kind == "cleared" and not entry.node:
+            by_node.clear()
+        elif entry.kind == "cleared":
             own.clear()
         elif entry.kind == "fast":
             own[:] = [e for e in own if (e.kind, e.part) != ("slow", entry.part)]
