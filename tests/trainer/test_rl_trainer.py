@@ -5,6 +5,8 @@ import json
 import logging
 import os
 import signal
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -231,7 +233,7 @@ def test_profiles_are_named_after_the_step_and_the_group(run, lighthouse):
 
 
 @pytest.mark.parametrize("context", [1, 2])
-def test_two_ranks_with_tied_embeddings_equal_the_reference(run, tmp_path, sleeps, context):
+def forked_two_ranks_with_tied_embeddings_equal_the_reference(run, tmp_path, sleeps, context):
     """The ranks do not divide the vocabulary."""
     model = make_tiny_model(
         tmp_path / "tied", 0, dataclasses.replace(SPEC, tie_word_embeddings=True)
@@ -261,7 +263,7 @@ def test_two_ranks_with_tied_embeddings_equal_the_reference(run, tmp_path, sleep
     assert in_forks(main, ranks=2) == [0, 0]
 
 
-def test_a_job_on_a_device_warms_up_a_long_row_and_trims_its_heap(run, monkeypatch):
+def forked_a_job_on_a_device_warms_up_a_long_row_and_trims_its_heap(run, monkeypatch):
     reference = run.set(training__steps=1, rl__kl_coef=0.5).reference()
     expected = reference.train()
 
@@ -414,7 +416,16 @@ def test_a_stored_adapter_is_held_to_its_kl_reference(run, tmp_path, other_model
 # The process ------------------------------------------------------------------------------------
 
 
-def test_a_standby_takes_over_the_id_the_savings_and_the_signals_at_its_promotion(run):
+@pytest.mark.timeout(300)
+def test_the_cases_that_fork(tmp_path):
+    """They get a new process: once another test has started autograd's threads, a fork cannot run a
+    backward pass."""
+    options = ["-o", "python_functions=forked_*", "-p", "no:cacheprovider", "--basetemp", tmp_path]
+    command = [sys.executable, "-m", "pytest", "-q", *options, __file__]
+    assert subprocess.run(command, timeout=280).returncode == 0
+
+
+def forked_a_standby_takes_over_the_id_the_savings_and_the_signals_at_its_promotion(run):
     def promote():
         wait_for(lambda: run.folder.role("standby-0"), "the standby", 30, interval_s=0.01)
         waiting = "exit-signal" in threads(), list(run.heap)
@@ -437,7 +448,7 @@ def test_a_standby_takes_over_the_id_the_savings_and_the_signals_at_its_promotio
     assert in_forks(main) == [0]
 
 
-def test_sigterm_to_one_rank_makes_both_save_and_exit_at_once(run, monkeypatch, sleeps):
+def forked_sigterm_to_one_rank_makes_both_save_and_exit_at_once(run, monkeypatch, sleeps):
     def terminate(row):
         if run.trainer.step == 2 and run.trainer.link.rank == 1:
             signal.raise_signal(signal.SIGTERM)
