@@ -1,0 +1,84 @@
+"""The dimensions of published models. A trace needs no weights."""
+
+import json
+from pathlib import Path
+
+
+def _decoder(model_class, model_type, vocabulary, sizes, tied, **more):
+    names = ("hidden_size", "intermediate_size", "num_hidden_layers")
+    names += ("num_attention_heads", "num_key_value_heads", "head_dim")
+    return {
+        "architectures": [f"{model_class}ForCausalLM"],
+        "model_type": model_type,
+        "vocab_size": vocabulary,
+        "tie_word_embeddings": tied,
+        "max_position_embeddings": 40960,
+        "rms_norm_eps": 1e-6,
+        "torch_dtype": "bfloat16",
+        **dict(zip(names, sizes, strict=True)),
+        **more,
+    }
+
+
+def _qwen3(*sizes, tied=False):
+    return _decoder("Qwen3", "qwen3", 151936, (*sizes, 8, 128), tied, rope_theta=1e6)
+
+
+def _llama(vocabulary, *sizes, tied=False):
+    return _decoder("Llama", "llama", vocabulary, sizes, tied, rope_theta=5e5)
+
+
+MODELS = {
+    "tiny": _qwen3(256, 512, 2, 16, tied=True),
+    "qwen3-0.6b": _qwen3(1024, 3072, 28, 16, tied=True),
+    "qwen3-1.7b": _qwen3(2048, 6144, 28, 16, tied=True),
+    "qwen3-4b": _qwen3(2560, 9728, 36, 32, tied=True),
+    "qwen3-8b": _qwen3(4096, 12288, 36, 32),
+    "qwen3-14b": _qwen3(5120, 17408, 40, 40),
+    "qwen3-32b": _qwen3(5120, 25600, 64, 64),
+    "smollm2-135m": _llama(49152, 576, 1536, 30, 9, 3, 64, tied=True),
+    "llama-3b": _llama(128256, 3072, 8192, 28, 24, 8, 128, tied=True),
+    "llama-8b": _llama(128256, 4096, 14336, 32, 32, 8, 128),
+    "qwen3-30b-a3b": _decoder(
+        "Qwen3Moe",
+        "qwen3_moe",
+        151936,
+        (2048, 6144, 48, 32, 4, 128),
+        tied=False,
+        rope_theta=1e6,
+        num_experts=128,
+        num_experts_per_tok=8,
+        moe_intermediate_size=768,
+        norm_topk_prob=True,
+    ),
+    "qwen3.5-4b": _decoder(
+        "Qwen3_5",
+        "qwen3_5_text",
+        248320,
+        (2560, 9216, 32, 16, 4, 256),
+        tied=True,
+        full_attention_interval=4,
+        linear_conv_kernel_dim=4,
+        linear_key_head_dim=128,
+        linear_value_head_dim=128,
+        linear_num_key_heads=16,
+        linear_num_value_heads=32,
+        rope_parameters={
+            "rope_type": "default",
+            "rope_theta": 1e7,
+            "partial_rotary_factor": 0.25,
+            "mrope_interleaved": True,
+            "mrope_section": [11, 11, 10],
+        },
+    ),
+}
+
+
+def write(folder, name, **changes):
+    """Make a model folder with only a config.json. `NAME:N` has N layers."""
+    name, _, layers = name.partition(":")
+    config = MODELS[name] | ({"num_hidden_layers": int(layers)} if layers else {}) | changes
+    path = Path(folder, name)
+    path.mkdir(parents=True, exist_ok=True)
+    (path / "config.json").write_text(json.dumps(config))
+    return path
