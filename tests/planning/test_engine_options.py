@@ -15,7 +15,7 @@ from torchtitan_rl_ft.engines import environment
 from torchtitan_rl_ft.engines.launch import SGLangCommands
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.models.size import ModelSize, read_dimensions
-from torchtitan_rl_ft.planning import memory
+from torchtitan_rl_ft.planning import engine_memory, memory
 from torchtitan_rl_ft.planning.engine_options import (
     GIB,
     GRAPH_BATCH,
@@ -77,7 +77,7 @@ class Engine:
         self.job = job = resolve([*usual.split(), "--rollout.max_response_tokens=512", *own, *keys])
         rollout, load, self.gpu = job.sections.rollout, peak_load(job.sections), gib * GIB
         self.size = ModelSize(**vars(read_dimensions(folder)), parameters=4 * 10**9)
-        self.memory = memory.engine(job, engine_groups(rollout)[0], self.size, on_gpu=True)
+        self.memory = engine_memory.engine(job, engine_groups(rollout)[0], self.size, on_gpu=True)
         commands = SGLangCommands(rollout, folder, job.run_folder, on_cpu=False, load=load)
         with assume_gpus([Gpu("0", self.gpu)]):
             command, self.fingerprint = prepared(commands), commands.fingerprint(0)

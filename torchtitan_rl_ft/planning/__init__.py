@@ -18,7 +18,8 @@ threads.py            each rank's share of the cores
 layout/               chooses the numbers and ranks of roles, for job.layout = "auto"
 
 model_sizes.py        the models' dimensions, from which the estimates start
-memory.py             one trainer rank and one engine; also shared_memory.py, disk.py, step_time.py
+memory.py             one trainer rank; also shared_memory.py, disk.py, step_time.py
+engine_memory.py      one engine; both return the Memory of footprint.py
 estimates.py          what each role takes of each host
 fit.py, text.py       what does not fit; the plan as a table
 """

@@ -10,7 +10,7 @@ from torchtitan_rl_ft.config.derived.groups import takes_versions
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.gpus import Gpu
 from torchtitan_rl_ft.models.size import ModelSize
-from torchtitan_rl_ft.planning import memory
+from torchtitan_rl_ft.planning import engine_memory, memory
 from torchtitan_rl_ft.planning.host_copies import CopyUses
 from torchtitan_rl_ft.planning.job_plan import Host, JobPlan, RoleSet
 from torchtitan_rl_ft.planning.memory import Memory
@@ -50,7 +50,7 @@ def role_memory(job: Resolved, roles: RoleSet, policy: ModelSize, *, on_gpu: boo
         rank = memory.trainer_rank(job, policy, on_gpu=on_gpu)
         return Memory(rank.device, {name: roles.ranks * size for name, size in rank.host.items()})
     model = policy if takes_versions(group) else size_of(frozen_preview(job.run_folder, group))
-    return memory.engine(job, group, model, on_gpu=on_gpu) if model else None
+    return engine_memory.engine(job, group, model, on_gpu=on_gpu) if model else None
 
 
 def loads(

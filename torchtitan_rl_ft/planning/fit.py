@@ -9,9 +9,10 @@ from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.size import Dimensions, ModelSize
 from torchtitan_rl_ft.planning.context_degrees import flags_to_split
+from torchtitan_rl_ft.planning.engine_memory import EngineMemory
 from torchtitan_rl_ft.planning.estimates import Load, loads
 from torchtitan_rl_ft.planning.job_plan import JobPlan, layout_hint
-from torchtitan_rl_ft.planning.memory import GIB, GPU_CONTEXT, EngineMemory, Memory
+from torchtitan_rl_ft.planning.memory import GIB, GPU_CONTEXT, Memory
 from torchtitan_rl_ft.planning.text import gib
 
 UNKNOWN_MEMORY = "the GPUs' memory is unknown: add --gpu-memory-gb to see if the job fits"

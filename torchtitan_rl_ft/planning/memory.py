@@ -1,4 +1,4 @@
-"""Estimates the peak memory of a trainer rank and of an engine from the model's dimensions.
+"""Estimates the peak memory of a trainer rank from the model's dimensions.
 
 benchmarks/memory_estimate.py compares the estimates with real jobs on the CPU. The constants for
 GPUs are allowances, not measurements.
@@ -7,34 +7,25 @@ GPUs are allowances, not measurements.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field, replace
-from typing import Self
 
 from torchtitan_rl_ft.config.derived.experts import DEGREE as EXPERT_DEGREE
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.derived.windows import in_windows
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.config.sections import EngineGroup
 from torchtitan_rl_ft.models.head_split import split_heads
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.planning.context_degrees import DEGREE as CONTEXT_DEGREE
+from torchtitan_rl_ft.planning.engine_memory import engine
 from torchtitan_rl_ft.planning.engine_options import (
     GIB,
     GPU_CONTEXT,
     GPU_WORKSPACE,
-    EngineOptions,
     item_bytes,
-    peak_load,
 )
+from torchtitan_rl_ft.planning.footprint import GPU_PROCESS, Memory
 from torchtitan_rl_ft.planning.host_copies import CopyUses
-from torchtitan_rl_ft.platform import sglang_cpu
 
 CPU_TRAINER_PROCESS = GIB // 2
-CPU_ENGINE_PROCESS = 5 * GIB // 4
-"""With its fork server, and the freed memory that it keeps for reuse."""
-
-GPU_PROCESS = 3 * GIB
-"""The host memory of a process that has loaded CUDA's libraries."""
 
 FRAGMENTATION = 0.1
 
@@ -55,31 +46,6 @@ EXPERT_IMBALANCE = 2
 
 RECURRENT_ROWS = 2
 """A recurrent layer runs on up to this many times a row's tokens (models/packed_layers.py)."""
-
-CPU_STATES = 64
-"""The recurrent states of an engine on a CPU (platform/sglang_cpu_qwen3_5.py)."""
-
-
-@dataclass(frozen=True)
-class Memory:
-    """Bytes by what they hold. On the CPU everything is host memory."""
-
-    device: dict[str, int] = field(default_factory=dict)
-    """On each GPU."""
-
-    host: dict[str, int] = field(default_factory=dict)
-
-    @property
-    def device_bytes(self) -> int:
-        return sum(self.device.values())
-
-    @property
-    def host_bytes(self) -> int:
-        return sum(self.host.values())
-
-    def part(self, nodes: int) -> Self:
-        """What one of a role's `nodes` holds."""
-        return replace(self, host={name: size // nodes for name, size in self.host.items()})
 
 
 def trainer_rank(job: Resolved, model: ModelSize, *, on_gpu: bool) -> Memory:
@@ -190,65 +156,3 @@ def _exchanged(job: Resolved, model: ModelSize) -> int:
     own = split_heads(heads, kv_heads, degree)
     added = degree * (own.heads + own.kv_heads) - heads - kv_heads
     return model.q_dim + 2 * added * tensor * model.q_dim // model.heads
-
-
-@dataclass(frozen=True, kw_only=True)
-class EngineMemory(Memory):
-    """`device` is the least that works: the cache holds one sample of the greatest length. An
-    engine enlarges the cache until it and the weights fill `static_fraction` of the GPU."""
-
-    options: EngineOptions = field(compare=False)
-
-    @property
-    def token_bytes(self) -> int:
-        return self.options.token_bytes
-
-    def static_fraction(self, gpu_bytes: int) -> float:
-        return self.options.static_fraction(gpu_bytes)
-
-    def cache_tokens(self, gpu_bytes: int) -> int:
-        room = self._room(gpu_bytes) - self._state_room(gpu_bytes)
-        limit = self.options.number("--max-total-tokens", math.inf)
-        return int(min(limit, max(0, room / self.token_bytes)))
-
-    def most_requests(self, gpu_bytes: int) -> float:
-        """How many requests can run at a time, however short they are."""
-        options = self.options
-        limit = options.number("--max-running-requests", math.inf)
-        if not options.state_bytes:
-            return limit
-        states = self._state_room(gpu_bytes) // options.state_bytes - 1  # one is for padding
-        return min(limit, max(0, states // options.states_per_request))
-
-    def holds_a_sample(self, gpu_bytes: int) -> bool:
-        room = self._room(gpu_bytes) - self._state_room(gpu_bytes)
-        return room >= self.device["KV cache"] and self.most_requests(gpu_bytes) >= 1
-
-    def _room(self, gpu_bytes: int) -> float:
-        return self.static_fraction(gpu_bytes) * (gpu_bytes - GPU_CONTEXT) - self.device["weights"]
-
-    def _state_room(self, gpu_bytes: int) -> float:
-        if states := self.options.number("--max-mamba-cache-size", 0):
-            return (states + 1) * self.options.state_bytes
-        ratio = self.options.state_ratio
-        return self._room(gpu_bytes) * ratio / (1 + ratio)
-
-
-def engine(job: Resolved, group: EngineGroup, model: ModelSize, *, on_gpu: bool) -> EngineMemory:
-    """One engine with all its processes."""
-    rollout, base = job.sections.rollout, () if on_gpu else sglang_cpu.ARGUMENTS
-    options = EngineOptions(rollout, group, model, peak_load(job.sections), base)
-    ranks = options.sharding.shards * options.sharding.copies
-    weights = options.sharding.parameters(model) * options.item_bytes
-    if not on_gpu:
-        cache = options.token_bytes * options.number("--max-total-tokens", 0)
-        cache += options.state_bytes * options.number("--max-mamba-cache-size", CPU_STATES)
-        each = {"process": CPU_ENGINE_PROCESS, "weights": weights, "KV cache": int(cache)}
-        return EngineMemory(host={name: ranks * n for name, n in each.items()}, options=options)
-    device = {"weights": weights, "KV cache": options.token_bytes * rollout.longest_sample}
-    if options.state_bytes:
-        device["recurrent states"] = options.states_per_request * options.state_bytes
-    host = {"processes": (1 + ranks) * GPU_PROCESS}
-    if rollout.placement == "colocated" and group.role == "frozen":
-        host["offloaded weights"] = ranks * weights
-    return EngineMemory(device | {"runtime": GPU_CONTEXT + GPU_WORKSPACE}, host, options=options)

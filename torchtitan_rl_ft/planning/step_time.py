@@ -12,7 +12,7 @@ from typing import NamedTuple
 from torchtitan_rl_ft.config.derived.published import ITEM_BYTES
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.size import ModelSize
-from torchtitan_rl_ft.planning import memory
+from torchtitan_rl_ft.planning import engine_memory
 from torchtitan_rl_ft.planning.context_degrees import DEGREE as CONTEXT_DEGREE
 from torchtitan_rl_ft.planning.engine_options import FILL, mean_context, training_load
 from torchtitan_rl_ft.planning.job_plan import JobPlan, Nodes
@@ -50,7 +50,7 @@ def step_time(
     engines = []
     for roles in plan.engines:
         if (group := roles.group) and group.role in ("regular", "decode"):
-            engine = memory.engine(job, group, model, on_gpu=True)
+            engine = engine_memory.engine(job, group, model, on_gpu=True)
             engines.append((engine, engine.options.sharding.copies * roles.count))
     total = sum(n for _, n in engines)
     if not total or rollout.external_urls or not plan.publishes:
@@ -83,7 +83,11 @@ def _exchange_s(model: ModelSize, degree: int) -> float:
 
 
 def _generation_s(
-    job: Resolved, model: ModelSize, engine: memory.EngineMemory, gpu_bytes: int, engines: int
+    job: Resolved,
+    model: ModelSize,
+    engine: engine_memory.EngineMemory,
+    gpu_bytes: int,
+    engines: int,
 ) -> float:
     """One engine's time for an even share of a batch."""
     rl, rollout = job.sections.rl, job.sections.rollout

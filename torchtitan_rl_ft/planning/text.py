@@ -6,9 +6,10 @@ from collections.abc import Mapping, Sequence
 
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.planning.engine_memory import EngineMemory
 from torchtitan_rl_ft.planning.estimates import Load, loads
 from torchtitan_rl_ft.planning.job_plan import JobPlan
-from torchtitan_rl_ft.planning.memory import GIB, EngineMemory
+from torchtitan_rl_ft.planning.memory import GIB
 
 SIZES = ("per GPU", "host", "shared", "")
 

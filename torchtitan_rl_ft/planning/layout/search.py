@@ -22,7 +22,7 @@ from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.config.loading.automatic import data_parallel_parts
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.size import ModelSize
-from torchtitan_rl_ft.planning import cluster_placement, memory
+from torchtitan_rl_ft.planning import cluster_placement, engine_memory
 from torchtitan_rl_ft.planning.context_degrees import DEGREE as CONTEXT_DEGREE
 from torchtitan_rl_ft.planning.context_degrees import higher_degrees
 from torchtitan_rl_ft.planning.engine_sharding import tensor_parallel_sizes
@@ -168,7 +168,7 @@ class Search:
             yield size
             job = assign(self.job, {ARGUMENTS: choices.arguments(self.job, size)})
             group = next(filter(takes_versions, engine_groups(job.sections.rollout)))
-            engine = memory.engine(job, group, self.model, on_gpu=True)
+            engine = engine_memory.engine(job, group, self.model, on_gpu=True)
             room = WEIGHTS_SHARE * engine.static_fraction(self.gpu_bytes) * self.gpu_bytes
             if engine.device["weights"] <= room and engine.holds_a_sample(self.gpu_bytes):
                 return
