@@ -5,19 +5,22 @@ from dataclasses import replace
 
 import pytest
 import torch
-from test_auto_layout import MODELS, choose, empty_folder, job, shape  # noqa: F401
+from test_auto_layout import MODELS, choose, empty_folder, host, job, shape  # noqa: F401
 
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.markers import MUTABLE
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.events.log import read_events
+from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.models.size import ModelSize, Recurrence
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.planning import memory
 from torchtitan_rl_ft.planning.context_degrees import DEGREE, flags_to_split
+from torchtitan_rl_ft.planning.job_plan import Host
 from torchtitan_rl_ft.planning.layout import choices
 from torchtitan_rl_ft.planning.layout.choices import GROUPS, MICRO_BATCH, RANKS
+from torchtitan_rl_ft.preflight.auto_layout import Planner
 from torchtitan_rl_ft.preflight.checks import check
 from torchtitan_rl_ft.run_folder import RUN_ENV, SECRET_ENV
 from torchtitan_rl_ft.trainer import entry
@@ -49,6 +52,28 @@ def test_samples_are_split_only_if_nothing_else_fits():
     assert choose("0.6B", 1, 80, earlier=chosen.job).job.get(DEGREE) == 1
     assert "on 2 such GPUs" in choose("0.6B", 1, 24, longer).text
     assert f"without {DEGREE} = 1" in choose("0.6B", 4, 24, longer, f"--{DEGREE}=1").text
+
+
+@pytest.mark.parametrize(("model", "gpus", "degree"), [("8B", 8, 1), ("4B", 8, 2), ("1.7B", 2, 1)])
+def test_the_degree_is_chosen_for_each_placement(model, gpus, degree):
+    """At `degree`, a group on all GPUs fits them to the byte, but not beside the engines."""
+    planner = Planner(MODELS[model])
+
+    def search(gpu_bytes, *keys):
+        cards = tuple(Gpu(str(n), gpu_bytes) for n in range(gpus))
+        wanted = choices.default_layout(job(LONG, f"--{MICRO_BATCH}=1", *keys))
+        return planner.search(wanted, [Host("", gpus, True, cards)])
+
+    def found(*keys):
+        fitting = search(size, *keys).fitting()
+        return {shape(each.job): each.job.get(DEGREE) for each in fitting}
+
+    with assume_gpus(host(gpus, 80).gpus):
+        alone = search(None, f"--{RANKS}={gpus}", f"--{DEGREE}={degree}")
+        size = memory.trainer_rank(alone.job, alone.model, on_gpu=True).device_bytes
+        colocated = found("--rollout.placement=colocated")
+        assert found() == colocated | found("--rollout.placement=separate")
+    assert {n for name, n in colocated.items() if name.startswith(f"1x{gpus} ")} == {2 * degree}
 
 
 def test_a_higher_degree_keeps_the_engines_and_gets_no_larger_micro_batch():

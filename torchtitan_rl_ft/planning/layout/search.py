@@ -113,15 +113,15 @@ class Search:
     def fitting(self) -> Iterator[Candidate]:
         for shape in self.group_shapes():
             alone = JobPlan.of(shape.sections)
-            if alone.trains and not self.fits(shape, alone, alone.trainers):
-                continue
+            if alone.trains and not self.fits(self._split_to_fit(shape), alone, alone.trainers):
+                continue  # colocation would only need more
             for job, plan in self.allowed(shape):
                 if all(self.fits(job, plan, roles) for roles in plan.with_devices):
                     yield Candidate(job, plan, plan.devices_needed, self._step_s(job, plan))
 
     def group_shapes(self) -> Iterator[Resolved]:
         experts = self.model.experts.count if self.model and self.model.experts else 0
-        return map(self._split_to_fit, choices.group_shapes(self.job, self.gpus, experts))
+        return choices.group_shapes(self.job, self.gpus, experts)
 
     def _split_to_fit(self, shape: Resolved) -> Resolved:
         """The shape with the best context parallelism that makes it fit, or else with the most."""
@@ -143,7 +143,8 @@ class Search:
 
     def allowed(self, shape: Resolved) -> Iterator[tuple[Resolved, JobPlan]]:
         """The layouts that have enough GPUs and break no rule, whatever memory they need."""
-        for job in choices.layouts(shape, self.gpus, list(self._tensor_sizes()), self.fixed):
+        layouts = choices.layouts(shape, self.gpus, list(self._tensor_sizes()), self.fixed)
+        for job in map(self._split_to_fit, layouts):  # the degree depends on the placement
             plan = JobPlan.of(job.sections)
             borrows = job.sections.recovery.standby == "from_rollout"
             if borrows and all(plan.trainers.ranks > e.ranks for e in plan.policy_engines):
