@@ -1,0 +1,90 @@
+"""Builds the null GPU's library from `source/`. It needs g++ and nm."""
+
+from __future__ import annotations
+
+import fcntl
+import functools
+import hashlib
+import re
+import subprocess
+import sysconfig
+from pathlib import Path
+
+SOURCE = Path(__file__).with_name("source")
+CACHE = Path.home() / ".cache/torchtitan_rl_ft/null_gpu"
+PACKAGES = Path(sysconfig.get_path("purelib"))
+INCLUDE = PACKAGES / "nvidia/cu13/include"
+NAME = "libcuda.so.1"
+
+CALLERS = ("torch/lib/lib*.so", "sgl_kernel/**/*.so")
+# These need no driver, so NVIDIA's own libraries answer them.
+LEFT_ALONE = r"^(?!cuGet).*(GetError(String|Name)|GetVersion)|ncclGetLastError|__cuda(R|Unr)egister"
+# A function that `source/` does not define is an alias of the first of these that matches its name.
+DEFAULTS = {
+    "launch": r"Launch\w*Kernel|Memset|^cublas.*([gG]em[mv]|[dD]ot|Matmul$)"
+    r"|^nccl(All|Reduce|B|Send|Recv)",
+    "synchronize": "Synchronize",
+    "new_handle": r"(Stream|Event|cublas\w*)Create|CtxGetCurrent|CtxRetain|ModuleLoad"
+    r"|ModuleGetFunction|GetKernel|GraphInstantiate",
+    "succeed": "",
+}
+
+
+def environment(mib: int | None = None, sm: int = 90) -> dict[str, str]:
+    """The variables to add to a process's environment, so that it has eight null GPUs.
+
+    Args:
+        mib: The device memory that each process can get; 1 TiB by default. A process may change
+            NULL_GPU_MIB itself.
+        sm: The architecture, such as 89 for an RTX 4090 or 90 for an H100.
+    """
+    library = build()
+    return {
+        "LD_PRELOAD": str(library),
+        "LD_LIBRARY_PATH": str(library.parent),
+        "TRITON_LIBCUDA_PATH": str(library.parent),
+        # What is tuned here must never reach a real GPU.
+        "TORCHINDUCTOR_CACHE_DIR": str(CACHE / "inductor"),
+        "TRITON_CACHE_DIR": str(CACHE / "triton"),
+        "CUDA_VISIBLE_DEVICES": "0,1,2,3,4,5,6,7",
+        "NULL_GPU_SM": str(sm),
+    } | ({} if mib is None else {"NULL_GPU_MIB": str(mib)})
+
+
+@functools.cache
+def build() -> Path:
+    """The library, built once for each state of its source and of the libraries that call it."""
+    callers = sorted(path for pattern in CALLERS for path in PACKAGES.glob(pattern))
+    inputs = [path.read_text() for path in (Path(__file__), *sorted(SOURCE.iterdir()))]
+    inputs += [f"{path} {path.stat().st_size}" for path in callers]
+    folder = CACHE / hashlib.sha256("".join(inputs).encode()).hexdigest()[:16]
+    folder.mkdir(parents=True, exist_ok=True)
+    with (folder / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        nvml = folder / "libnvidia-ml.so.1"  # made last, so it marks a whole build
+        if not nvml.exists():
+            flags = f"-xc++ - -std=c++17 -O1 -shared -fPIC -Wl,-soname,{NAME},-Bsymbolic".split()
+            command = ["g++", *flags, "-Wno-attribute-alias", f"-I{INCLUDE}", "-o", folder / NAME]
+            subprocess.run(command, input=_program(callers), text=True, check=True)
+            nvml.symlink_to(NAME)
+    return folder / NAME
+
+
+def _program(callers: list[Path]) -> str:
+    files = sorted(SOURCE.glob("*.cpp"))
+    defined = {name for file in files for name in re.findall(r"API int (\w+)\(", file.read_text())}
+    lines = [f'#include "{file}"' for file in files]
+    for name in sorted(_wanted(callers) - defined):
+        default = next(default for default, names in DEFAULTS.items() if re.search(names, name))
+        lines.append(f'API int {name}() __attribute__((alias("{default}")));')
+    return "\n".join(lines)
+
+
+def _wanted(callers: list[Path]) -> set[str]:
+    """The functions that the callers link to, and those that they may look up at run time."""
+    linked = subprocess.check_output(["nm", "-Du", *callers], text=True)
+    names = re.findall(r" U ((?:__cuda|cuda|cublas|nccl|cu(?!File)[A-Z])\w+)", linked)
+    names += re.findall(r"\bcu[A-Z]\w+", (INCLUDE / "cuda.h").read_text())
+    looked_up = (PACKAGES / "torch/include/c10/cuda/driver_api.h").read_text()
+    names += ["nvmlInit", *re.findall(r"nvml[A-Z]\w+", looked_up)]
+    return {name for name in names if not re.search(LEFT_ALONE, name)}
