@@ -37,7 +37,8 @@ class Bigram:
             parameter.data.fill_(7.0)
         self.model_parts, self.frozen = [self.model], {"offset": torch.zeros(VOCAB)}
         self.dp, self.device = DataParallel(), torch.device("cpu")
-        self.loss_fn, self.batcher = config.loss.build(), MicroBatcher(rows=4, seq_len=32)
+        self.loss_fn = config.loss.build()
+        self.batcher = MicroBatcher(rows=4, seq_len=32, fill=False)
         groups = default_adamw(**adamw).param_groups
         settings = RLOptimizers.Config(param_groups=groups, implementation="for-loop")
         self.optimizers = settings.build(model_parts=self.model_parts)

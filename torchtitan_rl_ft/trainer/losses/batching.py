@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -18,10 +19,11 @@ Plan = list[list[Branch]]
 
 @dataclass(kw_only=True)
 class MicroBatcher:
-    rows: int  # a micro-batch has room for this many samples of the batch's greatest length
+    rows: int  # a micro-batch has room for this many samples of `seq_len` tokens
     seq_len: int
     multiple: int = 8  # of a row's length
     shortest: int = 8
+    fill: bool = True  # if not, `rows` counts samples of the batch's greatest length
     fixed: bool = False  # pad every row to the same length
     limit: int = 0  # on the tokens of a row with several samples, after a lack of memory
 
@@ -30,7 +32,8 @@ class MicroBatcher:
         FSDP's collectives run in each one. Raises ValueError if a sample is too long."""
         inputs = np.maximum(batch.lengths() - 1, 0)  # the last token is a target only
         capacity = self._capacity(batch, int(inputs.max(initial=0)))
-        layouts = [[plan_rows(batch, view, capacity) for view in views]]
+        most_answers = capacity if self.fill else math.inf
+        layouts = [[plan_rows(batch, view, capacity, most_answers) for view in views]]
         if len(views) > 1 and max(map(len, layouts[0])) > 1:
             layouts.append([_first_fit(batch, view, inputs, capacity) for view in views])
 
@@ -62,13 +65,13 @@ class MicroBatcher:
         return row.n_tokens // 2 if len(row.samples) > 1 else 0
 
     def _capacity(self, batch: SealedBatch, longest: int) -> int:
-        """At most rows x seq_len. Short samples do not make a micro-batch grow to that bound."""
+        """The tokens of a row: at most rows x seq_len, for which its memory is planned."""
         if longest > self.seq_len:
             raise ValueError(
                 f"batch {batch.batch_id} holds a sample of {longest + 1} tokens; training.seq_len "
                 f"{self.seq_len} allows at most {self.seq_len + 1}"
             )
-        room = self.seq_len if self.fixed else min(self.seq_len, round_up(longest, 8))
+        room = self.seq_len if self.fill or self.fixed else min(self.seq_len, round_up(longest, 8))
         return self.limited(max(self.seq_len, self.rows * room))
 
 

@@ -13,6 +13,7 @@ as in a row of its own. Dimension key: S positions, A answer tokens, C label cha
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple
 
 import numpy as np
@@ -30,22 +31,26 @@ class Branch(NamedTuple):
     shared: int
 
 
-def plan_rows(batch: SealedBatch, samples: np.ndarray, capacity: int) -> list[list[Branch]]:
+def plan_rows(
+    batch: SealedBatch, samples: np.ndarray, capacity: int, most_answers: float = math.inf
+) -> list[list[Branch]]:
     """Fill rows of at most `capacity` positions with `samples`, in the given order.
 
-    Any order is correct; that of `journal.views.prefix_views` shares the most.
+    Any order is correct; that of `journal.views.prefix_views` shares the most. Answer tokens need
+    memory even where they share a position, so `most_answers` limits those of a row.
     """
     tokens, offsets = batch.arrays["tokens"], batch.arrays["sample_offsets"].tolist()
     rows: list[list[Branch]] = []
-    previous, used = tokens[:0], 0
+    previous, used, answers = tokens[:0], 0, 0
     for sample in samples.tolist():
         inputs = tokens[offsets[sample] : offsets[sample + 1]][:-1]
         shared = common_prefix(previous, inputs)
-        if not rows or used + len(inputs) - shared > capacity:
+        own = np.count_nonzero(batch.arrays["loss_mask"][offsets[sample] : offsets[sample + 1]])
+        if not rows or used + len(inputs) - shared > capacity or answers + own > most_answers:
             rows.append([])
-            shared = used = 0
+            shared = used = answers = 0
         rows[-1].append(Branch(sample, shared))
-        previous, used = inputs, used + len(inputs) - shared
+        previous, used, answers = inputs, used + len(inputs) - shared, answers + own
     return rows
 
 

@@ -6,6 +6,7 @@ import logging
 import math
 from typing import Any
 
+from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.platform.packed_attention import row_multiple
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.titan import ParallelDims, Trainer
@@ -24,6 +25,8 @@ def build_batcher(config: Trainer.Config, model_config: Any, dims: ParallelDims)
         multiple=math.lcm(block, dims.cp * dims.tp),
         # A single block of FlexAttention, or a single token, would be compiled once more.
         shortest=2 * max(block, dims.cp * dims.tp),
+        # A GPU waits for Python on short rows. On a CPU, long ones only take more memory.
+        fill=not torchtitan_cpu.needed(),
         # Asynchronous tensor parallelism keeps the one shape that it has in TorchTitan.
         fixed=dims.tp_enabled and config.compile.enable_async_tensor_parallel,
     )
