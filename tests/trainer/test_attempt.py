@@ -99,6 +99,38 @@ def test_a_recall_ends_the_pass_after_one_micro_batch_and_holds_for_one_attempt(
     assert together(trainer)[0].committed
 
 
+def on_slow_device(trainer, monkeypatch):
+    """Its rows end only when the host waits. The returned list receives q for a row that is
+    queued, w for a wait, and a dot for a report of progress."""
+    log = []
+
+    def download(*tensors):
+        log.append("q")
+        copies = [tensor.detach() for tensor in tensors]
+        return Mock(ready=lambda: False, result=lambda: log.append("w") or copies)
+
+    monkeypatch.setattr("torchtitan_rl_ft.trainer.step.attempt.Download", download)
+    trainer.attempt.phases = Mock(enter=lambda phase: log.append("."))
+    return log
+
+
+def test_the_host_stays_one_row_ahead_of_a_device_and_reads_every_result(monkeypatch):
+    trainer, views = Trainer(None, {"loss": PolicyLoss.Config(record=True)}), [np.arange(32)]
+    loss, logprobs = trainer.attempt.accumulate(BATCH, views)
+    rows, log = computed_by(trainer), on_slow_device(trainer, monkeypatch)
+    trainer.attempt.engine_gaps = gaps = Mock()
+    np.testing.assert_equal(trainer.attempt.accumulate(BATCH, views), (loss, logprobs))
+    assert len(rows) > 2 and "".join(log) == "q." + "qw." * (len(rows) - 1) + "w."
+    assert [call.args[0].samples.tolist() for call in gaps.record.call_args_list] == rows
+
+
+def test_a_recalled_pass_leaves_no_row_on_the_device(monkeypatch):
+    trainer = Trainer(None)
+    log = on_slow_device(trainer, monkeypatch)
+    trainer.attempt.accumulate(BATCH, [np.arange(32)], stop=lambda: "w" in log)
+    assert "".join(log) == "q.qw.w."
+
+
 def test_the_peer_of_a_recalled_group_does_not_commit():
     recalled, peer = Trainer(None), Trainer(None)
     recalled.attempt.is_recalled = lambda: True

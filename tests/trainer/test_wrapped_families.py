@@ -57,7 +57,8 @@ def test_each_family_is_tested_and_has_the_defaults_of_transformers(family):
 @pytest.mark.parametrize("variant", ["qwen3_5_text", "gemma3_text"])
 def test_recomputation_changes_no_gradient(tmp_path, variant, checkpointing):
     folder, roomy = make_wrapped(tmp_path / "model", variant), pack(BATCH, BRANCHES, 512)
-    assert [Paths(row.ends_S, row.n_tokens).recomputes for row in (ROW, roomy)] == [True, False]
+    paths = [Paths(row.ends_S, row.n_tokens, row.ends_S.device) for row in (ROW, roomy)]
+    assert [each.recomputes for each in paths] == [True, False]
     expected = gradients(wrapped_model(folder), roomy)
     found = gradients(wrapped_model(folder, checkpointing.Config()))
     torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-5)

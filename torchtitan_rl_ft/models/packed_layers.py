@@ -14,6 +14,8 @@ import torch
 import torch.nn.functional as F
 from torch.utils.checkpoint import checkpoint
 
+from torchtitan_rl_ft.platform.transfers import to_device
+
 KEPT_ROWS = 2
 """A recurrent layer keeps the activations of at most this many times the tokens of its row."""
 
@@ -54,7 +56,7 @@ def follow_paths(module: Any) -> None:
 class Paths:
     """The root-to-leaf paths of a row, in padded batches of similar lengths."""
 
-    def __init__(self, ends_S: torch.Tensor, tokens: int) -> None:
+    def __init__(self, ends_S: torch.Tensor, tokens: int, device: torch.device) -> None:
         ends, index = ends_S.cpu().numpy(), np.arange(len(ends_S))
         # A row of padding alone keeps one path, so that every parameter gets a gradient.
         used = ends[: max(tokens, 1)].max()
@@ -69,8 +71,8 @@ class Paths:
                 source_S[path] = outputs + index[: len(path)]
                 outputs += length
                 batch.append(np.pad(path, (0, length - len(path)), mode="edge"))
-            self._batches.append(torch.from_numpy(np.stack(batch)).to(ends_S.device))
-        self._source_BS = torch.from_numpy(source_S[None]).to(ends_S.device)
+            self._batches.append(to_device(torch.from_numpy(np.stack(batch)), device))
+        self._source_BS = to_device(torch.from_numpy(source_S[None]), device)
         self.recomputes = outputs > limit
 
     def apply(self, layer: Callable[..., torch.Tensor], hidden_BSD: torch.Tensor) -> torch.Tensor:

@@ -24,6 +24,7 @@ from torchtitan_rl_ft.models.packed_layers import PackedRow, Paths, attention, f
 from torchtitan_rl_ft.models.transformers_side import text_model
 from torchtitan_rl_ft.platform import delta_rule, torchtitan_cpu
 from torchtitan_rl_ft.platform.packed_attention import packed_mask
+from torchtitan_rl_ft.platform.transfers import to_device
 
 ATTENTION = "torchtitan_rl_ft"
 
@@ -115,12 +116,15 @@ class WrappedDecoder(BaseModel):
             setattr(module, name, value.to(buffer_device or self.lm_head.weight.device, copy=True))
 
     def packed_row(self, ends_S: torch.Tensor, positions_S: torch.Tensor, tokens: int) -> PackedRow:
-        """The `attention_masks` of a row that has padding after so many `tokens`."""
+        """The `attention_masks` of a row that has padding after so many `tokens`.
+        `ends_S` is on the host, and `positions_S` on the model's device."""
+        device = positions_S.device
+        paths = Paths(ends_S, tokens, device) if self._recurrent else None
+        ends_S = to_device(ends_S, device)
         masks = {
             window: packed_mask(self.config.inner_attention, ends_S, positions_S, window)
             for window in (None, self.config.architecture.text.get("sliding_window"))
         }
-        paths = Paths(ends_S, tokens) if self._recurrent else None
         return PackedRow(self.inner_attention, masks, paths)
 
     @override

@@ -75,11 +75,11 @@ class EngineGaps:
         self._key = None
 
     def record(self, rows: MicroBatch, logprobs: torch.Tensor) -> None:
-        """Take the log-probs of one micro-batch. A repeated pass replaces the earlier one."""
+        """Take a micro-batch's log-probs, on the host. A repeated pass replaces the earlier one."""
         if not len(self._starts):
             return
         labels, tokens = rows.labels_BAC[0].numpy(), rows.tokens_A
-        own, old = logprobs.flatten()[: len(tokens)].float().cpu().numpy(), labels[:, OLD_LOGPROB]
+        own, old = logprobs.flatten()[: len(tokens)].float().numpy(), labels[:, OLD_LOGPROB]
         gaps = np.abs(np.where(np.isnan(old), own, old) - labels[:, BEHAVIOUR_LOGPROB])
         spans = self._order[np.searchsorted(self._starts, tokens, "right", self._order) - 1]
         known = (self._starts[spans] <= tokens) & (tokens < self._ends[spans])

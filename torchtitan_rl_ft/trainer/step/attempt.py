@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import math
+from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 
@@ -12,6 +13,7 @@ import torch
 
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.views import prefix_views
+from torchtitan_rl_ft.platform.transfers import Download
 from torchtitan_rl_ft.trainer.errors import until_it_fits
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.engine_gaps import EngineGaps
@@ -326,18 +328,48 @@ class Attempt:
         `stop` is asked between micro-batches. Raises Preempted."""
         total = 0.0
         logprobs = np.zeros(batch.n_tokens) if self.loss.config.record else None
-        for done, rows in enumerate(self.batcher.split(batch, views, self.dp.rank)):
+
+        def train(row: MicroBatch) -> list[torch.Tensor]:
+            update.relabel(row)
+            with self.loss.watching() as chunks:
+                loss = self.model.forward_backward(row)
+            return [loss, torch.cat(chunks) if logprobs is None else self.loss.take_logprobs()]
+
+        rows = self.batcher.split(batch, views, self.dp.rank)
+        for row, (loss, computed) in self.run_rows(rows, train, stop):
+            total += float(loss)
+            self.engine_gaps.record(row, computed)
+            if logprobs is not None:
+                row.scatter(batch, computed, logprobs)
+        return total, logprobs
+
+    def run_rows(
+        self,
+        rows: Iterator[MicroBatch],
+        compute: Callable[[MicroBatch], list[torch.Tensor]],
+        stop: Callable[[], bool] = lambda: False,
+    ) -> Iterator[tuple[MicroBatch, list[torch.Tensor]]]:
+        """Yield each row with the results of `compute`, on the host. Raises Preempted.
+
+        A GPU gets the next row before the host waits for a result, so that it stays busy. It gets
+        no further row, so that reports of progress, `stop` and preemption keep pace with it.
+        """
+        queued: deque[tuple[MicroBatch, Download]] = deque()
+
+        def finish(leave: int) -> Iterator[tuple[MicroBatch, list[torch.Tensor]]]:
+            while queued and (len(queued) > leave or queued[0][1].ready()):
+                row, download = queued.popleft()
+                yield row, download.result()
+            self.phases.enter("forward_backward")  # reports progress
+
+        for done, row in enumerate(rows):
             if done and stop():
                 break
-            update.relabel(rows)
             preemption.check(self.link)
-            with self.loss.watching() as computed:
-                total += float(self.model.forward_backward(rows).detach())
-            self.engine_gaps.record(rows, torch.cat(computed))
-            self.phases.enter("forward_backward")  # reports progress
-            if logprobs is not None:
-                rows.scatter(batch, self.loss.take_logprobs(), logprobs)
-        return total, logprobs
+            queued.append((row, Download(*compute(row))))
+            yield from finish(leave=1)
+        if queued:
+            yield from finish(leave=0)
 
     def sum_over_ranks(self, vector: torch.Tensor) -> torch.Tensor:
         """The sum of a host vector over the data-parallel ranks of all groups, on the host.

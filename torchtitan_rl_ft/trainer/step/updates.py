@@ -20,7 +20,6 @@ import numpy as np
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.trainer.checkpoint.host_copy import Buffer, HostCopy
 from torchtitan_rl_ft.trainer.errors import until_it_fits
-from torchtitan_rl_ft.trainer.process import preemption
 from torchtitan_rl_ft.trainer.step.attempt import Attempt, Result, Update, Work
 
 
@@ -68,10 +67,9 @@ class Updates:
     def _fill_old_logprobs(self, part: Work) -> None:
         """Each rank runs the rows that it will train, so nothing is exchanged."""
         if (old := part.update.old_logprobs) is not None:
-            for rows in self._attempt.micro_batches(part):
-                preemption.check(self._link)
-                rows.scatter(part.batch, self._attempt.model.logprobs(rows), old)
-                self._attempt.phases.enter("forward_backward")  # reports progress
+            rows, model = self._attempt.micro_batches(part), self._attempt.model
+            for row, (logprobs,) in self._attempt.run_rows(rows, lambda row: [model.logprobs(row)]):
+                row.scatter(part.batch, logprobs, old)
 
     def _apply_gradients(self) -> None:
         # Not the phase "optimizer", which tells readers of the events that the step is committed.
