@@ -1,36 +1,28 @@
 """Real trainers in the test's own process, with a real ledger in a thread."""
 
-import asyncio
 import atexit
 import contextlib
 import gc
 import multiprocessing
 import os
-import threading
 import traceback
 from types import SimpleNamespace
 from unittest import mock
 
 import torch
 import torch.distributed as dist
-from aiohttp import web
 from reference_trainer import Batch, Reference
 from run_host import made_up_batch, seal_one
 from safetensors.torch import load_file
+from thread_roles import start_roles
 
 from torchtitan_rl_ft import config_registry
-from torchtitan_rl_ft.config.resolve import Resolved, resolve
-from torchtitan_rl_ft.events.log import EventLog, read_events
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.events.log import read_events
 from torchtitan_rl_ft.host.ports import free_port
-from torchtitan_rl_ft.journal.checkpoints import checker, finder
-from torchtitan_rl_ft.journal.ledger import Ledger
-from torchtitan_rl_ft.journal.service import routes
-from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.liveness import pulse
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
-from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.run_folder import RUN_ENV, START_NUMBER_ENV, RunFolder
-from torchtitan_rl_ft.supervisor.exits import exits_of
 from torchtitan_rl_ft.trainer import rl_trainer
 from torchtitan_rl_ft.trainer.process import heartbeat
 from torchtitan_rl_ft.trainer.titan import dist_utils
@@ -106,51 +98,24 @@ class Run(contextlib.ExitStack):
     def serve(self, outcome="done", at_step=None):
         """Start a ledger that ends the run once `at_step` is published, and a fake serving."""
         self.stop_serving()
-        ready, ended = threading.Event(), threading.Event()
-        host = self._host(outcome, at_step or self.keys["training.steps"], ready, ended)
-        thread = threading.Thread(target=asyncio.run, args=(host,), daemon=True)
-        thread.start()
-        self.stop_serving = self.callback(lambda: (ended.set(), thread.join()))
-        assert ready.wait(30)
+        last = at_step or self.keys["training.steps"]
+
+        def seal(journal):
+            shape = SimpleNamespace(groups=2, seed=0, samples=4, longest=8, nan_step=0)
+            while len(journal.plan) < last:
+                seal_one(journal, shape)
+
+        def answer(ledger, route, body):
+            self.requests.append((route, body))
+            if route == "publish" and body["step"] == last and outcome:
+                ledger.set_outcome(outcome, "the test says so")
+            return {"version": len(self.requests), "installed": [], "released": []}
+
+        self.stop_serving = self.callback(start_roles(self.folder, seal, answer))
         return self
 
     def stop_serving(self):
         pass
-
-    async def _host(self, outcome, last, ready, ended):
-        run = self.folder
-        events = EventLog(run.events, run=run.path.name, role="rollout", name="rollout")
-        journal = Journal.open(run.journal, events=events)
-        ledger = Ledger(
-            journal,
-            events=events,
-            metrics_path=run.metrics,
-            why_incomplete=checker(run.path),
-            find_checkpoints=finder(run.path / "checkpoint"),
-            last_step=self.keys["training.steps"],
-            exits=exits_of(Resolved.read(run.path)),
-        )
-        while len(journal.plan) < last:
-            seal_one(journal, SimpleNamespace(groups=2, seed=0, samples=4, longest=8, nan_step=0))
-
-        async def serving(request):
-            route, body = request.match_info["route"], await request.json()
-            self.requests.append((route, body))
-            if route == "publish" and body["step"] == last and outcome:
-                ledger.set_outcome(outcome, "the test says so")
-            answer = {"version": len(self.requests), "installed": [], "released": []}
-            return web.json_response(answer)
-
-        own = [web.post("/v1/{route:publish|release|trainers}", serving)]
-        async with contextlib.AsyncExitStack() as stack:
-            stack.callback(events.close)
-            stack.callback(journal.close)
-            for role, table in (("rollout", routes(ledger)), ("serving", own)):
-                url, runner = await start(make_app(run.secret(), table))
-                stack.push_async_callback(runner.cleanup)
-                run.register(role, url)
-            ready.set()
-            await asyncio.to_thread(ended.wait)
 
     def sent(self, route):
         """The requests that serving has received."""

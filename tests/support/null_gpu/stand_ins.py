@@ -1,0 +1,137 @@
+"""All that a traced rank replaces. The patches cannot be undone."""
+
+import itertools
+import math
+import mmap
+import os
+from types import SimpleNamespace
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torchtitan.models.common.attention import FlexAttention
+
+from torchtitan_rl_ft.journal.client import LedgerClient
+from torchtitan_rl_ft.journal.specimens import Origins, Span
+from torchtitan_rl_ft.models.titan_moe import RepeatableDispatcher
+from torchtitan_rl_ft.planning.memory import EXPERT_IMBALANCE
+from torchtitan_rl_ft.platform.patching import patch
+from torchtitan_rl_ft.trainer.checkpoint import memory_snapshot
+from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.guards.rerun import Rerun, Ruling
+from torchtitan_rl_ft.trainer.losses import reference
+from torchtitan_rl_ft.trainer.publishing import uploads
+from torchtitan_rl_ft.trainer.publishing.announcer import Announcer
+from torchtitan_rl_ft.trainer.replica.group import Quorum, ReplicaGroup, replica_name
+from torchtitan_rl_ft.trainer.step import coverage
+from torchtitan_rl_ft.weights import manifest, shards
+from torchtitan_rl_ft.weights.messages import Upload
+from torchtitan_rl_ft.weights.server import memory as server_memory
+
+MAP_NORESERVE, PLENTY = 0x4000, 1 << 50
+
+
+def other_ranks(ranks):
+    """They say on gloo whatever this one says. NCCL's groups are real."""
+    init, new_group = dist.init_process_group, dist.new_group
+
+    def without_rendezvous(*args, **kwargs):
+        init(*args, **kwargs | {"store": dist.HashStore(), "rank": 0, "world_size": ranks})
+
+    def alone_on_gloo(*args, **kwargs):
+        return new_group(*args, **kwargs | ({"ranks": [0]} if "gloo" in kwargs.values() else {}))
+
+    patch(dist, "init_process_group", without_rendezvous)
+    patch(dist, "new_group", alone_on_gloo)
+    patch(GroupLink, "gather", lambda _, value: [value] * ranks)
+    patch(shards, "check_cover", lambda *_: None)
+
+
+def other_groups(groups):
+    """They are in every quorum, and train their shares."""
+    quorum = Quorum(groups, 0, 0, [replica_name(i) for i in range(groups)])
+    check = coverage.check
+
+    def check_whole(total, claim, participants):
+        vector = np.zeros(len(total))
+        coverage.write_claim(vector, claim)
+        vector *= participants
+        vector[coverage.HEAD + claim.samples] = 1
+        return check(torch.from_numpy(vector), claim, participants)
+
+    patch(ReplicaGroup, "join", lambda *_: None)
+    patch(ReplicaGroup, "start_quorum", lambda _: quorum)
+    patch(coverage, "check", check_whole)
+    patch(Rerun, "compare", lambda *_: Ruling())
+
+
+def engines(folder, group_ids):
+    """They take each version unread. `group_ids` has a group of each batch for their guard."""
+    numbers, file = itertools.count(1), folder / "version"
+
+    def reserve(_, step, nbytes, ranks, copy=False):
+        file.touch()
+        os.truncate(file, nbytes)
+        return [Upload("server", "upload", str(file))] * len(ranks)
+
+    def of_image(version, image, chunks):  # those of the other ranks are missing
+        return SimpleNamespace(chunks=list(chunks))
+
+    def origins(_, batch_id):
+        return Origins([Span(group_ids[batch_id], 0, 0, 99, "engine-0@1", 0)], [0], 0.0)
+
+    patch(Announcer, "reserve", reserve)
+    patch(Announcer, "announce", lambda *_, **__: next(numbers))
+    patch(uploads, "Manifest", SimpleNamespace(of_image=of_image))
+    patch(LedgerClient, "origins", origins)
+
+
+def host_memory():
+    """Host copies are address space, which nothing fills, hashes or loads."""
+
+    def extend(file, start, nbytes):
+        os.ftruncate(file, max(os.fstat(file).st_size, start + nbytes))
+
+    patch(os, "posix_fallocate", extend)
+    patch(mmap, "MAP_POPULATE", 0)
+    patch(mmap, "MAP_PRIVATE", mmap.MAP_PRIVATE | MAP_NORESERVE)
+    patch(memory_snapshot, "open_held_memory", lambda: os.memfd_create("snapshots"))
+    patch(memory_snapshot, "available_bytes", lambda: PLENTY)
+    patch(server_memory, "free_bytes", lambda _: PLENTY)
+    patch(manifest, "xxh3_128_hexdigest", lambda _: "0" * 32)
+    patch(reference, "dcp", SimpleNamespace(load=lambda *_, **__: None))
+
+
+def routing():
+    """The counts of tokens come from a kernel. This rank is as busy as the planner assumes."""
+    reorder = RepeatableDispatcher._local_reorder
+    exchange = RepeatableDispatcher._sync_token_count_exchange
+
+    def counting(self, x_TD, scores_TK, experts_TK):
+        self.copies = experts_TK.numel()
+        return reorder(self, x_TD, scores_TK, experts_TK)
+
+    def with_counts(self, own_E, received_E, ranks):
+        sent = [len(range(rank, self.copies, ranks)) for rank in range(ranks)]
+        received = [math.ceil(EXPERT_IMBALANCE * n) for n in sent]
+        return exchange(self, own_E, received_E, ranks)[0], sent, received
+
+    patch(RepeatableDispatcher, "_local_reorder", counting)
+    patch(RepeatableDispatcher, "_sync_token_count_exchange", with_counts)
+
+
+class _Attention(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, q, k, v):
+        output, logsumexp = torch.zeros_like(q), q.new_empty(q.shape[:-1], dtype=torch.float32)
+        ctx.save_for_backward(q, k, v, output, logsumexp)
+        return output
+
+    @staticmethod
+    def backward(ctx, _):
+        return tuple(torch.zeros_like(x) for x in ctx.saved_tensors[:3])
+
+
+def attention():
+    """Allocate FlexAttention's tensors. Compiling it takes longer than the rest of a trace."""
+    patch(FlexAttention, "_compiled_flex_attn", lambda *qkv, **_: (_Attention.apply(*qkv), None))

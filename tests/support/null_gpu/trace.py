@@ -1,0 +1,165 @@
+"""Traces one trainer rank of a job at its real size: its GPU memory, and its CUDA calls by phase.
+
+    python -m null_gpu.trace [OPTIONS] "MODEL GPUS GIB [RECIPE] [--key=value ...]" ...
+
+MODEL is a name from models.py. Without a recipe, the job is that of docs/guide/first-gpu-job.md.
+rank.py runs the real loop, and stand_ins.py has all that it replaces.
+"""
+
+import argparse
+import os
+import pickle
+import subprocess
+import sys
+import tempfile
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from null_gpu import library, models
+from null_gpu.counters import Counts
+from torchtitan_rl_ft.commands.check import machine
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.host.gpus import ON_GPUS_ENV, visible_gpus
+from torchtitan_rl_ft.planning import memory
+from torchtitan_rl_ft.planning.engine_options import GIB, GPU_CONTEXT
+from torchtitan_rl_ft.planning.job_plan import Host
+from torchtitan_rl_ft.planning.model_sizes import policy_size
+from torchtitan_rl_ft.preflight.auto_layout import Planner
+from torchtitan_rl_ft.supervisor.library_env import with_defaults
+
+GUIDE = (
+    "--job.layout=auto",
+    "--data.path=data.jsonl",
+    "--rl.reward=math",
+    "--rl.groups_per_step=32",
+    "--rollout.max_response_tokens=2048",
+)
+
+
+@dataclass(frozen=True)
+class Case:
+    text: str  # as on the command line
+    rows: int = 2  # full micro-batches in each update; 0: the job's whole batch
+    steps: int = 2
+    shortest: float = 0.9  # of a sample, as a part of the longest
+    limited: bool = False  # the allocator gets only what the plan leaves it of the GPU
+    compiled: bool = False  # compile FlexAttention, instead of only allocating its tensors
+
+    @property
+    def gpu_bytes(self):
+        return int(float(self.text.split()[2]) * GIB)
+
+    def job(self, folder):
+        """The job as `torchtitan check` settles it."""
+        model, gpus, gib, *keys = self.text.split()
+        has_recipe = keys and keys[0].endswith(".toml")
+        keys = [f"--job.config_file={keys[0]}", *keys[1:]] if has_recipe else [*GUIDE, *keys]
+        keys += [f"--model.hf_assets_path={models.write(folder, model)}", "--model.flavor=hf"]
+        keys += [f"--job.dump_folder={folder}/run", "--rollout.weight_transport=nixl"]
+        with machine(int(gpus), float(gib)):
+            job = resolve(keys)
+            if job.get("job.layout") != "auto":
+                return job
+            host = Host("host", int(gpus), True, visible_gpus())
+            chosen = Planner.of(job).on_host(job, host, None)
+        assert chosen.fits, chosen.text
+        return chosen.job
+
+
+def estimate(job):
+    """The bytes that `check` wants for a rank, and its allowance outside torch's allocator."""
+    needs = memory.trainer_rank(job, policy_size(job), on_gpu=True)
+    neighbour = GPU_CONTEXT * (job.get("rollout.placement") == "colocated")
+    tensors = needs.device_bytes - needs.device["runtime"]
+    outside = needs.device["runtime"] - int(memory.FRAGMENTATION * tensors)
+    return needs.device_bytes + neighbour, outside + neighbour
+
+
+@dataclass(frozen=True)
+class Span:
+    """One stay in a phase. The start is step 0."""
+
+    step: int
+    phase: str
+    counts: Counts
+    tensors: int  # peak bytes
+    reserved: int
+
+
+@dataclass
+class Trace:
+    case: Case
+    layout: str = ""
+    estimated: int = 0
+    outside: int = 0
+    spans: list[Span] = field(default_factory=list)
+    micro_batches: list[int] = field(default_factory=list)  # the lengths in the last step
+    graphs: list[int] = field(default_factory=list)  # compiled by the end of each step, from 0
+    events: list = field(default_factory=list)
+    contexts: int = 0
+    cache_flushes: int = 0
+    error: str = ""
+
+    @property
+    def traced(self):
+        """The allocator's peak, plus the plan's allowance for all that is outside it."""
+        return max(span.reserved for span in self.spans) + self.outside
+
+    def count(self, counter, phase=None):
+        """In the last step."""
+        last = (s for s in self.spans if s.step == self.case.steps and phase in (None, s.phase))
+        return sum(getattr(span.counts, counter) for span in last)
+
+
+def trace(cases, workers=1):
+    """The trace of each case. One process imports the libraries, and forks for each."""
+    env = with_defaults(os.environ | library.environment())
+    env |= {ON_GPUS_ENV: "1", "PYTORCH_NVML_BASED_CUDA_CHECK": "1", "CUDA_VISIBLE_DEVICES": "0,1"}
+    tests = Path(__file__).parents[2]
+    env["PYTHONPATH"] = f"{tests.parent}:{tests}/support:{tests}/fakes"
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "cases").write_bytes(pickle.dumps(cases))
+        command = [sys.executable, "-m", "null_gpu.rank", folder, str(workers)]
+        subprocess.run(command, env=env, check=True)
+        return [pickle.loads(Path(folder, f"{i}.trace").read_bytes()) for i in range(len(cases))]
+
+
+def describe(found):
+    yield f"{found.case.text}\n  {found.layout}"
+    if found.error:
+        yield found.error
+        return
+    yield f"  {'last step':18} launches  syncs  GB: to host, to device, pageable; GiB of any step"
+    for phase in [*dict.fromkeys(span.phase for span in found.spans), None]:
+        spans = [span for span in found.spans if phase in (None, span.phase)]
+        calls = "".join(f"{found.count(n, phase):8}" for n in ("launches", "synchronizations"))
+        copied = (found.count(n, phase) / 1e9 for n in ("to_host", "to_device", "pageable"))
+        yield (
+            f"  {phase or 'all':18}{calls}  {''.join(f'{n:10.2f}' for n in copied)}"
+            f"    tensors {max(span.tensors for span in spans) / GIB:.2f},"
+            f" reserved {max(span.reserved for span in spans) / GIB:.2f}"
+        )
+    yield f"  micro-batches {found.micro_batches}; {found.cache_flushes} cache flushes"
+    yield (
+        f"  estimated {found.estimated / GIB:.2f} GiB, traced {found.traced / GIB:.2f} "
+        f"({found.estimated / found.traced - 1:+.1%}); {found.outside / GIB:.2f} are an allowance"
+    )
+
+
+def main():
+    parser = argparse.ArgumentParser(usage=__doc__, argument_default=argparse.SUPPRESS)
+    parser.add_argument("cases", nargs="+")
+    for name, kind in (("--rows", int), ("--steps", int), ("--shortest", float)):
+        parser.add_argument(name, type=kind)
+    for name in ("--limited", "--compiled"):
+        parser.add_argument(name, action="store_true")
+    options = vars(parser.parse_args())
+    traces = trace([Case(text, **options) for text in options.pop("cases")], workers=2)
+    print(*(line for found in traces for line in describe(found)), sep="\n")
+    return any(found.error for found in traces)
+
+
+if __name__ == "__main__":
+    from null_gpu import trace as module  # under the name that pickles need
+
+    sys.exit(module.main())
