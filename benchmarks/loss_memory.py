@@ -33,8 +33,9 @@ from benchmarks.report import Aim, also_written_to, finish, options
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.views import prefix_views
 from torchtitan_rl_ft.models.tiny import TinySpec, tiny_model_files
+from torchtitan_rl_ft.planning.trainer_options import GPU_CHUNK_TOKENS
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
-from torchtitan_rl_ft.trainer.losses.packed_loss import GPU_CHUNK_TOKENS, packed_loss
+from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
 

@@ -20,9 +20,9 @@ from torchtitan.config import DebugConfig, ParallelismConfig, TrainingConfig  # 
 
 from torchtitan_rl_ft.config import overlay, registry  # noqa: E402
 from torchtitan_rl_ft.config.derived.model_folder import model_folder  # noqa: E402
-from torchtitan_rl_ft.config.loading.automatic import CPU_DTYPE, PRECISION  # noqa: E402
 from torchtitan_rl_ft.config.resolve import Resolved, resolve  # noqa: E402
 from torchtitan_rl_ft.planning.layout.choices import recorded_layout  # noqa: E402
+from torchtitan_rl_ft.planning.trainer_options import compute_dtype, stored_dtype  # noqa: E402
 from torchtitan_rl_ft.run_folder import REPLICA_ENV, RUN_ENV, RunFolder  # noqa: E402
 from torchtitan_rl_ft.samples import logprob_temperature  # noqa: E402
 from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager  # noqa: E402
@@ -63,16 +63,19 @@ def finished(
     if replica := os.environ.get(REPLICA_ENV):
         group = dataclasses.replace(config.fault_tolerance, replica_id=int(replica))
         config = dataclasses.replace(config, fault_tolerance=group)
-    if not job.is_set(PRECISION):  # a role started by hand may have other devices than the first
-        dtype = CPU_DTYPE if torchtitan_cpu.needed() else TrainingConfig().mixed_precision_param
-        training = dataclasses.replace(config.training, mixed_precision_param=dtype)
-        config = dataclasses.replace(config, training=training)
+    on_gpu = not torchtitan_cpu.needed()  # a role started by hand may have other devices
+    training = dataclasses.replace(
+        config.training,
+        dtype=stored_dtype(job, on_gpu=on_gpu),
+        mixed_precision_param=compute_dtype(job, on_gpu=on_gpu),
+    )
     rl, model, rollout = job.sections.rl, job.sections.model, job.sections.rollout
     assets = str(model_folder(job))
     return dataclasses.replace(
         config,
         dump_folder=str(job.run_folder.path),
         hf_assets_path=assets,
+        training=training,
         model_spec=build_model_spec(
             model.name, model.flavor, assets, random_init=random_init, custom=config.model_spec
         ),

@@ -134,3 +134,14 @@ def test_a_bfloat16_base_has_a_float32_adapter(tmp_path, model):
     run = train(tmp_path, model, **keys)
     assert_publishes_base_plus_adapter(run, model, torch.bfloat16)
     assert all((t != t.bfloat16()).any() for t in published(run.run.adapters).values())
+
+
+def test_the_default_base_under_bfloat16_gives_the_bits_of_a_float32_base(tmp_path, model):
+    """The first has no FSDP, which casts the second. The model's file is in float32."""
+    keys = {"training__mixed_precision_param": "bfloat16", "checkpoint__last_save_in_hf": True}
+    keys |= {"rollout__engine_args": '["--dtype=bfloat16"]'}
+    narrow = train(tmp_path / "narrow", model, **keys)
+    wide = train(tmp_path / "wide", model, training__dtype="float32", **keys)
+    assert_publishes_base_plus_adapter(narrow, model, torch.bfloat16)
+    saved = [load_weights(run.run.path / f"checkpoint/hf-step-{STEPS}") for run in (narrow, wide)]
+    torch.testing.assert_close(*saved, rtol=0, atol=0)

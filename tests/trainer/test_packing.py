@@ -18,9 +18,10 @@ from torchtitan.models.common.attention import FlexAttention
 
 from torchtitan_rl_ft.journal.views import prefix_views
 from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.planning.trainer_options import CPU_CHUNK_TOKENS
 from torchtitan_rl_ft.platform.packed_attention import QUERY_BLOCK, attends, packed_mask
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
-from torchtitan_rl_ft.trainer.losses.packed_loss import CPU_CHUNK_TOKENS, packed_loss
+from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
 from torchtitan_rl_ft.trainer.losses.packing import pack
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.recorder import Recorder

@@ -536,10 +536,10 @@ def test_fsdp_is_left_out_only_where_it_has_nothing_to_do(run):
     run.set()
     config = config_registry.from_run()
 
-    def left_out(section="training", **changes):
+    def left_out(section="training", frozen=False, **changes):
         changed = dataclasses.replace(getattr(config, section), **changes)
         given = dataclasses.replace(config, **{section: changed})
-        return rl_trainer.without_needless_fsdp(given) is not given
+        return rl_trainer.without_needless_fsdp(given, frozen) is not given
 
     assert left_out() and left_out("model_spec", parallelize_fn=parallelize_wrapped)
     assert not left_out("model_spec", parallelize_fn=lambda model, **_: model)
@@ -548,3 +548,6 @@ def test_fsdp_is_left_out_only_where_it_has_nothing_to_do(run):
     assert not left_out("parallelism", spmd_backend="full_dtensor")
     os.environ[ON_GPUS_ENV] = "1"
     assert not left_out()
+    assert left_out(frozen=True, dtype="bfloat16", mixed_precision_param="bfloat16")
+    assert not left_out(frozen=True, mixed_precision_param="bfloat16")
+    assert not left_out(frozen=True, enable_cpu_offload=True)

@@ -11,6 +11,7 @@ job_plan.py           a job's roles, ranks and minimums, and their GPUs on one h
 placement.py          the ranks and positions that an engine's arguments give it
 engine_sharding.py    how SGLang splits a model over those ranks
 engine_options.py     the SGLang options that follow from the job
+trainer_options.py    the same for a trainer's dtypes and the chunks of its loss
 cluster_placement.py  the roles' nodes on a cluster, solved with integer_program.py
 cluster_plan.py       cluster.json, from which other processes read those nodes
 cluster_demand.py     what the job asks of Ray's autoscaler

@@ -127,12 +127,13 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self.turns = first_turn(config.rollout, self.run_folder, config.fault_tolerance.replica_id)
         # The rollout role writes to TensorBoard and W&B for the whole run.
         metrics = dataclasses.replace(config.metrics, enable_tensorboard=False, enable_wandb=False)
-        if (unsharded := without_needless_fsdp(config)) is not config:
+        self._job = Resolved.read(self.run_folder.path)
+        unsharded = without_needless_fsdp(config, self._job.sections.lora.enabled)
+        if unsharded is not config and torchtitan_cpu.needed():
             keep_heap()  # FSDP's buffers would fragment it by a gigabyte per rank
         # TorchTitan would divide a global batch size among all FSDP ranks, in whole micro-batches.
         training = dataclasses.replace(config.training, global_batch_size=-1)
         config = with_split_rows(dataclasses.replace(unsharded, metrics=metrics, training=training))
-        self._job = Resolved.read(self.run_folder.path)
         self._memory = MemorySaver(self._job, self.abandon_pass)
         config = self._memory.applied_to(config)
         lora = job_lora(self._job, Path(config.hf_assets_path))
@@ -155,7 +156,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             self.load_frozen()
         if self._lora is not None:
             self._lora.reset(config.rl.seed)
-            self.checkpointer.leave_out_base(self._lora, config.training.dtype)
+            self.checkpointer.leave_out_base(self._lora, self._job.get("training.dtype"))
         self.frozen = frozen_parameters(self.model_parts, self._reference)
         self.batcher = build_batcher(config, self.model_config, self.parallel_dims.asked)
         self._throughput = self._build_throughput()
@@ -484,14 +485,15 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
 Config = RLFaultTolerantTrainer.Config
 
 
-def without_needless_fsdp(config: Config) -> Config:
-    """A single CPU rank in float32 has nothing to shard or cast. FSDP would still copy every
-    parameter and gradient twice per micro-batch, which takes about a third of its time."""
+def without_needless_fsdp(config: Config, frozen: bool = False) -> Config:
+    """Leave FSDP out of a single rank that has nothing to cast, on a CPU or with a `frozen` base.
+    Its copies take a third of a CPU's time, and a gigabyte for a large output layer."""
     training, spec = config.training, config.model_spec
+    plain_cpu = torchtitan_cpu.needed() and training.dtype == "float32"
     needless = (
-        torchtitan_cpu.needed()
+        (plain_cpu or (frozen and not training.enable_cpu_offload))
         and os.environ.get("WORLD_SIZE") == "1"
-        and training.dtype == training.mixed_precision_param == "float32"
+        and training.dtype == training.mixed_precision_param
         and config.parallelism.spmd_backend == "spmd_types"
     )
     ours = (parallelize_qwen3, parallelize_wrapped)

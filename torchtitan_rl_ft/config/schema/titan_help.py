@@ -28,9 +28,10 @@ TITAN_HELP: dict[str, dict[str, str]] = {
             "micro-batches vary."
         ),
         "dtype": (
-            "The dtype in which parameters, gradients and optimizer state are stored. Use "
-            "bfloat16 only with LoRA, where it applies to the frozen base. In full training it "
-            "rounds most updates away at the learning rates of RL, so the model barely learns."
+            "The dtype in which parameters, gradients and optimizer state are stored. With LoRA "
+            "it applies to the frozen base, which is in bfloat16 by default if trainers and "
+            "engines compute in that. In full training bfloat16 rounds most updates away at the "
+            "learning rates of RL, so the model barely learns."
         ),
         "mixed_precision_param": (
             "The dtype of the forward and backward passes. On a CPU it is float32 unless you set "

@@ -9,9 +9,11 @@ import torch.nn.functional as F
 from torch.distributed.tensor import DTensor
 
 from torchtitan_rl_ft.models.wrapper import WrappedDecoder
+from torchtitan_rl_ft.planning.trainer_options import loss_chunk
 from torchtitan_rl_ft.platform.compiling import never_unfused
 from torchtitan_rl_ft.platform.packed_attention import packed_mask
 from torchtitan_rl_ft.platform.patching import patch
+from torchtitan_rl_ft.platform.transfers import to_device
 from torchtitan_rl_ft.trainer.context_parallel.row_part import RowPart, part_of
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.recorder import RecordingLoss
@@ -21,11 +23,6 @@ from torchtitan_rl_ft.trainer.losses.rows import (
     MicroBatch,
 )
 from torchtitan_rl_ft.trainer.titan import BaseLoss, ChunkedLossWrapper
-
-# Answer tokens whose logits exist at a time. A GPU needs larger products to run at full speed.
-CPU_CHUNK_TOKENS = 256
-GPU_CHUNK_TOKENS = 1024
-MOST_CHUNK_PARTS = 4  # context-parallel ranks divide a chunk, but smaller parts would be slow
 
 
 def packed_loss(
@@ -41,13 +38,13 @@ def packed_loss(
     """
     device, answers, part = labels_BAC.device, labels_BAC.shape[1], part_of(model)
     own_A, predictors_A = part.answers(row.predictors_A)
-    limit = chunk_tokens or (CPU_CHUNK_TOKENS if device.type == "cpu" else GPU_CHUNK_TOKENS)
-    chunks = max(1, -(-len(own_A) * min(part.degree, MOST_CHUNK_PARTS) // limit))
+    limit = loss_chunk(row.input_BS.shape[1], part.degree, on_gpu=device.type != "cpu")
+    chunks = max(1, -(-len(own_A) // (chunk_tokens or limit)))
     # Chunks have one size. It is at least 2, because a compiled loss would specialize on 1. The
     # padding gets an added label of weight 0.
     padding = max(-len(own_A) % chunks, 2 - len(own_A))
-    own_A = F.pad(own_A, (0, padding), value=answers).to(device)
-    predictors_A = F.pad(predictors_A, (0, padding)).to(device)
+    own_A = to_device(F.pad(own_A, (0, padding), value=answers), device)
+    predictors_A = to_device(F.pad(predictors_A, (0, padding)), device)
     hidden_BAD = _select(_hidden_states(model, row, device), predictors_A)
     labels_BAC = F.pad(labels_BAC, (0, 0, 0, 1))
 
@@ -101,7 +98,7 @@ def _sample_log_ratios(
     """For each token, the mean of log pi - log mu over the trained tokens of its sample."""
     trained_A = labels_AC[:, WEIGHT] > 0
     log_ratios_A = logprobs_A - loss.old_logprobs(logprobs_A, labels_AC)  # 0 where untrained
-    lengths_N = torch.tensor(lengths, device=labels_AC.device)
+    lengths_N = to_device(torch.tensor(lengths), labels_AC.device)
     # Unlike index_add on a GPU, this sums in a fixed order, so that a rerun gives the same bits.
     sums_N, counts_N = (
         torch.segment_reduce(values_A.double(), "sum", lengths=lengths_N, unsafe=True)
@@ -112,11 +109,12 @@ def _sample_log_ratios(
 
 
 def _hidden_states(model: Any, row: MicroBatch, device: torch.device) -> torch.Tensor:
-    input_BS, positions_BS = row.input_BS.to(device), row.positions_BS.to(device)
+    input_BS, positions_BS = to_device(row.input_BS, device), to_device(row.positions_BS, device)
     if isinstance(model, WrappedDecoder):
-        mask = model.packed_row(row.ends_S.to(device), positions_BS[0], row.n_tokens)
+        mask = model.packed_row(row.ends_S, positions_BS[0], row.n_tokens)
     else:
-        mask = packed_mask(model.config.first_attention.inner_attention, row.ends_S.to(device))
+        ends_S = to_device(row.ends_S, device)
+        mask = packed_mask(model.config.first_attention.inner_attention, ends_S)
     input_BS, positions_BS = map(part_of(model).tokens, (input_BS, positions_BS))
     patch(model, "_skip_lm_head", True)
     try:
