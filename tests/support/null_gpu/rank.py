@@ -13,6 +13,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
+import triton
 from run_host import made_up_batch
 from thread_roles import start_roles
 from torch._dynamo.utils import counters as dynamo_counters
@@ -26,6 +27,7 @@ from torchtitan_rl_ft.journal.store import NewGroup
 from torchtitan_rl_ft.planning.layout.summary import summary
 from torchtitan_rl_ft.platform.patching import patch
 from torchtitan_rl_ft.run_folder import LIGHTHOUSE_ENV, RUN_ENV, START_NUMBER_ENV
+from torchtitan_rl_ft.trainer.step.attempt import Attempt
 from torchtitan_rl_ft.trainer.step.phases import PhaseClock
 
 GPU = 1
@@ -39,6 +41,8 @@ class Finished(BaseException):
 class Recorder:
     def __init__(self, found):
         self.found, self.step, self.phase, self.since = found, 0, "starting", counters.read()
+        self.kernels = []
+        triton.knobs.compilation.listener = lambda src, **_: self.kernels.append(src.name)
 
     def enter(self, phase):
         now, cuda = counters.read(), torch.cuda
@@ -48,25 +52,34 @@ class Recorder:
         self.phase, self.since = phase, now
 
     def follow(self, trainer):
-        found, enter = self.found, PhaseClock.enter
+        found, enter, run_rows = self.found, PhaseClock.enter, Attempt.run_rows
         train_step, forward_backward = trainer.train_step, trainer.forward_backward
 
         def step(batches):
             self.enter(self.phase)
             found.graphs.append(dynamo_counters["stats"]["unique_graphs"])
+            found.kernels.append(len(self.kernels))
             if self.step == found.case.steps:
                 raise Finished
             self.step, found.micro_batches = self.step + 1, []
+            found.row_synchronizations = 0
             train_step(batches)
 
         def micro_batch(row):
             found.micro_batches.append(row.input_BS.shape[1])
+            found.lengths.add(row.input_BS.shape[1])
             return forward_backward(row)
+
+        def rows(*args):
+            before = counters.read()
+            yield from run_rows(*args)
+            found.row_synchronizations += (counters.read() - before).synchronizations
 
         def phase(clock, name):
             self.enter(name)
             enter(clock, name)
 
+        patch(Attempt, "run_rows", rows)
         patch(PhaseClock, "enter", phase)
         patch(trainer, "train_step", step)
         patch(trainer, "forward_backward", micro_batch)
@@ -91,6 +104,7 @@ def batch_of(job, case, step, group_ids):
     the first step fill their rows exactly, and the others differ in length."""
     rng, count = np.random.default_rng(step), len(group_ids)
     parts = rng.uniform(1 if step == 1 else case.shortest, 1, count)
+    parts *= case.scales[(step - 1) % len(case.scales)]
     lengths = np.maximum(2, job.get("training.seq_len") * parts).astype(np.int64)
     prompts = np.maximum(1, lengths - job.get("rollout.max_response_tokens"))
     mask = np.concatenate([np.arange(n) >= p for n, p in zip(lengths, prompts, strict=True)])
@@ -136,6 +150,7 @@ def run(found, folder):
     os.environ.update(RANK="0", LOCAL_RANK=str(GPU), WORLD_SIZE=str(ft.ranks_per_group))
     os.environ.update({RUN_ENV: str(job.run_folder.path), START_NUMBER_ENV: "1"})
     os.environ.update({LIGHTHOUSE_ENV: "unused", "TORCHTITAN_RL_FT_TOKEN": "traced-rank-token"})
+    os.environ["NULL_GPU_SM"] = str(case.sm)
     if case.limited:
         os.environ["NULL_GPU_MIB"] = str((case.gpu_bytes - found.outside) >> 20)
     stand_ins.other_ranks(ft.ranks_per_group)
@@ -143,7 +158,9 @@ def run(found, folder):
     stand_ins.engines(folder, start_ledger(job, case))
     stand_ins.host_memory()
     stand_ins.routing()
-    if not case.compiled:
+    if case.compiled:
+        stand_ins.tuning()
+    else:
         stand_ins.attention()
     patch(torch.cuda, "reset_peak_memory_stats", lambda *_: None)  # the metrics' own resets
 

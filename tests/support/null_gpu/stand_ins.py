@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import torch
 import torch.distributed as dist
+from torchtitan.distributed.activation_checkpoint import SelectiveAC
 from torchtitan.models.common.attention import FlexAttention
 
 from torchtitan_rl_ft.journal.client import LedgerClient
@@ -120,10 +121,18 @@ def routing():
     patch(RepeatableDispatcher, "_sync_token_count_exchange", with_counts)
 
 
+@torch.library.custom_op("null_gpu::attention", mutates_args=())
+def _attend(q: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    return torch.zeros_like(q), q.new_empty(q.shape[:-1], dtype=torch.float32)
+
+
+_attend.register_fake(_attend._init_fn)
+
+
 class _Attention(torch.autograd.Function):
     @staticmethod
     def forward(ctx, q, k, v):
-        output, logsumexp = torch.zeros_like(q), q.new_empty(q.shape[:-1], dtype=torch.float32)
+        output, logsumexp = _attend(q)
         ctx.save_for_backward(q, k, v, output, logsumexp)
         return output
 
@@ -135,3 +144,20 @@ class _Attention(torch.autograd.Function):
 def attention():
     """Allocate FlexAttention's tensors. Compiling it takes longer than the rest of a trace."""
     patch(FlexAttention, "_compiled_flex_attn", lambda *qkv, **_: (_Attention.apply(*qkv), None))
+    saved = SelectiveAC.get_save_ops  # it keeps the results of the compiled kernel
+    patch(SelectiveAC, "get_save_ops", lambda ac: saved(ac) | {_attend._opoverload})
+
+
+def tuning():
+    """Inductor gets few candidates for a kernel, because building them all takes minutes."""
+    from torch._inductor.choices import InductorChoices
+    from torch._inductor.runtime.coordinate_descent_tuner import CoordescTuner
+
+    def keep_last(count, name):
+        configs = getattr(InductorChoices, name)
+        patch(InductorChoices, name, lambda *args, **kwargs: configs(*args, **kwargs)[-count:])
+
+    keep_last(2, "get_flex_attention_fwd_configs")  # so that the tuner runs
+    keep_last(1, "get_flex_attention_bwd_configs")
+    patch(CoordescTuner, "get_neighbour_values", lambda *_, **__: [])
+    torch._inductor.config.compile_threads = 1

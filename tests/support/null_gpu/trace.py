@@ -42,6 +42,8 @@ class Case:
     rows: int = 2  # full micro-batches in each update; 0: the job's whole batch
     steps: int = 2
     shortest: float = 0.9  # of a sample, as a part of the longest
+    scales: tuple[float, ...] = (1,)  # of the samples' lengths, for the steps in turn
+    sm: int = 90  # the GPU's architecture
     limited: bool = False  # the allocator gets only what the plan leaves it of the GPU
     compiled: bool = False  # compile FlexAttention, instead of only allocating its tensors
 
@@ -94,7 +96,10 @@ class Trace:
     outside: int = 0
     spans: list[Span] = field(default_factory=list)
     micro_batches: list[int] = field(default_factory=list)  # the lengths in the last step
+    lengths: set[int] = field(default_factory=set)  # of the micro-batches of all steps
+    row_synchronizations: int = 0  # in the last step's micro-batches, and between them
     graphs: list[int] = field(default_factory=list)  # compiled by the end of each step, from 0
+    kernels: list[int] = field(default_factory=list)  # built or loaded by Triton, likewise
     events: list = field(default_factory=list)
     contexts: int = 0
     cache_flushes: int = 0
