@@ -13,13 +13,24 @@ from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards import state_check, state_hashes
 from torchtitan_rl_ft.trainer.guards.state_check import ChecksumCheck, Replicated, StateCorrupt
-from torchtitan_rl_ft.trainer.guards.state_hashes import folded, hashes, tensor_hash
+from torchtitan_rl_ft.trainer.guards.state_hashes import (
+    hash_each,
+    hash_of_copy,
+    hashes,
+    tensor_hash,
+)
 from torchtitan_rl_ft.trainer.guards.update_rehearsal import rehearse
 from torchtitan_rl_ft.trainer.train_state import TrainState
 
 
+class OnDevice(torch.Tensor):
+    """Takes the path of a GPU's tensor, and computes on the CPU."""
+
+    is_cpu = False
+
+
 def as_on_a_device(tensor):
-    return tensor_hash(folded(tensor.view(torch.uint8)))
+    return tensor_hash(tensor.as_subclass(OnDevice))
 
 
 @pytest.mark.parametrize("hash_of", [tensor_hash, as_on_a_device])
@@ -38,6 +49,18 @@ def test_single_bits_pairs_of_signs_and_swaps_change_the_hash(hash_of, dtype):
             assert hash_of(tensor) != before
         tensor[pair] = kept
     assert hash_of(tensor) == before
+
+
+@pytest.mark.parametrize("fetch_bytes", [1, 5000, 1 << 20])
+def test_a_device_gives_the_hashes_of_earlier_releases_in_batches(monkeypatch, fetch_bytes):
+    monkeypatch.setattr(state_hashes, "FETCH_BYTES", fetch_bytes)
+    words = (torch.arange(9000) * 7919).to(torch.int16)
+    tensors = [words, words[:0], words[1:], words[:4096], words[5], words[::2]]
+    released = [362860823701, 0, 286537350121, 125508746134, 18093545916, 675874044439]
+    mixed = [each for t in tensors for each in (t.as_subclass(OnDevice), t)]
+    assert hash_each(mixed)[::2] == released
+    assert hash_each(mixed)[1::2] == list(map(tensor_hash, tensors))
+    assert [hash_of_copy(t, torch.device("cuda")) for t in tensors] == released
 
 
 def test_threads_give_the_same_hashes_of_any_shape(monkeypatch):

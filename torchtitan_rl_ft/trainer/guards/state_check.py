@@ -28,7 +28,7 @@ from torchtitan_rl_ft.journal.replicas import differing
 from torchtitan_rl_ft.liveness.thresholds import PEER_PATIENCE
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.trainer.errors import JobFailed
-from torchtitan_rl_ft.trainer.guards.state_hashes import MODULUS, hashes, platform_of, tensor_hash
+from torchtitan_rl_ft.trainer.guards.state_hashes import MODULUS, hash_each, hashes, platform_of
 from torchtitan_rl_ft.trainer.guards.update_rehearsal import Expected
 from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
 
@@ -38,7 +38,7 @@ Tensors = Mapping[str, torch.Tensor]
 Checksums = dict[str, int]
 
 CHEAP_BYTES = 64 << 20
-"""Hashing this much host memory takes a few milliseconds. An accelerator's counts as free."""
+"""Hashing this much host memory takes a few milliseconds. A GPU's state is always hashed."""
 
 
 class StateCorrupt(Exception):
@@ -153,7 +153,7 @@ class ChecksumCheck(StateCheck):
         yield
         whole = thorough or self._cheap_optimizer or self._optimizer_due(step)
         self._current = self._measure(with_optimizer=whole) if last or thorough else {}
-        self._doubted |= any(tensor_hash(tensor) != value for tensor, value in expected)
+        self._doubted |= hash_each(t for t, _ in expected) != [value for _, value in expected]
         if last:
             before = [self._committed[name] for name in self._state.weights()]
             self._parent = _digest([before, self._frozen])

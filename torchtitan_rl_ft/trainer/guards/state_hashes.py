@@ -2,42 +2,58 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 
 import torch
 from xxhash import xxh3_64
 
 from torchtitan_rl_ft.liveness import progress
+from torchtitan_rl_ft.platform.copies import wait_for_copies
 
 MODULUS = 2**40  # hashes are exact in any reader of JSON
 ROW_WORDS = 1024
 THREADED_BYTES = 16 << 20
+FETCH_BYTES = 1 << 20
+"""Folds leave their device in batches of this size."""
 
 
 def tensor_hash(tensor: torch.Tensor) -> int:
-    """A hash of the tensor's bits, below MODULUS."""
-    if tensor.numel() == 0:
-        return 0
-    data = tensor.detach().contiguous().view(-1).view(torch.uint8)
-    if data.device.type != "cpu":
-        data = folded(data).cpu()
-    hasher = xxh3_64()
-    hasher.update(data.numpy().data)  # releases the GIL
-    progress.advance()
-    return hasher.intdigest() % MODULUS
+    """A hash of the tensor's bits, below MODULUS. It depends on the kind of device."""
+    return hash_each([tensor])[0]
 
 
-def folded(data: torch.Tensor) -> torch.Tensor:
-    """Shrink bytes on their device to the row and column sums of a matrix of 32-bit words, and the
-    bytes that fill no row. Changes cancel only if they do so in every row and every column."""
-    start = min(-int(data.storage_offset()) % 4, len(data))
-    end = len(data) - (len(data) - start) % (4 * ROW_WORDS)
-    if start == end:
-        return data
-    words = data[start:end].view(torch.int32).view(-1, ROW_WORDS)
-    sums = [words.sum(dim, dtype=torch.int32).view(torch.uint8) for dim in (0, 1)]
-    return torch.cat([data[:start], *sums, data[end:]])
+def hash_of_copy(copy: torch.Tensor, device: torch.device) -> int:
+    """The hash that a host tensor would have on `device`, computed without that device."""
+    data = _bytes_of(copy)
+    return _digest(data if device.type == "cpu" else torch.cat(_folded(data)))
+
+
+def hash_each(tensors: Iterable[torch.Tensor]) -> list[int]:
+    """Hash tensors of the host and of one device, and wait for that device once. It keeps no large
+    tensor, so a generator can make them one at a time."""
+    found: list[int] = []
+    sizes: dict[int, int] = {}  # of the folds, by their index in `found`
+    batch: list[torch.Tensor] = []
+    fetched, devices, batch_bytes = [], set(), 0
+    for index, data in enumerate(map(_bytes_of, tensors)):
+        found.append(_digest(data) if data.is_cpu else 0)
+        if data.is_cpu:
+            continue
+        if batch_bytes >= FETCH_BYTES:
+            fetched.append(torch.cat(batch).to("cpu", non_blocking=True))
+            batch, batch_bytes = [], 0
+        parts = _folded(data)
+        sizes[index] = sum(part.nbytes for part in parts)
+        batch += parts
+        batch_bytes += sizes[index]
+        devices.add(data.device)
+    if batch:
+        fetched.append(torch.cat(batch).to("cpu", non_blocking=True))
+        wait_for_copies(devices)
+        for index, fold in zip(sizes, torch.cat(fetched).split([*sizes.values()]), strict=True):
+            found[index] = _digest(fold)
+    return found
 
 
 def hashes(tensors: Mapping[str, torch.Tensor]) -> list[int]:
@@ -45,7 +61,7 @@ def hashes(tensors: Mapping[str, torch.Tensor]) -> list[int]:
     values = list(tensors.values())
     on_host = all(t.device.type == "cpu" for t in values)
     if not on_host or sum(t.nbytes for t in values) < THREADED_BYTES:
-        return list(map(tensor_hash, values))
+        return hash_each(values)
     found, remaining = [0] * len(values), enumerate(values)
 
     def hash_remaining(_: int) -> None:
@@ -66,3 +82,29 @@ def platform_of(device: torch.device) -> str:
     elif kind == "cpu":
         kind = f"{torch.backends.cpu.get_cpu_capability()} with {torch.get_num_threads()} thread(s)"
     return f"{kind}, PyTorch {torch.__version__}"
+
+
+def _bytes_of(tensor: torch.Tensor) -> torch.Tensor:
+    if tensor.numel() == 0:
+        return torch.empty(0, dtype=torch.uint8, device="cpu")
+    return tensor.detach().contiguous().view(-1).view(torch.uint8)
+
+
+def _folded(data: torch.Tensor) -> list[torch.Tensor]:
+    """Shrink bytes on their device to the row and column sums of a matrix of 32-bit words, and the
+    bytes that fill no row. Changes cancel only if they do so in every row and every column."""
+    size = data.nbytes
+    start = min(-int(data.storage_offset()) % 4, size)
+    end = size - (size - start) % (4 * ROW_WORDS)
+    if start == end:
+        return [data]
+    words = data[start:end].view(torch.int32).view(-1, ROW_WORDS)
+    sums = [words.sum(dim, dtype=torch.int32).view(torch.uint8) for dim in (0, 1)]
+    return sums if end - start == size else [data[:start].clone(), *sums, data[end:].clone()]
+
+
+def _digest(data: torch.Tensor) -> int:
+    hasher = xxh3_64()
+    hasher.update(data.numpy().data)  # releases the GIL
+    progress.advance()
+    return hasher.intdigest() % MODULUS if data.nbytes else 0

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from torchtitan_rl_ft.trainer.guards.state_hashes import tensor_hash
+from torchtitan_rl_ft.trainer.guards.state_hashes import hash_each
 from torchtitan_rl_ft.trainer.replica.shards import local_shard
 
 logger = logging.getLogger(__name__)
@@ -25,18 +25,21 @@ def rehearse(
 ) -> Expected:
     """Step a copy of one parameter at a time. `start_of` gives the value that the real update will
     start from. The result is empty if the optimizer cannot be copied, or memory is short."""
+    shards: list[torch.Tensor] = []
+
+    def results() -> Iterator[torch.Tensor]:
+        for optimizer, group in ((o, g) for o in optimizers for g in o.param_groups):
+            for parameter in (p for p in group["params"] if p.grad is not None):
+                for shard, result in _step_copy(optimizer, group, parameter, start_of(parameter)):
+                    shards.append(shard)
+                    yield result
+
     try:
-        return [
-            expected
-            for optimizer in optimizers
-            for group in optimizer.param_groups
-            for parameter in group["params"]
-            if parameter.grad is not None
-            for expected in _step_copy(optimizer, group, parameter, start_of(parameter))
-        ]
+        values = hash_each(results())
     except (RuntimeError, AttributeError, LookupError) as e:
         logger.warning("the optimizer's update cannot be computed a second time: %s", e)
         return []
+    return list(zip(shards, values, strict=True))
 
 
 def _step_copy(
@@ -44,7 +47,7 @@ def _step_copy(
     group: dict[str, Any],
     parameter: torch.Tensor,
     start: torch.Tensor,
-) -> Iterator[tuple[torch.Tensor, int]]:
+) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
     live = optimizer.state.get(parameter, {})
     value, state = _copied(start), {key: _copied(entry) for key, entry in live.items()}
     value.grad = _copied(parameter.grad)
@@ -54,7 +57,7 @@ def _step_copy(
     second.step()
     for real, rehearsed in [(parameter, value), *((live[key], state[key]) for key in live)]:
         if isinstance(real, torch.Tensor):
-            yield local_shard(real.detach()), tensor_hash(rehearsed)
+            yield local_shard(real.detach()), rehearsed
 
 
 def _copied(value: Any) -> Any:
