@@ -48,6 +48,18 @@ def test_storages_are_emptied_once_and_come_back_with_their_aliases() -> None:
     assert not model[1].weight[2].any()
 
 
+def test_a_cpu_sets_frozen_parameters_aside_without_a_copy() -> None:
+    model, state = torch.nn.Linear(3, 5), Offload()
+    weight = model.weight.requires_grad_(False)
+    address, before = weight.data_ptr(), weight.clone()
+    state.add_modules([model])
+    state.frozen_loaded([model])
+    for _ in range(2):
+        assert state.offload() == 60 + 20 and size(weight) == size(model.bias) == 0
+        state.restore()
+        assert weight.data_ptr() == address and torch.equal(weight, before)
+
+
 class Rank:
     """A rank with one tensor, after its first turn. It notes what each request finds."""
 

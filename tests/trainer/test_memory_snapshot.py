@@ -101,7 +101,7 @@ def held_copies():
 
 def die_while_copying(rank, step):
     with pytest.MonkeyPatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr(memory_snapshot, "tensor_hash", Mock(side_effect=KeyboardInterrupt))
+        patch.setattr(memory_snapshot, "hashes", Mock(side_effect=KeyboardInterrupt))
         rank.commit(step)
 
 
@@ -230,7 +230,7 @@ def test_an_offload_copies_only_what_the_snapshot_lacks():
     offload.host_copy = rank.copy
     offload.add_tensors(lambda: [*rank.tensors.values(), frozen])
     assert offload.offload() > rank.tensors["weight"].nbytes
-    assert len(offload._host) == 4 * (4 + 5)
+    assert [t.nbytes for t in offload._rest_buffer.tensors.values()] == [4 * 4, 4 * 5]
     offload.restore()
     assert all((t == 1).all() for t in (*rank.tensors.values(), frozen))
 

@@ -462,12 +462,15 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
 
     def load_frozen(self) -> None:
         """Load LoRA's base and the KL reference, which neither checkpoints nor heals carry."""
-        config, reference = self.config, self._reference
+        config, reference, loaded = self.config, self._reference, []
         if self._lora is not None:
             load_hf_weights(self.model_parts, self._adapter, config.hf_assets_path)
+            loaded += self.model_parts
         if reference is not None and reference.model not in self.model_parts:
             directory = config.rl.kl_reference or config.hf_assets_path
             load_hf_weights([reference.model], self._adapter, directory)
+            loaded.append(reference.model)
+        self.turns.state.frozen_loaded(loaded)
 
     @override
     def state_dict(self) -> dict[str, Any]:

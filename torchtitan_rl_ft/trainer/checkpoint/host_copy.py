@@ -20,6 +20,7 @@ from torch.cuda._pin_memory_utils import pin_memory, unpin_memory
 from xxhash import xxh3_64_digest
 
 from torchtitan_rl_ft.liveness import progress
+from torchtitan_rl_ft.platform.copies import copy_all
 
 logger = logging.getLogger(__name__)
 
@@ -60,6 +61,11 @@ class Buffer:
                 flat = torch.frombuffer(memory, dtype=t.dtype, count=t.numel(), offset=offset)
             self.tensors[name] = flat.view(t.shape)
             offset += _aligned(t.nbytes)
+
+    def fill(self, tensors: Tensors) -> None:
+        """Copy `tensors`, which have the same layout each time."""
+        self.allocate(tensors)
+        copy_all((self.tensors[name], tensor) for name, tensor in tensors.items())
 
     def release(self, nbytes: int) -> None:
         """Give the memory back, even if an earlier process has allocated it."""
@@ -136,26 +142,20 @@ class HostCopy:
         """The committed state is another one now."""
         self._current = None
 
-    def take(self, on_copied: Callable[[str, torch.Tensor], None] = lambda *_: None) -> Buffer:
+    def take(self) -> Buffer:
         """Copy the committed state, unless that is done. Waits if saves read all buffers."""
         if self._current is not None:
             return self._current
         buffer = next((b for b in self.buffers if b.is_free), self.buffers[0])
         buffer.wait_for_reader()
         buffer.remove_label()
-        buffer.allocate(live := self.live())
-        for name, tensor in live.items():
-            buffer.tensors[name].copy_(tensor.detach())
-            on_copied(name, tensor)
-            progress.advance()
+        buffer.fill(self.live())
         self._use(buffer)
         return buffer
 
     def put_back(self, buffer: Buffer) -> None:
         """Overwrite the live state."""
-        for name, tensor in self.live().items():
-            tensor.detach().copy_(buffer.tensors[name])
-            progress.advance()
+        copy_all((tensor, buffer.tensors[name]) for name, tensor in self.live().items())
         self._use(buffer)
 
     def by_storage(self) -> dict[torch.UntypedStorage, torch.UntypedStorage]:

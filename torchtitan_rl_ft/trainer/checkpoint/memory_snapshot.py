@@ -16,7 +16,7 @@ import resource
 import socket
 import time
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -28,9 +28,8 @@ from torchtitan_rl_ft.host.memory import available_bytes, open_held_memory
 from torchtitan_rl_ft.planning.host_copies import ROOM_PER_COPY, CopyUses
 from torchtitan_rl_ft.planning.text import amount
 from torchtitan_rl_ft.trainer.checkpoint.host_copy import Buffer, HostCopy, Tensors, size_of
-from torchtitan_rl_ft.trainer.guards.state_hashes import tensor_hash
+from torchtitan_rl_ft.trainer.guards.state_hashes import hash_each, hashes
 from torchtitan_rl_ft.trainer.process.long_work import long_work
-from torchtitan_rl_ft.trainer.replica.shards import all_finite
 from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
 from torchtitan_rl_ft.version import Version
 
@@ -173,16 +172,13 @@ class MemorySnapshots:
     def _write(self) -> str:
         """Returns what has prevented it."""
         checksums = dict(self._checksums())
-
-        def add_checksum(name: str, tensor: torch.Tensor) -> None:
-            if name not in checksums:
-                checksums[name] = tensor_hash(tensor)
-
+        unknown = {name: t for name, t in self._copy.live().items() if name not in checksums}
         self._copy.changed()
         parts = {name: part.state_dict() for name, part in self._parts.items()}
         try:
-            if (buffer := self._copy.take(add_checksum)).problem:
+            if (buffer := self._copy.take()).problem:
                 return buffer.problem
+            checksums.update(zip(unknown, hashes(unknown), strict=True))
             label = _Label(self._ledger.state.version, _layout(buffer.tensors), checksums, parts)
             buffer.set_label(pickle.dumps(label))
         except OSError as e:
@@ -194,11 +190,19 @@ class MemorySnapshots:
         if label.layout != _layout(live := self._copy.live()):
             return "it has other tensors"
         buffer.allocate(live)
-        for name, tensor in live.items():
-            copy = buffer.tensors[name].to(tensor.device)  # a checksum depends on the device
-            if tensor_hash(copy) != label.checksums[name]:
+        norms: dict[str, torch.Tensor] = {}  # they arrive with the hashes
+
+        def on_device() -> Iterator[torch.Tensor]:
+            for name, tensor in live.items():
+                copy = buffer.tensors[name].to(tensor.device, non_blocking=True)
+                if copy.is_floating_point() and copy.numel():
+                    norms[name] = copy.norm().to("cpu", non_blocking=True)
+                yield copy
+
+        for name, checksum in zip(live, hash_each(on_device()), strict=True):
+            if checksum != label.checksums[name]:
                 return buffer.problem or f"{name} differs from its checksum"
-            if copy.is_floating_point() and copy.numel() and not all_finite([copy]):
+            if name in norms and not norms[name].isfinite():
                 return f"{name} is not finite"
         return ""
 
