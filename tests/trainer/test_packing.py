@@ -173,6 +173,22 @@ def test_ranks_get_their_own_samples_in_equally_many_rows(batch, ranks, seq_len,
         assert all(r.n_tokens <= rows * seq_len and len(r.ends_S) % 4 == 0 for r in own)
 
 
+@pytest.mark.parametrize(
+    ("settings", "sizes"),
+    [({}, [400, 400, 200]), ({"limit": 255}, [250] * 4), ({"fill": False}, [100] * 10)],
+)
+def test_short_samples_fill_the_planned_row(settings, sizes):
+    batch = sealed([([i], [3] * 10, 1.0, [-1.0] * 10) for i in range(100)])
+    rows = MicroBatcher(rows=4, seq_len=100, **settings).split(batch, [np.arange(100)], 0)
+    assert [row.n_tokens for row in rows] == sizes
+
+
+def test_equal_answers_do_not_exceed_the_planned_row():
+    batch = sealed([([1], [3] * 10, 1.0, [-1.0] * 10)] * 100)
+    rows = MicroBatcher(rows=4, seq_len=100).split(batch, [np.arange(100)], 0)
+    assert [len(row.tokens_A) for row in rows] == [400, 400, 200]
+
+
 @pytest.mark.parametrize("mean", [30, 120, 360])
 def test_ranks_in_lockstep_compute_little_more_than_the_real_tokens(mean):
     rng = np.random.default_rng(0)

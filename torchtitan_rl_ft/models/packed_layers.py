@@ -57,7 +57,7 @@ class Paths:
     """The root-to-leaf paths of a row, in padded batches of similar lengths."""
 
     def __init__(self, ends_S: torch.Tensor, tokens: int, device: torch.device) -> None:
-        ends, index = ends_S.cpu().numpy(), np.arange(len(ends_S))
+        ends, index = ends_S.numpy(), np.arange(len(ends_S))
         # A row of padding alone keeps one path, so that every parameter gets a gradient.
         used = ends[: max(tokens, 1)].max()
         leaves = np.flatnonzero((ends == index + 1)[:used])

@@ -36,6 +36,7 @@ from torchtitan_rl_ft.models.wrapper import parallelize_wrapped
 from torchtitan_rl_ft.planning.host_copies import CopyUses
 from torchtitan_rl_ft.platform import compiling, torchtitan_cpu
 from torchtitan_rl_ft.platform.heap import keep_heap, trim_heap
+from torchtitan_rl_ft.platform.transfers import to_device
 from torchtitan_rl_ft.trainer import builder
 from torchtitan_rl_ft.trainer.checkpoint.coordinator import layout_of, model_id
 from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager
@@ -393,7 +394,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
 
     def _parallelized(self, row: MicroBatch) -> MicroBatch:
         if self.config.parallelism.spmd_backend == "full_dtensor":
-            inputs = row.input_BS.to(self.device), row.positions_BS.to(self.device)
+            inputs = to_device(row.input_BS, self.device), to_device(row.positions_BS, self.device)
             input_BS, positions_BS, _ = full_dtensor.parallelize_inputs(
                 self.parallel_dims, *inputs, {}
             )
@@ -405,7 +406,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         return self._memory.run(row, self.batcher, lambda: self._row_logprobs(row))
 
     def _row_logprobs(self, row: MicroBatch) -> torch.Tensor:
-        row, labels_BAC = self._parallelized(row), row.labels_BAC.to(self.device)
+        row, labels_BAC = self._parallelized(row), to_device(row.labels_BAC, self.device)
         with self.train_context():
             return row_logprobs(self.model_parts[0], row, labels_BAC, self.loss_fn.recorder)
 
@@ -414,7 +415,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         return self._memory.run(row, self.batcher, lambda: self._run_row(row, loss_fn))
 
     def _run_row(self, row: MicroBatch, loss_fn: BaseLoss) -> torch.Tensor:
-        row, labels_BAC = self._parallelized(row), row.labels_BAC.to(self.device)
+        row, labels_BAC = self._parallelized(row), to_device(row.labels_BAC, self.device)
         if self._reference is not None and loss_fn is self.loss_fn:
             self._reference.fill(row, labels_BAC)
         with self.train_context():
