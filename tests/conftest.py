@@ -25,6 +25,7 @@ pytest.register_assert_rewrite(
     "colocated_runs",
     "episode_checks",
     "job_progress",
+    "null_gpu.job",
     "packed_runs",
     "reference_jobs",
     "simulated_runs",

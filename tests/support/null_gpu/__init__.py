@@ -5,4 +5,5 @@ them is real: torch's argument checks, streams and caching allocator, FSDP, torc
 Kernels are counted and do nothing, so this proves no kernel's result and no speed.
 
 `library.environment` gives a process null GPUs, and `counters.read` says what it asked of them.
+With `computing.environment` the CPU supplies the results, and `job.py` runs whole jobs there.
 """

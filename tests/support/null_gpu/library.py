@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import functools
 import hashlib
 import re
 import subprocess
 import sysconfig
+from collections.abc import Callable
 from pathlib import Path
 
 SOURCE = Path(__file__).with_name("source")
@@ -15,6 +17,7 @@ CACHE = Path.home() / ".cache/torchtitan_rl_ft/null_gpu"
 PACKAGES = Path(sysconfig.get_path("purelib"))
 INCLUDE = PACKAGES / "nvidia/cu13/include"
 NAME = "libcuda.so.1"
+COMPILER = "g++ -xc++ - -std=c++20 -shared -fPIC -Wl,-Bsymbolic"
 
 CALLERS = ("torch/lib/lib*.so", "sgl_kernel/**/*.so")
 # These need no driver, so NVIDIA's own libraries answer them.
@@ -53,21 +56,28 @@ def environment(mib: int | None = None, sm: int = 90) -> dict[str, str]:
 
 @functools.cache
 def build() -> Path:
-    """The library, built once for each state of its source and of the libraries that call it."""
     callers = sorted(path for pattern in CALLERS for path in PACKAGES.glob(pattern))
-    inputs = [path.read_text() for path in (Path(__file__), *sorted(SOURCE.iterdir()))]
-    inputs += [f"{path} {path.stat().st_size}" for path in callers]
-    folder = CACHE / hashlib.sha256("".join(inputs).encode()).hexdigest()[:16]
+    inputs = [Path(__file__), *sorted(SOURCE.iterdir()), PACKAGES / "torch/version.py"]
+    flags = "-O1", "-Wno-attribute-alias", f"-Wl,-soname,{NAME}"
+    library = compiled(NAME, inputs, lambda: _program(callers), *flags)
+    with contextlib.suppress(FileExistsError):
+        library.with_name("libnvidia-ml.so.1").symlink_to(NAME)
+    return library
+
+
+def compiled(name: str, inputs: list[Path], program: Callable[[], str], *flags: str) -> Path:
+    """A shared library, which is built once for each state of its `inputs`."""
+    command = [*COMPILER.split(), f"-I{INCLUDE}", *flags]
+    key = "".join([*command, *(path.read_text() for path in inputs)])
+    folder = CACHE / hashlib.sha256(key.encode()).hexdigest()[:16]
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        nvml = folder / "libnvidia-ml.so.1"  # made last, so it marks a whole build
-        if not nvml.exists():
-            flags = f"-xc++ - -std=c++17 -O1 -shared -fPIC -Wl,-soname,{NAME},-Bsymbolic".split()
-            command = ["g++", *flags, "-Wno-attribute-alias", f"-I{INCLUDE}", "-o", folder / NAME]
-            subprocess.run(command, input=_program(callers), text=True, check=True)
-            nvml.symlink_to(NAME)
-    return folder / NAME
+        if not (folder / name).exists():
+            part = folder / "unfinished"
+            subprocess.run([*command, "-o", part], input=program(), text=True, check=True)
+            part.rename(folder / name)
+    return folder / name
 
 
 def _program(callers: list[Path]) -> str:

@@ -76,12 +76,13 @@ class Server:
 
 class WarmStarts:
     """The servers of one process. Without `inherited`, each starts when it is first needed.
-    Trainers that run without a job have a server without SGLang."""
+    Trainers that run without a job have a server without SGLang. Programs on null GPUs have one
+    that has imported torch there."""
 
     def __init__(self, inherited: Server | None = None) -> None:
         self.enabled = True
         self._inherited = inherited
-        self._servers: dict[bool, Server] = {}
+        self._servers: dict[str, Server] = {}
         self._pid, self.env, self._lock = os.getpid(), dict(os.environ), threading.Lock()
 
     def install(self) -> None:
@@ -108,23 +109,28 @@ class WarmStarts:
             return None
         standard = enumerate((call.p2cread, call.c2pwrite, call.errwrite))
         fds = {n: n if fd < 0 else fd for n, fd in standard} | {fd: fd for fd in call.pass_fds}
-        with_sglang, pid = program.kind is not Kind.TRAINER, None
+        pid = None
         with self._lock:
-            server = self._inherited or self._server(with_sglang)
+            server = self._inherited or self._server(program)
             imports = server.imports.get(program.kind)
             why_cold = imports.mismatch(program) if imports else "a host with GPUs"
             try:
                 pid = None if why_cold else server.fork(program, fds)
             except ConnectionError:
                 why_cold = "its server has been killed"
-                self._servers.pop(with_sglang, None)
+                self._servers = {k: s for k, s in self._servers.items() if s is not server}
         _log(program, f"cold: {why_cold}" if why_cold else "warm")
         return pid
 
-    def _server(self, with_sglang: bool) -> Server:
-        if with_sglang not in self._servers:
-            self._servers[with_sglang] = Server.start(self.env, with_sglang=with_sglang)
-        return self._servers[with_sglang]
+    def _server(self, program: Program) -> Server:
+        name, env = "trainers" if program.kind is Kind.TRAINER else "jobs", self.env
+        if "NULL_GPU_OPERATORS" in program.env:
+            from null_gpu import computing
+
+            name, env = "null GPUs", env | computing.environment()
+        if name not in self._servers:
+            self._servers[name] = Server.start(env, with_sglang=name != "trainers")
+        return self._servers[name]
 
 
 def _program(call: SimpleNamespace) -> Program | None:

@@ -57,7 +57,7 @@ class Imports:
         as_after = {key for key, _ in theirs.items() & self.env_after.items()}
         if changed := {key for key, _ in ours.items() ^ theirs.items()} - as_after:
             return f"another {', '.join(sorted(changed))}"
-        if ON_GPUS_ENV in program.env:
+        if ON_GPUS_ENV in program.env and ON_GPUS_ENV not in self.env:
             return "a job on GPUs"
         if hooks := set(program.hooks) - LATE_HOOKS:
             return f"the sitecustomize in {hooks.pop()}"

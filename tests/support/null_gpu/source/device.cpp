@@ -103,7 +103,8 @@ API int cudaGetDriverEntryPointByVersion(char *name, void **function, int, size_
 API int cudaFuncGetAttributes(cudaFuncAttributes *kernel) {
   *kernel = {};
   kernel->maxThreadsPerBlock = 1024;
-  kernel->ptxVersion = kernel->binaryVersion = architecture();
+  // torch has no kernels for 8.9, which runs those for 8.6.
+  kernel->ptxVersion = kernel->binaryVersion = architecture() == 89 ? 86 : architecture();
   return 0;
 }
 

@@ -12,10 +12,12 @@
 
 constexpr size_t GRANULE = 2 * MIB, LARGE_COPY = 4 * MIB;
 
+using Ranges = std::map<Address, size_t>;
+
 static std::mutex memory_lock;
 // Never destroyed, because libraries free their memory while the process exits.
 static auto &allocations = *new std::map<Handle, size_t>;
-static auto &pinned = *new std::map<Address, size_t>;
+static auto &reserved = *new Ranges, &pinned = *new Ranges;
 static auto &uploaded = *new std::string;
 
 static Address map_pages(size_t size, int protection) {
@@ -24,7 +26,18 @@ static Address map_pages(size_t size, int protection) {
 
 static Address reserve_addresses(size_t size) {
   Address start = map_pages(size + GRANULE, PROT_NONE);
-  return start + -size_t(start) % GRANULE;
+  start += -size_t(start) % GRANULE;
+  Locked locked(memory_lock);
+  reserved[start] = size;
+  return start;
+}
+
+static bool contains(const Ranges &ranges, Address address) {
+  Locked locked(memory_lock);
+  auto after = ranges.upper_bound(address);
+  if (after == ranges.begin()) return false;
+  auto [start, size] = *--after;
+  return address < start + size;
 }
 
 // Device memory
@@ -69,14 +82,6 @@ API int cudaMemGetInfo(size_t *free, size_t *total) {
 
 // Pinned memory
 
-static bool is_pinned(Address address) {
-  Locked locked(memory_lock);
-  auto after = pinned.upper_bound(address);
-  if (after == pinned.begin()) return false;
-  auto [start, size] = *--after;
-  return address < start + size;
-}
-
 API int cudaHostRegister(Address address, size_t size) {
   Locked locked(memory_lock);
   pinned[address] = size;
@@ -103,7 +108,9 @@ API int cudaFreeHost(Address address) {
 }
 
 API int cudaPointerGetAttributes(cudaPointerAttributes *found, Address address) {
-  *found = {is_pinned(address) ? cudaMemoryTypeHost : cudaMemoryTypeUnregistered, current_device};
+  *found = {cudaMemoryTypeUnregistered, current_device};
+  if (contains(pinned, address)) found->type = cudaMemoryTypeHost;
+  if (contains(reserved, address)) found->type = cudaMemoryTypeDevice;
   return 0;
 }
 
@@ -126,7 +133,7 @@ API int cudaMemcpyAsync(Address to, Address from, size_t size, cudaMemcpyKind ki
   bool upload = kind == cudaMemcpyHostToDevice;
   if (!upload && kind != cudaMemcpyDeviceToHost) return launch();
   (upload ? counts.to_device : counts.to_host) += size;
-  if (!is_pinned(upload ? from : to)) counts.pageable += size;
+  if (!contains(pinned, upload ? from : to)) counts.pageable += size;
   if (size < LARGE_COPY) echo(to, from, size, upload);
   return use_context();
 }
