@@ -15,7 +15,7 @@ ON_GPUS_ENV = "TORCHTITAN_RL_FT_ON_GPUS"
 """Set for all processes of a job that has started on GPUs."""
 
 QUERY_TIMEOUT_S = 30.0
-_QUERY = ("nvidia-smi", "--query-gpu=uuid,memory.total,name", "--format=csv,noheader,nounits")
+_QUERY_ERRORS = (OSError, subprocess.SubprocessError, ValueError)
 
 
 @dataclass(frozen=True)
@@ -30,6 +30,24 @@ class Gpu:
     uuid: str = ""
 
 
+@dataclass(frozen=True)
+class GpuProcess:
+    pid: int
+    used_bytes: int  # 0 if unknown
+    name: str
+
+
+@dataclass(frozen=True)
+class GpuUse:
+    gpu: Gpu
+    used_bytes: int
+    processes: tuple[GpuProcess, ...] = ()
+
+    @property
+    def free_bytes(self) -> int:
+        return (self.gpu.memory_bytes or 0) - self.used_bytes
+
+
 _assumed: ContextVar[tuple[Gpu, ...] | None] = ContextVar("assumed_gpus", default=None)
 
 
@@ -38,6 +56,30 @@ def visible_gpus() -> tuple[Gpu, ...]:
     if (assumed := _assumed.get()) is not None:
         return assumed
     return select(_installed(), os.environ)
+
+
+def memory_in_use() -> tuple[GpuUse, ...]:
+    """What the visible GPUs hold now. Leaves out those of which the driver does not say it, such
+    as MIG instances and GPUs with unified memory."""
+    known = {gpu.uuid: gpu for gpu in visible_gpus() if gpu.uuid and gpu.memory_bytes}
+    used: dict[str, int] = {}
+    processes: dict[str, list[GpuProcess]] = {uuid: [] for uuid in known}
+    with contextlib.suppress(*_QUERY_ERRORS):
+        for uuid, mib in _query("gpu", "uuid", "memory.used") if known else ():
+            if uuid in known and mib.isdecimal():
+                used[uuid] = int(mib) << 20
+        fields = "gpu_uuid", "pid", "used_memory", "process_name"
+        for uuid, pid, mib, name in _query("compute-apps", *fields) if used else ():
+            if uuid in known and pid.isdecimal():
+                name = "" if name.startswith("[") else name  # such as "[Not Found]"
+                processes[uuid].append(GpuProcess(int(pid), _bytes(mib) or 0, name))
+    return tuple(GpuUse(known[uuid], n, tuple(processes[uuid])) for uuid, n in used.items())
+
+
+def is_identified(gpu: Gpu) -> bool:
+    """Whether CUDA and the driver mean the same GPU by its id. CUDA numbers the fastest first."""
+    by_bus = os.environ.get("CUDA_DEVICE_ORDER") == "PCI_BUS_ID"
+    return by_bus or not gpu.id.isdecimal() or all(gpu.name == g.name for g in _installed())
 
 
 def expects_gpus() -> bool:
@@ -94,17 +136,23 @@ def _named(installed: Sequence[Gpu], entry: str) -> Gpu | None:
 
 @functools.cache
 def _installed() -> tuple[Gpu, ...]:
-    with contextlib.suppress(OSError, subprocess.SubprocessError, ValueError):
-        listed = subprocess.run(
-            _QUERY, capture_output=True, text=True, check=True, timeout=QUERY_TIMEOUT_S
-        )
-        return tuple(_parse(i, line) for i, line in enumerate(listed.stdout.splitlines()))
+    with contextlib.suppress(*_QUERY_ERRORS):
+        rows = enumerate(_query("gpu", "uuid", "memory.total", "name"))
+        return tuple(Gpu(str(i), _bytes(mib), name, uuid) for i, (uuid, mib, name) in rows)
     return tuple(Gpu(str(i)) for i in range(_count_device_files()))
 
 
-def _parse(index: int, line: str) -> Gpu:
-    uuid, mib, name = (field.strip() for field in line.split(",", 2))
-    return Gpu(str(index), int(mib) << 20 if mib.isdecimal() else None, name, uuid)
+def _query(table: str, *fields: str) -> list[list[str]]:
+    command = ["nvidia-smi", f"--query-{table}={','.join(fields)}", "--format=csv,noheader,nounits"]
+    done = subprocess.run(
+        command, capture_output=True, text=True, check=True, timeout=QUERY_TIMEOUT_S
+    )
+    rows = (line.split(",", len(fields) - 1) for line in done.stdout.splitlines())
+    return [[value.strip() for value in row] for row in rows]
+
+
+def _bytes(mib: str) -> int | None:
+    return int(mib) << 20 if mib.isdecimal() else None
 
 
 def _count_device_files() -> int:

@@ -15,7 +15,7 @@ import psutil
 
 import torchtitan_rl_ft
 from torchtitan_rl_ft.config.errors import listed
-from torchtitan_rl_ft.host.gpus import Gpu, visible_gpus
+from torchtitan_rl_ft.host.gpus import Gpu, GpuUse, memory_in_use, visible_gpus
 from torchtitan_rl_ft.host.network import rdma_ports
 from torchtitan_rl_ft.preflight.probes import first_problem
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
@@ -51,6 +51,7 @@ class SurveyedNode:
     authenticates: bool = True
     monitors_memory: bool = False
     rdma_ports: tuple[str, ...] = ()
+    gpu_use: tuple[GpuUse, ...] = ()
 
     @classmethod
     def here(cls, node: Node) -> SurveyedNode:
@@ -65,6 +66,7 @@ class SurveyedNode:
             os.environ.get("RAY_AUTH_MODE", "").lower() == "token",
             os.environ.get(MEMORY_MONITOR_ENV) != "0",
             rdma_ports(),
+            memory_in_use(),
         )
 
     @property

@@ -16,6 +16,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.preflight import cluster
 from torchtitan_rl_ft.preflight.findings import Finding, refusal
 from torchtitan_rl_ft.preflight.rows import (
+    busy_gpus,
     host,
     kernels,
     keys,
@@ -90,6 +91,7 @@ TABLE = (
     Check("resume", run_folder.resume, BOTH, MODEL, after=("earlier run", "model files")),
     Check("dumps", model_and_data.dumps, BOTH, MODEL, after=("model files",), slow=True),
     Check("session", run_folder.session, BOTH, NODES, after=("earlier run", "cluster"), here=True),
+    Check("busy GPUs", busy_gpus.findings, BOTH, NODES, after=("memory", "session"), here=True),
     Check("transport", host.transport, BOTH, NODES, after=("cluster",), slow=True, here=True),
     Check("disk", host.capacity, BOTH, NODES, after=("cluster",), slow=True, here=True),
     Check("serving", host.serving, CHECK, slow=True, here=True),
