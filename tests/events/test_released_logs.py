@@ -50,7 +50,8 @@ def differences(old: Any, new: Any) -> dict[tuple[Any, ...], tuple[Any, Any]]:
 
 def corrections(case):
     """The release counted the error of a role and its exit as two faults, four times in these logs.
-    It did not count a trainer that was stopped."""
+    It did not count a trainer that was stopped. It advised saves against a fault that a heal had
+    made harmless."""
     if case == "no commit":
         totals = [("prometheus", "rl_ft_faults_total"), ("status", "faults"), ("report", "faults")]
         # The release's report listed these outages, but its status did not.
@@ -62,6 +63,7 @@ def corrections(case):
         ("prometheus", "rl_ft_faults_total"): (12, 9),
         ("status", "faults"): (12, 9),
         ("report", "saving", "faults", "trainer"): (1, 2),
+        ("report", "save_interval_s"): (recorded()[case]["report"]["save_interval_s"], None),
         ("report", "mtbf_s"): (mtbf_s, close_to(mtbf_s * 8 / 9)),
     }
 

@@ -8,8 +8,10 @@ import pytest
 from colocated_turns import assert_turns
 from job_run import Job
 
+from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.reports.report import summary_of
 
 pytestmark = [pytest.mark.extended, pytest.mark.ci]
 
@@ -38,6 +40,11 @@ def test_trainers_and_engines_take_turns_through_faults(tmp_path: Path) -> None:
         assert max(m["logprob_diff/mean"] for m in job.metrics()) < 1e-4
         assert assert_turns(job) > 2 * STEPS
         assert job.left(10) == []
+
+        report = summary_of(Resolved.read(tmp_path / "run"))
+        assert report.ettr and report.ettr.slot_s == pytest.approx(2 * report.ettr.wall_s)
+        assert min(report.phase_s[name] for name in ("take_device", "release_device", "quorum")) > 0
+        assert 0 < report.in_wait_batch_s["engine_proof"] < report.phase_s["wait_batch"]
 
 
 def engines_have_memory(job: Job) -> bool:

@@ -60,6 +60,9 @@ def test_ettr_weighs_engines_by_the_arguments_of_their_group():
     job.rollout.groups = [EngineGroup(name="a", engine_args=["--tp-size=8"])]
     plan = JobPlan.of(job)
     assert (plan.ettr_ranks, plan.standby_ranks) == ({"trainer": 4, "engine": 8}, 12)
+    judge = EngineGroup(name="b", role="frozen", engines=1, engine_args=["--tp-size=1"])
+    job.rollout.groups.insert(0, judge)
+    assert JobPlan.of(job).ettr_ranks == {"trainer": 4, "engine": 8, "engine-0": 1}
 
 
 def test_rules_can_ask_the_plan_of_a_job_that_they_will_refuse():

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -13,9 +15,12 @@ from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.liveness.device_claims import DeviceClaim, held_claims
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.trainer.colocation import device_turns
 from torchtitan_rl_ft.trainer.colocation import device_turns as turns_module
 from torchtitan_rl_ft.trainer.colocation.device_turns import ColocatedTurns
 from torchtitan_rl_ft.trainer.colocation.offload import Offload
+from torchtitan_rl_ft.trainer.step import phases
+from torchtitan_rl_ft.trainer.train_state import TrainState
 
 RELEASED, PENDING = {"released": [0]}, {"released": [], "pending": True}
 
@@ -103,3 +108,16 @@ def test_the_wait_is_bounded_and_only_a_last_save_goes_ahead_anyway(
     monkeypatch.setattr(turns_module, "LAST_WAIT_S", 0.01)
     rank.turns.take_for_exit()
     assert rank.tensor.tolist() == [0, 1, 2, 3]
+
+
+def test_hand_overs_are_timed_apart_from_their_phase(tmp_path: Path, monkeypatch) -> None:
+    rank, times_s = Rank(tmp_path), iter([0, 0, 1, 4, 4, 6, 10])
+    for module in (device_turns, phases):
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=times_s.__next__))
+    clock = phases.PhaseClock(TrainState(), EventList(), Mock(), Mock())
+    rank.turns.timers.append(clock.set_apart)
+    clock.enter("quorum")
+    rank.turns.take()
+    rank.turns.release()
+    assert clock.phase == "quorum"
+    assert clock.lap() == {"starting": 0, "quorum": 5, "take_device": 3, "release_device": 2}

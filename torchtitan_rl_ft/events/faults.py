@@ -43,6 +43,7 @@ class FaultRecord:
     injected: bool = False
     noticed: bool = True  # False if only its injection was reported
     excused: bool = False  # the job was stopping, or its input was refused
+    rewound: bool = False  # the run lost steps, back to a checkpoint or the initial weights
     ended: set[str] = field(default_factory=set)  # processes that have exited
     down: set[str] = field(default_factory=set)  # parts that do not work yet
 
@@ -74,6 +75,8 @@ class Faults:
         self._lost_nodes: dict[str, FaultRecord] = {}
         self._awaited: dict[str, Outage] = {}  # by process
         self._stop_s, self._trained = math.inf, False
+        self._saved_step = 0
+        self._snapshot_step: int | None = None  # restored since the last commit
 
     @property
     def records(self) -> list[FaultRecord]:
@@ -105,6 +108,12 @@ class Faults:
                 self._run(event)
             case ev.Commit():
                 self._commit(event)
+            case ev.Checkpoint(step=int(step)) | ev.Restore(step=int(step)):
+                self._saved_step = step
+            case ev.MemorySnapshot(phase="restored"):
+                self._snapshot_step = event.step
+            case ev.Supersede():
+                self._rewind(event)
             case ev.Stop(replica_id=None) | ev.Phase(phase="exiting"):
                 self._stop_s = min(self._stop_s, event.mono_s)
                 for record in self.of_last_segment():
@@ -296,11 +305,21 @@ class Faults:
         self._earlier, self._stop_s, self._trained = self._last_number, math.inf, False
         self._joins, self._lasting, self._lost_nodes, self._awaited = {}, {}, {}, {}
 
+    def _rewind(self, event: ev.Supersede) -> None:
+        """Blame the latest fault, if any, unless a snapshot or a peer has supplied the state."""
+        if event.to_step > self._saved_step or event.to_step == self._snapshot_step:
+            return
+        for record in reversed(self.records):
+            recent = record.number > self._earlier and record.step >= event.from_step
+            if record.role != "engine" and (record.down or recent):
+                record.rewound = True
+                return
+
     def _commit(self, event: ev.Commit) -> None:
         if not self._trained:  # a resumed run has started every process anew
             for record in self._records:
                 if record.number <= self._earlier:
                     record.down.clear()
-        self._trained, self._step = True, event.step
+        self._trained, self._step, self._snapshot_step = True, event.step, None
         self._joins = {n: r for n, r in self._joins.items() if r.down or r.role == "engine"}
         self._lasting = {k: r for k, r in self._lasting.items() if r.down or r.step >= event.step}

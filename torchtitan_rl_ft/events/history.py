@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from torchtitan_rl_ft.events import types as ev
-from torchtitan_rl_ft.events.bounded import Durations, StepSet
+from torchtitan_rl_ft.events.bounded import Durations, Recent, StepSet
+from torchtitan_rl_ft.events.engine_waits import EngineWaits
 from torchtitan_rl_ft.events.metric_rows import Row
 
 WALL_JUMP_S = 1.0
@@ -60,7 +61,7 @@ class Segment:
         self.commit_s: list[tuple[int, float]] = []  # step and time, of the last commits
         self.first_commit: ev.Commit | None = None  # of the lowest step
         self.first_row: Row = {}  # of that step
-        self._steps = StepSet()
+        self._steps, self.engine_waits = StepSet(), EngineWaits(MAX_STEPS)
         self._times: list[tuple[int, dict[str, float]]] = []  # step and phases, of the last rows
         # What has been summed up:
         self._phase_s: Counter[str] = Counter()
@@ -76,6 +77,8 @@ class Segment:
         self._clock_offset_s = start_wall_s - start_s
         self._saved_steps: set[int | None] = set()
         self._save_s: dict[int, float] = defaultdict(float)  # by step
+        self._save_began_s: Recent[int | None, float] = Recent()  # by step
+        self.write_s = 0.0  # from the start of the last save until it was durable
         self._phase: dict[str, ev.Phase] = {}  # by process name
         self._fault_s: dict[str, float] = {}  # by process name, since its last phase
         self._exit_s: dict[str, tuple[float, float]] = {}  # by process name: fault and exit
@@ -117,6 +120,7 @@ class Segment:
     def close(self) -> None:
         """The next segment begins. Only the last one's phases are shown."""
         self._times.clear()
+        self.engine_waits = EngineWaits(0)
         self._sum_up(math.inf)
 
     def _commit(self, event: ev.Commit) -> None:
@@ -139,6 +143,7 @@ class Segment:
         if abs(jump_s := event.wall_s - at_s - self._clock_offset_s) > WALL_JUMP_S:
             self.wall_jumps_s.append(jump_s)
             self._clock_offset_s += jump_s
+        self.engine_waits.add(event)
         match event:
             case ev.Phase():
                 self._enter(event)
@@ -148,6 +153,7 @@ class Segment:
                 self._commit(event)
             case ev.Checkpoint():
                 self._saved_steps.add(event.step)
+                self.write_s = at_s - self._save_began_s.pop(event.step, at_s)
             case ev.Dump():
                 self.dumps[event.step] = replace(event, raw=None)
             case ev.Eval():
@@ -186,6 +192,8 @@ class Segment:
             self._save_s[last.step - 1] = max(self._save_s[last.step - 1], at_s - last.mono_s)
         if event.phase == "quorum":
             self._quorum_s[writer] = at_s
+        elif event.phase == "checkpoint" and event.step:
+            self._save_began_s[event.step - 1] = at_s
         elif event.phase == "report":
             for heal, fault_s, exit_s, quorum_s in self._healing.pop(writer, []):
                 phase_s = {

@@ -294,7 +294,7 @@ class RunModel:
                 pass
             case ev.Install() | ev.Publish(role="rollout"):  # serving reports the same version
                 pass
-            case ev.Mirror(phase="upload") | ev.Mirror(cause=None):
+            case ev.Memory() | ev.Mirror(phase="upload") | ev.Mirror(cause=None):
                 pass
             case _ if not isinstance(event, _FREQUENT):
                 self.last_number += 1

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from torchtitan_rl_ft.events.bounded import Durations, round_up
@@ -132,15 +133,41 @@ def judge(
             for roles in (["trainer"], ["rollout"], ["serving", "gateway"], ["lighthouse"])
         ),
     ]
-    entries = []
+    entries: dict[str, list[Entry]] = {"trainer": [], "engine": []}
     for slot in slots.slots.values():
         own = _downs(o for o in outages if _is_own(slot, o))
         tracks = [slot.absences_until(end_s), *work[slot.name][:-1], slot.phases_until(end_s), own]
         tracks += [_undetected(outages, slot), *job_tracks]
         for a_s, b_s, values in overlay(max(start_s, slot.since_s), min(end_s, until_s), tracks):
-            if not (moment := _Moment(*values)).absent:
-                entries.append(Entry(a_s, b_s, slot.weight, _verdict(slot, moment)))
-    return entries, usual
+            moment = _Moment(*values)
+            if not (moment.absent or (slots.colocated and _needs_no_device(slot, moment))):
+                entries[slot.role].append(Entry(a_s, b_s, slot.weight, _verdict(slot, moment)))
+    return list((_share_devices if slots.colocated else itertools.chain)(*entries.values())), usual
+
+
+def _needs_no_device(slot: SlotRecord, now: _Moment) -> bool:
+    return slot.role == "trainer" and now.own is None and now.phase in (None, "waiting_for_batch")
+
+
+def _share_devices(*sides: Iterable[Entry]) -> Iterator[Entry]:
+    """Count each device once, where all `sides` use the same ones. At each moment, the devices go
+    to useful work, then to losses by faults, and then to waits, each in the order of the sides."""
+    changes: dict[float, list[tuple[int, TimeUse, float]]] = defaultdict(list)
+    for side, entries in enumerate(sides):
+        for start_s, end_s, weight, verdict in entries:
+            changes[start_s].append((side, verdict, weight))
+            changes[end_s].append((side, verdict, -weight))
+    ranks = [0.0] * len(sides)
+    claims: dict[tuple[bool, bool, int, TimeUse], float] = defaultdict(float)
+    for start_s, end_s in itertools.pairwise(sorted(changes)):
+        for side, verdict, weight in changes[start_s]:
+            ranks[side] += weight
+            claims[not verdict.strict, verdict.cause == "wait", side, verdict] += weight
+        left = max(ranks)
+        for (_, _, _, verdict), weight in sorted(claim for claim in claims.items() if claim[1]):
+            if left > 0:
+                yield Entry(start_s, end_s, min(weight, left), verdict)
+            left -= weight
 
 
 def _verdict(slot: SlotRecord, now: _Moment) -> TimeUse:

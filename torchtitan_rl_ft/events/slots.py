@@ -96,6 +96,7 @@ class Slots:
         self.lost: list[EngineWork] = []
         self.replays: list[EngineWork] = []  # and calls of the environment that were lost
         self.steps = StepSet()  # committed and not superseded
+        self.colocated = False  # trainer groups use the engines' devices
         self._start_s: float | None = start_s  # until the first commit
         self._ranks: dict[str, float] = {}
         self._issued_s: dict[int, float] = {}  # prompt groups in flight
@@ -109,7 +110,7 @@ class Slots:
     def restarted(self, at_s: float) -> Slots:
         """The same slots without their work so far."""
         new = Slots(at_s)
-        new._ranks = self._ranks
+        new._ranks, new.colocated = self._ranks, self.colocated
         for name, slot in self.slots.items():
             current = slot.current if slot.role == "engine" else None
             new.slots[name] = replace(slot, phases=[], attempts=[], current=current)
@@ -125,7 +126,8 @@ class Slots:
         if (role := slot_role(name)) is not None:
             if name not in self.slots:
                 since_s = event.mono_s if self._start_s is None else self._start_s
-                self.slots[name] = SlotRecord(name, role, since_s, self._ranks.get(role, 1.0))
+                ranks = self._ranks.get(name, self._ranks.get(role, 1.0))
+                self.slots[name] = SlotRecord(name, role, since_s, ranks)
             self._add_to_slot(self.slots[name], event)
         else:
             self._add_to_job(event)
@@ -144,6 +146,8 @@ class Slots:
                 slot.stop(at_s)
             case ev.Spawn() | ev.Restart():
                 slot.until_s = None
+            case ev.Memory():
+                self.colocated = True
             case ev.Transition():
                 slot.enter(event.new, at_s)
                 if event.new == "standby" and slot.away_s is None:
@@ -181,7 +185,7 @@ class Slots:
     def _add_to_job(self, event: ev.TypedEvent) -> None:
         match event:
             case ev.Run() if event.ranks:
-                self._ranks = dict(event.ranks)
+                self._ranks, self.colocated = dict(event.ranks), False
             case ev.Issue():
                 self._issued_s.update(dict.fromkeys(event.group_ids, event.mono_s))
             case ev.Accept():

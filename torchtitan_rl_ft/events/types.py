@@ -67,7 +67,7 @@ class TypedEvent(msgspec.Struct, frozen=True, kw_only=True):
 class Run(TypedEvent, frozen=True):
     """The supervisor started or ended. Phase: start, resume, reattach, end."""
 
-    ranks: Mapping[str, float] = {}  # ranks per trainer group and per engine
+    ranks: Mapping[str, float] = {}  # by role, and by name for an engine of another size
     standby_ranks: float = 0.0  # devices that spare groups and standby engines hold
     exit_code: int | None = None
     roles: Info[list[str]] = None

@@ -73,7 +73,7 @@ class LateShares:
 
     def healed(self, metrics: Mapping[str, Any]) -> None:
         """Learn from a joiner's first commit. Until then, a heal is assumed to take no time."""
-        self._heal_s = metrics.get("time/quorum_s") or 0.0
+        self._heal_s = sum(metrics.get(f"time/{p}_s") or 0.0 for p in ("quorum", "take_device"))
 
     def is_recalled(self, uuid: str) -> bool:
         return self._attempt is not None and uuid in self._attempt.recalled

@@ -212,9 +212,11 @@ class JobPlan:
 
     @property
     def ettr_ranks(self) -> dict[str, int]:
-        """The weight in ETTR of a replica group and of an engine. The event log has one for all
-        engines, so it is that of the first group that serves the policy."""
-        return {"trainer": self.trainers.ranks, "engine": self.policy_engines[0].ranks}
+        """The weight in ETTR of a replica group and of an engine, and by name that of each engine
+        whose size is not that of the policy's first group."""
+        usual = self.policy_engines[0].ranks
+        others = {n: e.ranks for e in self.sets_of("engine") if e.ranks != usual for n in e.names}
+        return {"trainer": self.trainers.ranks, "engine": usual, **others}
 
     @property
     def standby_ranks(self) -> int:

@@ -29,7 +29,8 @@ class SaveAdvice:
     faults: dict[str, int]  # by role; a lost node counts as a trainer if it had one
     save_cost_s: float | None  # the median time for which a save blocks training
     step_s: float | None  # the median time between commits
-    state_faults: int  # those that ended a trainer or the supervisor
+    state_faults: int  # those that lost steps which a later checkpoint would have kept
+    write_s: float = 0.0  # how long a save takes, including the time in the background
 
     @classmethod
     def of(cls, model: RunModel) -> SaveAdvice:
@@ -42,7 +43,8 @@ class SaveAdvice:
             faults=dict(faults),
             save_cost_s=costs.median() if costs.count else None,
             step_s=steps.median() if steps.count else None,
-            state_faults=sum(_role(r) in ("trainer", "supervisor") for r in records if r.ended),
+            state_faults=sum(record.rewound for record in records),
+            write_s=next((s.write_s for s in reversed(segments) if s.write_s), 0.0),
         )
 
     @property
@@ -51,15 +53,14 @@ class SaveAdvice:
 
     @property
     def state_mtbf_s(self) -> float | None:
-        """The mean time between faults that can lose training state. With several replica groups
-        most of them lose none, so `interval_s` is a lower bound."""
         return self.wall_s / self.state_faults if self.state_faults else None
 
     @property
     def interval_s(self) -> float | None:
         if self.save_cost_s is None or self.state_mtbf_s is None:
             return None
-        return optimum_interval_s(self.save_cost_s, self.state_mtbf_s)
+        # A save that is due sooner would wait for the previous one.
+        return max(self.write_s, optimum_interval_s(self.save_cost_s, self.state_mtbf_s))
 
     def lines(self) -> list[str]:
         if self.mtbf_s is None:
@@ -69,10 +70,12 @@ class SaveAdvice:
         if (interval_s := self.interval_s) is not None:
             steps = self.step_s and max(1, round(interval_s / self.step_s))
             lines.append(
-                f"a checkpoint takes {self.save_cost_s:.2f} s and trainers fail every "
+                f"a checkpoint costs {self.save_cost_s:.2f} s and faults go back to one every "
                 f"{self.state_mtbf_s:.0f} s: save every {interval_s:.0f} s"
                 + (f" (checkpoint.interval = {steps})" if steps else "")
             )
+        elif not self.state_faults:
+            lines.append("no step was repeated for lack of a checkpoint")
         return lines
 
 

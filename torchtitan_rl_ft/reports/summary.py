@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import statistics
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -45,6 +45,7 @@ class Summary:
     eval_reward: float | None
     eval_prompts: int
     phase_s: dict[str, float]  # the start-up, and the sums of the time/* metrics
+    in_wait_batch_s: dict[str, float]  # the parts of that phase in which no engine could generate
     ettr: Ettr | None
     transport: str
     faults: dict[str, int]
@@ -127,6 +128,7 @@ def summarise(
         eval_reward=None if evaluation is None else evaluation.reward,
         eval_prompts=0 if evaluation is None else evaluation.prompts,
         phase_s=_phases(last, ettr),
+        in_wait_batch_s=dict(last.engine_waits.seconds),
         ettr=ettr,
         transport=last.transport or transport,
         faults=dict(faults + last.incidents),
@@ -160,11 +162,16 @@ def _phases(segment: Segment, ettr: Ettr | None) -> dict[str, float]:
     sums, first, commit = segment.phase_s, segment.first_row, segment.first_commit
     if ettr is None:
         return sums
-    if first and commit:  # waiting for the first batch while engines start is start-up
+    if (
+        first and commit
+    ):  # waiting for the device or the first batch while engines start is start-up
         after_startup_s = commit.mono_s - segment.start_s - ettr.startup_s
         early_s = max(0.0, (first.get("time/step_s") or 0.0) - after_startup_s)
-        for key in ("step", "wait_batch"):
-            sums[key] = sums.get(key, 0.0) - min(early_s, first.get("time/wait_batch_s") or 0.0)
+        for phase in (p for p in ("take_device", "release_device", "wait_batch") if p in sums):
+            seconds = min(early_s, first.get(f"time/{phase}_s") or 0.0)
+            early_s -= seconds
+            for key in ("step", phase):
+                sums[key] = sums.get(key, 0.0) - seconds
     return {"start-up": ettr.startup_s, **sums}
 
 
@@ -201,7 +208,7 @@ def render(summary: Summary, run_folder: str) -> list[str]:
     listed = {(o.name, o.began_s) for o in summary.ettr.outages} if summary.ettr else set()
     earlier = [o for o in summary.outages if (o.name, o.began_s) not in listed]
     training = [
-        ("time", _time_text(summary.phase_s)),
+        ("time", _time_text(summary)),
         *ettr_rows(summary.ettr),
         *labeled("earlier" if summary.ettr else "outages", longest_outages(earlier)),
     ]
@@ -305,8 +312,10 @@ def _dumps_text(dumps: Sequence[str]) -> str:
     return f"{len(dumps)} files, {dumps[0]} to {dumps[-1]}" if len(dumps) > 1 else "".join(dumps)
 
 
-def _time_text(phase_s: Mapping[str, float]) -> str:
+def _time_text(summary: Summary) -> str:
     """The start-up and the steps, and in parentheses the parts of the steps, longest first."""
+    phase_s = summary.phase_s | summary.in_wait_batch_s
+    phase_s["wait_batch"] = phase_s.get("wait_batch", 0.0) - sum(summary.in_wait_batch_s.values())
     parts = {k: v for k, v in phase_s.items() if k not in ("start-up", "step") and v >= 0.05}
     inside = ", ".join(f"{k} {v:.1f}" for k, v in sorted(parts.items(), key=lambda p: -p[1]))
     text = ", ".join(f"{k} {phase_s[k]:.1f} s" for k in ("start-up", "step") if k in phase_s)

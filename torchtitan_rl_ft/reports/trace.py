@@ -68,6 +68,7 @@ class _Role:
     process: TraceProcess
     incarnations: list[_Incarnation] = field(default_factory=list)
     installs: Track | None = None
+    device: Track | None = None
 
 
 @dataclass
@@ -186,6 +187,11 @@ class _RunTrace:
                 role.installs.slice(began_us, at_us, f"version {event.version}", data)
                 if event.version is not None:
                     self._job.counter(at_us, "policy version", {"installed": event.version})
+            case ev.Memory(seconds=float(seconds)):
+                role = self._role(event.name)
+                role.device = role.device or role.process.track(f"{event.name}, device")
+                began_us = self._timeline.us(event.mono_s - seconds)
+                role.device.slice(began_us, at_us, f"{event.phase}_device", data)
             case ev.Accept():
                 self._samples.accept(event)
                 self._accepted += 1

@@ -113,6 +113,7 @@ def build_loop(
         saves=rank.checkpointer,
         poll_s=min(POLL_S, config.comm.train_timeout_seconds / 3),
     )
+    rank.turns.timers.append(ledger.phases.set_apart)
     witness = EngineWitness(config, model, ledger, rank.serving)
     guards = _numeric_guards(config, model, ledger, witness)
     learner = _learner(config, model, live, outer, ledger, guards, rank)

@@ -42,6 +42,9 @@ class Turns:
         self.state = Offload()
         """What leaves the device between turns."""
 
+        self.timers: list[Callable[[str, float], None]] = []
+        """Each is told the name and the seconds of every hand-over."""
+
     def take(self) -> None:
         """Put the state on the device. Raises RoleUnreachable, RoleRefused, JobFailed."""
 
@@ -92,7 +95,7 @@ class ColocatedTurns(Turns):
                 self._events,
                 ev.Memory,
                 phase="release",
-                seconds=round(time.monotonic() - started_s, 3),
+                seconds=self._timed("release_device", started_s),
                 bytes=nbytes,
                 reserved_bytes=self.state.reserved_bytes(),
             )
@@ -107,8 +110,14 @@ class ColocatedTurns(Turns):
             wait()
             self.state.restore()
             self._taken = True
-            seconds = round(time.monotonic() - started_s, 3)
+            seconds = self._timed("take_device", started_s)
             ev.emit(self._events, ev.Memory, phase="take", seconds=seconds)
+
+    def _timed(self, name: str, started_s: float) -> float:
+        seconds = time.monotonic() - started_s
+        for timer in self.timers:
+            timer(name, seconds)
+        return round(seconds, 3)
 
     def _wait_for_engines(self, timeout_s: float) -> None:
         request = ReleaseRequest(self._rollout.install_timeout_s, POLL_S, self._claim.id)

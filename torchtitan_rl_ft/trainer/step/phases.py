@@ -33,6 +33,11 @@ class PhaseClock:
             ev.emit(self._events, ev.Phase, phase=phase, step=step)
         self.heartbeat.update(self.state.version, phase)
 
+    def set_apart(self, name: str, seconds: float) -> None:
+        """Count the last `seconds` under `name`. The phase and its time limit go on."""
+        self._since_s += seconds
+        self._seconds[name] += seconds
+
     def lap(self) -> dict[str, float]:
         """Seconds per phase since the last call, including the current phase."""
         self._count_time()
