@@ -14,7 +14,7 @@ from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights import shards
 from torchtitan_rl_ft.weights.image import Image
 from torchtitan_rl_ft.weights.manifest import Manifest
-from torchtitan_rl_ft.weights.shard_writer import finite_copy, write_shards
+from torchtitan_rl_ft.weights.shard_writer import write_shards
 from torchtitan_rl_ft.weights.shards import (
     Placed,
     ShardsUnclear,
@@ -248,6 +248,13 @@ def test_shares_are_a_partition(begin, n, copies, turn, least):
     filled = [p for p in parts if p[0] < p[1]]
     assert sum(e - b for b, e in filled) == n
     assert all(a[1] == b[0] for a, b in itertools.pairwise(filled))
+
+
+def finite_copy(values, target):
+    plan = shards.plan_of({"t": values}, 0, lambda own: [own])
+    found = write(plan, {"t": values}, image := empty(plan.image))
+    target.copy_(image[len(plan.image.header) :])
+    return not found.non_finite
 
 
 @pytest.mark.parametrize("dtype", list(shards.DTYPES))

@@ -17,11 +17,14 @@ from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.files import weight_files
 from torchtitan_rl_ft.models.lora import Lora
 from torchtitan_rl_ft.models.peft import peft_key
+from torchtitan_rl_ft.platform.copies import on_host
 from torchtitan_rl_ft.weights import dither
 from torchtitan_rl_ft.weights.shards import local_tensor
 
 PREFIX = "lora."
 """Of the adapter's parameters, in the model and in checkpoints."""
+
+ADAPTER_BATCH_BYTES = 32 << 20
 
 
 @dataclass(frozen=True)
@@ -76,7 +79,8 @@ class Factors:
 
     def in_peft_format(self) -> Weights:
         named = {peft_key(name): tensor for name, tensor in self.tensors.items()}
-        data = (raw_bytes(named[key]) for key in sorted(named))
+        batches = on_host(sorted(named.items()), ADAPTER_BATCH_BYTES)
+        data = (raw_bytes(tensor) for batch in batches for _, tensor in batch)
         return Weights({key: ("F32", list(t.shape)) for key, t in named.items()}, data)
 
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from typing import TypeVar
 
 import torch
 
 from torchtitan_rl_ft.liveness import progress
+
+T = TypeVar("T")
 
 
 def copy_all(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
@@ -19,6 +22,26 @@ def copy_all(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
             progress.advance()
     finally:
         wait_for_copies(devices)
+
+
+def on_host(
+    items: Iterable[tuple[T, torch.Tensor]], batch_bytes: int
+) -> Iterator[list[tuple[T, torch.Tensor]]]:
+    """Yield labelled tensors in batches, those of a GPU as pinned copies. PyTorch keeps such memory
+    for reuse, so the tensors should be small."""
+    batch, nbytes, devices = [], 0, set[torch.device]()
+    for label, tensor in items:
+        batch.append((label, tensor.to("cpu", non_blocking=True)))
+        nbytes += tensor.nbytes
+        devices.add(tensor.device)
+        del tensor  # the next one may need its memory
+        if nbytes >= batch_bytes:
+            wait_for_copies(devices)
+            yield batch
+            batch, nbytes = [], 0
+    if batch:
+        wait_for_copies(devices)
+        yield batch
 
 
 def wait_for_copies(devices: Iterable[torch.device]) -> None:

@@ -17,15 +17,18 @@ def thresholds(name: str, like_OI: torch.Tensor) -> torch.Tensor:
     """16 uniform bits for each element of a matrix. They depend only on its name and shape, so they
     are the same at every step and on every device, unlike those of a random generator."""
     digest = bytearray(hashlib.shake_128(name.encode()).digest(4 * sum(like_OI.shape)))
-    words = torch.frombuffer(digest, dtype=torch.int32).to(like_OI.device)
+    words = torch.frombuffer(digest, dtype=torch.int32)
+    if like_OI.is_cuda:  # a copy from pageable memory would wait for the GPU
+        words = words.pin_memory().to(like_OI.device, non_blocking=True)
     rows_O, columns_I = words.split(list(like_OI.shape))
     # Multiply-shift hashing. The products wrap around.
     return torch.outer(rows_O, columns_I | 1).bitwise_right_shift_(16).bitwise_and_(0xFFFF)
 
 
 def round_in_place(values: torch.Tensor, thresholds: torch.Tensor, dtype: torch.dtype) -> None:
-    """Move each float32 value to one of its two neighbors in `dtype`, bfloat16 or float16."""
+    """Move each float32 value to one of its two neighbors in `dtype`, bfloat16 or float16.
+    Overwrites `thresholds`."""
     spacing = int(torch.finfo(dtype).eps / torch.finfo(torch.float32).eps)
     nan = values.isnan()  # a carry could turn it into a number
-    values.view(torch.int32).add_(thresholds & (spacing - 1)).bitwise_and_(-spacing)
+    values.view(torch.int32).add_(thresholds.bitwise_and_(spacing - 1)).bitwise_and_(-spacing)
     values.masked_fill_(nan, torch.nan)

@@ -38,6 +38,9 @@ class NonFiniteWeights(Exception):
     """A parameter is NaN or infinite; nothing was published."""
 
 
+Merge = Callable[[dict[str, torch.Tensor]], dict[str, torch.Tensor]]
+"""Maps some of the tensors to the values that are published. Needs no communication."""
+
 OnWriter = Callable[[Callable[[], Any]], Any]
 """Called by all ranks: runs a function on the writer, and returns its result or raises on all."""
 
@@ -51,7 +54,7 @@ def publish(
     on_writer: OnWriter,
     buffer_bytes: int,
     dtype: torch.dtype | None = None,
-    prepare: Callable[[dict[str, torch.Tensor]], dict[str, torch.Tensor]] = dict,
+    prepare: Merge = dict,
     fill: Callable[[dict[str, torch.Tensor]], dict[str, torch.Tensor]] = dict,
 ) -> str:
     """Replace `target` by the HF-named `tensors` (plain or DTensor). Collective over their mesh.
@@ -120,11 +123,11 @@ class _FolderWriter:
 
 
 def gathered(
-    tensors: Mapping[str, torch.Tensor], buffer_bytes: int
+    tensors: Mapping[str, torch.Tensor], buffer_bytes: int, merge: Merge = dict
 ) -> Iterator[tuple[str, torch.Tensor]]:
     """Yield full tensors, sorted by name on all ranks."""
     for names in chunks(tensors, buffer_bytes):
-        yield from _gather(tensors, names).items()
+        yield from _gather(merge({name: tensors[name] for name in names}), names).items()
 
 
 def _gather(

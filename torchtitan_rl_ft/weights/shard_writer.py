@@ -4,14 +4,18 @@ them. The cast and the check run on the shards' device, a chunk at a time."""
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+import math
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
+from typing import NamedTuple
 
+import numpy as np
 import torch
 
+from torchtitan_rl_ft.platform.copies import on_host
 from torchtitan_rl_ft.weights.manifest import CHUNK_BYTES, HASH_THREADS, Chunk
-from torchtitan_rl_ft.weights.publisher import gathered, is_finite
+from torchtitan_rl_ft.weights.publisher import Merge, gathered, is_finite
 from torchtitan_rl_ft.weights.shards import DTYPES, Part, ShardPlan, local_tensor
 
 _TORCH_DTYPES = {name: dtype for dtype, name in DTYPES.items()}
@@ -25,64 +29,79 @@ class Written:
     non_finite: list[str]
 
 
+class _Place(NamedTuple):
+    """Where a chunk goes. `total` is the sum of its values, if a GPU has computed that."""
+
+    tensor: str
+    start: int
+    total: torch.Tensor | None
+
+
 def write_shards(
     plan: ShardPlan,
     tensors: Mapping[str, torch.Tensor],
     image: memoryview | None,
     buffer_bytes: int,
+    merge: Merge = dict,
     on_progress: Callable[[], None] = lambda: None,
     abandoned: Callable[[], bool] = lambda: False,
 ) -> Written:
     """Write this rank's parts into `image`, several chunks at a time.
 
     Collective over the tensors' meshes: without an image, the rank only joins the all-gathers. At
-    most `buffer_bytes` of gathered tensors exist at a time, or one tensor if that is larger. The
-    threads read on the device's default stream, where the optimizer has written. Chunks are left
-    out once the version is `abandoned`.
+    most `buffer_bytes` of gathered tensors exist at a time, or one tensor if that is larger. A
+    GPU fills half as much pinned memory per synchronization, while threads write the half before.
+    Chunks are left out once the version is `abandoned`.
     """
-    with ThreadPoolExecutor(HASH_THREADS, thread_name_prefix="write") as threads:
 
-        def write(part: Part, source: torch.Tensor) -> list[Future[tuple[Chunk, bool]]]:
-            values = source.reshape(-1)[part.local : part.local + part.run[1] - part.run[0]]
-            if image is None or not values.numel() or abandoned():
-                return []
-            dtype = _TORCH_DTYPES[plan.image.tensors[part.name].dtype]
-            pieces = values.split(CHUNK_BYTES // dtype.itemsize)
-            starts = itertools.count(part.start, CHUNK_BYTES)
-            return [
-                threads.submit(_write_chunk, piece, dtype, image, start, part.name)
-                for piece, start in zip(pieces, starts, strict=False)
-            ]
+    def cut(part: Part, source: torch.Tensor) -> Iterator[tuple[_Place, torch.Tensor]]:
+        values = source.reshape(-1)[part.local : part.local + part.run[1] - part.run[0]]
+        if image is None or not values.numel() or abandoned():
+            return
+        dtype = _TORCH_DTYPES[plan.image.tensors[part.name].dtype]
+        pieces = (piece.to(dtype) for piece in values.split(CHUNK_BYTES // dtype.itemsize))
+        for piece, start in zip(pieces, itertools.count(part.start, CHUNK_BYTES)):
+            total = piece.sum().to("cpu", non_blocking=True) if piece.is_cuda else None
+            yield _Place(part.name, start, total), piece
 
-        writes = [w for part in plan.own for w in write(part, local_tensor(tensors[part.name]))]
+    def pieces() -> Iterator[tuple[_Place, torch.Tensor]]:
+        for part in itertools.takewhile(lambda _: not abandoned(), plan.own):
+            yield from cut(part, local_tensor(merge({part.name: tensors[part.name]})[part.name]))
         parts = {part.name: part for part in plan.gathered}
-        for name, full in gathered({name: tensors[name] for name in parts}, buffer_bytes):
-            writes += (pending := write(parts[name], full))
-            wait(pending)  # they keep the gathered tensor alive
+        for name, full in gathered({name: tensors[name] for name in parts}, buffer_bytes, merge):
+            yield from cut(parts[name], full)
             on_progress()
-        results = []
-        for chunk in writes:
-            if abandoned():
-                threads.shutdown(cancel_futures=True)
-                break
-            results.append(chunk.result())
+
+    written, writes = Written([], []), list[Future[tuple[Chunk, bool]]]()
+
+    def finish_writes() -> None:
+        for write in writes:
+            if abandoned() and write.cancel():
+                continue
+            chunk, finite = write.result()
+            written.chunks.append(chunk)
+            if not finite and chunk.tensor not in written.non_finite:
+                written.non_finite.append(chunk.tensor)
             on_progress()
-    non_finite = {chunk.tensor for chunk, finite in results if not finite}
-    return Written([chunk for chunk, _ in results], sorted(non_finite))
+
+    with ThreadPoolExecutor(HASH_THREADS, thread_name_prefix="write") as threads:
+        for batch in on_host(pieces(), buffer_bytes // 2):
+            assert image is not None
+            finish_writes()
+            writes = [threads.submit(_write_chunk, image, *piece) for piece in batch]
+        finish_writes()
+    return written
 
 
-def _write_chunk(
-    values: torch.Tensor, dtype: torch.dtype, image: memoryview, start: int, name: str
-) -> tuple[Chunk, bool]:
-    """One thread does all the work on a chunk, while it is in that core's cache."""
-    values = values.to(dtype)
-    end = start + values.nbytes
-    finite = finite_copy(values, torch.frombuffer(image[start:end], dtype=torch.uint8))
-    return Chunk.of(image, start, end, name), finite
+def _write_chunk(image: memoryview, place: _Place, values: torch.Tensor) -> tuple[Chunk, bool]:
+    """Also returns whether all values are finite. One thread does all the work on a chunk, while it
+    is in that core's cache."""
+    end = place.start + values.nbytes
+    _copy(values, image[place.start : end])
+    known_finite = place.total is not None and math.isfinite(place.total)
+    return Chunk.of(image, place.start, end, place.tensor), known_finite or is_finite(values)
 
 
-def finite_copy(values: torch.Tensor, target: torch.Tensor) -> bool:
-    """Copy contiguous floating-point `values` into the bytes of `target`. Returns whether all
-    of them are finite."""
-    target.copy_(values.view(torch.uint8))
-    return is_finite(values)
+def _copy(values: torch.Tensor, target: memoryview) -> None:
+    """torch would start a team of threads in each of ours."""
+    np.copyto(np.frombuffer(target, np.uint8), values.view(torch.uint8).numpy())

@@ -25,7 +25,7 @@ from torchtitan_rl_ft.trainer.publishing import uploads
 from torchtitan_rl_ft.trainer.publishing.announcer import Announcer
 from torchtitan_rl_ft.trainer.replica.group import Quorum, ReplicaGroup, replica_name
 from torchtitan_rl_ft.trainer.step import coverage
-from torchtitan_rl_ft.weights import carried, manifest, shards
+from torchtitan_rl_ft.weights import carried, manifest, shard_writer, shards
 from torchtitan_rl_ft.weights.messages import Upload
 from torchtitan_rl_ft.weights.server import memory as server_memory
 
@@ -99,6 +99,7 @@ def host_memory():
     patch(memory_snapshot, "open_held_memory", lambda: os.memfd_create("snapshots"))
     patch(memory_snapshot, "available_bytes", lambda: PLENTY)
     patch(server_memory, "free_bytes", lambda _: PLENTY)
+    patch(shard_writer, "_copy", lambda *_: None)
     patch(manifest, "xxh3_128_hexdigest", lambda _: "0" * 32)
     patch(reference, "dcp", SimpleNamespace(load=lambda *_, **__: None))
     patch(carried, "weight_files", lambda _: [])

@@ -29,12 +29,12 @@ from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.lora import Adapter, without_adapter
 from torchtitan_rl_ft.trainer.process import preemption
 from torchtitan_rl_ft.trainer.publishing.announcer import Announcer
-from torchtitan_rl_ft.trainer.publishing.uploads import Merge, Uploader
+from torchtitan_rl_ft.trainer.publishing.uploads import Uploader
 from torchtitan_rl_ft.trainer.publishing.waiting import ask_slowly
 from torchtitan_rl_ft.trainer.titan import BaseStateDictAdapter, ModelWrapper
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.carried import carried_tensors
-from torchtitan_rl_ft.weights.publisher import image_of, publish
+from torchtitan_rl_ft.weights.publisher import Merge, image_of, publish
 from torchtitan_rl_ft.weights.scattered import Scattered
 
 logger = logging.getLogger(__name__)

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
-from functools import partial
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import torch
@@ -15,16 +13,12 @@ from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.process import heartbeat, preemption
 from torchtitan_rl_ft.version import Version
-from torchtitan_rl_ft.weights import publisher
 from torchtitan_rl_ft.weights.manifest import Manifest
 from torchtitan_rl_ft.weights.messages import Upload
-from torchtitan_rl_ft.weights.publisher import NonFiniteWeights
+from torchtitan_rl_ft.weights.publisher import Merge, NonFiniteWeights
 from torchtitan_rl_ft.weights.server.memory import MappedFile
-from torchtitan_rl_ft.weights.shard_writer import Written, write_shards
+from torchtitan_rl_ft.weights.shard_writer import write_shards
 from torchtitan_rl_ft.weights.shards import ShardPlan, plan_of
-
-Merge = Callable[[dict[str, torch.Tensor]], dict[str, torch.Tensor]]
-"""Maps some of the tensors to the values that are published."""
 
 
 class Uploader:
@@ -61,7 +55,15 @@ class Uploader:
             image = self._map(Path(uploads[self._link.rank].file), plan).data
         except OSError as e:
             problem = f"rank {self._link.rank} cannot write to its weight server: {e}"
-        written = self._write_shards(plan, tensors, image, merge)
+        written = write_shards(
+            plan,
+            tensors,
+            image,
+            self._buffer_bytes,
+            merge or dict,
+            on_progress=heartbeat.report_progress,
+            abandoned=preemption.noticed,
+        )
         preemption.check(self._link)
         by_rank, problems = zip(*self._link.gather((written, problem)), strict=True)
         for rank, written in enumerate(by_rank):
@@ -78,32 +80,6 @@ class Uploader:
         for upload, written in zip(uploads, by_rank, strict=True):
             chunks[upload] += [index[chunk] for chunk in written.chunks]
         return manifest, list(chunks.items())
-
-    def _write_shards(
-        self,
-        plan: ShardPlan,
-        tensors: Mapping[str, torch.Tensor],
-        image: memoryview | None,
-        merge: Merge | None,
-    ) -> Written:
-        write = partial(
-            write_shards,
-            image=image,
-            buffer_bytes=self._buffer_bytes,
-            on_progress=heartbeat.report_progress,
-            abandoned=preemption.noticed,
-        )
-        if merge is None:
-            return write(plan, tensors)
-        total = Written([], [])
-        for names in publisher.chunks(tensors, self._buffer_bytes):  # merged tensors are copies
-            batch = {name: tensors[name] for name in names}
-            own = [part for part in plan.own if part.name in batch]
-            gathered = [part for part in plan.gathered if part.name in batch]
-            written = write(replace(plan, own=own, gathered=gathered), merge(batch))
-            total.chunks += written.chunks
-            total.non_finite += written.non_finite
-        return total
 
     def _map(self, path: Path, plan: ShardPlan) -> MappedFile:
         """The server recycles its files, so mappings are kept: their page tables are filled."""
