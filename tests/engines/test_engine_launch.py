@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from engine_commands import prepared
 
+from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.engines.launch import (
@@ -20,7 +21,7 @@ from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.platform import sglang_cpu
 from torchtitan_rl_ft.roles.serving import IDLE_CONNECTION_S
 from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
-from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash
+from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash, gpu_hash_on_cpu
 
 POLICY = EngineGroup(name="policy")
 
@@ -64,7 +65,7 @@ def test_an_engine_on_a_cpu(tmp_path_factory, monkeypatch: pytest.MonkeyPatch) -
     assert not any("secret" in word for word in launch.nodes[0])
     layout = made.layout(POLICY)
     assert made.seeded(POLICY)
-    assert layout.hash is cpu_hash
+    assert layout.hash is gpu_hash_on_cpu
     assert (layout.dtype, layout.ranks) == ("float32", 1)
 
 
@@ -83,6 +84,32 @@ def test_engines_on_gpus_take_devices_side_by_side(tmp_path: Path) -> None:
 def test_sglang_is_told_its_address(tmp_path, monkeypatch):
     monkeypatch.delenv("SGLANG_HOST_IP", raising=False)
     assert prepared(launcher(tmp_path), 0).envs[0]["SGLANG_HOST_IP"] == "127.0.0.1"
+
+
+def hash_of(commands):
+    """What serving expects, and whether the engine is told to use the GPU's hash."""
+    told = prepared(commands, 0).envs[0][sglang_cpu.GPU_HASH_ENV]
+    return commands.layout(engine_groups(RolloutSection())[0]).hash, bool(told)
+
+
+@pytest.mark.parametrize(
+    "keys", [{"engine_python": "/usr/bin/python3"}, {"external_urls": ["http://127.0.0.1:1"]}]
+)
+def test_cpu_engines_keep_sha256_if_one_may_be_stock(tmp_path, monkeypatch, keys):
+    monkeypatch.setenv(sglang_cpu.GPU_HASH_ENV, "1")
+    assert hash_of(launcher(tmp_path, **keys)) == (cpu_hash, False)
+
+
+def test_cpu_engines_keep_sha256_beside_one_of_an_earlier_release(tmp_path, monkeypatch):
+    made = launcher(tmp_path)
+    made.match({0: made.fingerprint(0), 1: "another command line"})
+    assert hash_of(made) == (gpu_hash_on_cpu, True)
+    monkeypatch.setattr("sys.executable", "/python")
+    made = SGLangCommands(RolloutSection(), Path("/model"), RunFolder(tmp_path), on_cpu=True)
+    released = "c14e1573d89ecbcc"
+    made.match({0: released})
+    assert made.fingerprint(0) == released
+    assert hash_of(made) == (cpu_hash, False)
 
 
 def test_gpu_engines_of_the_release_keep_their_fingerprint(tmp_path):

@@ -92,6 +92,7 @@ sglang/srt/models/qwen3_5.py _GDN_FUSED_QKVZBA_RATIOS fused_sigmoid_mul forward
     forward_prepare_fused_gate _apply_qk_norm
 sglang/srt/utils/common.py get_free_cpu_memory
 sglang/srt/utils/torch_memory_saver_adapter.py create
+sglang/srt/utils/weight_checker.py tensor_hash
 nixl_cu13/_api.py create_backend nixlAgent
 torch/_C/_distributed_c10d.pyi _C _timeout _device_types _get_backend
 torch/_dynamo/__init__.py _dynamo

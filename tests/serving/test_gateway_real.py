@@ -20,6 +20,7 @@ from serving_role import ServingRole, serving_role
 
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.engines.launch import SGLangCommands
+from torchtitan_rl_ft.platform.sglang_cpu import GPU_HASH_ENV
 from torchtitan_rl_ft.run_folder import RunFolder
 
 pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(240)]
@@ -40,6 +41,7 @@ class Owner:
         run = RunFolder(folder)
         launcher = SGLangCommands(RolloutSection(), tiny_model(run.model), run, on_cpu=True)
         launch = prepared(launcher, 0)
+        del launch.envs[0][GPU_HASH_ENV]  # only a job sets it
         return cls(launch.nodes[0], launch.envs[0], launch.url, folder / "engine.log")
 
     def start(self) -> None:

@@ -45,7 +45,7 @@ from torchtitan_rl_ft.run_folder import SECRET_ENV, ProcessId
 from torchtitan_rl_ft.samples import GenerateRequest, Sample
 from torchtitan_rl_ft.serving.sampling.router import Router
 from torchtitan_rl_ft.version import Version
-from torchtitan_rl_ft.weights.engine_hashes import cpu_hash
+from torchtitan_rl_ft.weights.engine_hashes import gpu_hash_on_cpu
 from torchtitan_rl_ft.weights.installer import Installer
 from torchtitan_rl_ft.weights.proof import EngineLayout, Proof, make_proofs
 from torchtitan_rl_ft.weights.transports.base import NumberedVersion
@@ -288,7 +288,7 @@ async def prepared(
     role: ServingRole, mode: str, start: int, i: int
 ) -> tuple[NumberedVersion, Proof]:
     path, digest = write_policy(role.folder.path / mode, role.model, i, scale=1 + i / 50)
-    layout = EngineLayout("float32", 1, cpu_hash)
+    layout = EngineLayout("float32", 1, gpu_hash_on_cpu)
     proof = (await asyncio.to_thread(make_proofs, path, [layout]))[1][layout]
     return NumberedVersion(start + i, Version(i, token_of(i)), str(path), digest), proof
 

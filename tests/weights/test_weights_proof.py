@@ -24,7 +24,7 @@ from torchtitan_rl_ft.platform.sglang_cpu import seed_hash
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.dtype_casts import CastUnknown, cast
-from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash
+from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash, gpu_hash_on_cpu
 from torchtitan_rl_ft.weights.engine_parameters import (
     engine_parameters,
     known_family,
@@ -141,7 +141,7 @@ def test_exact_proof(tmp_path: Path, tied: bool) -> None:
     assert extra == "the engine has a parameter that was not published: draft.weight"
 
 
-@pytest.mark.parametrize(("hash", "zeros"), [(cpu_hash, 16), (gpu_hash, 0)])
+@pytest.mark.parametrize(("hash", "zeros"), [(cpu_hash, 16), (gpu_hash_on_cpu, 16), (gpu_hash, 0)])
 def test_only_a_cpu_pads_the_inner_width(tmp_path: Path, hash: Any, zeros: int) -> None:
     path, at = published(tmp_path / "m", TinySpec(intermediate_size=48)), "model.layers.1.mlp"
     tensors = load_file(path / "model.safetensors")
@@ -298,13 +298,13 @@ def kernels() -> dict[str, Any]:
 def gpu_hash_cases() -> dict[str, bytes]:
     rng = np.random.default_rng(0)
     sizes = {"word": 4, "odd": 1003, "tile": 8192 * 4, "tiles": 8192 * 4 + 36}
-    sizes["blocks"] = 33 * 8192 * 4 + 2  # more than numpy takes at a time
+    sizes["large"] = 33 * 8192 * 4 + 2  # it is compiled from here on
     return {name: rng.bytes(size) for name, size in sizes.items()}
 
 
 @pytest.mark.extended
 def test_gpu_hash_is_sglangs(kernels: dict[str, Any]) -> None:
-    for name, raw in gpu_hash_cases().items():
+    for name, raw in 2 * [*gpu_hash_cases().items()]:
         assert gpu_hash([raw]) == kernels["tensors"][name], name
         assert gpu_hash([raw[:7], raw[7:]]) == kernels["tensors"][name], name
     assert gpu_hash([]) == "0" * 16

@@ -31,7 +31,6 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.supervisor.restarts import Retry
-from torchtitan_rl_ft.weights.engine_hashes import cpu_hash
 from torchtitan_rl_ft.weights.proof import EngineLayout
 
 EXTERNAL_KEY_ENV = "TORCHTITAN_RL_FT_EXTERNAL_ADMIN_KEY"
@@ -102,7 +101,7 @@ class ExternalClient(EngineClient):
             ranks = int(info["tp_size"]) * int(info["pp_size"]) * int(info["dp_size"])
             on_cpu = info["device"] == "cpu"
             same_dtype = info["dtype"] == layout.dtype
-        return same_dtype and ranks == layout.ranks and on_cpu == (layout.hash is cpu_hash)
+        return same_dtype and ranks == layout.ranks and on_cpu == layout.on_cpu
 
 
 class ExternalIncarnation(Incarnation):

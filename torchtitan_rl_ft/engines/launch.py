@@ -49,7 +49,7 @@ from torchtitan_rl_ft.platform import (
 )
 from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
 from torchtitan_rl_ft.supervisor.launchers.base import Place, Preload
-from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash
+from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash, gpu_hash_on_cpu
 from torchtitan_rl_ft.weights.engine_parameters import layout_arguments
 from torchtitan_rl_ft.weights.manifest import stored_parameters
 from torchtitan_rl_ft.weights.proof import EngineLayout
@@ -87,6 +87,11 @@ class EngineCommands(Protocol):
 
     def fingerprint(self, slot: int) -> str: ...
 
+    def match(self, running: Mapping[int, str]) -> None:
+        """Choose a `layout` that also suits the engines that an earlier serving role has left
+        `running`, given as fingerprints by slot."""
+        ...
+
     def layout(self, group: EngineGroup) -> EngineLayout: ...
 
     def seeded(self, group: EngineGroup) -> bool:
@@ -122,13 +127,19 @@ class SGLangCommands:
         self._forked = forked and on_cpu and not rollout.engine_python
         self._fractions: dict[tuple[str, int], StaticFraction] = {}  # by group and size of GPU
         self._started: dict[int, tuple[StaticFraction, float]] = {}  # by slot
+        # One proof serves all engines, so they keep SHA-256 if any of them may be a stock SGLang.
+        own = not (rollout.engine_python or rollout.external_urls)
+        self._hash = gpu_hash if not on_cpu else gpu_hash_on_cpu if own else cpu_hash
+
+    def match(self, running: Mapping[int, str]) -> None:
+        if self.on_cpu and any(self._stock_fingerprint(i) == f for i, f in running.items()):
+            self._hash = cpu_hash
 
     def layout(self, group: EngineGroup) -> EngineLayout:
         fixed = self._fixed(group)
         dtype = option(fixed, ("--dtype",)) or "auto"
         given = (*self._rollout.engine_args, *group.engine_args)
-        hash = cpu_hash if self.on_cpu else gpu_hash
-        return EngineLayout(dtype, engine_ranks(fixed), hash, given)
+        return EngineLayout(dtype, engine_ranks(fixed), self._hash, given)
 
     def seeded(self, group: EngineGroup) -> bool:
         return "--enable-deterministic-inference" in self._fixed(group)
@@ -229,6 +240,9 @@ class SGLangCommands:
         return Preload(argv, sglang_fork_server.shared_env)
 
     def fingerprint(self, slot: int) -> str:
+        return self._stock_fingerprint(slot) + "+gpu_hash" * (self._hash is gpu_hash_on_cpu)
+
+    def _stock_fingerprint(self, slot: int) -> str:
         """Hash the command line for this host, even if the engine runs on another."""
         plan, program = slot_plan(self._rollout, slot), self._program(PROGRAMS)
         if not self.on_cpu:  # the name in sessions of release 5b6c6ea, whose engines stay adoptable
@@ -296,6 +310,7 @@ class SGLangCommands:
         env = self._transfer_env(group, host) | {k: v for k, v in base.items() if k != SECRET_ENV}
         if self.on_cpu:
             env |= sglang_cpu.ENVIRONMENT
+            env[sglang_cpu.GPU_HASH_ENV] = "1" if self._hash is gpu_hash_on_cpu else ""
             env.setdefault("OMP_NUM_THREADS", "1")  # or every engine would take all cores
         env |= host.variables
         if self._rollout.placement == "colocated":  # torch_memory_saver cannot free such segments

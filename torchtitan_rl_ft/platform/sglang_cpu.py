@@ -17,6 +17,7 @@
 * SGLang counts all memory that any process takes during its start as its own weights. Here the KV
   cache's budget is `--mem-fraction-static` of the machine's memory.
 * `--enable-memory-saver` needs CUDA. Here a release frees the weights and keeps the KV cache.
+* The checksum of a CPU's weights is SHA-256. Serving can ask for the GPU's, which is much faster.
 * Prefill and decode engines transfer only GPU memory. sglang_nixl.py adapts them.
 
 Importing this module changes nothing and needs no torch; `main` does the work.
@@ -24,9 +25,12 @@ Importing this module changes nothing and needs no torch; `main` does the work.
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import importlib
+import itertools
 import json
+import mmap
 import multiprocessing
 import os
 import sys
@@ -56,6 +60,9 @@ ENVIRONMENT = {
     "TOKENIZERS_PARALLELISM": "false",  # the library warns after a fork otherwise
 }
 
+GPU_HASH_ENV = "TORCHTITAN_RL_FT_ENGINE_GPU_HASH"
+"""Selects the GPU's checksum, unless it is empty. Serving of an earlier release does not set it."""
+
 ARGUMENTS = (
     "--device=cpu",
     "--dtype=float32",
@@ -84,6 +91,9 @@ SERVER_MODULES = (
 
 SHARED_PREFIX_TOKENS = 8
 """A shorter uncached common prefix is not worth another forward pass."""
+
+ALIGNMENT = 64
+"""Of the tensors that torch allocates."""
 
 _libraries: list[Any] = []
 """Keeps op libraries alive, because torch drops an op when its library is collected."""
@@ -119,6 +129,8 @@ def finish_imports(argv: Sequence[str], *more: str) -> None:
     if kernels := _model_kernels(argv):
         kernels.install()
     _prefill_shared_prefixes_once()
+    if __package__:
+        _offer_gpu_hash()
     for name in (*SERVER_MODULES, *more):
         importlib.import_module(name)
     # On a CPU, SGLang collects garbage whenever it flushes its cache. Scanning the imported
@@ -186,6 +198,24 @@ def _budget_cache_from_total_memory() -> None:
     patch(common, "get_free_cpu_memory", lambda: min(total, limit))
 
 
+def _offer_gpu_hash() -> None:
+    """It is compiled here, so that the forks of a fork server need not do it."""
+    import torch
+    from sglang.srt.utils import weight_checker
+
+    from torchtitan_rl_ft.platform.gpu_hash import compile_loop, gpu_hash
+
+    sha256 = weight_checker.tensor_hash
+
+    def tensor_hash(tensor_list: Any) -> int:
+        if not os.environ.get(GPU_HASH_ENV):
+            return sha256(tensor_list)
+        return int(gpu_hash([tensor_list.contiguous().reshape(-1).view(torch.uint8).numpy()]), 16)
+
+    compile_loop()
+    patch(weight_checker, "tensor_hash", tensor_hash)
+
+
 def _release_weights(*, keep: bool) -> None:
     """Do without torch_memory_saver. As on a GPU, released weights come back without their values,
     unless SGLang is asked to `keep` a copy."""
@@ -200,17 +230,31 @@ def _release_weights(*, keep: bool) -> None:
     # SGLang calls this pair just before it releases the weights and just after it resumes them.
     export, restore = weight_updater._export_static_state, weight_updater._import_static_state
 
+    memory: dict[int, mmap.mmap] = {}  # by model
+
     def release(model: Any) -> Any:
         buffers, sizes = export(model), {}
-        for storage in () if keep else {p.untyped_storage() for p in model.parameters()}:
+        storages = dict.fromkeys(p.untyped_storage() for p in model.parameters() if p.nbytes)
+        for storage in () if keep else storages:
             sizes[storage] = storage.nbytes()
             storage._swap_data_ptr_(torch.UntypedStorage(0))
+        if id(model) in memory:
+            try:  # the kernel takes the pages if it needs them; the others need no new page fault
+                memory[id(model)].madvise(mmap.MADV_FREE)
+            except OSError:
+                del memory[id(model)]
         return buffers, sizes
 
     def resume(model: Any, static_params: Any) -> None:
         buffers, sizes = static_params
-        for storage, nbytes in sizes.items():
-            storage.resize_(nbytes).fill_(0)
+        starts = [0, *itertools.accumulate(n + -n % ALIGNMENT for n in sizes.values())]
+        if len(memory.get(id(model), b"")) < starts[-1]:
+            memory[id(model)] = mmap.mmap(-1, starts[-1], mmap.MAP_PRIVATE)
+            with contextlib.suppress(OSError):
+                memory[id(model)].madvise(mmap.MADV_HUGEPAGE)
+        for (storage, n), start in zip(sizes.items(), starts, strict=False):
+            part = torch.frombuffer(memory[id(model)], dtype=torch.uint8, count=n, offset=start)
+            storage._swap_data_ptr_(part.fill_(0).untyped_storage())
         restore(model, buffers)
 
     patch(weight_updater, "_export_static_state", release)

@@ -132,13 +132,16 @@ class ServingService:
         """Adopt what an earlier serving role left, and start what is missing. `job_id` is the job
         that owns the session; devices that were lent to another job are taken back. Raises
         RecordsCorrupt, LentSlotsCorrupt."""
+        self._scaling.restore(job_id)
+        slots = {slot.index for slot in self.pool.slots}
+        running = (r for r in self._records.read() if r.slot in slots and (r.node or r.alive))
+        self._shared.commands.match({record.slot: record.fingerprint for record in running})
         await self.versions.open()
         self._frozen = [
             asyncio.create_task(require_checkpoint(g, self.pool, self._shared))
             for g in engine_groups(self._rollout)
             if not takes_versions(g)
         ]
-        self._scaling.restore(job_id)
         lent_slots = self._lent_slots.read()
         found = await self._inherit(lent_slots)
         for part in (self.gateway, self.weight_servers, self._shared.prober):

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.weights.dtype_casts import ENGINE_DTYPES, CastUnknown, cast
-from torchtitan_rl_ft.weights.engine_hashes import EngineHash, cpu_hash
+from torchtitan_rl_ft.weights.engine_hashes import EngineHash, gpu_hash
 from torchtitan_rl_ft.weights.engine_parameters import (
     MOE_BACKEND_OPTIONS,
     Parameter,
@@ -77,6 +77,10 @@ class EngineLayout:
     ranks: int
     hash: EngineHash
     arguments: tuple[str, ...] = ()
+
+    @property
+    def on_cpu(self) -> bool:
+        return self.hash is not gpu_hash
 
     @property
     def plain(self) -> EngineLayout | None:
@@ -258,7 +262,7 @@ def _hash(
     if target is None:
         raise CastUnknown(f"dtype {layout.dtype}")
     chunks = [cast(read(n), manifest.tensors[n].dtype, target) for n in parameter.parts]
-    if layout.hash is cpu_hash:
+    if layout.on_cpu:
         parts = zip(parameter.parts, chunks, strict=True)
         chunks = [padded_for_cpu(n, manifest.tensors[n].shape, raw) for n, raw in parts]
     if parameter.zero_rows:
