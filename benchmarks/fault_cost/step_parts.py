@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from itertools import pairwise
 
 from benchmarks.report import Aim
@@ -28,20 +28,34 @@ ENDS = {
 }
 
 
-def seconds(events: list[Event]) -> Parts:
+COLOCATED_ENDS = {
+    "merge and publish": Kind.PUBLISH,
+    "snapshot, and the trainer's release": "serving take",
+    "the engine's resume and load": "loaded",
+    "weight proof": Kind.INSTALL,
+    "generate": "phase waiting_for_trainers",
+    "the engine's release, and taking the device": "phase forward_backward",
+    "train": "phase report",
+    "commit": Kind.COMMIT,
+}
+HAND_OVER = tuple(name for name in COLOCATED_ENDS if name not in ("generate", "train"))
+
+
+def seconds(events: list[Event], ends: Mapping[str, str] = ENDS) -> Parts:
     """Of each step after the second. A part ends when the last process has finished it, so a wait
     for a slower group counts as computing. The weight server begins its side of the proof while the
     engines load, which counts as loading."""
     marks = [(e.mono_s, f"phase {e.phase}" if e.kind == Kind.PHASE else e.kind) for e in events]
     installs = (e for e in events if e.kind == Kind.INSTALL)
     marks += [(e.mono_s - e.data["prove_ms"] / 1000, "loaded") for e in installs]
+    marks += [(e.mono_s, f"{e.name} {e.phase}") for e in events if e.kind == Kind.MEMORY]
     marks.sort()
     found = defaultdict(list)
     for start_s, end_s in pairwise([at_s for at_s, mark in marks if mark == Kind.COMMIT][1:]):
         last_s = {mark: at_s for at_s, mark in marks if start_s < at_s <= end_s}
-        if last_s.keys() >= set(ENDS.values()):
-            edges_s = [start_s, *(last_s[end] for end in ENDS.values())]
-            for name, (a, b) in zip(ENDS, pairwise(edges_s), strict=True):
+        if last_s.keys() >= set(ends.values()):
+            edges_s = [start_s, *(last_s[end] for end in ends.values())]
+            for name, (a, b) in zip(ends, pairwise(edges_s), strict=True):
                 found[name].append(round(b - a, 3))
     return dict(found)
 

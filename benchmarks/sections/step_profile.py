@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from benchmarks.fault_cost.step_parts import ENDS, FIXED, MOVING, Parts, percents, total
+from benchmarks.fault_cost.step_parts import (
+    COLOCATED_ENDS,
+    ENDS,
+    FIXED,
+    HAND_OVER,
+    MOVING,
+    Parts,
+    percents,
+    total,
+)
 from benchmarks.sections.result import Result
 from benchmarks.sections.text import markdown_table, mean_of
 
@@ -12,15 +21,16 @@ ROWS = {name: (name,) for name in ENDS} | {
     "publish, load and sum": MOVING,
     "the same with the proof": FIXED,
 }
+COLOCATED_ROWS = {name: (name,) for name in COLOCATED_ENDS} | {"the hand-over": HAND_OVER}
 
 
-def parts_table(runs: Mapping[str, Parts]) -> str:
+def parts_table(runs: Mapping[str, Parts], sums: Mapping[str, tuple[str, ...]] = ROWS) -> str:
     columns = {}
     for run, parts in runs.items():
         columns |= {f"{run}, s": (parts, ".2f"), f"{run}, %": (percents(parts), ".1f")}
     rows = [
         (row, *(mean_of(total(parts, names), form) for parts, form in columns.values()))
-        for row, names in ROWS.items()
+        for row, names in sums.items()
     ]
     return "\n".join(markdown_table(("part of a step", *columns), rows))
 

@@ -29,3 +29,26 @@ def test_the_proof_has_its_own_row_and_counts_towards_the_aim():
     assert step_parts.total(parts, parts) == [20, 20]
     assert step_parts.aims(step_parts.percents(parts))["fixed_costs_percent"].value == 30
     assert "| publish, load and sum | 3.00" in parts_table({"now": parts})
+
+
+def test_the_hand_over_is_all_but_generation_and_training():
+    step = [
+        (1, "serving", "publish", ""),
+        (2, "serving", "memory", "take"),
+        (5, "serving", "install", ""),
+        (10, "rollout", "phase", "waiting_for_trainers"),
+        (11, "trainer-0", "memory", "take"),
+        (12, "trainer-0", "phase", "forward_backward"),
+        (19, "trainer-0", "phase", "report"),
+        (20, "rollout", "commit", ""),
+    ]
+    events = [
+        SimpleNamespace(
+            mono_s=20 * n + s, name=name, kind=kind, phase=phase, data={"prove_ms": 2000}
+        )
+        for n in range(3)
+        for s, name, kind, phase in step
+    ]
+    parts = step_parts.seconds(events, step_parts.COLOCATED_ENDS)
+    assert [s for [s] in parts.values()] == [1, 1, 1, 2, 5, 2, 7, 1]
+    assert step_parts.total(parts, step_parts.HAND_OVER) == [8]

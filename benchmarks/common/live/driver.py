@@ -217,7 +217,7 @@ def run(arm: Arm, trace: Sequence[TraceFault], folder: Path) -> Ran:
                 _restarting(job, arm, restarts, end)
             else:
                 job.start(*arm.keys)
-            _wait_for_step(job, arm.steps, end)
+            wait_for_step(job, arm.steps, end)
             fork_server_bytes = _fork_server_bytes(job)
             _stop(job)
         except AssertionError as e:  # raised by the test harness
@@ -227,7 +227,7 @@ def run(arm: Arm, trace: Sequence[TraceFault], folder: Path) -> Ran:
         return Ran(job.folder.path, restarts, fork_server_bytes)
 
 
-def _wait_for_step(job: Job, step: int, end_mono_s: float) -> None:
+def wait_for_step(job: Job, step: int, end_mono_s: float) -> None:
     """Also returns if the job ends."""
     rows = JsonlTail(job.folder.metrics)
     while job.processes[SUPERVISOR].poll() is None:
