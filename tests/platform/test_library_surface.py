@@ -96,6 +96,9 @@ sglang/srt/utils/weight_checker.py tensor_hash
 nixl_cu13/_api.py create_backend nixlAgent
 torch/_C/_distributed_c10d.pyi _C _timeout _device_types _get_backend
 torch/_dynamo/__init__.py _dynamo
+torch/_inductor/choices.py _inductor get_flex_attention_bwd_configs
+torch/_inductor/config.py mix_order_reduction
+torch/_inductor/lowering.py lowerings sort_fallback
 torch/_inductor/fx_passes/mkldnn_fusion.py _linear_pointwise
 torch/_utils.py _utils _get_available_device_type _get_device_module
 torch/cuda/__init__.py synchronize

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import functools
 from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
 import torch._dynamo
 
+from torchtitan_rl_ft.platform.patching import patch
+
 VARIANTS = 128
 """How often one function may be compiled. A job needs a variant for each kind of layer and each
-kind of pass, and Inductor adds a few at thresholds of length. torch's own limit is 8."""
+kind of pass, and more for rows that need 64-bit indices. torch's own limit is 8."""
 
 _LENGTHS = (
     # Layers, with or without activation checkpointing
@@ -31,6 +34,31 @@ _LENGTHS = (
     r"(?!L\['self'\]).*\._base$",
 )
 """The inputs that depend on a row's length, as Dynamo names them, and the dimension that does."""
+
+
+@functools.cache
+def prepare_for_gpus(*, deterministic: bool) -> None:
+    """Make Inductor compile a layer once for all lengths, with attention that fits the GPU."""
+    from torch._inductor import config, lowering
+    from torch._inductor.choices import InductorChoices
+
+    # The gradients of norms, and the sorting of tokens by expert, would each be compiled again at
+    # thresholds of length, in whichever step first crosses one.
+    patch(config.triton, "mix_order_reduction", False)
+    lowering.lowerings[torch.ops.aten.sort.stable] = lowering.sort_fallback
+
+    usual = InductorChoices.get_flex_attention_bwd_configs
+
+    def backward_kernels(choices: InductorChoices, head_dim: int, *args: Any) -> list[Any]:
+        """In a compiled layer or a deterministic job, attention has only its default kernel. For
+        large heads, that needs more shared memory than an RTX 4090 has."""
+        if head_dim <= 128:
+            return usual(choices, head_dim, *args)
+        with config.patch(max_autotune=True):
+            smallest, *others = usual(choices, head_dim, *args)
+        return [smallest] if deterministic else [smallest, *others]
+
+    patch(InductorChoices, "get_flex_attention_bwd_configs", backward_kernels)
 
 
 def any_length() -> AbstractContextManager[Any]:

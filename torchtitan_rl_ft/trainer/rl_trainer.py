@@ -234,6 +234,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         """Compile and initialize lazily now, while no other group waits for this one."""
         config, phase = self.config, heartbeat.begin(self.run_folder.phases)
         compiles = config.compile.enable or self.device.type != "cpu"  # FlexAttention always does
+        if self.device.type != "cpu":
+            compiling.prepare_for_gpus(deterministic=config.debug.deterministic)
         random_state = RandomState(self.link.rank, self.device)
         before = random_state.state_dict()
         with (

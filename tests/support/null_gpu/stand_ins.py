@@ -155,11 +155,13 @@ def tuning():
     from torch._inductor.choices import InductorChoices
     from torch._inductor.runtime.coordinate_descent_tuner import CoordescTuner
 
-    def keep_last(count, name):
+    def keep(name, some):
         configs = getattr(InductorChoices, name)
-        patch(InductorChoices, name, lambda *args, **kwargs: configs(*args, **kwargs)[-count:])
+        patch(InductorChoices, name, lambda *args, **kwargs: some(configs(*args, **kwargs)))
 
-    keep_last(2, "get_flex_attention_fwd_configs")  # so that the tuner runs
-    keep_last(1, "get_flex_attention_bwd_configs")
+    # The default is usually the last. The first of the backward pass has the smallest blocks.
+    keep("get_flex_attention_fwd_configs", lambda configs: configs[-2:])
+    keep("get_flex_attention_bwd_configs", lambda configs: configs[:1] + configs[1:][-1:])
+    torch._inductor.config.triton.autotune_pointwise = False
     patch(CoordescTuner, "get_neighbour_values", lambda *_, **__: [])
     torch._inductor.config.compile_threads = 1
