@@ -375,6 +375,7 @@ def test_metrics_were_there_for_the_dashboard_and_the_alert_rules(done):
     # Nothing was dropped; the look that ETTR and outages are of may have been before the commit.
     late = ("rl_ft_ettr", "rl_ft_lost", "rl_ft_outage", "rl_ft_groups_dropped")
     late += ("rl_ft_perf_mfu",)  # a CPU has none
+    late += ("rl_ft_time_take_device", "rl_ft_time_release_device")  # only under colocation
     assert {name for name in asked if name not in samples and not name.startswith(late)} == set()
 
 

@@ -30,7 +30,8 @@ OF_METRICS_JSONL = (
 """Keys that the dashboard may ask for: a run of the debug job has them (test_main_job.py)."""
 
 OF_THE_DEVICES = ("perf/tokens_per_second", "perf/mfu_percent", "memory/peak_gib")
-"""Further keys (test_throughput.py). Only GPUs have an MFU."""
+OF_THE_DEVICES += ("time/take_device_s", "time/release_device_s")
+"""Further keys (test_throughput.py). Only GPUs have an MFU, and only colocated jobs take turns."""
 
 
 def own_names(tmp_path) -> set[str]:

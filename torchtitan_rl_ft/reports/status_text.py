@@ -32,7 +32,7 @@ def run_rows(
         (
             "quorum",
             f"{quorum.quorum_id} at step {quorum.step}: {', '.join(quorum.trainers[:16])}"
-            if quorum
+            if quorum and quorum.quorum_id  # 0 without fault tolerance
             else "",
         ),
         ("ETTR", _ettr(measured, model.job.ettr_window_s)),
