@@ -34,6 +34,18 @@ RUN pip install --no-cache-dir --no-build-isolation -c requirements-lock.txt \
         ".[torchft,sglang,ray,ucx,s3,otel,smg,fla]" \
     && torchtitan --version
 
+# Compiled kernels and downloads go to the volume, where the next container finds them. The compilers
+# ignore XDG_CACHE_HOME, and SGLANG_CACHE_DIR covers neither trainers nor SGLang's own kernels.
+ENV XDG_CACHE_HOME=/runs/.cache \
+    CUDA_CACHE_PATH=/runs/.cache/cuda \
+    CUTE_DSL_CACHE_DIR=/runs/.cache/cute \
+    SGLANG_CACHE_DIR=/runs/.cache/sglang \
+    SGLANG_JIT_CACHE_DIR=/runs/.cache/sglang/jit \
+    TILELANG_CACHE_DIR=/runs/.cache/tilelang \
+    TORCHINDUCTOR_CACHE_DIR=/runs/.cache/inductor \
+    TRITON_CACHE_DIR=/runs/.cache/triton \
+    TVM_FFI_CACHE_DIR=/runs/.cache/tvm-ffi
+
 WORKDIR /runs
 # Drop the base image's entry point, which prints a banner before the output of `--json`.
 ENTRYPOINT []
