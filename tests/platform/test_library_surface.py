@@ -90,6 +90,7 @@ sglang/srt/managers/tokenizer_control_mixin.py check_weights
 sglang/srt/managers/tokenizer_manager.py handle_loop
 sglang/srt/models/qwen3_5.py _GDN_FUSED_QKVZBA_RATIOS fused_sigmoid_mul forward
     forward_prepare_fused_gate _apply_qk_norm
+sglang/srt/runtime_context.py get_buffer
 sglang/srt/utils/common.py get_free_cpu_memory
 sglang/srt/utils/torch_memory_saver_adapter.py create
 sglang/srt/utils/weight_checker.py tensor_hash

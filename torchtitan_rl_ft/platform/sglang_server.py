@@ -80,11 +80,30 @@ def bind_stores_to_loopback() -> None:
     patch(rendezvous, "TCPStore", bound_store)
 
 
+def release_attention_workspace() -> None:
+    """Make a colocated engine release FlashInfer's workspace with its KV cache, which gives the
+    trainer up to 2 GiB. It is scratch memory, so its contents need not come back."""
+    from sglang.srt.runtime_context import RuntimeContext, get_exec
+    from sglang.srt.utils.torch_memory_saver_adapter import TorchMemorySaverAdapter
+
+    get_buffer = RuntimeContext.get_buffer
+
+    def releasable(context: Any, name: str, factory: Any) -> Any:
+        if name != "flashinfer_workspace":
+            return get_buffer(context, name, factory)
+        saver = TorchMemorySaverAdapter.create(get_exec().features.enable_memory_saver)
+        with saver.region("kv_cache"):
+            return get_buffer(context, name, factory)
+
+    patch(RuntimeContext, "get_buffer", releasable)
+
+
 if __name__ == "__main__":
     serve(sys.argv[1:])
 elif __name__ == "__mp_main__":  # a scheduler that SGLang spawned
     importlib.import_module("sglang.launch_server")  # what it would import first without this file
     bind_stores_to_loopback()
+    release_attention_workspace()
     sglang_nixl.provide_package()
     sglang_stages.report_from_stages()
     sglang_pulse.add_pulses()
