@@ -21,6 +21,7 @@ from torchtitan_rl_ft.planning.engine_options import (
     GRAPH_BATCH,
     MIB,
     RELEASE_GRAPHS_ENV,
+    RUNNING,
     STATE_RATIO,
     STATIC_FRACTION,
     mean_context,
@@ -108,8 +109,9 @@ def host(tmp_path, monkeypatch):
         (["--rollout.engines=3"], [], 80, "256"),
         ([], ["--dp-size=2"], 24, "128"),
         (["--rollout.max_concurrent_groups=8"], [], 24, "64"),
-        (["--rl.mode=async", "--rl.max_policy_age=4"], [], 24, "512"),
-        (["--rl.eval_prompts=100", "--rl.eval_samples_per_prompt=16"], [], 24, "512"),
+        (["--rl.mode=async", "--rl.max_policy_age=4"], [], 48, "512"),
+        (["--rl.mode=async", "--rl.max_policy_age=4"], [], 24, "256"),  # it caches no more
+        (["--rl.eval_prompts=100", "--rl.eval_samples_per_prompt=16"], [], 48, "512"),
         ([], ["--max-running-requests=32"], 24, "32"),
         ([], ["--mem-fraction-static=0.9"], 24, "72"),
         ([], ["--mem-fraction-static=0.95"], 24, None),
@@ -131,10 +133,47 @@ def test_the_users_value_wins_however_it_is_given(name):
     assert Engine(model=RECURRENT, given=[f"{name}=nan"])[name] == "nan"
 
 
+@pytest.mark.parametrize(
+    ("model", "given"),
+    [
+        (DENSE, ["--enable-deterministic-inference"]),
+        (DENSE, ["--attention-backend=triton"]),
+        (DENSE, ["--tp-size=2"]),
+        (DENSE, ["--mem-fraction-static=0.71"]),
+        (RECURRENT, []),  # without a prefix cache, the limit would also set the number of states
+    ],
+)
+def test_only_engines_of_a_traced_kind_get_a_smaller_reserve_and_a_limit(model, given):
+    plain, other = Engine(), Engine(model=model, given=given)
+    assert float(plain[STATIC_FRACTION]) > 0.8 and plain[RUNNING] == "256"
+    assert float(other[STATIC_FRACTION]) == pytest.approx(0.71, abs=0.01) and other[RUNNING] is None
+
+
+def test_the_reserve_grows_with_the_requests_and_the_context():
+    def fraction(*keys, **options):
+        return float(Engine(*keys, **options)[STATIC_FRACTION])
+
+    many = "--rl.groups_per_step=128", "--rollout.max_concurrent_groups=128"
+    given = [f"{RUNNING}=1024"]
+    assert Engine(given=given)[RUNNING] == "1024"
+    assert fraction(given=given) > fraction() - 0.01  # this job never sends so many
+    assert fraction(*many, given=given) < fraction(*many) - 0.08
+    long = DENSE | {"max_position_embeddings": 262144}
+    assert fraction(model=long) < fraction(model=long, given=["--context-length=2048"]) - 0.02
+
+
+def test_a_colocated_cache_must_hold_a_sample_beside_a_trainer_that_started_first():
+    alone, beside = (
+        Engine(*keys, given=[f"{STATIC_FRACTION}=0.345"]) for keys in ([], [COLOCATED])
+    )
+    assert alone.memory.holds_a_sample(alone.gpu)
+    assert not beside.memory.holds_a_sample(beside.gpu)
+
+
 def test_colocated_engines_release_their_graphs_unless_the_user_objects(monkeypatch):
     engine = Engine(COLOCATED)
     assert engine.env[RELEASE_GRAPHS_ENV] == "1"
-    assert (idle := engine.memory.options.idle_graph_bytes) == 256 * 151936 * 4
+    assert (idle := engine.memory.options.idle_graph_bytes) == 658 * MIB + 256 * 151936 * 4
     others = [Engine(), Engine(COLOCATED, given=["--cuda-graph-backend-prefill=breakable"])]
     monkeypatch.setenv(RELEASE_GRAPHS_ENV, "0")
     for other in (*others, Engine(COLOCATED)):
@@ -179,7 +218,7 @@ def test_sglang_resolves_the_options_as_the_estimates_assume():
         "no overlap": Engine(model=RECURRENT, given=["--disable-overlap-schedule"]),
     }
     cases = [(e.argv, e.gpu, e.memory._room(e.gpu)) for e in engines.values()]
-    sizes = [Engine(gib=gib) for gib in (16, 24, 48, 80, 180)]
+    sizes = [Engine(given=["--sampling-backend=pytorch"], gib=gib) for gib in (16, 24, 48, 80, 180)]
     cases += [(e.argv[:1], e.gpu, 0) for e in sizes]
     program = [sys.executable, Path(__file__).parents[1] / "support" / "sglang_on_gpu.py"]
     done = subprocess.run(

@@ -31,6 +31,7 @@ from torchtitan_rl_ft.engines.out_of_memory import LOWEST, Fraction, Shortage, S
 from torchtitan_rl_ft.host.gpus import expects_gpus
 from torchtitan_rl_ft.host.ports import HOST
 from torchtitan_rl_ft.models.size import read_dimensions
+from torchtitan_rl_ft.planning.engine_buffers import SCORED_TOKENS
 from torchtitan_rl_ft.planning.engine_options import (
     GIB,
     GPU_CONTEXT,
@@ -321,9 +322,7 @@ class SGLangCommands:
         if self._rollout.router == "smg":
             env[sglang_server.GATEWAY_ENV] = "1"
         env["SGLANG_RETURN_ORIGINAL_LOGPROB"] = "0"  # the trainer expects tempered log-probs
-        # A teacher holds up to three float32 copies of the logits of this many tokens. With
-        # SGLang's 2,048 and Qwen's vocabulary, they would fill a small GPU's whole reserve.
-        env.setdefault("SGLANG_LOGPROB_CHUNK_SIZE", "512")
+        env.setdefault("SGLANG_LOGPROB_CHUNK_SIZE", str(SCORED_TOKENS))
         # How soon SGLang sees that the caller of a running request has gone (4 s by default).
         env.setdefault("SGLANG_REQUEST_STATE_WAIT_TIMEOUT", "1")
         # A busy server that closes idle connections after 5 s can close one with a request in it.

@@ -60,6 +60,10 @@ class Dimensions:
     tied_embeddings: bool
     heads: int = 1
     kv_heads: int = 1
+    positions: int = 0
+    """The context length that an engine has by default."""
+
+    sliding_window: bool = False
     experts: Experts | None = None
     recurrence: Recurrence = Recurrence()
     copies_kv_heads: bool = True
@@ -70,7 +74,8 @@ class Dimensions:
 
     @classmethod
     def of(cls, arch: Architecture) -> Dimensions:
-        family = arch.text["model_type"] if isinstance(arch, WrappedArchitecture) else ""
+        text = arch.text if isinstance(arch, WrappedArchitecture) else {}
+        family = text.get("model_type")
         return Dimensions(
             layers=arch.layers,
             vocab_size=arch.vocab_size,
@@ -81,6 +86,8 @@ class Dimensions:
             tied_embeddings=arch.tied_embeddings,
             heads=arch.heads,
             kv_heads=arch.kv_heads,
+            positions=max(text.get("max_position_embeddings", 0), arch.context()[0]),
+            sliding_window=text.get("sliding_window") is not None,
             experts=arch.experts,
             recurrence=Recurrence.of(arch),
             copies_kv_heads=family != "olmo2",

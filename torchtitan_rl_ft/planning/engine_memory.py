@@ -47,18 +47,23 @@ class EngineMemory(Memory):
     def most_requests(self, gpu_bytes: int) -> float:
         """How many requests can run at a time, however short they are."""
         options = self.options
-        limit = options.number("--max-running-requests", math.inf)
+        limit = options.running_requests(gpu_bytes)
         if not options.state_bytes:
             return limit
         states = self._state_room(gpu_bytes) // options.state_bytes - 1  # one is for padding
         return min(limit, max(0, states // options.states_per_request))
 
     def holds_a_sample(self, gpu_bytes: int) -> bool:
+        """Also if it starts after a colocated trainer, and so finds less memory."""
+        lost = self.static_fraction(gpu_bytes) * self.options.neighbor_bytes
         room = self._room(gpu_bytes) - self._state_room(gpu_bytes)
+        room -= lost / (1 + self.options.state_ratio)
         return room >= self.device["KV cache"] and self.most_requests(gpu_bytes) >= 1
 
     def _room(self, gpu_bytes: int) -> float:
-        return self.static_fraction(gpu_bytes) * (gpu_bytes - GPU_CONTEXT) - self.device["weights"]
+        buffers = self.options.buffers(gpu_bytes)
+        loaded = self.device["weights"] + (buffers.with_weights if buffers else 0)
+        return self.static_fraction(gpu_bytes) * (gpu_bytes - GPU_CONTEXT) - loaded
 
     def _state_room(self, gpu_bytes: int) -> float:
         if states := self.options.number("--max-mamba-cache-size", 0):

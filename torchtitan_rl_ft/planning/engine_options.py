@@ -16,9 +16,10 @@ from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection, Sections
 from torchtitan_rl_ft.models.size import Dimensions
+from torchtitan_rl_ft.planning.engine_buffers import MIB, EngineBuffers
 from torchtitan_rl_ft.planning.engine_sharding import Sharding
 
-MIB, GIB = 1 << 20, 1 << 30
+GIB = 1 << 30
 
 GPU_CONTEXT = GIB
 """What a process keeps on its GPU even after it has released its tensors."""
@@ -26,8 +27,14 @@ GPU_CONTEXT = GIB
 GPU_WORKSPACE = 2 * GIB
 """NCCL's buffers, kernels' workspaces and an engine's activations."""
 
+IDLE_TRAINER = GPU_CONTEXT + 128 * MIB
+"""What a colocated trainer keeps during the engine's turn."""
+
 FILL = 0.6
 """The assumed length of prompts and responses, as a share of their limits."""
+
+REQUEST_STEP, SHORT_SAMPLE = 256, 512
+"""A derived limit on requests is a multiple of the first, and suits samples of so many tokens."""
 
 GRAPH_BATCHES = (64, 128, 256, 512)
 """The choices for the largest decode batch with a CUDA graph. SGLang's defaults end at 512 too."""
@@ -35,12 +42,16 @@ GRAPH_BATCHES = (64, 128, 256, 512)
 GRAPH_BYTES = 2 * MIB
 """What SGLang reserves for each sequence of that batch."""
 
+PREFILL_GRAPH_BYTES, RANK_BYTES = 400 * MIB, 128 * MIB
+"""What it reserves for the driver's part of 50 prefill graphs, and for each rank."""
+
 SMALL_GPU, LARGE_GPU, HUGE_GPU = 20 * GIB, 60 * GIB, 160 * GIB
 """The sizes at which SGLang doubles its prefill chunk (srt/arg_groups/memory_hook.py)."""
 
 RELEASE_GRAPHS_ENV = "SGLANG_MEMORY_SAVER_CUDA_GRAPH"
 STATIC_FRACTION = "--mem-fraction-static"
 GRAPH_BATCH = "--cuda-graph-max-bs-decode"
+RUNNING = "--max-running-requests"
 STATE_RATIO = "--mamba-full-memory-ratio"
 
 _DECODE_GRAPHS = (
@@ -60,6 +71,20 @@ _PREFILL_GRAPHS = (
     "--debug-cuda-graph",
 )
 _RESERVES = (STATIC_FRACTION, "--chunked-prefill-size", "--moe-a2a-backend")
+_SEEDED = ("--enable-deterministic-inference", "--rl-on-policy-target")
+_OTHER_BUFFERS = (
+    *_SEEDED,
+    *(f"--{part}attention-backend" for part in ("", "prefill-", "decode-")),
+    *(f"--cuda-graph-backend-{part}" for part in ("prefill", "decode")),
+    "--sampling-backend",
+    "--moe-runner-backend",
+    "--enable-torch-compile",
+    "--enable-lora",
+    "--lora-paths",
+    "--quantization",
+    "--json-model-override-args",
+)
+"""With these, an engine may allocate what `EngineBuffers` does not know."""
 
 
 def training_load(sections: Sections) -> int:
@@ -107,6 +132,7 @@ class EngineOptions:
         self._rollout, self._group, self._model, self._load = rollout, group, model, load
         self._given = SGLangArguments.if_readable(words) or SGLangArguments([])
         self._colocated = rollout.placement == "colocated"
+        self.neighbor_bytes = IDLE_TRAINER if self._colocated else 0
         self.sharding = Sharding.of(words)
         self.item_bytes = item_bytes(self._given.value("--dtype"))
         self.token_bytes = self.sharding.token_values(model) * self.item_bytes if model else 0
@@ -116,7 +142,7 @@ class EngineOptions:
     def arguments(self, gpu_bytes: int) -> list[str]:
         found = []
         # The trainer's head is in float32 too, but SGLang has no batch-invariant kernel for it.
-        if not self._has("--enable-deterministic-inference", "--rl-on-policy-target"):
+        if not self._has(*_SEEDED):
             found.append("--enable-fp32-lm-head")
         if self.releases_graphs and not self._has(*_PREFILL_GRAPHS):
             found.append("--disable-prefill-cuda-graph")  # these cannot be released
@@ -127,6 +153,8 @@ class EngineOptions:
                 found.append(f"{GRAPH_BATCH}={batch}")
             if not self._has(*_RESERVES, *_PREFILL_GRAPHS):
                 found.append(f"{STATIC_FRACTION}={self.static_fraction(gpu_bytes)}")
+        if self._is_sized(gpu_bytes) and not self._has(RUNNING):
+            found.append(f"{RUNNING}={self.running_requests(gpu_bytes):.0f}")
         return found
 
     def variables(self) -> dict[str, str]:
@@ -144,17 +172,69 @@ class EngineOptions:
     def _has(self, *names: str) -> bool:
         return any(self._given.value(name) is not None for name in names)
 
+    @property
+    def _share(self) -> float:
+        """One engine's part of the load after another engine is lost."""
+        peers = engine_groups(self._rollout) if takes_versions(self._group) else [self._group]
+        engines = sum(group.engines for group in peers if group.role == self._group.role)
+        return self._load / (max(1, engines - 1) * self.sharding.copies)
+
     # The cache ----------------------------------------------------------------------------
 
     def static_fraction(self, gpu_bytes: int) -> float:
-        """The share of the GPU for weights and cache.
+        """The share for weights and cache, of the memory that is free when the engine starts."""
+        buffers = self.buffers(gpu_bytes)
+        if not (buffers and self._is_sized(gpu_bytes)):
+            return self._usual_fraction(gpu_bytes)
+        slots = int(self.running_requests(gpu_bytes))
+        reserve = self.allowance(gpu_bytes) + buffers.peak(
+            slots=slots,
+            requests=min(slots, REQUEST_STEP * math.ceil(self._load / REQUEST_STEP)),
+            chunk=self.prefill_chunk(gpu_bytes),
+            prefill_graphs=not self.releases_graphs,
+        )
+        return max(0.1, math.floor(1000 * (1 - reserve / (gpu_bytes - GPU_CONTEXT))) / 1000)
 
-        The rest is about what SGLang reserves by itself, and has room for our graphs. Left alone,
-        SGLang would take them out of the cache, of which a large model on a small GPU has little.
-        """
+    def buffers(self, gpu_bytes: int) -> EngineBuffers | None:
+        if self._model is None:
+            return None
+        context = self._given.context_length() or self._model.positions
+        return EngineBuffers(self._model, self.item_bytes, context, self.graph_batch(gpu_bytes))
+
+    def allowance(self, gpu_bytes: int) -> int:
+        """For what takes memory after the cache is sized, and is outside the engine's allocator."""
+        graphs = self.graph_batch(gpu_bytes) * GRAPH_BYTES
+        graphs += 0 if self.releases_graphs else PREFILL_GRAPH_BYTES
+        return graphs + RANK_BYTES * self.sharding.shards + self.neighbor_bytes
+
+    def running_requests(self, gpu_bytes: int) -> float:
+        """The limit on a batch. It bounds the logits, so that a small reserve is safe."""
+        if not self._is_sized(gpu_bytes):
+            return self.number(RUNNING, math.inf)
+        # There is no use in more than the GPU can cache, and their logits must leave it room.
+        each = max(SHORT_SAMPLE * self.token_bytes, 48 * MIB)
+        steps = min(math.ceil(self._share / REQUEST_STEP), round(gpu_bytes / each / REQUEST_STEP))
+        return self.number(RUNNING, REQUEST_STEP * max(1, steps))
+
+    def prefill_chunk(self, gpu_bytes: int) -> int:
         chunk = 2048 << sum(gpu_bytes >= size for size in (SMALL_GPU, LARGE_GPU, HUGE_GPU))
-        chunk = 0 if self._group.role == "decode" else self.number("--chunked-prefill-size", chunk)
-        reserve = (768 + 1.5 * max(chunk, 2048) + 128 * self.sharding.shards) * MIB
+        return int(self.number("--chunked-prefill-size", chunk))
+
+    def _is_sized(self, gpu_bytes: int) -> bool:
+        """Whether the reserve follows from the model: where memory is scarce, and for the kinds of
+        engine that have been traced."""
+        if self._has(*_RESERVES, *_DECODE_GRAPHS, *_PREFILL_GRAPHS, *_OTHER_BUFFERS):
+            return False
+        if self._model is None or self._model.sliding_window or self.state_bytes:
+            return False
+        whole = self.sharding.shards == 1 and self._group.role not in ("prefill", "decode")
+        return whole and GPU_CONTEXT < gpu_bytes < LARGE_GPU
+
+    def _usual_fraction(self, gpu_bytes: int) -> float:
+        """The user's, or one that leaves about what SGLang reserves by itself. That has room for
+        our graphs, which SGLang would take out of the cache."""
+        chunk = 0 if self._group.role == "decode" else self.prefill_chunk(gpu_bytes)
+        reserve = (768 + 1.5 * max(chunk, 2048)) * MIB + RANK_BYTES * self.sharding.shards
         if gpu_bytes >= LARGE_GPU:
             reserve = max(reserve, 10 * GIB)
         elif gpu_bytes < SMALL_GPU and self._colocated:  # larger reserves cover the idle trainer
@@ -182,25 +262,21 @@ class EngineOptions:
     # CUDA graphs --------------------------------------------------------------------------
 
     def graph_batch(self, gpu_bytes: int) -> int:
-        """The largest decode batch with a graph. It covers the engine's share of the load after
-        another engine is lost, as far as half of the spare memory allows."""
-        role = self._group.role
+        """The largest decode batch with a graph. It covers the engine's share of the load, as far
+        as half of the spare memory allows."""
         disabled = self._given.value("--cuda-graph-backend-decode") == "disabled"
         if disabled or self._has("--disable-cuda-graph", "--disable-decode-cuda-graph"):
             return 0
-        if role == "prefill":
+        if self._group.role == "prefill":
             return 0
-        peers = engine_groups(self._rollout) if takes_versions(self._group) else [self._group]
-        survivors = max(1, sum(group.engines for group in peers if group.role == role) - 1)
-        share = self._load / (survivors * self.sharding.copies)
+        share = self._share
         if gpu_bytes >= LARGE_GPU:  # SGLang's default there, which a later job may need
             share = max(share, 256)
         batch = next((size for size in GRAPH_BATCHES if size >= share), GRAPH_BATCHES[-1])
-        spare = (1 - self.static_fraction(gpu_bytes)) * gpu_bytes - GPU_WORKSPACE
+        spare = (1 - self._usual_fraction(gpu_bytes)) * gpu_bytes - GPU_WORKSPACE
         spare -= self._colocated * GPU_CONTEXT
         fitting = max(0, spare / 2 / (GRAPH_BYTES + self._logit_bytes)) // 8 * 8
-        running = self.number("--max-running-requests", batch)
-        return int(self.number(GRAPH_BATCH, min(batch, fitting, running)))
+        return int(self.number(GRAPH_BATCH, min(batch, fitting, self.running_requests(gpu_bytes))))
 
     @property
     def releases_graphs(self) -> bool:
@@ -214,10 +290,11 @@ class EngineOptions:
 
     @property
     def idle_graph_bytes(self) -> int:
-        """The most that a colocated engine keeps for its graphs during the trainer's turn, on any
-        GPU. Their buffer of logits is never released."""
-        each = self._logit_bytes + (0 if self.releases_graphs else GRAPH_BYTES)
-        return self.graph_batch(HUGE_GPU) * each
+        """The most that a colocated engine keeps during the trainer's turn, on any GPU, besides its
+        context."""
+        buffers = self.buffers(HUGE_GPU)
+        graphs = 0 if self.releases_graphs else self.graph_batch(HUGE_GPU) * GRAPH_BYTES
+        return graphs + (buffers.kept if buffers else 0)
 
     @property
     def _logit_bytes(self) -> int:

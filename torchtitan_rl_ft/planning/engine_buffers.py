@@ -1,0 +1,69 @@
+"""What SGLang 0.5.23 allocates on a GPU besides the weights and the cache.
+
+tests/cuda/test_real_engine.py compares these sizes with traces of its allocator. They assume
+FlashInfer's attention, which needs more than Hopper's.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from torchtitan_rl_ft.models.size import Dimensions
+
+MIB = 1 << 20
+
+SCORED_TOKENS = 256
+"""The input tokens whose logits a teacher computes at a time. SGLang's 2,048 would take over
+2 GiB with Qwen's vocabulary."""
+
+ATTENTION_WORKSPACE = 512 * MIB
+GRAPH_WORKSPACE = 10 * MIB
+"""FlashInfer's, for each decode graph."""
+
+SMALL_BUFFERS = 208 * MIB
+LOGIT_COPIES = 4
+"""The logits, two temporaries of the sampler, and the logits of the overlapping batch."""
+
+
+@dataclass(frozen=True)
+class EngineBuffers:
+    model: Dimensions
+    item_bytes: int
+    context: int
+    """The engine's context length."""
+
+    graph_batch: int
+
+    @property
+    def with_weights(self) -> int:
+        """What comes out of the cache: the making of rotary tables, and the weights' rounding."""
+        return 3 * self._kinds * self._rotary_table + (32 + 4 * self.model.layers) * MIB
+
+    @property
+    def kept(self) -> int:
+        """What it cannot release: its graphs' inputs and logits, and copies of rotary tables."""
+        graphs = 4 + (self.graph_batch + min(self.graph_batch, 256)) // 16
+        attention = graphs * GRAPH_WORKSPACE + 5 * self.graph_batch * self.context
+        logits = 4 * self.graph_batch * self.model.vocab_size
+        return SMALL_BUFFERS + logits + self._kinds * (attention + 2 * self._rotary_table)
+
+    def peak(self, *, slots: int, requests: int, chunk: int, prefill_graphs: bool) -> int:
+        """With `slots` for requests, `requests` in one batch, and `chunk` tokens in a prefill."""
+        lasting = self.kept + ATTENTION_WORKSPACE + 4 * slots * self.context
+        lasting += self._activations(self.graph_batch + chunk * prefill_graphs)
+        logits = 4 * max(requests, SCORED_TOKENS) * self.model.vocab_size
+        return lasting + LOGIT_COPIES * logits + self._activations(chunk)
+
+    @property
+    def _kinds(self) -> int:
+        """Layers with a sliding window have buffers of their own."""
+        return 1 + self.model.sliding_window
+
+    @property
+    def _rotary_table(self) -> int:
+        return 4 * max(self.context, self.model.positions) * self.model.q_dim // self.model.heads
+
+    def _activations(self, tokens: int) -> int:
+        model = self.model
+        mlp = (3 * model.hidden_dim + model.dim) * (model.experts.active if model.experts else 1)
+        return tokens * (3 * model.dim + 2 * (model.q_dim + model.kv_dim) + mlp) * self.item_bytes
