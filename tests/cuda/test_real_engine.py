@@ -1,0 +1,74 @@
+"""Real SGLang at full size on a null GPU, against the options and estimates that it gets from us.
+
+Each engine has only what the plan leaves it of the GPU, so a reserve that is too small fails with
+the allocator's own error.
+"""
+
+from pathlib import Path
+
+import pytest
+from null_gpu.engine import trace_engines
+
+from torchtitan_rl_ft.planning.engine_options import GIB, MIB
+
+pytestmark = [pytest.mark.extended, pytest.mark.cold]
+
+LORA = "configs/qwen3_4b_lora_1gpu.toml --rollout.engine_args=[]"
+SEPARATE = "--rollout.placement=separate --rl.groups_per_step=64"
+
+
+@pytest.fixture(autouse=True)
+def beside_the_recipes(monkeypatch):
+    monkeypatch.chdir(Path(__file__).parents[2])
+
+
+def traced(case):
+    (found,) = trace_engines([case])
+    assert "Capture target decode CUDA graph end" in found.log
+    assert found.version == 1 and found.checksums
+    if not case.startswith("qwen3.5"):  # which gets a witness proof
+        assert set(found.checksums) == found.parameters
+    assert found.peak <= found.gpu_bytes
+    spare_tokens = found.cache_tokens - found.estimate.cache_tokens(found.gpu_bytes)
+    assert 0 <= spare_tokens * found.estimate.token_bytes < 256 * MIB
+    if found.released is not None:
+        assert found.released <= found.estimate.options.idle_graph_bytes
+        assert found.phases["install"].used == pytest.approx(found.phases["flushed"].used, rel=0.01)
+    return found
+
+
+@pytest.mark.parametrize(
+    ("case", "samples"),
+    [
+        pytest.param(f"qwen3-4b 1 15.99 {LORA}", 24, id="4b-on-16", marks=pytest.mark.ci),
+        pytest.param(f"qwen3-4b 1 22.49 {LORA}", 68, id="4b-on-24"),
+        pytest.param(f"qwen3-8b 1 22.49 {LORA}", 12, id="8b-on-24"),
+        pytest.param(f"qwen3-14b 1 40 {LORA}", 40, id="14b-on-40"),
+        pytest.param(f"llama-3b 2 23.99 {LORA} {SEPARATE}", 100, id="separate"),
+    ],
+)
+def test_an_engine_fills_a_small_gpu_and_survives_its_heaviest_load(case, samples):
+    found = traced(case)
+    options, size = found.estimate.options, found.gpu_bytes
+    assert found.phases["most requests"].requests == options.running_requests(size)
+    assert found.phases["teacher"].prefilled == options.prefill_chunk(size)
+    assert found.estimate.holds_a_sample(size) and found.cache_tokens >= samples * 1024
+    assert found.peak > 0.95 * size
+    assert (found.released or 0) < 0.75 * GIB
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        pytest.param("qwen3-4b 8 80", id="hopper"),
+        # A null GPU reads every small weight, which takes seconds for each layer of experts.
+        pytest.param(
+            f"qwen3-30b-a3b:1 1 7.99 {LORA} --lora.rank=0 --rollout.max_prompt_tokens=4096",
+            id="experts",
+        ),
+        # Without the prefix cache, which needs lengths that a kernel has computed.
+        pytest.param(f"qwen3.5-4b 1 23.99 {LORA} --rollout.pause_mode=in_place", id="recurrent"),
+    ],
+)
+def test_other_kinds_of_engine_match_their_estimates(case):
+    traced(case)
