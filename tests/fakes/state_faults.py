@@ -3,7 +3,8 @@
 STATE_FLIPS holds a JSON list of {"point", "step", "group" (default: whichever gets there first),
 "rank" (0), "part" ("weights", "optimizer" or "frozen"), "always" (false)}. The points are "pass"
 (before a forward pass), "update" (inside the optimizer's step), "updated", "publish" and "save"
-(as the writing begins). With STATE_IS_LARGE, the trainer checks as it would for a large model.
+(as the writing begins), and "copy" (the host copy that a save will write). With STATE_IS_LARGE, the
+trainer checks as it would for a large model.
 """
 
 import json
@@ -21,7 +22,7 @@ from torchtitan_rl_ft.trainer.semi_sync.outer_optimizer import OuterOptimizer
 
 
 def flip_if_due(trainer, point):
-    step = trainer.train_state.step + (point not in ("publish", "save"))
+    step = trainer.train_state.step + (point not in ("publish", "save", "copy"))
     group, rank = trainer.ft_manager.replica_id, trainer.link.rank
     for index, flip in enumerate(json.loads(os.environ["STATE_FLIPS"])):
         here = flip["point"], flip.get("group", group), flip.get("rank", 0)
@@ -31,6 +32,9 @@ def flip_if_due(trainer, point):
         if flip.get("always") or not done.exists():
             done.write_text(f"trainer-{group}")
             tensors = getattr(trainer.loop.state_check._state, flip.get("part", "weights"))()
+            if point == "copy":
+                copies = trainer.checkpointer.host_copy.take().tensors
+                tensors = {name: copies[name] for name in tensors}
             tensor = [t for t in tensors.values() if t.dim() == 2][-1]
             tensor.detach().view(-1)[:1].view(torch.uint8)[-1:].bitwise_xor_(1)
 
@@ -61,6 +65,7 @@ def install():
         wrap(Learner, "update", after="updated")
         wrap(PolicyPublisher, "_write", before="publish")
         wrap(RLCheckpointManager, "_write", before="save")
+        wrap(RLCheckpointManager, "_take_folder", after="copy")
         train(trainer)
 
     RLFaultTolerantTrainer.train = train_with_flips

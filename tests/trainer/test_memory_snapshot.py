@@ -235,7 +235,18 @@ def test_an_offload_copies_only_what_the_snapshot_lacks():
     assert all((t == 1).all() for t in (*rank.tensors.values(), frozen))
 
 
-def test_an_asynchronous_save_writes_the_host_copy(tmp_path, monkeypatch, request):
+def test_without_snapshots_only_a_slow_save_needs_a_second_copy(monkeypatch):
+    monkeypatch.delenv(HELD_MEMORY_ENV)
+    rank = Rank(saves=True, steps=True)
+    [first] = {rank.commit(step).copy.take() for step in (1, 2, 3)}
+    first.reader = Future()
+    assert rank.commit(4).copy.take().tensors["count"] == 4 and first.tensors["count"] == 3
+
+
+@pytest.mark.parametrize("verified", [False, True])
+def test_an_asynchronous_save_writes_the_host_copy(tmp_path, monkeypatch, request, verified):
+    if not verified:
+        monkeypatch.setattr(HostCopy, "verifier", lambda _: None)
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     request.addfinalizer(dist.destroy_process_group)
     go, write = threading.Event(), storage.Writer.write_data
@@ -250,9 +261,10 @@ def test_an_asynchronous_save_writes_the_host_copy(tmp_path, monkeypatch, reques
     copy.take().tensors["bias"].fill_(7)
     go.set()
     trainer.manager.finish(wait=True)
-    trainer.manager.restore(path)
-    assert torch.equal(trainer.model.weight, weight) and (trainer.model.bias == 7).all()
-    assert copy.take().is_free
+    assert copy.take().is_free and path.exists() != verified
+    if not verified:
+        trainer.manager.restore(path)
+        assert torch.equal(trainer.model.weight, weight) and (trainer.model.bias == 7).all()
 
 
 @pytest.mark.parametrize("error", [None, RuntimeError("cudaError: 1")])

@@ -21,6 +21,7 @@ from xxhash import xxh3_64_digest
 
 from torchtitan_rl_ft.liveness import progress
 from torchtitan_rl_ft.platform.copies import copy_all
+from torchtitan_rl_ft.trainer.guards.state_hashes import hash_of_copy, hashes
 
 logger = logging.getLogger(__name__)
 
@@ -146,7 +147,9 @@ class HostCopy:
         """Copy the committed state, unless that is done. Waits if saves read all buffers."""
         if self._current is not None:
             return self._current
-        buffer = next((b for b in self.buffers if b.is_free), self.buffers[0])
+        # Spare the newest snapshot. Without snapshots, only a save makes it allocate a second copy.
+        order = self.buffers if self.buffers[-1].file is not None else reversed(self.buffers)
+        buffer = next((b for b in order if b.is_free), self.buffers[0])
         buffer.wait_for_reader()
         buffer.remove_label()
         buffer.fill(self.live())
@@ -162,8 +165,24 @@ class HostCopy:
         """`take`, for callers that move storages. It omits those that hold more than one tensor's
         elements, such as FSDP's padded shards."""
         copies = self.take().tensors
+        return {t.untyped_storage(): copies[n].untyped_storage() for n, t in self._whole().items()}
+
+    def verifier(self) -> Callable[[], None]:
+        """Returns a function that raises OSError if the copies of `by_storage` differ from the
+        state as it is now. That function needs no device, and may run on any thread."""
+        copies, live = self.take().tensors, self._whole()
+        checksums = dict(zip(live, hashes(live), strict=True))
+
+        def verify() -> None:
+            for name, checksum in checksums.items():
+                if hash_of_copy(copies[name], live[name].device) != checksum:
+                    raise OSError(f"the copy of {name} has changed in host memory")
+
+        return verify
+
+    def _whole(self) -> Tensors:
         return {
-            t.untyped_storage(): copies[name].untyped_storage()
+            name: t
             for name, t in self.live().items()
             if t.is_contiguous() and 0 < t.nbytes == t.untyped_storage().nbytes()
         }

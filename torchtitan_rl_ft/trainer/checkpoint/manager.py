@@ -373,13 +373,15 @@ class RLCheckpointManager(CheckpointManager):
             dcp.save(state_dict, storage_writer=writer, process_group=self._link.group)
             gc.collect(1)
             return None
+        # The tensors are on the host. Otherwise every rank's writer would open a context on GPU 0.
+        writer.per_thread_copy_ahead = 0
         start: Any = partial(
             dcp.async_save, state_dict, storage_writer=writer, process_group=self.pg
         )
         if self.stager is not None:  # another process writes, from memory that PyTorch shares
             kind = AsyncCheckpointerType.PROCESS
             return start(async_checkpointer_type=kind, async_stager=self.stager)
-        buffer = self.host_copy.take()
+        buffer, writer.verify = self.host_copy.take(), self.host_copy.verifier()
         with contextlib.closing(storage.Stager(self.host_copy.by_storage())) as stager:
             buffer.reader = start(async_stager=stager)
         return buffer.reader

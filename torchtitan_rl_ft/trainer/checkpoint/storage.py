@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Generator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -43,6 +43,8 @@ class Writer(_FileSystemWriter):
     def __init__(self, path: str) -> None:
         super().__init__(path)
         self.fs = _SyncingFiles()
+        self.verify: Callable[[], None] | None = None
+        """Raises OSError if the tensors that were just written are corrupt."""
 
     # Each rank waits for the storage by itself, so the ranks need not agree on another attempt.
 
@@ -52,7 +54,10 @@ class Writer(_FileSystemWriter):
 
     @override
     def write_data(self, plan: dcp.SavePlan, planner: dcp.SavePlanner) -> Any:
-        return patiently(str(self.path), partial(super().write_data, plan, planner))
+        written = patiently(str(self.path), partial(super().write_data, plan, planner))
+        if self.verify is not None:
+            self.verify()
+        return written
 
     @override
     def finish(self, metadata: dcp.Metadata, results: Any) -> None:
