@@ -24,6 +24,18 @@ def model(tmp_path_factory):
     return size_of(make_tiny_model(tmp_path_factory.mktemp("copies") / "model", 0))
 
 
+def test_a_colocated_job_saves_in_the_background_unless_it_says_otherwise():
+    def mode(*keys, placement="colocated"):
+        job = resolve(["--checkpoint.enable", *keys])
+        for planned in ("colocated", placement):
+            job = job.with_layout({"rollout.placement": planned})
+        return job.get("checkpoint.async_mode")
+
+    assert mode() == "async"
+    assert mode(placement="separate") == mode("--checkpoint.async_mode=disabled") == "disabled"
+    assert mode("--checkpoint.enable=false") == "disabled"
+
+
 def test_saves_colocation_and_updates_share_one_copy(model):
     rank = memory.trainer_rank(resolve(f"{TWO} {ALL_USES}".split()), model, on_gpu=True)
     assert rank.host_bytes - rank.host["process"] == 12 * model.parameters

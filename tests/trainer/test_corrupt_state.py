@@ -158,6 +158,14 @@ def test_other_layouts(tmp_path, layout):
     assert_no_trace(run, trained(tmp_path / "healthy", **keys))
 
 
+def test_a_colocated_group_neither_keeps_a_corrupt_base_nor_saves_a_corrupt_copy(tmp_path):
+    keys = {"groups": 1, "rollout__placement": "colocated", "lora__rank": 4}
+    run = trained(tmp_path / "run", [flip("pass", 2, part="frozen"), flip("copy", 6)], **keys)
+    assert any("has changed in host memory" in e["cause"] for e in run.events("fault"))
+    assert rewinds(run) == [0, 3]
+    assert_no_trace(run, trained(tmp_path / "healthy", **keys))
+
+
 @pytest.mark.parametrize("groups", [1, 2])
 def test_the_padded_shard_of_tied_embeddings_is_checked_and_replaced(tmp_path, groups):
     model = make_model(tmp_path / "model", "qwen3-linear")

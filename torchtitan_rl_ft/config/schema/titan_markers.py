@@ -47,6 +47,11 @@ _FRESH_OPTIMIZER = Unused(
     Condition("checkpoint.initial_load_path", "any initial_load_path", lambda job: True)
 )
 _NO_TYPE_CHECKS = Unused(Condition("parallelism.spmd_backend", "any back end", lambda job: True))
+_SAVES_COLOCATED = Condition(
+    "rollout.placement",
+    'checkpoints and rollout.placement = "colocated"',
+    lambda job: job.get("checkpoint.enable") and job.get("rollout.placement") == "colocated",
+)
 _NO_PIPELINE = Unused(when("parallelism.pipeline_parallel_degree", 1))
 
 
@@ -102,7 +107,7 @@ TITAN_MARKERS: dict[str, list[Marker]] = {
     "checkpoint.keep_latest_k": [MUTABLE, Default(3, Case.REAL_SIZE, new_runs_only=True)],
     "checkpoint.load_step": [MUTABLE],
     "checkpoint.enable_first_step_checkpoint": [MUTABLE],
-    "checkpoint.async_mode": [MUTABLE],
+    "checkpoint.async_mode": [MUTABLE, Automatic("async", _SAVES_COLOCATED, "colocation")],
     "checkpoint.mirror": [
         MUTABLE,
         Needs("rollout.journal"),
