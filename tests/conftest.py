@@ -28,7 +28,6 @@ pytest.register_assert_rewrite(
     "null_gpu.job",
     "packed_runs",
     "reference_jobs",
-    "simulated_runs",
     "stand_in_job",
     "supervised_trainers",
     "trainer_results",

@@ -71,6 +71,10 @@ from fake_worker import Worker
 FAULTS_ENV = "FAKE_SGLANG_FAULTS"
 
 
+def checksum(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()[:16]
+
+
 class FakeEngine(Generation):
     # Health ---------------------------------------------------------------------------------
 
@@ -190,10 +194,7 @@ class FakeEngine(Generation):
         if self.memory is not None:
             self.memory.need("weights")
         await self.worker.word("checksum")  # which the scheduler computes
-        sums = {
-            n: hashlib.sha256(np.ascontiguousarray(a).tobytes()).hexdigest()[:16]
-            for n, a in self.parameters.items()
-        }
+        sums = {n: checksum(np.ascontiguousarray(a).tobytes()) for n, a in self.parameters.items()}
         digest = hashlib.sha256(json.dumps(sums, sort_keys=True).encode()).hexdigest()
         rank = {"checksums": sums, "per_gpu_checksum": digest, "parallelism_info": [{"rank": 0}]}
         return web.json_response(

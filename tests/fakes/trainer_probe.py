@@ -3,7 +3,7 @@
 The product knows nothing of it: the probe wraps the trainer from outside and appends to
 RUN/probe-<replica>.<rank>.jsonl, one line per step: step, token, digests, learning rates.
 PROBE_CLOCK_SKEW_S in its environment sets the clocks of its process that much forward;
-PROBE_POLICY adds the digest of the whole model; PROBE_DEVICE trains on simulated_device.py.
+PROBE_POLICY adds the digest of the whole model.
 
 What a test asks of this rank is in RUN/order-<replica>.<rank>, JSON: {"act": "kill" | "stop" |
 "sleep" | "hold" | "fail" | "raise", "point": "reduce", "step": 0, "sleep_s": 6}: the rank does it
@@ -39,14 +39,13 @@ torchtitan_cpu.install()
 import checkpoint_probe  # noqa: E402
 import life_probe  # noqa: E402
 import offload_probe  # noqa: E402
-import simulated_device  # noqa: E402
 import step_probe  # noqa: E402
 import stretching  # noqa: E402
 import torch  # noqa: E402
 import trainer_fault  # noqa: E402
 import window_probe  # noqa: E402
 from torch.distributed.tensor import DTensor  # noqa: E402
-from torchft import ProcessGroupGloo  # noqa: E402
+from torchft.process_group import ProcessGroupWrapper  # noqa: E402
 
 from torchtitan_rl_ft.chaos import in_roles  # noqa: E402
 from torchtitan_rl_ft.trainer import entry, rl_trainer  # noqa: E402
@@ -79,15 +78,15 @@ def obey_orders() -> None:
                 obey(order)
 
     enter = PhaseClock.enter
-    configure, receive = ProcessGroupGloo.configure, StateTransport.fetch
-    allreduce = ProcessGroupGloo.allreduce
+    configure, receive = ProcessGroupWrapper.configure, StateTransport.fetch
+    allreduce = ProcessGroupWrapper.allreduce
 
     def entered(self: PhaseClock, phase: str) -> None:
         enter(self, phase)
         now["step"] = self.state.step + 1
         look(phase)
 
-    def configured(self: ProcessGroupGloo, *args: Any, **kwargs: Any) -> None:
+    def configured(self: ProcessGroupWrapper, *args: Any, **kwargs: Any) -> None:
         look("configure")
         configure(self, *args, **kwargs)
 
@@ -95,13 +94,13 @@ def obey_orders() -> None:
         look("transfer")
         return receive(self, *args, **kwargs)
 
-    def reduced(self: ProcessGroupGloo, *args: Any, **kwargs: Any) -> Any:
+    def reduced(self: ProcessGroupWrapper, *args: Any, **kwargs: Any) -> Any:
         look("allreduce")
         return allreduce(self, *args, **kwargs)
 
     PhaseClock.enter = entered
-    ProcessGroupGloo.allreduce = reduced
-    ProcessGroupGloo.configure = configured
+    ProcessGroupWrapper.allreduce = reduced
+    ProcessGroupWrapper.configure = configured
     StateTransport.fetch = received
     step_probe.install(look)
 
@@ -141,7 +140,7 @@ def held(trainer: RLFaultTolerantTrainer) -> dict:
                 str(i): t
                 for i, o in enumerate(state["optimizers"])
                 if o  # plain SGD keeps none
-                for t in [torch.cat([v.reshape(-1).float() for v in o.values()])]
+                for t in [torch.cat([v.reshape(-1).float().cpu() for v in o.values()])]
             }
         ),
         "device": next(iter(state["parameters"].values())).device.type,
@@ -176,9 +175,24 @@ def probe_commits() -> None:
     RLFaultTolerantTrainer.committed = probed
 
 
+def keep_objects_off_nccl() -> None:
+    """The package's messages must need no device memory, which a colocated rank may lack."""
+
+    def checked(call: Any) -> Any:
+        def send(*args: Any, **kwargs: Any) -> Any:
+            if sys._getframe(1).f_globals["__name__"].startswith("torchtitan_rl_ft."):
+                assert "gloo" in torch.distributed.get_backend(kwargs.get("group"))
+            return call(*args, **kwargs)
+
+        return send
+
+    for name in ("all_gather_object", "broadcast_object_list"):
+        setattr(torch.distributed, name, checked(getattr(torch.distributed, name)))
+
+
 def main() -> int:
-    if "PROBE_DEVICE" in os.environ:
-        simulated_device.train_on_device()
+    if not torchtitan_cpu.needed():
+        keep_objects_off_nccl()
     in_roles.wrap_trainer(rl_trainer)  # for TrainerRun.inject
     obey_orders()
     probe_commits()

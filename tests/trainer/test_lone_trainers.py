@@ -4,6 +4,7 @@ import contextlib
 import json
 
 import pytest
+from null_gpu import computing
 from trainer_run import TrainerRun
 
 from torchtitan_rl_ft.host.memory import HeldMemory
@@ -70,19 +71,19 @@ def test_two_ranks_share_the_copy_with_saves_colocation_and_updates(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("keys", "env"),
+    ("keys", "on_gpu"),
     [
-        pytest.param({"lora__rank": 4, "rl__kl_coef": 0.1}, {}, id="lora"),
+        pytest.param({"lora__rank": 4, "rl__kl_coef": 0.1}, False, id="lora"),
         pytest.param(
             {"fault_tolerance__semi_sync_method": "diloco", "fault_tolerance__sync_steps": 2},
-            {"PROBE_DEVICE": "1"},
+            True,
             id="semi_sync_on_a_device",
         ),
     ],
 )
-def test_a_kill_between_the_commit_and_its_snapshot_repeats_one_step(tmp_path, keys, env):
+def test_a_kill_between_the_commit_and_its_snapshot_repeats_one_step(tmp_path, keys, on_gpu):
     with lone_group(tmp_path, **keys) as run:
-        run.env |= env
+        run.env |= computing.environment() if on_gpu else {}
         live_until(run, "memory_snapshot", 4)
         finish(run)
     assert starts(run) == [("restored", 2)] and not run.events("restore")

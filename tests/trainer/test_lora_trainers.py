@@ -3,7 +3,6 @@
 import colocated_runs as colocation
 import pytest
 import torch
-from simulated_runs import GUARDS, STREAMED, SYNC, commits
 from trainer_run import TrainerRun
 from weight_distance import load_weights, share_of_update
 
@@ -93,21 +92,6 @@ LAYOUTS = {
 @pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
 def test_each_layout_trains_the_same_adapter(tmp_path, model, alone, layout):
     assert_same_training(train(tmp_path, model, **layout), alone, model)
-
-
-@pytest.mark.parametrize("keys", [SYNC, STREAMED], ids=["sync", "semi_sync"])
-def test_a_group_heals_on_a_simulated_device(tmp_path, keys):
-    """That device has no mesh, so the adapter cannot be sharded on it."""
-    keys = GUARDS | keys | {"ranks": 1, "lora__rank": 3, "checkpoint__interval": 2}
-    with TrainerRun(tmp_path, steps=1000, groups=2, forked=True, **keys) as run:
-        run.env["PROBE_DEVICE"] = "1"
-        run.start("host", "lighthouse", "trainer-0")
-        commits(run, 1)
-        run.start("trainer-1")
-        commits(run, 2)
-        first, healed = run.probe(0), run.probe(1)
-        step = max(first.keys() & healed.keys())
-        assert healed[step]["parameters"] == first[step]["parameters"] != first[1]["parameters"]
 
 
 def test_base_and_adapter_leave_a_colocated_device_under_bfloat16(tmp_path):

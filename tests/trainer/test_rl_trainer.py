@@ -14,12 +14,12 @@ from unittest import mock
 
 import numpy as np
 import pytest
-import simulated_device
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from built_trainers import SPEC, Run, in_forks, sealed_batch
 from moe_models import make_moe
+from null_gpu import computing
 from reference_trainer import SemiSyncReference, UpdatesReference
 from safetensors.torch import load_file, save_file
 from torch.distributed.fsdp import FSDPModule
@@ -263,20 +263,18 @@ def forked_two_ranks_with_tied_embeddings_equal_the_reference(run, tmp_path, sle
     assert in_forks(main, ranks=2) == [0, 0]
 
 
-def forked_a_job_on_a_device_warms_up_a_long_row_and_trims_its_heap(run, monkeypatch):
-    reference = run.set(training__steps=1, rl__kl_coef=0.5).reference()
+def gpu_a_job_warms_up_a_long_row_and_trims_its_heap(run, monkeypatch):
+    keys = {"training__mixed_precision_param": "float32", "training__seq_len": 384}
+    run.set(training__steps=1, rl__kl_coef=0.5, rollout__engine_args='["--dtype=float32"]', **keys)
+    reference = run.reference()
     expected = reference.train()
-
-    def main(rank):
-        simulated_device.train_on_device()
-        rows = before(monkeypatch, rl_trainer, "packed_loss", lambda m, f, row, _: row)
-        trainer = run.serve().build()
-        trainer.train()
-        assert rows[0].input_BS.numel() == 64 and run.heap == ["keep", "trim"]
-        assert_close(run.published(), expected)
-        assert_close(logprobs_of(trainer), expected_logprobs(reference))
-
-    assert in_forks(main) == [0]
+    rows = before(monkeypatch, rl_trainer, "packed_loss", lambda m, f, row, _: row)
+    trainer = run.serve().build()
+    trainer.train()
+    assert trainer.device.type == "cuda"
+    assert rows[0].input_BS.numel() == 384 and run.heap == ["trim"]
+    assert_close(run.published(), expected)
+    assert_close(logprobs_of(trainer), expected_logprobs(reference))
 
 
 # Passes -----------------------------------------------------------------------------------------
@@ -420,9 +418,20 @@ def test_a_stored_adapter_is_held_to_its_kl_reference(run, tmp_path, other_model
 def test_the_cases_that_fork(tmp_path):
     """They get a new process: once another test has started autograd's threads, a fork cannot run a
     backward pass."""
-    options = ["-o", "python_functions=forked_*", "-p", "no:cacheprovider", "--basetemp", tmp_path]
+    run_cases("forked_*", tmp_path)
+
+
+@pytest.mark.extended
+@pytest.mark.ci
+@pytest.mark.timeout(300)
+def test_the_cases_on_a_null_gpu(tmp_path):
+    run_cases("gpu_*", tmp_path, **computing.environment())
+
+
+def run_cases(names, tmp_path, **env):
+    options = ["-o", f"python_functions={names}", "-p", "no:cacheprovider", "--basetemp", tmp_path]
     command = [sys.executable, "-m", "pytest", "-q", *options, __file__]
-    assert subprocess.run(command, timeout=280).returncode == 0
+    assert subprocess.run(command, env=os.environ | env, timeout=280).returncode == 0
 
 
 def forked_a_standby_takes_over_the_id_the_savings_and_the_signals_at_its_promotion(run):

@@ -38,7 +38,7 @@ def environment(mib: int | None = None, sm: int = 90) -> dict[str, str]:
 
     Args:
         mib: The device memory that each process can get; 1 TiB by default. A process may change
-            NULL_GPU_MIB itself.
+            NULL_GPU_MIB itself. NULL_GPU_MIB_1 replaces it for device 1, and so on.
         sm: The architecture, such as 89 for an RTX 4090 or 90 for an H100.
     """
     library = build()

@@ -41,6 +41,11 @@ API int ncclCommCount(Communicator *group, int *ranks) {
   return 0;
 }
 
+API int ncclCommUserRank(Communicator *group, int *rank) {
+  *rank = group->rank;
+  return 0;
+}
+
 API int ncclCommAbort(Communicator *group) {
   group->aborted = true;
   null_gpu_wait(Handle(group));

@@ -6,15 +6,16 @@ struct UniqueId {
 };
 
 struct Communicator {
-  int ranks;
+  int ranks, rank;
 };
 
 API int ncclGetUniqueId(UniqueId *id) { return getentropy(id, sizeof *id); }
 API int ncclCommCount(Communicator *group, int *ranks) { return answer(ranks, group->ranks); }
+API int ncclCommUserRank(Communicator *group, int *rank) { return answer(rank, group->rank); }
 API int ncclCommGetAsyncError(Communicator *, int *error) { return answer(error, 0); }
 
-API int ncclCommInitRankConfig(Communicator **group, int ranks) {
-  *group = new Communicator{ranks};
+API int ncclCommInitRankConfig(Communicator **group, int ranks, UniqueId, int rank) {
+  *group = new Communicator{ranks, rank};
   counts.communicators++;
   return use_context();
 }

@@ -9,6 +9,7 @@
 #include <cstdlib>
 #include <cstring>
 #include <mutex>
+#include <string>
 
 #define API extern "C"
 #define INTERNAL extern "C" __attribute__((visibility("hidden")))
@@ -36,7 +37,10 @@ static size_t setting(const char *name, size_t otherwise) {
   const char *value = getenv(name);
   return value ? atol(value) : otherwise;
 }
-static size_t capacity() { return setting("NULL_GPU_MIB", 1 << 20) * MIB; }
+static size_t capacity() {
+  auto own = "NULL_GPU_MIB_" + std::to_string(current_device);
+  return setting(own.c_str(), setting("NULL_GPU_MIB", 1 << 20)) * MIB;
+}
 static int architecture() { return setting("NULL_GPU_SM", 90); }
 
 template <class T, class V> static int answer(T *out, V value) {

@@ -1,0 +1,125 @@
+"""Whole jobs take the CUDA path through faults, and end with an independent trainer's weights."""
+
+import pytest
+import token_rewards
+from null_gpu.job import NullGpuJob
+from peft_models import load, make_adapter
+from reference_jobs import LIMIT
+from reference_trainer import Reference
+from weight_distance import load_weights, share_of_update
+
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.models.tiny import make_tiny_model
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
+
+RESUMED = {"checkpoint.interval": 3, "recovery.exit_interval": 5}
+TWO_GROUPS = {"fault_tolerance.min_replica_size": 2, "fault_tolerance.process_group": "nccl"}
+ONE_GROUP = {"fault_tolerance.replica_groups": 1}
+FSDP = {"fault_tolerance.ranks_per_group": 2}
+COLOCATED, SEPARATE = ({"rollout.placement": where} for where in ("colocated", "separate"))
+KEPT_BYTES = 128 << 20  # cuBLAS's workspaces, in the allocator's pages
+
+
+def kill_and_resume(job):
+    job.keys |= RESUMED | {"recovery.auto_continue_train": True}
+    job.run("kill trainer-0 at step 2", ends=ExitCode.REQUEUE)
+    job.assert_whole()
+    assert job.attempts("trainer-0") == 2
+    job.run()
+    job.assert_whole()
+    assert job.step() == 6
+    assert {event.step for event in job.events(Kind.CHECKPOINT)} >= {3, 5}
+    assert job.events(Kind.RESTORE)[-1].step == 5
+    assert job.failures() == ["trainer-0"]
+    assert not job.audit().problems
+    if job.keys["rollout.placement"] == "colocated":
+        kept = [e.data["reserved_bytes"] for e in job.events(Kind.MEMORY) if e.data.get("bytes")]
+        assert len(kept) >= 5 and max(kept) <= KEPT_BYTES
+
+
+def used_a_snapshot(job):
+    return any(e.phase == "restored" and e.step for e in job.events(Kind.MEMORY_SNAPSHOT))
+
+
+@pytest.mark.parametrize(
+    ("keys", "gpus"),
+    [
+        pytest.param(SEPARATE, 3, id="separate", marks=pytest.mark.ci),
+        pytest.param(COLOCATED | FSDP, 4, id="colocated_fsdp"),
+    ],
+)
+def test_a_killed_group_heals_and_the_run_resumes(tmp_path, keys, gpus):
+    with NullGpuJob(tmp_path, TWO_GROUPS | keys, gpus) as job:
+        kill_and_resume(job)
+    assert [row["step"] for row in job.metrics()] == [1, 2, 3, 4, 5, 6]
+    assert any(e.name == "trainer-0" and 2 <= e.step < 5 for e in job.events(Kind.HEAL))
+    assert job.distance_from_reference() < LIMIT
+
+
+def test_a_lone_fsdp_group_continues_from_its_snapshot_and_resumes(tmp_path):
+    with NullGpuJob(tmp_path, ONE_GROUP | FSDP | SEPARATE, gpus=3) as job:
+        kill_and_resume(job)
+    assert used_a_snapshot(job) and job.distance_from_reference() < LIMIT
+
+
+FEATURES = {
+    "tensor_parallel": ONE_GROUP | FSDP | COLOCATED | {"parallelism.tensor_parallel_degree": 2},
+    "context_parallel": {
+        **ONE_GROUP,
+        **FSDP,
+        "parallelism.context_parallel_degree": 2,
+        "activation_checkpoint.mode": "full",
+        "checkpoint.async_mode": "async_with_pinned_mem",
+    },
+    "gloo_and_a_standby": {
+        **TWO_GROUPS,
+        "fault_tolerance.process_group": "gloo",
+        "recovery.standby": "spare",
+        "rl.kl_coef": 0.1,
+        "rl.entropy_coef": 0.01,
+    },
+    "cpu_offload": {
+        **TWO_GROUPS,
+        **COLOCATED,
+        "fault_tolerance.process_group": "gloo",
+        "training.enable_cpu_offload": True,
+    },
+    "fsdp_cpu_offload": {
+        **ONE_GROUP,
+        **FSDP,
+        "fault_tolerance.process_group": "gloo",
+        "training.enable_cpu_offload": True,
+    },
+}
+
+
+@pytest.mark.parametrize("keys", FEATURES.values(), ids=FEATURES)
+def test_a_kill_leaves_no_trace_with(tmp_path, keys):
+    gpus = 2 if COLOCATED.items() <= keys.items() else 4
+    with NullGpuJob(tmp_path, keys | {"training.steps": 4, "checkpoint.interval": 3}, gpus) as job:
+        job.run("kill trainer-0 at step 2")
+        job.assert_whole()
+    assert job.failures() == ["trainer-0"] and (job.events(Kind.HEAL) or used_a_snapshot(job))
+    assert {event.step for event in job.events(Kind.CHECKPOINT)} == {3, 4}
+    assert job.distance_from_reference() < LIMIT
+
+
+class PeftReference(Reference):
+    def load_model(self):
+        return load(self.run / "model", self.keys["lora.adapter_path"])
+
+
+@pytest.mark.ci
+def test_lora_in_bfloat16_on_one_gpu_continues_from_its_snapshot_and_resumes(tmp_path):
+    adapter = make_adapter(make_tiny_model(tmp_path / "model", 0), tmp_path / "adapter")
+    keys = {"lora.adapter_path": str(adapter), "training.mixed_precision_param": "bfloat16"}
+    keys |= {"optimizer.eps": 1e-2, "checkpoint.export_dtype": "float32"}
+    with NullGpuJob(tmp_path, ONE_GROUP | COLOCATED | keys, gpus=1) as job:
+        kill_and_resume(job)
+    assert used_a_snapshot(job)
+    trained = PeftReference(job.folder.path, job.keys, token_rewards.graded).train()
+    expected = {n.replace(".default", ""): t for n, t in trained.items() if "lora_" in n}
+    exported = load_weights(job.folder.path / "export_adapter")
+    assert share_of_update(load_weights(adapter), expected, exported) < 0.05  # bfloat16's rounding

@@ -1,0 +1,59 @@
+"""torch's own CUDA allocator runs out of memory in whole jobs.
+
+Uncompiled FlexAttention holds a score for each pair of tokens, so a long row fills a small GPU.
+"""
+
+import pytest
+from null_gpu.job import NullGpuJob
+from reference_jobs import LIMIT
+
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
+
+MIB = 200
+FSDP_MIB = 30  # its streams have their own pages
+KEYS = {
+    "training.steps": 2,
+    "activation_checkpoint.mode": "none",
+    "fault_tolerance.replica_groups": 1,
+    "rollout.placement": "colocated",
+}
+
+
+def warned(job, text):
+    return [event for event in job.events() if text in (event.cause or "")]
+
+
+def allocator_failed(job):
+    logs = job.folder.path.glob("logs/trainer-0*/*.log")
+    return any("CUDA out of memory. Tried to allocate" in log.read_text() for log in logs)
+
+
+@pytest.mark.parametrize("ranks", [pytest.param(1, marks=pytest.mark.ci), 2])
+def test_a_group_halves_its_micro_batches_and_trains_the_same_weights(tmp_path, ranks):
+    """Only the last rank runs out, so it has to abort the collective in which another waits."""
+    keys = {"training.local_batch_size": 128, "rl.groups_per_step": 64 * ranks}
+    keys |= {"fault_tolerance.ranks_per_group": ranks}
+    with NullGpuJob(tmp_path, KEYS | keys, gpus=ranks) as job:
+        job.env[f"NULL_GPU_MIB_{ranks - 1}"] = str(MIB + FSDP_MIB * (ranks > 1))
+        job.run()
+        job.assert_whole()
+    assert allocator_failed(job) and "halving the micro-batch" in job.out() + job.err()
+    assert (job.attempts("trainer-0") > 1) == (ranks > 1)
+    assert not warned(job, "activation checkpointing") and not job.events(Kind.SUPERSEDE)
+    assert job.distance_from_reference() < LIMIT
+
+
+def test_a_job_that_can_never_fit_tries_checkpointing_and_names_the_remedies(tmp_path):
+    model = make_tiny_model(tmp_path / "model", 0, TinySpec(max_positions=4096))
+    keys = {"training.seq_len": 4096, "model.hf_assets_path": str(model)}
+    with NullGpuJob(tmp_path, KEYS | keys, gpus=1, mib=MIB) as job:
+        job.run(ends=ExitCode.FAILED)
+    assert allocator_failed(job) and warned(job, "turning on full activation checkpointing")
+    (error,) = job.error_lines()
+    assert "ran out of GPU memory with one sample of 4096 tokens and full activation" in error
+    assert "fault_tolerance.ranks_per_group" in error
+    assert job.attempts("trainer-0") <= 3 and not job.left(within_s=10)
