@@ -23,8 +23,8 @@ from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.packed_layers import PackedRow, Paths, attention, follow_paths
 from torchtitan_rl_ft.models.transformers_side import text_model
 from torchtitan_rl_ft.platform import delta_rule, torchtitan_cpu
+from torchtitan_rl_ft.platform.copies import to_device
 from torchtitan_rl_ft.platform.packed_attention import packed_mask
-from torchtitan_rl_ft.platform.transfers import to_device
 
 ATTENTION = "torchtitan_rl_ft"
 

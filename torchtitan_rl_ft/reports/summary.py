@@ -162,9 +162,7 @@ def _phases(segment: Segment, ettr: Ettr | None) -> dict[str, float]:
     sums, first, commit = segment.phase_s, segment.first_row, segment.first_commit
     if ettr is None:
         return sums
-    if (
-        first and commit
-    ):  # waiting for the device or the first batch while engines start is start-up
+    if first and commit:  # waiting while the engines start is start-up
         after_startup_s = commit.mono_s - segment.start_s - ettr.startup_s
         early_s = max(0.0, (first.get("time/step_s") or 0.0) - after_startup_s)
         for phase in (p for p in ("take_device", "release_device", "wait_batch") if p in sums):

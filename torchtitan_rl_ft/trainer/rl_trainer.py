@@ -35,8 +35,8 @@ from torchtitan_rl_ft.models.titan_moe import balanced_routing
 from torchtitan_rl_ft.models.wrapper import parallelize_wrapped
 from torchtitan_rl_ft.planning.host_copies import CopyUses
 from torchtitan_rl_ft.platform import compiling, torchtitan_cpu
+from torchtitan_rl_ft.platform.copies import to_device
 from torchtitan_rl_ft.platform.heap import keep_heap, trim_heap
-from torchtitan_rl_ft.platform.transfers import to_device
 from torchtitan_rl_ft.trainer import builder
 from torchtitan_rl_ft.trainer.checkpoint.coordinator import layout_of, model_id
 from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager

@@ -12,14 +12,14 @@ import hashlib
 
 import torch
 
+from torchtitan_rl_ft.platform.copies import to_device
+
 
 def thresholds(name: str, like_OI: torch.Tensor) -> torch.Tensor:
     """16 uniform bits for each element of a matrix. They depend only on its name and shape, so they
     are the same at every step and on every device, unlike those of a random generator."""
     digest = bytearray(hashlib.shake_128(name.encode()).digest(4 * sum(like_OI.shape)))
-    words = torch.frombuffer(digest, dtype=torch.int32)
-    if like_OI.is_cuda:  # a copy from pageable memory would wait for the GPU
-        words = words.pin_memory().to(like_OI.device, non_blocking=True)
+    words = to_device(torch.frombuffer(digest, dtype=torch.int32), like_OI.device)
     rows_O, columns_I = words.split(list(like_OI.shape))
     # Multiply-shift hashing. The products wrap around.
     return torch.outer(rows_O, columns_I | 1).bitwise_right_shift_(16).bitwise_and_(0xFFFF)

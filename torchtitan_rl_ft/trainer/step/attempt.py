@@ -13,7 +13,7 @@ import torch
 
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.views import prefix_views
-from torchtitan_rl_ft.platform.transfers import Download
+from torchtitan_rl_ft.platform.copies import Download
 from torchtitan_rl_ft.trainer.errors import until_it_fits
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.engine_gaps import EngineGaps
