@@ -25,7 +25,7 @@ def build_batcher(config: Trainer.Config, model_config: Any, dims: ParallelDims)
         multiple=math.lcm(block, dims.cp * dims.tp),
         # A single block of FlexAttention, or a single token, would be compiled once more.
         shortest=2 * max(block, dims.cp * dims.tp),
-        # A GPU waits for Python on short rows. On a CPU, long ones only take more memory.
+        # A GPU waits for Python on short rows. A CPU job saves the memory of full ones.
         fill=not torchtitan_cpu.needed(),
         # Asynchronous tensor parallelism keeps the one shape that it has in TorchTitan.
         fixed=dims.tp_enabled and config.compile.enable_async_tensor_parallel,
