@@ -67,7 +67,7 @@ def test_both_commands_name_the_gpu_and_the_process(hold, monkeypatch, capsys):
     text = "other processes (pid 4242 ollama) hold 23.4 GiB of the 24.0 GiB of GPU 2, and trainer-0"
     assert cli.main(["check", "rl_ft.toml", *KEYS]) == 0
     assert f"{WOULD_REFUSE}: {text}" in capsys.readouterr().err
-    assert cli.main(["run", "rl_ft.toml", *KEYS]) == 2
+    assert cli.main(["run", "rl_ft.toml", *KEYS]) == 1
     assert f"error: {text}" in capsys.readouterr().err
     hold([0, 0, 0])
     assert cli.main(["run", "rl_ft.toml", *KEYS]) == 0

@@ -18,6 +18,10 @@ QUERY_TIMEOUT_S = 30.0
 _QUERY_ERRORS = (OSError, subprocess.SubprocessError, ValueError)
 
 
+class GpusBusy(OSError):
+    """Other processes hold the job's GPUs. A later start may find them free."""
+
+
 @dataclass(frozen=True)
 class Gpu:
     id: str

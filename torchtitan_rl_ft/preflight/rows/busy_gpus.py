@@ -47,6 +47,8 @@ def findings(start: Start) -> Iterator[Finding]:
         while any(each.ok is False for each in found) and time.monotonic() < end_s:
             time.sleep(POLL_S)
             found = list(_on_host(start))
+        if refusals := [each.text for each in found if each.ok is False]:
+            raise gpus.GpusBusy("; ".join(refusals))
     yield from found
 
 

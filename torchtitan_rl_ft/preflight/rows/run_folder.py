@@ -14,6 +14,7 @@ from torchtitan_rl_ft.config.derived.mirror import mirror_of
 from torchtitan_rl_ft.config.derived.model_folder import preview_folder, source_folder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.host.gpus import GpusBusy
 from torchtitan_rl_ft.host.storage import mount_warnings
 from torchtitan_rl_ft.job import resuming, setup
 from torchtitan_rl_ft.job.mirror.store import MirrorError
@@ -38,8 +39,8 @@ def writable(start: Start) -> Iterator[Finding]:
 
 
 def describe_error(job: Resolved, error: OSError) -> str:
-    """The message for an error of the file system during a start."""
-    if isinstance(error, MirrorError):
+    """The message for an OSError during a start."""
+    if isinstance(error, MirrorError | GpusBusy):
         return str(error)
     return _run_folder_problem(job) or (
         f"run folder {job.run_folder.path}: {error.strerror or error}: {error.filename or ''}"
