@@ -1,11 +1,13 @@
-"""torch's own CUDA allocator runs out of memory in whole jobs.
+"""torch's own CUDA allocator runs out of memory.
 
 Uncompiled FlexAttention holds a score for each pair of tokens, so a long row fills a small GPU.
 """
 
 import pytest
+from null_gpu import computing
 from null_gpu.job import NullGpuJob
 from reference_jobs import LIMIT
+from trainer_run import TrainerRun, steps_of
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
@@ -45,6 +47,21 @@ def test_a_group_halves_its_micro_batches_and_trains_the_same_weights(tmp_path, 
     assert (job.attempts("trainer-0") > 1) == (ranks > 1)
     assert not warned(job, "activation checkpointing") and not job.events(Kind.SUPERSEDE)
     assert job.distance_from_reference() < LIMIT
+
+
+@pytest.mark.parametrize("mode", ["disabled", "async"])
+def test_ranks_save_their_last_step_after_aborting_nccl(tmp_path, mode):
+    keys = {"checkpoint__enable": True, "checkpoint__async_mode": mode}
+    with TrainerRun(tmp_path, steps=4, groups=1, ranks=2, forked=True, **keys) as run:
+        run.env |= computing.environment()
+        run.order(0, "forward_backward", act="fill", rank=1, step=3)
+        run.start_all()
+        assert all(run.wait_exit("trainer-0")), run.logs()
+        assert "CUDA out of memory" in (tmp_path / "trainer-0.1.log").read_text()
+        assert [event["step"] for event in run.events("checkpoint")] == [2], run.logs()
+        run.start("trainer-0")
+        assert run.wait_exit("trainer-0") == [0, 0], run.logs()
+        assert steps_of(run) == [1, 2, 3, 4]
 
 
 def test_a_job_that_can_never_fit_tries_checkpointing_and_names_the_remedies(tmp_path):

@@ -10,7 +10,8 @@ What a test asks of this rank is in RUN/order-<replica>.<rank>, JSON: {"act": "k
 to itself as it enters that phase (of that step, 0: any), once; "kill" with "delay_s" a moment
 later. Points beside the phases: "configure" (the quorum stands, its process group does not yet),
 "transfer" (about to fetch a peer's state), "allreduce" (a sum over the groups is about to begin)
-and those of step_probe.py. In semi-sync, see also window_probe.py.
+and those of step_probe.py. In semi-sync, see also window_probe.py. On a null GPU, the act "fill"
+leaves it almost no free memory.
 """
 
 from __future__ import annotations
@@ -117,6 +118,9 @@ def obey(order: dict) -> None:
             time.sleep(order["sleep_s"])
         case "hold":  # the interpreter, in a call of C
             ctypes.PyDLL(None).sleep(600)
+        case "fill":  # another program takes most of what is free on a null GPU
+            torch.cuda.empty_cache()
+            os.environ["NULL_GPU_MIB"] = str((torch.cuda.memory_reserved() >> 20) + 4)
         case "fail":
             raise HealFailed("ordered by a test")
         case "raise":  # what the call itself would raise
