@@ -42,7 +42,7 @@ class Recurrence:
     def activation_bytes(self, item_bytes: int) -> int:
         """What one layer keeps per token for the backward pass, most of it in float32. This is a
         fit to transformers' PyTorch code."""
-        return self.heads * ((36 + 6 * item_bytes) * (self.key_dim + self.value_dim) + 1200)
+        return self.heads * ((20 + 10 * item_bytes) * (self.key_dim + self.value_dim) + 1200)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,6 +66,10 @@ class Dimensions:
     sliding_window: bool = False
     experts: Experts | None = None
     recurrence: Recurrence = Recurrence()
+    qk_norm: bool = False
+    wrapped: str = ""
+    """The `model_type` of a model that trainers take from transformers."""
+
     copies_kv_heads: bool = True
     """Whether an engine can have more ranks than KV heads. OLMo 2 normalizes across its heads."""
 
@@ -90,6 +94,8 @@ class Dimensions:
             sliding_window=text.get("sliding_window") is not None,
             experts=arch.experts,
             recurrence=Recurrence.of(arch),
+            qk_norm=arch.qk_norm,
+            wrapped=family or "",
             copies_kv_heads=family != "olmo2",
             splits_embedding=family != "gemma3_text",
         )
@@ -152,6 +158,11 @@ class ModelSize(Dimensions):
     def head(self) -> int:
         """The parameters of the output layer, and of the embedding."""
         return self.vocab_size * self.dim
+
+    @property
+    def rotary_bytes(self) -> int:
+        """The sines and cosines of one position, which each of TorchTitan's layers holds."""
+        return 0 if self.wrapped else 8 * self.q_dim // self.heads
 
     @property
     def outside_layers(self) -> int:

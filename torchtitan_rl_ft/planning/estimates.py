@@ -17,7 +17,7 @@ from torchtitan_rl_ft.planning.memory import Memory
 from torchtitan_rl_ft.planning.model_sizes import size_of
 from torchtitan_rl_ft.planning.shared_memory import shared_memory_bytes
 
-OTHER_ROLES = Memory(host={"processes": 384 << 20})
+OTHER_ROLES = Memory(host={"processes": 512 << 20})
 """The supervisor, lighthouse, serving and rollout, without what the user's rewards load."""
 
 

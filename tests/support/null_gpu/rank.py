@@ -96,6 +96,7 @@ def sample_count(job, case):
     for kind in ("context", "tensor"):
         shares //= job.get(f"parallelism.{kind}_parallel_degree")
     rows = case.rows * job.get("rl.updates_per_batch") * shares
+    rows *= ft.sync_steps if ft.semi_sync_method else 1
     return rows * job.get("training.local_batch_size")
 
 
@@ -158,6 +159,8 @@ def run(found, folder):
     stand_ins.engines(folder, start_ledger(job, case))
     stand_ins.host_memory()
     stand_ins.routing()
+    stand_ins.healthy_windows()
+    stand_ins.longest_paths()
     if case.compiled:
         stand_ins.tuning()
     else:

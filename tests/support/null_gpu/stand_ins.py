@@ -14,8 +14,9 @@ from torchtitan.models.common.attention import FlexAttention
 
 from torchtitan_rl_ft.journal.client import LedgerClient
 from torchtitan_rl_ft.journal.specimens import Origins, Span
+from torchtitan_rl_ft.models.packed_layers import KEPT_ROWS, Paths
 from torchtitan_rl_ft.models.titan_moe import RepeatableDispatcher
-from torchtitan_rl_ft.planning.memory import EXPERT_IMBALANCE
+from torchtitan_rl_ft.planning.passes import EXPERT_IMBALANCE
 from torchtitan_rl_ft.platform.patching import patch
 from torchtitan_rl_ft.trainer.checkpoint import memory_snapshot
 from torchtitan_rl_ft.trainer.group_link import GroupLink
@@ -24,6 +25,7 @@ from torchtitan_rl_ft.trainer.losses import reference
 from torchtitan_rl_ft.trainer.publishing import uploads
 from torchtitan_rl_ft.trainer.publishing.announcer import Announcer
 from torchtitan_rl_ft.trainer.replica.group import Quorum, ReplicaGroup, replica_name
+from torchtitan_rl_ft.trainer.semi_sync import fragment_stream, inner_screen, windows
 from torchtitan_rl_ft.trainer.step import coverage
 from torchtitan_rl_ft.weights import carried, manifest, shard_writer, shards
 from torchtitan_rl_ft.weights.messages import Upload
@@ -60,10 +62,15 @@ def other_groups(groups):
         vector[coverage.HEAD + claim.samples] = 1
         return check(torch.from_numpy(vector), claim, participants)
 
+    def compare(rerun, *_):
+        rerun.case.norms[0] = [0.0] * groups
+        return Ruling()
+
     patch(ReplicaGroup, "join", lambda *_: None)
     patch(ReplicaGroup, "start_quorum", lambda _: quorum)
     patch(coverage, "check", check_whole)
-    patch(Rerun, "compare", lambda *_: Ruling())
+    patch(coverage, "require_same_claim", lambda *_: None)  # semi-sync's plan of a window
+    patch(Rerun, "compare", compare)
 
 
 def engines(folder, group_ids):
@@ -103,6 +110,32 @@ def host_memory():
     patch(manifest, "xxh3_128_hexdigest", lambda _: "0" * 32)
     patch(reference, "dcp", SimpleNamespace(load=lambda *_, **__: None))
     patch(carried, "weight_files", lambda _: [])
+
+
+def longest_paths():
+    """Shared prompts and padding lengthen the paths of a recurrent layer. Repeat them until they
+    are as long as the layer allows."""
+    init = Paths.__init__
+
+    def repeated(self, ends_S, *arguments):
+        init(self, ends_S, *arguments)
+        room = KEPT_ROWS * len(ends_S) - sum(batch.numel() for batch in self._batches)
+        last_PL = self._batches[-1]
+        added_PL = last_PL[:1].expand(max(0, room) // last_PL.shape[1], -1)
+        self._batches[-1] = torch.cat([last_PL, added_PL])
+
+    patch(Paths, "__init__", repeated)
+
+
+def healthy_windows():
+    """Semi-sync reads a verdict from the device, where all is zero. Its tensors are still made."""
+
+    def passes(*arguments):
+        inner_screen.within_reach(*arguments)
+        return True
+
+    for module in (windows, fragment_stream):
+        patch(module, "within_reach", passes)
 
 
 def routing():

@@ -72,9 +72,7 @@ def estimate(job):
     """The bytes that `check` wants for a rank, and its allowance outside torch's allocator."""
     needs = memory.trainer_rank(job, policy_size(job), on_gpu=True)
     neighbour = GPU_CONTEXT * (job.get("rollout.placement") == "colocated")
-    tensors = needs.device_bytes - needs.device["runtime"]
-    outside = needs.device["runtime"] - int(memory.FRAGMENTATION * tensors)
-    return needs.device_bytes + neighbour, outside + neighbour
+    return needs.device_bytes + neighbour, needs.device["runtime"] + neighbour
 
 
 @dataclass(frozen=True)

@@ -46,6 +46,8 @@ class LiveState:
         self.optimizers = optimizers
         for optimizer in self.optimizers:
             init_optim_state(optimizer)
+        # That made gradients, whose memory FSDP's own cannot reuse: they are on another stream.
+        torch.cuda.empty_cache()
         self.lr_schedulers = lr_schedulers
         self._outer = outer
 

@@ -1,0 +1,217 @@
+"""Estimates the memory that a trainer rank needs beyond its state, during a full micro-batch.
+
+On a GPU, PyTorch's allocator has a pool for each stream, and each pool keeps its greatest size:
+
+    the passes' stream     what all layers keep for the backward pass, and the larger of two peaks:
+                           the loss with the output layer, or the backward pass of one layer
+    FSDP's all-gathers     the buffers of two consecutive modules
+    FSDP's reductions      the gradients, and the sums that are added to them
+"""
+
+from __future__ import annotations
+
+import math
+
+from torchtitan_rl_ft.config.derived.experts import DEGREE as EXPERT_DEGREE
+from torchtitan_rl_ft.config.derived.published import ITEM_BYTES
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.config.schema.titan_markers import ROW_MULTIPLE
+from torchtitan_rl_ft.models.head_split import split_heads
+from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.planning.context_degrees import DEGREE as CONTEXT_DEGREE
+from torchtitan_rl_ft.planning.trainer_options import compute_dtype, loss_chunk, stored_dtype
+
+EXPERT_IMBALANCE = 2
+"""With expert parallelism, the busiest rank is assumed to get this multiple of an even share."""
+
+RECURRENT_ROWS = 2
+"""A recurrent layer runs on up to this many times a row's tokens (models/packed_layers.py)."""
+
+GAPS = "fragmentation"
+"""Freed tensors leave gaps in a pool, which add up to about the largest tensor of its peak."""
+
+TIED_GAPS, UNTIED_GAPS = 1.2, 1.7
+"""The multiples of that for a trained output layer, which are fitted to traces."""
+
+CPU_LOGIT_BYTES, CPU_ENTROPY_BYTES = 21, 8
+"""For each logit of a chunk, as benchmarks/loss_memory.py measures it."""
+
+
+class Passes:
+    """The forward and backward passes of one rank. All results are in bytes."""
+
+    def __init__(self, job: Resolved, model: ModelSize, *, on_gpu: bool) -> None:
+        self._job, self._model, self._on_gpu = job, model, on_gpu
+        self._size = ITEM_BYTES[compute_dtype(job, on_gpu=on_gpu)]
+        self._stored = ITEM_BYTES[stored_dtype(job, on_gpu=on_gpu)]
+        self._ranks = job.sections.fault_tolerance.ranks_per_group
+        self._tensor = tensor = job.get("parallelism.tensor_parallel_degree")
+        self._context, self._expert = job.get(CONTEXT_DEGREE), job.get(EXPERT_DEGREE)
+        row = job.get("training.local_batch_size") * job.get("training.seq_len")
+        if on_gpu:
+            row += -row % ROW_MULTIPLE
+        self._tokens = math.ceil(row / self._context)
+        chunk = min(self._tokens, loss_chunk(row, self._context, on_gpu=on_gpu))
+        self._logits = chunk * model.vocab_size
+        # The parameters that FSDP gathers for the output layer, and for one other layer.
+        experts = model.in_experts // model.layers
+        self._head, self._layer = model.head // tensor, (model.per_layer - experts) // tensor
+        self._layer += experts // (self._expert if self._expert > 1 else tensor)
+        # FSDP has two records of TorchTitan's tied embedding (trainer/replica/shards.py).
+        self._records = 1 + (model.tied_embeddings and not model.wrapped)
+        # After GSPO's extra pass of the output layer, FSDP leaves that to the end of the row.
+        self._reduces_head_last = job.sections.rl.loss == "gspo"
+
+    def on_cpu(self) -> dict[str, int]:
+        """Peaks add up here, because the heap seldom shrinks."""
+        model, size = self._model, self._size
+        logit = CPU_LOGIT_BYTES + CPU_ENTROPY_BYTES * bool(self._job.sections.rl.entropy_coef)
+        found = {
+            "activations": self._tokens * (self._kept() + 2 * self.saved_by_layer()),
+            "loss": self._logits * logit + (0 if model.adapter else model.head * size),
+        }
+        if model.adapter:
+            found["unsharded adapter"] = 8 * model.adapter
+        if self._ranks > 1:
+            gathered = model.outside_layers // self._tensor + 2 * self._layer
+            found["unsharded layers"] = gathered * (2 * size + (0 if model.adapter else 4))
+        return found
+
+    def in_loss(self) -> dict[str, int]:
+        """The peak of the passes' stream during the last chunk of the loss."""
+        job, model, size = self._job, self._model, self._size
+        # The logits, their log-softmax, and the gradients of both, in float32.
+        copies = 6 if job.sections.rl.entropy_coef else 4 + (job.sections.rollout.temperature != 1)
+        logits = 4 * self._logits
+        loss = copies * logits + (self._tensor > 1) * logits // self._tensor
+        gathered = self._gathered(self._records * self._head)
+        gaps = max(logits, size * self._head * self._has_fsdp())
+        if not model.adapter:  # the chunks' gradients add up in float32, and FSDP copies the sum
+            gradient = (size * self._records if self._reduces_head_last else 4) * self._head
+            loss = gradient + max(loss, logits + gradient)
+            gaps = int(
+                (TIED_GAPS if model.tied_embeddings else UNTIED_GAPS) * max(logits, 4 * self._head)
+            )
+        if job.get("parallelism.spmd_backend") != "spmd_types":
+            gathered += 4 * self._head  # models/float32_head.py casts a DTensor
+        hidden = (2 * size + 4) * model.dim  # before and after the last norm, and the gradient
+        activations = self._tokens * (self._kept() + hidden)
+        return {"activations": activations, "loss": loss, "unsharded layers": gathered, GAPS: gaps}
+
+    def in_layer(self) -> dict[str, int]:
+        """The peak of the passes' stream during the backward pass of one of the last layers."""
+        model, size = self._model, self._size
+        # Two gradients of the MLP's hidden values, or three of the experts' float32 results.
+        count, largest = 2, size * model.hidden_dim
+        if model.experts:
+            count, largest = 3, 4 * model.experts.active * model.dim
+        working = count * largest // self._tensor
+        if self._job.get("activation_checkpoint.mode") != "none":
+            working += self.saved_by_layer()
+        head = self._head * (model.tied_embeddings or self._reduces_head_last)
+        gathered = self._gathered(self._layer + self._records * head)
+        if model.adapter:  # its gradients are joined, cast and scaled
+            gathered += (size + 4) * model.adapter
+        elif self._reduces_head_last:
+            gathered += size * (self._layer + head) + 4 * self._layer
+        else:  # FSDP still holds what it reduced before. A recurrent layer is never the last.
+            before = self._layer if model.recurrence.layers else max(self._layer, head)
+            gathered += size * self._layer + 4 * before
+        return {
+            "activations": self._tokens * (self._kept() + working),
+            "unsharded layers": gathered,
+            GAPS: self._tokens * largest,
+        }
+
+    def fsdp_buffers(self, models: int) -> int:
+        """The pools of FSDP's streams, without the gradients. Each of `models` has its own."""
+        model, layer = self._model, self._layer
+        replicas = self._job.get("parallelism.data_parallel_replicate_degree")
+        shards, total = max(1, self._ranks // replicas // self._tensor), 0
+        if shards > 1:
+            largest = max(self._records * self._head, layer)
+            cast = largest // shards * (self._stored != self._size)
+            before = layer * (2 if largest == layer else 1)  # buffers of one size leave a gap
+            if self._reduces_head_last and not model.tied_embeddings:
+                before = max(before, self._head)
+            total += models * self._size * (largest + cast + before)
+        if not model.adapter:
+            # A tied weight is reduced twice. A single shard is copied, and a narrow one cast.
+            at_once = self._records if self._reduces_head_last else 1
+            sums = model.tied_embeddings + at_once * (1 + (shards == 1) + (self._stored < 4))
+            total += 4 * sums * max(self._head, model.per_layer // self._tensor) // shards
+        return total
+
+    def _gathered(self, parameters: int) -> int:
+        """The copies in the passes' dtype while `parameters` are in use."""
+        job, model = self._job, self._model
+        if job.get("parallelism.fsdp_reshard_after_forward") == "never":
+            parameters = 2 * self._head + model.layers * self._layer
+        return self._size * (parameters * self._has_fsdp() + model.adapter)
+
+    def _has_fsdp(self) -> bool:
+        """As trainer/rl_trainer.py decides it for a GPU."""
+        as_stored = self._stored == self._size and not self._job.get("training.enable_cpu_offload")
+        return not (self._model.adapter and self._ranks == 1 and as_stored)
+
+    # For each token ---------------------------------------------------------------------
+
+    def _kept(self) -> int:
+        """What all layers keep from the forward pass."""
+        job, model = self._job, self._model
+        mode, recurrent = job.get("activation_checkpoint.mode"), model.recurrence.layers
+        if mode == "full":
+            return model.layers * self._size * model.dim // self._tensor
+        if mode == "selective":
+            return model.layers * self._selected() + recurrent * self._recurrence() * 3 // 8
+        whole = model.layers * self._around_attention() + recurrent * self._recurrence()
+        whole += (model.layers - recurrent) * self._attention()
+        return (
+            whole if mode == "none" else int(whole * job.get("activation_checkpoint.memory_budget"))
+        )
+
+    def _selected(self) -> int:
+        """A layer's input, its attention's output, and every second matrix product."""
+        model = self._model
+        products = model.q_dim + model.kv_dim
+        if not model.experts:
+            products += model.hidden_dim + model.dim * self._tensor
+        products *= 2 if model.adapter else 1
+        return self._size * (model.dim + model.q_dim + products) // self._tensor
+
+    def saved_by_layer(self) -> int:
+        """What the largest layer needs for its backward pass."""
+        return self._around_attention() + max(self._attention(), self._recurrence())
+
+    def _around_attention(self) -> int:
+        model, size = self._model, self._size
+        split = size * 4 * model.hidden_dim
+        if model.experts:  # a copy of the token goes to each expert, and returns in float32
+            load = EXPERT_IMBALANCE if self._expert > 1 else 1
+            split = model.experts.active * (load * (split + size * model.dim) + 4 * model.dim)
+        # The input of each norm. A CPU also keeps the normalized values, and transformers keeps
+        # both in float32.
+        norms = 4 if model.wrapped == "gemma3_text" else 2
+        split += norms * model.dim * (8 if model.wrapped else size if self._on_gpu else 2 * size)
+        return split // self._tensor + 2 * size * model.dim  # every rank has the norms' outputs
+
+    def _attention(self) -> int:
+        model, size = self._model, self._size
+        # Queries, keys, values and the output, and the inputs of their norms or a CPU's copies.
+        each = size * (2 + model.qk_norm if self._on_gpu else 4) + 8 * bool(model.wrapped)
+        split = each * (model.q_dim + model.kv_dim) + size * self._exchanged()
+        return split // self._tensor + model.rotary_bytes
+
+    def _recurrence(self) -> int:
+        return RECURRENT_ROWS * self._model.recurrence.activation_bytes(self._size)
+
+    def _exchanged(self) -> int:
+        """The values that context parallelism adds: a second copy of the attention's output, and
+        the heads that make the split even."""
+        model, tensor, degree = self._model, self._tensor, self._context
+        if degree == 1:
+            return 0
+        heads, kv_heads = (max(1, n // tensor) for n in (model.heads, model.kv_heads))
+        own = split_heads(heads, kv_heads, degree)
+        added = degree * (own.heads + own.kv_heads) - heads - kv_heads
+        return model.q_dim + 2 * added * tensor * model.q_dim // model.heads
