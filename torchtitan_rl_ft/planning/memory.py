@@ -27,7 +27,7 @@ from torchtitan_rl_ft.planning.trainer_options import stored_dtype
 CPU_TRAINER_PROCESS = GIB // 2
 
 SMALL_GAPS = 0.03
-"""The share that is added to all of the allocator's memory, so that no trace exceeds its estimate."""
+"""A share of all the allocator's memory, so that no trace exceeds its estimate."""
 
 SMALL_BUFFERS = 64 * MIB
 """cuBLAS's workspaces, masks and labels."""

@@ -132,7 +132,9 @@ class Passes:
             largest = max(self._records * self._head, layer)
             cast = largest // shards * (self._stored != self._size)
             before = layer * (2 if largest == layer else 1)  # buffers of one size leave a gap
-            if self._reduces_head_last and not model.tied_embeddings:
+            if model.tied_embeddings:  # these come first, so a layer reuses the room of their cast
+                before = max(0, before - cast)
+            elif self._reduces_head_last:
                 before = max(before, self._head)
             total += models * self._size * (largest + cast + before)
         if not model.adapter:
