@@ -86,7 +86,8 @@ def test_the_moe_recipe_fits_eight_hosts_and_needs_its_ranks(capsys):
     said = check(capsys, *argv)
     assert "uses 64 of 64 GPUs" in said and "gets reward 1" in said
     assert not re.search("not fit|idle", said) and "30,532,122,624 parameters" in said
-    assert "trainer-0 does not fit" in check(capsys, *argv, "--fault_tolerance.ranks_per_group=8")
+    fewer = "--fault_tolerance.ranks_per_group=4", "--parallelism.expert_parallel_degree=4"
+    assert "trainer-0 does not fit" in check(capsys, *argv, *fewer)
 
 
 def test_the_lora_recipe_would_not_fit_without_lora(capsys):

@@ -38,7 +38,7 @@ def test_check_shows_the_8b_job_on_each_of_four_hosts(capsys):
     text = said(capsys, "check", *job, "--nodes=4", "--gpus=8", "--gpu-memory-gb=80")
     assert "the job uses 16 of 32 GPUs on 4 nodes" in text
     assert not re.search("losing node|does not fit", text)
-    groups = re.findall(r"(\w+) +trainer-\d +4 +6\d\.\d GiB", text)
+    groups = re.findall(r"(\w+) +trainer-\d +4 +5\d\.\d GiB", text)
     engines = re.findall(r"(\w+) +engine-\d +1 +19\.\d GiB", text)
     assert (len(set(groups)), len(set(engines))) == (2, 3) and "head" not in groups + engines
     assert re.search(r"head +other roles", text) and re.search(r"node1 +weight server", text)

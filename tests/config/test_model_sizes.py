@@ -16,6 +16,7 @@ from torchtitan_rl_ft.planning.disk import disk_uses
 from torchtitan_rl_ft.planning.estimates import role_memory, shared_bytes
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.planning.model_sizes import policy_size, size_of
+from torchtitan_rl_ft.planning.passes import Passes
 from torchtitan_rl_ft.planning.step_time import step_time
 from torchtitan_rl_ft.preflight import deep_checks
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
@@ -89,7 +90,7 @@ def test_memory_follows_all_experts_and_time_the_active_ones(tmp_path):
     assert spread["parameters"] == gathered["parameters"] == 4 * count(model) // 4
     assert spread["unsharded layers"] < gathered["unsharded layers"] / 2
 
-    layer = 4 * memory._activations(job, size, 4) / (size.layers + 2)
+    layer = Passes(job, size, on_gpu=False).saved_by_layer()
     assert layer == pytest.approx(saved_bytes_per_token(model.layers["0"], size.dim, None), rel=0.2)
 
 

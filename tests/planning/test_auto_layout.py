@@ -171,7 +171,8 @@ def test_colocation_yields_to_the_memory_of_the_host():
     ("model", "count", "keys", "remedy"),
     [
         ("1.7B", 1, LOAD, "with LoRA (--lora.rank 16); or on 3 such GPUs"),
-        ("4B", 1, LOAD, "with LoRA (--lora.rank 16 --training.dtype bfloat16)"),
+        ("4B", 1, LOAD, "with LoRA (--lora.rank 16); or"),
+        ("4B", 1, [*LOAD, "--training.dtype=float32"], "--lora.rank 16 --training.dtype bfloat16"),
         ("0.6B", 1, ["--rollout.max_response_tokens=65536"], "shorter samples (--rollout.max_res"),
         ("0.6B", 1, ["--training.seq_len=262144"], "with --training.seq_len 512"),
         ("0.6B", 1, ASYNC, "with --rl.mode sync --rl.max_policy_age 0; or on 2 such GPUs"),

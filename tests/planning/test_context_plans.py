@@ -45,7 +45,7 @@ def test_the_degree_divides_activations_and_not_the_state():
 
 
 def test_samples_are_split_only_if_nothing_else_fits():
-    longer = "--rollout.max_response_tokens=100000"
+    longer = "--rollout.max_response_tokens=120000"
     assert choose("0.6B", 4, 80, longer).job.get(DEGREE) == 1
     chosen = choose("0.6B", 4, 24, longer)
     assert "2 replica groups of 2 ranks (context parallelism 2)" in chosen.text
@@ -81,7 +81,7 @@ def test_a_higher_degree_keeps_the_engines_and_gets_no_larger_micro_batch():
     chosen = choose("0.6B", 4, 24, SPLIT, session=session)
     assert chosen.keeps_engines and shape(chosen.job) == "1x2 + 2x1"
     assert chosen.job.get(MICRO_BATCH) == 1
-    assert shape(choose("8B", 8, 80, SPLIT).job) == "2x4 & 8x1"
+    assert shape(choose("8B", 8, 64, SPLIT).job) == "2x4 & 8x1"
 
 
 def test_recorded_and_default_layouts_merge_groups_for_a_higher_degree():

@@ -110,17 +110,21 @@ class Passes:
             working += self.saved_by_layer()
         head = self._head * (model.tied_embeddings or self._reduces_head_last)
         gathered = self._gathered(self._layer + self._records * head)
+        gradients = size * self._layer
+        if model.experts:  # theirs arise only when two of the three are freed
+            gradients = max(0, gradients - 2 * self._tokens * largest // self._tensor)
         if model.adapter:  # its gradients are joined, cast and scaled
             gathered += (size + 4) * model.adapter
         elif self._reduces_head_last:
-            gathered += size * (self._layer + head) + 4 * self._layer
+            gathered += gradients + size * head + 4 * self._layer
         else:  # FSDP still holds what it reduced before. A recurrent layer is never the last.
             before = self._layer if model.recurrence.layers else max(self._layer, head)
-            gathered += size * self._layer + 4 * before
+            gathered += gradients + 4 * before
+        # A recurrent layer's tensors are small and many. A twelfth of them is fitted to traces.
         return {
             "activations": self._tokens * (self._kept() + working),
             "unsharded layers": gathered,
-            GAPS: self._tokens * largest,
+            GAPS: self._tokens * max(largest, self._recurrence() // 12),
         }
 
     def fsdp_buffers(self, models: int) -> int:
@@ -134,8 +138,8 @@ class Passes:
             before = layer * (2 if largest == layer else 1)  # buffers of one size leave a gap
             if model.tied_embeddings:  # these come first, so a layer reuses the room of their cast
                 before = max(0, before - cast)
-            elif self._reduces_head_last:
-                before = max(before, self._head)
+            if self._reduces_head_last:  # and gathers it again
+                before = max(before, self._records * self._head)
             total += models * self._size * (largest + cast + before)
         if not model.adapter:
             # A tied weight is reduced twice. A single shard is copied, and a narrow one cast.

@@ -1,0 +1,63 @@
+"""`check` estimates 0 to 10 % more than a trainer's traced peak, and LoRA fits common GPUs."""
+
+import pytest
+from null_gpu import peaks
+from null_gpu.trace import Case, estimate, trace
+
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.planning.trainer_options import stored_dtype
+
+STORED, PARTS = peaks.stored(), 8
+LORA = "--lora.rank=16 --rollout.max_prompt_tokens=16 --rollout.max_response_tokens=1008"
+SMALL_GPUS = [f"qwen3-4b 1 15.99 {LORA}", f"qwen3-8b 1 22.49 {LORA}"]
+
+
+def misses(mib_by_case, folder):
+    ratios = {}
+    for i, (text, mib) in enumerate(mib_by_case.items()):
+        estimated, outside = estimate(peaks.case_of(text).job(folder / str(i)))
+        ratios[text] = estimated / ((mib << 20) + outside)
+    return {text: ratio for text, ratio in ratios.items() if not 1 <= ratio <= 1.1}
+
+
+def test_each_estimate_is_just_above_the_stored_peak(tmp_path):
+    assert STORED and misses(STORED, tmp_path) == {}
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("part", range(PARTS))
+def test_the_stored_peaks_are_those_of_this_trainer(tmp_path, part):
+    found = peaks.traced(list(STORED)[part::PARTS])
+    assert misses(found, tmp_path) == {}
+    wanted = pytest.approx({text: STORED[text] for text in found}, rel=0.03)
+    assert found == wanted, "run python -m null_gpu.peaks --all"
+
+
+@pytest.mark.parametrize("text", SMALL_GPUS, ids=["4B", "8B"])
+def test_the_planner_accepts_lora_on_one_small_gpu(tmp_path, text):
+    assert Case(text).job(tmp_path).get("rollout.placement") == "colocated"
+
+
+@pytest.mark.extended
+def test_lora_trains_within_one_small_gpu():
+    cases = [Case(text, limited=True, sm=89, steps=3, shortest=0.3) for text in SMALL_GPUS]
+    for found in trace(cases, workers=2):
+        assert not found.error and not found.cache_flushes
+        assert found.traced <= found.estimated <= found.case.gpu_bytes
+
+
+@pytest.mark.parametrize(
+    "key",
+    [
+        "--lora.rank=0",
+        "--training.dtype=float32",
+        "--training.mixed_precision_param=float32",
+        '--rollout.engine_args=["--dtype=float16"]',
+        '--rollout.external_urls=["http://engine:1"]',
+    ],
+)
+def test_the_base_is_rounded_only_if_nothing_would_use_its_other_bits(key):
+    job = resolve(["--lora.rank=4"])
+    assert [stored_dtype(job, on_gpu=on_gpu) for on_gpu in (True, False)] == ["bfloat16", "float32"]
+    assert stored_dtype(resolve(["--lora.rank=4", key]), on_gpu=True) == "float32"
