@@ -195,3 +195,16 @@ def test_a_run_cannot_change_between_the_two_readers(first, second, began_with):
     begin_run(job(DENSE, *first))
     with pytest.raises(ConfigError, match=f"the run was started with {began_with}"):
         Resume(job(DENSE, *second)).check()
+
+
+@pytest.mark.parametrize("name", ["qwen3_gsm8k_1gpu.toml", "qwen3_4b_lora_1gpu.toml"])
+def test_a_released_run_on_one_gpu_keeps_its_engine_arguments(name):
+    data, key = "--data.path=data/math.jsonl", "rollout.engine_args"
+    assert job(name, data).get(key) == []
+    old = job(RELEASES[-1].folder / "configs" / name, data)
+    old.write()
+    for _ in range(2):  # the first resume replaces the stored configuration
+        new = job(name, data)
+        assert frozen(new) == frozen(old) and new.get(key)
+        new.write()
+    assert job(name, data, f"--{key}=[]").get(key) == []

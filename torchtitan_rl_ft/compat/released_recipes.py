@@ -3,6 +3,9 @@
 That plug-in holds out other rows, has another order, and turns answers into text. The recipes'
 `[data]` would also hide a job's own `rl.data_source`, and put a template on its own `data.path`.
 Jobs that depend on any of this get the released values.
+
+The released recipes for one GPU fixed the engine's share of it. A run that began so keeps that
+share, because its kept session would refuse other engine arguments.
 """
 
 from __future__ import annotations
@@ -23,7 +26,8 @@ from torchtitan_rl_ft.config.schema.keys import load_schema
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
 
-_RECIPES = ("qwen3_8b_math", "qwen3_30b_a3b_math")
+_FRACTIONS = {"qwen3_gsm8k_1gpu": "0.6", "qwen3_4b_lora_1gpu": "0.75"}
+_RECIPES = ("qwen3_8b_math", "qwen3_30b_a3b_math", *_FRACTIONS)
 _RELEASED = {
     "rl.data_source": "torchtitan_rl_ft.rollout.tasks.math:MathProblems?path=./data/math.jsonl",
     "rl.reward": "torchtitan_rl_ft.rollout.tasks.math:MathReward",
@@ -48,6 +52,12 @@ def released_values(job: Resolved) -> Iterator[tuple[str, Any, Origin]]:
         name, own = section.config, set(filter(job.given, job.origins))
     else:
         return
+    if name in _FRACTIONS:
+        key, arguments = "rollout.engine_args", ["--mem-fraction-static", _FRACTIONS[name]]
+        earlier = _earlier(job)
+        if key not in own and earlier and earlier.get(key) == arguments:
+            yield key, arguments, Origin(Source.CHOSEN, "the run in this folder began with them")
+        return
     if not (why := _reason(job, own)):
         return
     origin = Origin(Source.CHOSEN, f"the recipe's [data] is not used, because {why}")
@@ -60,13 +70,17 @@ def released_values(job: Resolved) -> Iterator[tuple[str, Any, Origin]]:
             yield key, value, Origin(Source.FILE, f"{name}.toml of version 0.2.0")
 
 
+def _earlier(job: Resolved) -> Resolved | None:
+    with contextlib.suppress(ConfigError):  # no run is there
+        return job.read(job.run_folder.path, only_to_look=True)
+    return None
+
+
 def _reason(job: Resolved, own: set[str]) -> str | None:
     """Why the job needs the released values, if it does. The user has set the keys in `own`."""
     if "rl.data_source" in own:
         return "the job sets rl.data_source"
-    earlier = None
-    with contextlib.suppress(ConfigError):  # no run is there
-        earlier = job.read(job.run_folder.path, only_to_look=True)
+    earlier = _earlier(job)
     if earlier and not earlier.is_set("rl.data_source") and holds_run(earlier):
         return None  # the run began with the recipe's [data]
     if "data.path" in own:
