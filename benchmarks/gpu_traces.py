@@ -1,0 +1,74 @@
+"""The GPU memory and the CUDA calls of each recipe's trainer, traced without a GPU.
+
+    python -m benchmarks.gpu_traces [--quick] [--verify] [--out FILE]
+
+One rank of each job runs two steps at its real size on the null GPU (tests/support/null_gpu), whose
+kernels do nothing. Its samples have 90 to 100 % of the greatest length. The guide's job trains its
+whole batch, and the others two micro-batches for each update. The counts are of the second step.
+tests/cuda/test_traced_recipes.py holds the stored ones.
+
+Aims: `torchtitan check` estimates 0 to 10 % more than the traced peak, every job fits its GPU, and
+the guide's step has under 500 synchronizations.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from benchmarks.report import Aim, finish, options
+from benchmarks.sections.gpu_traces import traces_table
+
+from null_gpu.trace import GIB, Case, Trace, trace
+
+LORA = "--lora.rank=16 --rollout.max_prompt_tokens=512 --rollout.max_response_tokens=512"
+RECIPES = {
+    "qwen3_30b_a3b_math.toml": "qwen3-30b-a3b 8 80",
+    "qwen3_8b_math.toml": "qwen3-8b 8 80",
+    "qwen3_4b_lora_1gpu.toml": "qwen3-4b 1 24",
+    "qwen3_gsm8k_1gpu.toml": "qwen3-0.6b 1 24",
+    "qwen3_gsm8k_4gpu.toml": "qwen3-0.6b 4 24",
+}
+CASES = {name: Case(f"{machine} {name}", limited=True) for name, machine in RECIPES.items()} | {
+    "guide": Case("qwen3-4b 8 80", rows=0, limited=True),
+    "guide with Qwen3.5-4B": Case("qwen3.5-4b 8 80", limited=True),
+    "Qwen3-4B with LoRA": Case(f"qwen3-4b 1 16 {LORA}", limited=True),
+    "Qwen3-8B with LoRA": Case(f"qwen3-8b 1 24 {LORA}", limited=True),
+}
+QUICK = ("guide", "Qwen3-4B with LoRA")
+COUNTERS = ("launches", "synchronizations", "to_host", "to_device", "pageable")
+
+
+def figures_of(found: Trace) -> dict[str, Any]:
+    if found.error:
+        raise RuntimeError(f"{found.case.text}: {found.error}")
+    return {
+        "gpu_gib": found.case.gpu_bytes / GIB,
+        "estimated_gib": found.estimated / GIB,
+        "traced_gib": found.traced / GIB,
+        "cache_flushes": found.cache_flushes,
+        "micro_batches": len(found.micro_batches),
+    } | {name: found.count(name) for name in COUNTERS}
+
+
+def aims_of(jobs: dict[str, dict[str, Any]]) -> dict[str, Aim]:
+    excess = [100 * (job["estimated_gib"] / job["traced_gib"] - 1) for job in jobs.values()]
+    return {
+        "least_excess_percent": Aim(min(excess), 0, at_most=False),
+        "most_excess_percent": Aim(max(excess), 10),
+        "cache_flushes": Aim(sum(job["cache_flushes"] for job in jobs.values()), 0),
+        "guide_synchronizations": Aim(jobs["guide"]["synchronizations"], 499),
+    }
+
+
+def main() -> int:
+    args = options(__doc__, quick="only two jobs").parse_args()
+    names = QUICK if args.quick else CASES
+    traces = trace([CASES[name] for name in names], workers=2)
+    jobs = dict(zip(names, map(figures_of, traces), strict=True))
+    print(traces_table(jobs))
+    return finish("gpu_traces", {"jobs": jobs}, aims_of(jobs), verify=args.verify, out=args.out)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
