@@ -93,7 +93,7 @@ sglang/srt/models/qwen3_5.py _GDN_FUSED_QKVZBA_RATIOS fused_sigmoid_mul forward
 sglang/srt/runtime_context.py get_buffer
 sglang/srt/utils/common.py get_free_cpu_memory
 sglang/srt/utils/torch_memory_saver_adapter.py create
-sglang/srt/utils/weight_checker.py tensor_hash
+sglang/srt/utils/weight_checker.py _hash_tensor _compute_checksum _get_model
 nixl_cu13/_api.py create_backend nixlAgent
 torch/_C/_distributed_c10d.pyi _C _timeout _device_types _get_backend
 torch/_dynamo/__init__.py _dynamo

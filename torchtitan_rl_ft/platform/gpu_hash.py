@@ -2,7 +2,7 @@
 
 Each 32-bit word is mixed with its index in two ways, and both results are summed by tile. numba
 compiles that loop, which costs a process about a second and 140 MB. NumPy therefore runs the same
-functions until the first large tensor. Nothing is cached on disk, and no thread is started.
+functions until the first large tensor. Nothing is cached on disk, and forks are safe.
 """
 
 from __future__ import annotations

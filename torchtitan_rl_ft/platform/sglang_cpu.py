@@ -37,6 +37,7 @@ import sys
 import tempfile
 import types
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -205,15 +206,30 @@ def _offer_gpu_hash() -> None:
 
     from torchtitan_rl_ft.platform.gpu_hash import compile_loop, gpu_hash
 
-    sha256 = weight_checker.tensor_hash
+    compute, sha256 = weight_checker.WeightChecker._compute_checksum, weight_checker._hash_tensor
+    ahead: dict[tuple[Any, ...], str] = {}
 
-    def tensor_hash(tensor_list: Any) -> int:
+    def place(t: Any) -> tuple[Any, ...]:
+        return t.data_ptr(), t.dtype, t.shape, t.stride()
+
+    def hash_tensor(t: Any) -> str:
         if not os.environ.get(GPU_HASH_ENV):
-            return sha256(tensor_list)
-        return int(gpu_hash([tensor_list.contiguous().reshape(-1).view(torch.uint8).numpy()]), 16)
+            return sha256(t)
+        return ahead.get(place(t)) or gpu_hash([t.contiguous().view(-1).view(torch.uint8).numpy()])
+
+    def compute_in_threads(self: Any, *args: Any, **kwargs: Any) -> Any:
+        try:
+            if os.environ.get(GPU_HASH_ENV) and torch.get_num_threads() > 1:
+                weights = [p.data for p in self._get_model().parameters()]
+                with ThreadPoolExecutor(torch.get_num_threads()) as threads:
+                    ahead.update(threads.map(lambda t: (place(t), hash_tensor(t)), weights))
+            return compute(self, *args, **kwargs)
+        finally:
+            ahead.clear()
 
     compile_loop()
-    patch(weight_checker, "tensor_hash", tensor_hash)
+    patch(weight_checker, "_hash_tensor", hash_tensor)
+    patch(weight_checker.WeightChecker, "_compute_checksum", compute_in_threads)
 
 
 def _release_weights(*, keep: bool) -> None:
