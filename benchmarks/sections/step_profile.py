@@ -36,11 +36,21 @@ def parts_table(runs: Mapping[str, Parts], sums: Mapping[str, tuple[str, ...]] =
 
 
 def _other_run(parts: Parts) -> str:
-    return f"""The intervals leave out changes in the machine's speed: on the shared Xeon, SHA-256
-        alone varies between 130 and 300 MB/s. The result file also has a run of an earlier commit
-        on the same machine, in which these parts take
+    return f"""In a run of an earlier commit on the same machine, these parts take
         {mean_of(total(percents(parts), FIXED), ".1f")} % of steps of
         {mean_of(total(parts, ENDS), ".1f")} s."""
+
+
+def _hand_over(r: Result) -> list[str]:
+    runs = r.figures["colocated_seconds"]
+    text = f"""A second job trains SmolLM2-360M with LoRA on 32 short answers a step, in one group
+        that takes turns with one engine. Its hand-over, which is all but generation and training,
+        takes {mean_of(total(runs["now"], HAND_OVER), ".2f")} s."""
+    if "before" in runs:
+        text += f""" That is {r.value("hand_over_ratio"):.2f} of its time at commit ca606e66, which
+            ran just before ({r.verdict("hand_over_ratio")}). The interval leaves out changes in the
+            machine's speed: runs an hour apart gave 0.49."""
+    return [text, parts_table(runs, COLOCATED_ROWS)]
 
 
 def step_profile(r: Result) -> list[str]:
@@ -52,8 +62,10 @@ def step_profile(r: Result) -> list[str]:
         {r.value("fixed_costs_percent"):.1f} % ({r.verdict("fixed_costs_percent", " %")}).""",
         parts_table({"time": runs["now"]}),
         *([_other_run(runs["before"])] if "before" in runs else []),
-        """The weight proof verifies that an engine has loaded the right weights. On a CPU, it is
-        SGLang's SHA-256 of all weights, computed by each engine and by the weight server. Its share
-        is larger on a processor without SHA instructions. An engine on a GPU uses another hash, on
-        the device, which the weight server repeats on the host.""",
+        """The weight proof verifies that an engine has loaded the right weights. Each engine and
+        the weight server [hash all weights](docs/internals/weights.md#the-checksum). By `perf`,
+        most of the gradient sum is gloo's TCP over loopback. Of the CPU time of publishing, loading
+        and the proof, hashes take about a quarter, copies a sixth, and the Python code of all
+        processes a third.""",
+        *_hand_over(r),
     ]
