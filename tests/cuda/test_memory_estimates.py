@@ -2,8 +2,9 @@
 
 import pytest
 from null_gpu import peaks
-from null_gpu.trace import Case, estimate, trace
+from null_gpu.trace import GUIDE, Case, estimate, trace
 
+from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.planning.trainer_options import stored_dtype
 
@@ -61,3 +62,24 @@ def test_the_base_is_rounded_only_if_nothing_would_use_its_other_bits(key):
     job = resolve(["--lora.rank=4"])
     assert [stored_dtype(job, on_gpu=on_gpu) for on_gpu in (True, False)] == ["bfloat16", "float32"]
     assert stored_dtype(resolve(["--lora.rank=4", key]), on_gpu=True) == "float32"
+
+
+TIGHT = ["qwen3-4b 6 24", "qwen3-8b 4 48", "qwen3-8b 8 32"]
+
+
+@pytest.mark.parametrize(("gib", "code", "tight"), [(20, 2, False), (24, 0, True), (32, 0, False)])
+def test_a_layout_that_barely_fits_is_the_last_choice(tmp_path, capsys, gib, code, tight):
+    (job := tmp_path / "job.toml").write_text('[model]\nname = "qwen3"\nflavor = "4B"\n')
+    keys = [f"--job.dump_folder={tmp_path}/run", f"--model.hf_assets_path={tmp_path}/absent"]
+    assert (
+        cli.main(["check", str(job), *GUIDE, *keys, "--gpus=6", f"--gpu-memory-gb={gib}"]) == code
+    )
+    assert ("trainer-0 barely fits" in capsys.readouterr().err) == tight
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(600)
+def test_a_job_that_barely_fits_trains_at_its_planned_size():
+    for found in trace([Case(text, limited=True, steps=3, shortest=0.5) for text in TIGHT]):
+        assert not found.error and found.estimated > found.case.gpu_bytes
+        assert not [event for event in found.events if event.kind in ("fault", "warn")]

@@ -13,6 +13,7 @@ from torchtitan_rl_ft.planning.engine_memory import EngineMemory
 from torchtitan_rl_ft.planning.estimates import Load, loads
 from torchtitan_rl_ft.planning.job_plan import JobPlan, layout_hint
 from torchtitan_rl_ft.planning.memory import GIB, GPU_CONTEXT, Memory
+from torchtitan_rl_ft.planning.passes import GAPS
 from torchtitan_rl_ft.planning.text import gib
 
 UNKNOWN_MEMORY = "the GPUs' memory is unknown: add --gpu-memory-gb to see if the job fits"
@@ -35,6 +36,12 @@ def misfit(needs: Memory, gpu_bytes: int, *, colocated: bool) -> Misfit | None:
     if isinstance(needs, EngineMemory) and not needs.holds_a_sample(gpu_bytes):
         return Misfit("static fraction", needed)
     return None
+
+
+def reclaimable(needs: Memory) -> int:
+    """The bytes of a trainer's gaps that its allocator frees before it would fail. It frees only
+    whole pages, so half of them count."""
+    return needs.device.get(GAPS, 0) // 2
 
 
 def trainer_remedy(job: Resolved, model: Dimensions | None, *, adapted: bool = False) -> str:
@@ -81,7 +88,8 @@ def _gpu_shortfall(load: Load, colocated: bool, remedy: str) -> str | None:
                 "--tp-size in rollout.engine_args"
             )
     parts = ", ".join(f"{name} {n / GIB:.1f}" for name, n in needs.device.items())
+    verdict = "barely fits" if found.needed - reclaimable(needs) <= size else "does not fit"
     return (
-        f"{load.name} does not fit: it needs about {gib(found.needed)} on each GPU ({parts}) "
+        f"{load.name} {verdict}: it needs about {gib(found.needed)} on each GPU ({parts}) "
         f"and has {gib(size)}; {remedy}"
     )

@@ -15,7 +15,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
@@ -27,7 +27,7 @@ from torchtitan_rl_ft.planning.context_degrees import DEGREE as CONTEXT_DEGREE
 from torchtitan_rl_ft.planning.context_degrees import higher_degrees
 from torchtitan_rl_ft.planning.engine_sharding import tensor_parallel_sizes
 from torchtitan_rl_ft.planning.estimates import loads, role_memory
-from torchtitan_rl_ft.planning.fit import misfit
+from torchtitan_rl_ft.planning.fit import misfit, reclaimable
 from torchtitan_rl_ft.planning.job_plan import Host, JobPlan, Nodes, RoleSet
 from torchtitan_rl_ft.planning.layout import choices
 from torchtitan_rl_ft.planning.layout.choices import ARGUMENTS, MICRO_BATCH, NODE_GPUS, assign
@@ -78,6 +78,9 @@ class Search:
     kept: Nodes = field(default_factory=dict)
     """The nodes of its engines."""
 
+    tight: bool = False
+    """Whether a trainer may rely on its allocator freeing gaps, which is slow."""
+
     @functools.cached_property
     def model(self) -> ModelSize | None:
         return self.size_of(self.job)
@@ -108,7 +111,9 @@ class Search:
             if self._fits_hosts(chosen.job, plan):
                 return self._with_micro_batch(chosen)
             placeable.append(chosen)
-        return self._with_micro_batch(placeable[0]) if placeable else None
+        if placeable:
+            return self._with_micro_batch(placeable[0])
+        return None if self.tight else replace(self, tight=True).best()
 
     def fitting(self) -> Iterator[Candidate]:
         for shape in self.group_shapes():
@@ -156,7 +161,10 @@ class Search:
         if not (self.model and self.gpu_bytes):
             return True
         needs = role_memory(job, roles, self.model, on_gpu=True)
-        return not (needs and misfit(needs, int(share * self.gpu_bytes), colocated=plan.colocated))
+        if needs is None:
+            return True
+        room = int(share * self.gpu_bytes) + self.tight * reclaimable(needs)
+        return not misfit(needs, room, colocated=plan.colocated)
 
     def _tensor_sizes(self) -> Iterator[int]:
         """Powers of two, which SGLang's all-reduce and its padded vocabulary suit."""
