@@ -40,7 +40,7 @@ def findings(start: Start) -> Iterator[Finding]:
         yield from _on_nodes(start)
         return
     found = list(_on_host(start))
-    if start.is_real and any(each.ok is False for each in found):
+    if start.is_real and not start.failed and any(each.ok is False for each in found):
         wait_s = RESUME_WAIT_S if holds_run(start.job) else WAIT_S
         yield fact(f"waiting up to {wait_s:g} s for other processes to free the job's GPUs")
         end_s = time.monotonic() + wait_s
