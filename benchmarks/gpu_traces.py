@@ -1,4 +1,4 @@
-"""The GPU memory and the CUDA calls of each recipe's trainer, traced without a GPU.
+"""The memory and CUDA calls of each GPU recipe, traced without a GPU.
 
     python -m benchmarks.gpu_traces [--quick] [--verify] [--out FILE]
 

@@ -169,7 +169,7 @@ async def measure(folder: Path, dtype: str, repeats: int) -> dict[str, Any]:
 
 
 def hash_gb_per_s(hash: EngineHash, threads: int) -> float:
-    """How fast serving derives the checksums of engines on a CPU, or on a GPU."""
+    """How fast serving derives the checksums of stock CPU engines, or of all others."""
     data, parameters = os.urandom(1 << 25), 16
     hash([data])  # compiles
     with ThreadPoolExecutor(threads) as pool:

@@ -47,9 +47,9 @@ def _hand_over(r: Result) -> list[str]:
         that takes turns with one engine. Its hand-over, which is all but generation and training,
         takes {mean_of(total(runs["now"], HAND_OVER), ".2f")} s."""
     if "before" in runs:
-        text += f""" That is {r.value("hand_over_ratio"):.2f} of its time at commit ca606e66, which
-            ran just before ({r.verdict("hand_over_ratio")}). The interval leaves out changes in the
-            machine's speed: runs an hour apart gave 0.49."""
+        text += f""" That is {r.value("hand_over_ratio"):.2f} of its time at commit ca606e66
+            ({r.verdict("hand_over_ratio")}). The interval leaves out changes in the machine's
+            speed between the two runs, which can reach 30 %."""
     return [text, parts_table(runs, COLOCATED_ROWS)]
 
 

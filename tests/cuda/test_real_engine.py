@@ -13,7 +13,7 @@ from torchtitan_rl_ft.planning.engine_options import GIB, MIB
 
 pytestmark = [pytest.mark.extended, pytest.mark.cold]
 
-LORA = "configs/qwen3_4b_lora_1gpu.toml --rollout.engine_args=[]"
+LORA = "configs/qwen3_4b_lora_1gpu.toml"
 SEPARATE = "--rollout.placement=separate --rl.groups_per_step=64"
 
 

@@ -72,7 +72,9 @@ def choose(model, count, gb, *keys, host_gb=0, session=None, earlier=None):
             size = planner.search(chosen.job, [machine]).model
             plan = JobPlan.of(chosen.job.sections).on_host(machine.gpus, machine.memory_bytes)
             assert check(chosen.job).problems == []
-            assert list(shortfalls(chosen.job, plan, size)) == []
+            if short := list(shortfalls(chosen.job, plan, size)):  # only for lack of a choice
+                assert all("barely fits" in text for text in short)
+                assert not any(planner.search(earlier or job(*keys), [machine]).fitting())
             assert plan.policy_engines[0].ranks in tensor_parallel_sizes(size)
     return chosen
 
@@ -94,7 +96,9 @@ def test_every_machine_is_filled_or_gets_remedies_that_work(model, gb):
             assert plan.devices_needed == count and check(chosen.job).warnings == []
             if plan.trainers.count == 1:
                 assert "up to 20 steps" in chosen.text
-                assert not choose(model, count, gb, *LOAD, f"--{GROUPS}=2").fits
+                with assume_gpus((machine := host(count, gb)).gpus):
+                    two = Planner(MODELS[model]).search(job(*LOAD, f"--{GROUPS}=2"), [machine])
+                    assert not any(two.fitting())
             continue
         for way in re.search(r"would fit (.*)\. With", chosen.text)[1].split("; or "):
             flags = "".join(re.findall(r"\((--.*?)\)", way)).split()

@@ -8,6 +8,8 @@ The goals, in order of priority:
 4. Give every rank a sample, use every GPU, and lower the batch as little as possible.
 5. Be about as fast as the fastest such layout.
 6. Have an engine to spare, then as few groups as 2 allows, and then separate GPUs for each side.
+
+If there is none, it looks for a layout that barely fits (`Search.tight`).
 """
 
 from __future__ import annotations
