@@ -41,6 +41,7 @@ def test_the_planner_accepts_lora_on_one_small_gpu(tmp_path, text):
 
 
 @pytest.mark.extended
+@pytest.mark.timeout(600)
 def test_lora_trains_within_one_small_gpu():
     cases = [Case(text, limited=True, sm=89, steps=3, shortest=0.3) for text in SMALL_GPUS]
     for found in trace(cases, workers=2):

@@ -11,7 +11,7 @@ from null_gpu.engine import trace_engines
 
 from torchtitan_rl_ft.planning.engine_options import GIB, MIB
 
-pytestmark = [pytest.mark.extended, pytest.mark.cold]
+pytestmark = [pytest.mark.extended, pytest.mark.cold, pytest.mark.timeout(700)]
 
 LORA = "configs/qwen3_4b_lora_1gpu.toml"
 SEPARATE = "--rollout.placement=separate --rl.groups_per_step=64"
