@@ -30,7 +30,7 @@ from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.planning.role_types import ROLE_TYPES
 from torchtitan_rl_ft.preflight.devices import hide_unused_gpus, settle_device
-from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder, is_supervised
+from torchtitan_rl_ft.run_folder import INPUTS_ENV, RUN_ENV, RunFolder, is_supervised
 from torchtitan_rl_ft.session_folder import SessionUnreadable
 from torchtitan_rl_ft.storage.errors import probe, storage_failure
 
@@ -127,7 +127,11 @@ def _check_and_run(
     job = resolved if start is None else start.job
     if role is None:
         return _role_main("supervisor", job, start, lambda: _checked(resolve(), None), early)
-    return _role_main(role, job)
+    os.environ.update(job.run_folder.inputs_env())
+    try:
+        return _role_main(role, job)
+    finally:
+        os.environ.pop(INPUTS_ENV, None)
 
 
 def _checked(resolved: Resolved, role: str | None) -> Start:

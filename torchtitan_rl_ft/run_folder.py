@@ -8,6 +8,7 @@ Layout (`job.dump_folder` is the run folder itself):
     rollback.json          a rollback that is decided but not finished (job/rollback/applying.py)
     events.jsonl           one line per state change (see events/log.py)
     metrics.jsonl          one object per committed step
+    inputs/job-N/          the code and data that each job started with (job/inputs.py)
     journal/               ledger and sealed batches (SQLite, WAL)
     scratch/               the journal of a debug mode, while it runs
     checkpoint/            TorchTitan checkpoints, step-N-<history id>/
@@ -51,6 +52,7 @@ STANDBY_ENV = "TORCHTITAN_RL_FT_STANDBY"  # NAME:FORM of a standby trainer
 STANDBY_PORT_ENV = "TORCHTITAN_RL_FT_STANDBY_PORT"  # the rendezvous port of its ranks
 SAVE_STEPS_ENV = "TORCHTITAN_RL_FT_SAVE_STEPS"  # which a group that keeps failing must save
 LIVE_ENV = "TORCHTITAN_RL_FT_LIVE_FOLDER"  # see RunFolder.live
+INPUTS_ENV = "TORCHTITAN_RL_FT_INPUTS"  # see job_inputs
 LIGHTHOUSE_ENV = "TORCHFT_LIGHTHOUSE"  # torchft's own
 
 
@@ -62,6 +64,12 @@ def is_supervised() -> bool:
 def start_count(env: Mapping[str, str] = os.environ) -> int:
     """How often the role of the process with this environment has been started."""
     return int(env.get(START_NUMBER_ENV, "1"))
+
+
+def job_inputs() -> Path | None:
+    """The kept inputs of the job that this process works for. None in a command or a start check,
+    which read the user's own files."""
+    return Path(folder) if (folder := os.environ.get(INPUTS_ENV)) else None
 
 
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
@@ -141,6 +149,21 @@ class RunFolder:
     def control(self) -> Path:
         """Holds the URL at which the running supervisor takes `torchtitan scale`."""
         return self.path / ".control"
+
+    @property
+    def inputs(self) -> Path:
+        """Private to the user, and never part of a mirror."""
+        return self.path / "inputs"
+
+    def latest_inputs(self) -> Path | None:
+        """The inputs of the job that is running, or that ran last."""
+        names = (folder.name.removeprefix("job-") for folder in self.inputs.glob("job-*"))
+        numbers = [int(name) for name in names if name.isdecimal()]
+        return self.inputs / f"job-{max(numbers)}" if numbers else None
+
+    def inputs_env(self) -> dict[str, str]:
+        """Makes a process and its children use the latest inputs."""
+        return {INPUTS_ENV: str(self.latest_inputs() or "")}
 
     @property
     def rollback(self) -> Path:

@@ -30,7 +30,7 @@ from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.files import NO_LOCKS
 from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.host.storage import mount_warnings, sharing_problem, without_locks
-from torchtitan_rl_ft.job import resuming, transport
+from torchtitan_rl_ft.job import inputs, resuming, transport
 from torchtitan_rl_ft.job.model_identity import record_model
 from torchtitan_rl_ft.job.session import SERVING, Session
 from torchtitan_rl_ft.job.start_warnings import StartWarnings
@@ -246,6 +246,7 @@ def _record(resolved: Resolved, warnings: StartWarnings) -> None:
             note.write(resolved)
     with model_errors(resolved):
         record_model(resolved, fresh=not resumes)
+    inputs.freeze(resolved)
     resolved.with_dtype_in_use().write()
 
 
@@ -346,6 +347,7 @@ def role_env(
     if secret is not None:
         folder.set_secret(secret)  # for roles that are started by hand
     env = {**base, RUN_ENV: str(folder.path), SECRET_ENV: secret or folder.secret(create=True)}
+    env |= folder.inputs_env()
     if session is not None:
         env |= session.owner.environment()
     return interpreter_env(env)

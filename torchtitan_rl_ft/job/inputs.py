@@ -1,0 +1,19 @@
+"""Keeps what a job starts with in its run folder, so that later edits do not change the job."""
+
+from __future__ import annotations
+
+from torchtitan_rl_ft import files
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.reports.liveness import SUPERVISOR
+
+
+def freeze(resolved: Resolved) -> None:
+    """Create `inputs/job-N` for a job that has passed its checks. Raises ConfigError, OSError."""
+    run = resolved.run_folder
+    earlier = run.latest_inputs()
+    last = int(earlier.name.removeprefix("job-")) if earlier else 0
+    number = max(last + 1, run.next_start_number(SUPERVISOR))
+    run.inputs.mkdir(parents=True, exist_ok=True)
+    run.inputs.chmod(0o700)  # code may hold secrets
+    with files.atomic_folder(run.inputs / f"job-{number}") as folder:
+        folder.chmod(0o700)
