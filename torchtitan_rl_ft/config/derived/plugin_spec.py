@@ -8,6 +8,7 @@ from typing import Any
 from urllib.parse import parse_qsl
 
 FORMS = "module:name or file.py:name, optionally followed by ?option=value"
+SCRIPT = "__main__"
 
 BUILT_IN_REWARDS = {
     "exact_match": "torchtitan_rl_ft.rewards.answers:exact_match",
@@ -36,6 +37,11 @@ class PluginSpec:
     @property
     def is_file(self) -> bool:
         return self.location.endswith(".py")
+
+    @property
+    def is_object(self) -> bool:
+        """Whether it names an object that a script has passed to `run` (plugins/objects.py)."""
+        return self.location == SCRIPT
 
     @property
     def keywords(self) -> dict[str, Any]:

@@ -1,0 +1,97 @@
+"""Loads the objects that a script has passed to `run`. Their specs are `__main__:NAME`.
+
+`api/script_objects.py` writes their folder: a pickle for each kind of process, and an index. An
+environment's interpreter imports this module, so it must work on Python 3.10 without libraries.
+"""
+
+from __future__ import annotations
+
+import builtins
+import functools
+import json
+import linecache
+import os
+import pickle
+import shutil
+import sys
+from pathlib import Path
+from typing import Any
+
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.run_folder import RunFolder, job_inputs
+
+FOLDER_ENV = "TORCHTITAN_RL_FT_OBJECTS"  # where they are until the job has its own copy
+FOLDER = "objects"
+INDEX = "index.json"
+
+MISSING = (
+    "this is an object of the script that started the run, and the run folder has no copy of it "
+    "(a mirror holds no code). Run that script again, or name a function as file.py:name"
+)
+
+
+def use_those_of(run: RunFolder) -> None:
+    """Without a script, this process and its children use the objects of the run's last job."""
+    inputs = run.latest_inputs()
+    if inputs and os.path.isdir(inputs / FOLDER):
+        os.environ.setdefault(FOLDER_ENV, str(inputs / FOLDER))
+
+
+def keep(inputs: Path) -> None:
+    """Copy the objects, if there are any, into the `inputs` of a new job. Raises OSError."""
+    if folder := _folder():
+        shutil.copytree(folder, inputs / FOLDER)
+
+
+def source_of(name: str) -> bytes:
+    """Python text that stands for an object: its digest and its imports. Empty if it is missing."""
+    return _index().get("sources", {}).get(name, "").encode()
+
+
+def import_folders() -> list[str]:
+    """The entries of the script's `sys.path` that hold the user's own modules."""
+    return _index().get("folders", [])
+
+
+def find(where: str, name: str) -> Any:
+    """`where` is for messages. Raises ConfigError."""
+    folder, index = _folder(), _index()
+    if folder is None or name not in index.get("files", ()):
+        raise ConfigError(f"{where}: {MISSING}")
+    try:
+        if index["python"] != sys.implementation.cache_tag:  # other bytecode would crash
+            raise ValueError(f"it needs the script's Python version, {index['python']}")
+        return _load(folder / index["files"][name])[name]
+    except (Exception, SystemExit) as e:  # unpickling runs the user's code
+        raise ConfigError(
+            f"{where} cannot be unpickled by {sys.executable}: {type(e).__name__}: {e}. Move it "
+            "to a file, and name it as file.py:name"
+        ) from e
+
+
+@functools.cache
+def _load(file: Path) -> dict[str, Any]:
+    sys.path[:0] = [folder for folder in import_folders() if folder not in sys.path]
+    with open(file, "rb") as stream:
+        found, definitions, sources = pickle.load(stream)
+    for name in definitions.keys() - vars(builtins).keys():
+        # Snapshots and multiprocessing use plain pickle, which looks for them there.
+        vars(sys.modules["__main__"]).setdefault(name, definitions[name])
+    for name, lines in sources.items():
+        linecache.cache[name] = (0, None, lines, name)
+    return found
+
+
+def _folder() -> Path | None:
+    inputs = job_inputs()
+    folder = inputs / FOLDER if inputs else os.environ.get(FOLDER_ENV, "")
+    return Path(folder) if os.path.isdir(folder) else None
+
+
+def _index() -> dict[str, Any]:
+    """Empty if it is missing or damaged."""
+    folder = _folder()
+    try:
+        return json.loads((folder / INDEX).read_bytes()) if folder else {}
+    except (FileNotFoundError, ValueError):
+        return {}
