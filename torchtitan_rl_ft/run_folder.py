@@ -9,6 +9,7 @@ Layout (`job.dump_folder` is the run folder itself):
     events.jsonl           one line per state change (see events/log.py)
     metrics.jsonl          one object per committed step
     inputs/job-N/          the code and data that each job started with (job/inputs.py)
+    responses/             the text of each step's responses (reports/responses.py)
     journal/               ledger and sealed batches (SQLite, WAL)
     scratch/               the journal of a debug mode, while it runs
     checkpoint/            TorchTitan checkpoints, step-N-<history id>/
@@ -176,6 +177,10 @@ class RunFolder:
     @property
     def metrics(self) -> Path:
         return self.path / "metrics.jsonl"
+
+    @property
+    def responses(self) -> Path:
+        return self.path / "responses"
 
     @property
     def transcripts(self) -> Path:

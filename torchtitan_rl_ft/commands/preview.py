@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from torchtitan_rl_ft.host.terminal import printable
 from torchtitan_rl_ft.preflight import preview_episode
 from torchtitan_rl_ft.preflight.inputs import (
     describe_reward,
@@ -48,7 +49,7 @@ def render(found: dict[str, Any]) -> str:
             rows["judge's prompt"] = "\n".join(f"{name}:\n{text}" for name, text in asked.items())
         rows["reward"] = "\n".join([describe_total(found), *terms])
     return "\n".join(
-        f"{label if i == 0 else '':<17}{preview_episode.printable(line)}"
+        f"{label if i == 0 else '':<17}{printable(line)}"
         for label, text in rows.items()
         for i, line in enumerate(text.split("\n"))
     )

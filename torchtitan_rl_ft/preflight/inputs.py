@@ -18,6 +18,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections.rl import NUMBERED_ROWS
 from torchtitan_rl_ft.data import run_date
+from torchtitan_rl_ft.host.terminal import printable
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.plugins.protocols import (
@@ -105,7 +106,7 @@ def check_inputs(resolved: Resolved, warn: Warn) -> str:
             found |= _run(inputs, warn, _reward(inputs, inputs.codec.as_sampled(response), warn))
     reset = f" ({len(found['prompt_ids'])} tokens; tools: {describe_tools(found)})" if plays else ""
     if found.get("error"):
-        warn(preview_episode.printable(found["error"]))
+        warn(printable(found["error"]))
     return (
         f"data: {describe_rows(found)}; the response {response[:60]!r} to the first prompt{reset} "
         f"gets reward {describe_total(found)}"
@@ -291,4 +292,4 @@ def describe_total(found: dict[str, Any]) -> str:
 
 def describe_tools(found: dict[str, Any]) -> str:
     names = (tool.get("function", tool)["name"] for tool in found["tools"])
-    return preview_episode.printable(", ".join(names)) or "none"
+    return printable(", ".join(names)) or "none"

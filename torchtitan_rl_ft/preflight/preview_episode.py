@@ -13,6 +13,7 @@ from torchtitan_rl_ft.config.errors import ConfigError, listed
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.data.records import excerpt
+from torchtitan_rl_ft.host.terminal import printable
 from torchtitan_rl_ft.plugins.protocols import describe_prompt
 from torchtitan_rl_ft.rollout.environment_episode import EnvironmentEpisode
 from torchtitan_rl_ft.rollout.episode import Row
@@ -152,8 +153,3 @@ def _call(call: dict[str, Any]) -> str:
         return f"not run: {error}"
     function = call["function"]
     return f"{function['name']} {json.dumps(function['arguments'], ensure_ascii=False)}"
-
-
-def printable(line: str) -> str:
-    """Control characters in data or tool output must not reach the terminal."""
-    return "".join(c if c.isprintable() else repr(c)[1:-1] for c in line)

@@ -57,6 +57,10 @@ class ObservabilitySection:
     """Shorten a process's log when it exceeds this many MB. Its first lines stay, and this much of
     its end moves to attempt_N.log.1. Also limits transcripts.jsonl. 0: keep all."""
 
+    responses_mb: NonNegativeFloat = 256.0
+    """Keep up to this many MB of training responses, for `torchtitan samples`. Beyond that, steps
+    are thinned out evenly (docs/reference/responses.md). 0: write none."""
+
     profile_steps: str = ""
     """Steps during which to run torch.profiler in the trainers, such as "10-12" or "10". Traces go
     to RUN/profiles. Empty: none."""
