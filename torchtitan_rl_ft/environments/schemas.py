@@ -6,6 +6,7 @@ models are trained on that text. An environment's interpreter may lack transform
 
 from __future__ import annotations
 
+import functools
 import inspect
 import json
 import re
@@ -32,16 +33,31 @@ def json_schema(function: Any) -> Tool:
         raise ConfigError(f"the tool {name} has no schema: {e}{hint}") from e
 
 
-def _describe(function: Any) -> dict[str, Any]:
-    if inspect.isclass(function) or not hasattr(function, "__name__"):
+def bound_keywords(function: Any) -> set[str]:
+    """The arguments that a partial has set. The model can neither see nor set them."""
+    if not isinstance(function, functools.partial):
+        return set()
+    return {*function.keywords, *bound_keywords(function.func)}
+
+
+def _describe(tool: Any) -> dict[str, Any]:
+    function = tool
+    while isinstance(function, functools.partial):
+        function = function.func
+    if inspect.isclass(function) or not callable(function):
         raise ValueError("it must be a function; a class belongs in environment.factory")
-    if not (doc := (inspect.getdoc(function) or "").strip()):
+    title = getattr(tool, "__name__", getattr(function, "__name__", type(function).__name__))
+    doc = inspect.getdoc(function)
+    if not hasattr(function, "__name__"):  # an instance
+        function = function.__call__
+        doc = inspect.cleandoc(function.__doc__ or "") or doc
+    if not (doc := (doc or "").strip()):
         raise ValueError("give it a docstring")
     _, *entries = re.split(r"(?:^|\n)\s*(\w+):", _section(doc, "Args", "Returns:|Raises:") or "")
     described = dict(zip(entries[::2], entries[1::2], strict=True))
     hints, properties, required = get_type_hints(function), {}, []
-    for name, parameter in inspect.signature(function).parameters.items():
-        if name == CALL_ID and name not in described:
+    for name, parameter in inspect.signature(tool).parameters.items():
+        if name in bound_keywords(tool) or (name == CALL_ID and name not in described):
             continue
         if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.VAR_POSITIONAL):
             raise ValueError(f"{name} cannot be passed by name")
@@ -53,7 +69,7 @@ def _describe(function: Any) -> dict[str, Any]:
         if parameter.default is parameter.empty:
             required.append(name)
     schema: dict[str, Any] = {
-        "name": function.__name__,
+        "name": title,
         "description": re.split("Args:|Returns:|Raises:", doc)[0].strip(),
         "parameters": {"type": "object", "properties": properties},
     }

@@ -14,13 +14,15 @@ import os
 import pickle
 import shutil
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.run_folder import RunFolder, job_inputs
 
-FOLDER_ENV = "TORCHTITAN_RL_FT_OBJECTS"  # where they are until the job has its own copy
+SCRIPT_ENV = "TORCHTITAN_RL_FT_SCRIPT_OBJECTS"  # where they are until the job has its own copy
+EARLIER_ENV = "TORCHTITAN_RL_FT_EARLIER_OBJECTS"  # the same for a job without a script
 FOLDER = "objects"
 INDEX = "index.json"
 
@@ -28,19 +30,28 @@ MISSING = (
     "this is an object of the script that started the run, and the run folder has no copy of it "
     "(a mirror holds no code). Run that script again, or name a function as file.py:name"
 )
+REMEDY = (
+    "Create it on first use, in a function with @functools.cache, or move your code to a file and "
+    "name it as file.py:name"
+)
+
+_entered: list[str] = []  # the variables that are being unpickled, innermost last
 
 
 def use_those_of(run: RunFolder) -> None:
     """Without a script, this process and its children use the objects of the run's last job."""
     inputs = run.latest_inputs()
     if inputs and os.path.isdir(inputs / FOLDER):
-        os.environ.setdefault(FOLDER_ENV, str(inputs / FOLDER))
+        os.environ[EARLIER_ENV] = str(inputs / FOLDER)
 
 
 def keep(inputs: Path) -> None:
     """Copy the objects, if there are any, into the `inputs` of a new job. Raises OSError."""
     if folder := _folder():
         shutil.copytree(folder, inputs / FOLDER)
+        earlier = sorted(inputs.parent.glob(f"job-*/{FOLDER}"), key=lambda p: (len(str(p)), p))
+        for old in earlier[:-1]:  # a pickle may hold a whole model
+            shutil.rmtree(old, ignore_errors=True)
 
 
 def source_of(name: str) -> bytes:
@@ -58,15 +69,18 @@ def find(where: str, name: str) -> Any:
     folder, index = _folder(), _index()
     if folder is None or name not in index.get("files", ()):
         raise ConfigError(f"{where}: {MISSING}")
-    try:
-        if index["python"] != sys.implementation.cache_tag:  # other bytecode would crash
-            raise ValueError(f"it needs the script's Python version, {index['python']}")
-        return _load(folder / index["files"][name])[name]
-    except (Exception, SystemExit) as e:  # unpickling runs the user's code
+    if index["python"] != sys.implementation.cache_tag or not find_spec("cloudpickle"):
         raise ConfigError(
-            f"{where} cannot be unpickled by {sys.executable}: {type(e).__name__}: {e}. Move it "
-            "to a file, and name it as file.py:name"
-        ) from e
+            f"{where} needs cloudpickle and the script's Python version, {index['python']}. To use "
+            f"{sys.executable} as it is, move your code to a file and name it as file.py:name"
+        )
+    _entered[:] = [str(file := folder / index["files"][name])]
+    try:
+        return _load(file)[name]
+    except (Exception, SystemExit) as e:  # unpickling runs the user's code
+        remedy = REMEDY if _entered[1:] else "Run the script again"
+        problem = f"{_entered[-1]} cannot be unpickled ({type(e).__name__}: {e})"
+        raise ConfigError(f"{where}: {problem}. {remedy}") from e
 
 
 @functools.cache
@@ -84,7 +98,7 @@ def _load(file: Path) -> dict[str, Any]:
 
 def _folder() -> Path | None:
     inputs = job_inputs()
-    folder = inputs / FOLDER if inputs else os.environ.get(FOLDER_ENV, "")
+    folder = inputs / FOLDER if inputs else os.getenv(SCRIPT_ENV) or os.getenv(EARLIER_ENV, "")
     return Path(folder) if os.path.isdir(folder) else None
 
 
@@ -95,3 +109,19 @@ def _index() -> dict[str, Any]:
         return json.loads((folder / INDEX).read_bytes()) if folder else {}
     except (FileNotFoundError, ValueError):
         return {}
+
+
+# Stored pickles call these by name.
+
+
+def enter(label: str) -> None:
+    _entered.append(label)
+
+
+def leave(_: None, value: Any) -> Any:
+    _entered.pop()
+    return value
+
+
+def cached(function: Any, parameters: dict[str, Any]) -> Any:
+    return functools.lru_cache(**parameters)(function)

@@ -68,6 +68,7 @@ BOTH = CHECK | RUN
 
 TABLE = (
     Check("URLs", keys.urls, PREVIEW | BOTH | DOCTOR | ROLE, after=()),
+    Check("objects", keys.script_objects, PREVIEW | BOTH | ROLE, after=("URLs",)),
     Check("input keys", keys.input_rules, PREVIEW, after=()),
     Check("layout", settling.layout, BOTH | DOCTOR | ROLE, after=()),
     Check("steps", settling.steps, PREVIEW | BOTH | ROLE, after=("URLs", "layout")),
@@ -96,7 +97,7 @@ TABLE = (
     Check("disk", host.capacity, BOTH, NODES, after=("cluster",), slow=True, here=True),
     Check("serving", host.serving, CHECK, slow=True, here=True),
     Check("trainer start", host.trainer, CHECK, here=True),
-    Check("data", model_and_data.data, BOTH, after=("keys", "steps"), slow=True),
+    Check("data", model_and_data.data, BOTH, after=("keys", "objects", "steps"), slow=True),
     Check("Ray", cluster.connects, RUN, slow=True),
 )
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.origins import Origin, Source
 from torchtitan_rl_ft.config.schema.aliases import canonical, given_twice
 from torchtitan_rl_ft.config.schema.keys import Key, Schema
 from torchtitan_rl_ft.config.schema.retired import retired
@@ -28,6 +29,7 @@ class Override:
 
     path: str
     value: Any
+    origin: Origin = Origin(Source.COMMAND_LINE)
 
 
 def split_overrides(schema: Schema, argv: Sequence[str]) -> tuple[list[Override], list[str]]:

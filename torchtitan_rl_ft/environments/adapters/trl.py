@@ -11,7 +11,7 @@ from typing import Any
 from torchtitan_rl_ft.config.errors import ConfigError, listed
 from torchtitan_rl_ft.environments import results, seeding
 from torchtitan_rl_ft.environments.protocol import Environment, Message, Tool
-from torchtitan_rl_ft.environments.schemas import CALL_ID, json_schema
+from torchtitan_rl_ft.environments.schemas import CALL_ID, bound_keywords, json_schema
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.awaiting import awaited
 from torchtitan_rl_ft.plugins.workers.child import failure
@@ -173,6 +173,8 @@ class ToolEnvironment:
         name, arguments = call["function"]["name"], call["function"]["arguments"]
         if (tool := self._tools.get(name)) is None:
             return _BadCall(f"Tool {name} not found.")
+        if bound := [key for key in bound_keywords(tool.function) if key in arguments]:
+            return _BadCall(f"{name}() got an unexpected keyword argument {min(bound)!r}")
         try:
             return tool.function(**arguments | ({CALL_ID: call["id"]} if tool.wants_id else {}))
         except ConnectionError:

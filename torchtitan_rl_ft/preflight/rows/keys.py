@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
+from torchtitan_rl_ft.config.loading.file_paths import marked_values
+from torchtitan_rl_ft.config.markers import PLUGIN
 from torchtitan_rl_ft.config.urls import refuse_urls
+from torchtitan_rl_ft.plugins import objects
 from torchtitan_rl_ft.preflight import checks
 from torchtitan_rl_ft.preflight.findings import Finding, fact, refusal, warning
 from torchtitan_rl_ft.preflight.start import Command, Start
@@ -12,6 +16,17 @@ from torchtitan_rl_ft.preflight.start import Command, Start
 
 def urls(start: Start) -> None:
     refuse_urls(start.job)
+
+
+def script_objects(start: Start) -> Iterator[Finding]:
+    """A job that no script has started takes the script's objects from the run folder."""
+    for path, key, table in marked_values(start.job.values, PLUGIN):
+        for spec in map(PluginSpec.parse, reward_specs(table[key.name])):
+            if spec.is_object:
+                objects.use_those_of(start.job.run_folder)
+                if not objects.source_of(spec.name):
+                    yield refusal(f"{start.job.where(path)}: {objects.MISSING}")
+                    return
 
 
 def input_rules(start: Start) -> Iterator[Finding]:
