@@ -69,6 +69,13 @@ def run_job(file: str | None, values: Mapping[str, object]) -> int:
     return _run(args, [Override(path, value) for path, value in values.items()])
 
 
+def eval_job(target: str | None, values: Mapping[str, object], options: Sequence[str]) -> int:
+    """The same for `torchtitan eval`, with its `options`."""
+    args, _ = parse(["eval", *options])
+    args.target, args.own_process = target, True
+    return _eval(args, [Override(path, value) for path, value in values.items()])
+
+
 # Commands -----------------------------------------------------------------------------------
 
 
@@ -305,6 +312,21 @@ def _report(args: argparse.Namespace, overrides: list[Override]) -> int:
         return ExitCode.FAILED
 
 
+def _eval(args: argparse.Namespace, overrides: list[Override]) -> int:
+    from torchtitan_rl_ft.commands.evaluate import command
+
+    open_files.raise_limit()
+    if args.samples:
+        overrides = [*overrides, Override("rl.eval_samples_per_prompt", args.samples)]
+    if os.path.isdir(args.target or ""):
+        job = command.read_run(RunFolder(args.target), overrides)
+    else:
+        job = _resolve(args.target, None, overrides, command="eval")
+    hide_unused_gpus(job.sections)
+    typed = {o.path for o in overrides}
+    return command.main(job, args, typed, lambda own: _check_and_run(own, None, lambda: own))
+
+
 def _export(args: argparse.Namespace, overrides: list[Override]) -> int:
     from torchtitan_rl_ft.export.checkpoint import export_checkpoint
     from torchtitan_rl_ft.export.writer import ExportError
@@ -432,6 +454,7 @@ _COMMANDS = {
     "scale": _scale,
     "nodes": _nodes,
     "stop": _stop,
+    "eval": _eval,
     "export": _export,
     "rollback": _rollback,
     "download": _download,

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
+import math
 import textwrap
 from pathlib import Path
 from typing import Any
@@ -110,6 +112,19 @@ def _command(
 
 def _path(argument: str) -> Path:
     return Path(local_path(argument))
+
+
+def _count(argument: str) -> int:
+    if not (argument.isdecimal() and int(argument)):
+        raise argparse.ArgumentTypeError(f"expected a positive integer, got {argument!r}")
+    return int(argument)
+
+
+def _finite(argument: str) -> float:
+    with contextlib.suppress(ValueError):
+        if math.isfinite(float(argument)):
+            return float(argument)
+    raise argparse.ArgumentTypeError(f"expected a number, got {argument!r}")
 
 
 def _add_file(command: argparse.ArgumentParser) -> None:
@@ -352,6 +367,33 @@ def _result_commands(commands: Any) -> None:
         help="write a trace for ui.perfetto.dev, compressed if FILE ends in .gz (default: "
         "RUN/trace.json.gz)",
     )
+
+    score = _command(
+        commands,
+        "eval",
+        "score a model or a checkpoint on a job's prompts, without training",
+        "Sample and score responses on this host, without trainers. Print the reward, pass@k, "
+        "lengths, and the share of prompt groups that would teach nothing. The run is not changed, "
+        "and may be running.\n\n"
+        "Given a job's file, it scores the initial model on training prompts. Given a run folder, "
+        "it scores the newest checkpoint on the held-out prompts.",
+    )
+    text = "a job's TOML file, or a run folder"
+    score.add_argument("target", nargs="?", metavar="TARGET", type=local_path, help=text)
+    text = "score this model instead: a folder, a hub name, or the folder of a LoRA adapter"
+    score.add_argument("--model", default="", type=local_path, metavar="MODEL", help=text)
+    text = "score the run's checkpoint of this step; 0 is the initial model"
+    score.add_argument("--step", type=int, metavar="N", help=text)
+    score.add_argument("--split", choices=("train", "held-out"), help="which prompts to use")
+    text = "use at most N prompts of each set; default: rl.eval_prompts"
+    score.add_argument("--prompts", type=_count, metavar="N", help=text)
+    text = "responses to each prompt, where 1 is greedy; default: rl.samples_per_prompt"
+    score.add_argument("--samples", type=_count, metavar="K", help=text)
+    text = "the lowest reward that counts as a pass; default: use the reward's accuracy, or else 1"
+    score.add_argument("--pass-reward", type=_finite, metavar="R", help=text)
+    text = "keep the responses and logs in this new folder"
+    score.add_argument("--out", type=_path, metavar="DIR", help=text)
+    _add_json(score)
 
     export = _command(
         commands,

@@ -23,6 +23,7 @@ from torchtitan_rl_ft.journal.database import (
     sqlite_error,
 )
 from torchtitan_rl_ft.journal.errors import JournalError
+from torchtitan_rl_ft.run_folder import RunFolder
 
 LOCK_WAIT_S = 0.2
 COPY_ATTEMPTS = 20
@@ -78,7 +79,8 @@ def superseded_versions(folder: Path) -> set[tuple[Any, ...]]:
         "SELECT step, token FROM commits c WHERE superseded_by > 0 AND token IS NOT"
         " (SELECT token FROM commits WHERE superseded_by IS NULL AND step = c.step)"
     )
-    with read_journal(folder, thorough=False) as rows:
+    stopped = not any(role.alive() for role in RunFolder(folder.parent).roles())
+    with read_journal(folder, thorough=False, stopped=stopped) as rows:
         return set(rows(query))
 
 

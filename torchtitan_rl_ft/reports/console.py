@@ -136,6 +136,8 @@ class ProgressConsole:
             f"{model.elapsed_s(now_s):.0f} s",
         )
         state = f"{self._activity} {now_s - self._activity_since_s:.0f} s"
+        if not model.job.total_steps:  # `torchtitan eval`
+            return Group(Text(state))
         if model.commits > 0 and not model.stalls:
             state = step_line(model).split("  ", 1)[1]
         curve = sparkline(model.curves["reward"].values, max(10, min(60, self._console.width - 12)))

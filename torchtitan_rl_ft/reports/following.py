@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from torchtitan_rl_ft.config.derived.evaluation import batches_of
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.follower import RunFollower
 from torchtitan_rl_ft.events.model import JobRecord, RunModel
@@ -16,7 +17,7 @@ def follower_of(resolved: Resolved, detail_s: float | None = None) -> RunFollowe
     sections = resolved.sections
     plan = JobPlan.of(sections)
     job = JobRecord(
-        total_steps=resolved.get("training.steps"),
+        total_steps=batches_of(resolved),
         groups=plan.trainers.count,
         engines=sum(engines.count for engines in plan.engines),
         ettr_window_s=sections.observability.ettr_window_s,

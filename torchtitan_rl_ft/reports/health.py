@@ -38,6 +38,8 @@ def activity(model: RunModel) -> str:
             return "engines starting"
         trainers = ", trainers starting" if model.groups else ""
         return f"engines up{trainers}: waiting for the initial weights"
+    if not (model.groups or model.job.total_steps):
+        return "evaluating"
     if not model.batches_sealed or not model.groups:
         return "rolling out the first batch" if model.engines else "loading the first dump"
     return "first step" if model.training_began else "first batch sealed, trainers starting"

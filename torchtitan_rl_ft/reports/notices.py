@@ -50,6 +50,8 @@ def notice(event: ev.TypedEvent) -> str | None:
             return f"{standby} replaces {subject}"
         case ev.Promote(replaces=str(lost)):
             return f"standby {subject} replaces {lost}"
+        case ev.Phase(phase="evaluation") if cause:
+            return cause
         case ev.Eval(reward=float()):
             sets = "; ".join(f"{name}: {_score(score)}" for name, score in event.sets.items())
             return f"evaluation at step {event.step}: {sets or _score(event)}"

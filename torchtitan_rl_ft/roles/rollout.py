@@ -15,6 +15,7 @@ import aiohttp
 from torchtitan_rl_ft.concurrency.tasks import race
 from torchtitan_rl_ft.config.derived import homes
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode, journaling
+from torchtitan_rl_ft.config.derived.evaluation import EvalRequest, batches_of
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.profile_steps import parse_steps
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -138,10 +139,14 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
     codec = load_codec(resolved, model_folder(resolved))
     secret = folder.secret()
     async with contextlib.AsyncExitStack() as stack:
-        plugged = None
+        plugged, request = None, EvalRequest.of(resolved)
         if plan.generates:
             plugged = await _load_plugins(
-                resolved, codec, events, stack, step=lambda: journal.tip.step
+                resolved,
+                codec,
+                events,
+                stack,
+                step=lambda: request.step if request else journal.tip.step,
             )
         journal = stack.enter_context(
             pause.patiently(folder.journal, lambda: _journal(resolved, events))
@@ -296,7 +301,9 @@ async def _load_plugins(
     )
     note = note_of(resolved.run_folder, Owner.from_environment(), "checked.json")
     await stack.enter_async_context(checking(Inputs(resolved, context, codec, source), note, warn))
-    return _Plugins(source, scorer, evaluation_sets(source, resolved.sections, codec))
+    return _Plugins(
+        source, scorer, evaluation_sets(source, resolved.sections, codec, EvalRequest.of(resolved))
+    )
 
 
 def _evaluations(
@@ -323,7 +330,7 @@ def _loop(
     """Raises ConfigError if the journal belongs to another data source."""
     settings = dump_settings(resolved)
     dumps = DumpWriter(context, settings) if settings is not None else None
-    batches = BatchBuilder(context, int(resolved.get("training.steps")), evaluations, dumps)
+    batches = BatchBuilder(context, batches_of(resolved), evaluations, dumps)
     rollout = GroupRollout(context, plugged.scorer)
     log_mb = resolved.sections.observability.log_mb
     transcripts = TranscriptLog(resolved.run_folder, log_mb, context.events)
@@ -336,7 +343,9 @@ def _loop(
         ev.emit(context.events, ev.Warn, cause=cause)
     exports = RunExports(resolved, context.events) if context.trains else None
     guard = EngineGuard(context, groups)
-    evaluator = Evaluator(context, plugged.held_out, rollout, evaluations, guard, exports)
+    evaluator = Evaluator(
+        context, plugged.held_out, rollout, evaluations, guard, exports, EvalRequest.of(resolved)
+    )
     drain_note = note_of(resolved.run_folder, Owner.from_environment(), "drain.json")
     return RolloutLoop(
         context, groups, batches, evaluator, guard, DeadlockGuard(context), drain_note

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from torchtitan_rl_ft.concurrency.tasks import cancel_and_wait
 from torchtitan_rl_ft.config.derived import start_state
+from torchtitan_rl_ft.config.derived.evaluation import batches_of
 from torchtitan_rl_ft.config.derived.mirror import mirror_of
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events import types as ev
@@ -271,7 +272,7 @@ def _report(resolved: Resolved, outcome: JobOutcome) -> None:
     folder = resolved.run_folder
     with unless_storage_fails():
         summary = summary_of(resolved, f"{outcome.cause} (exit code {outcome.exit_code:d})")
-        if summary.steps or outcome.exit_code == ExitCode.DONE:
+        if summary.steps or (outcome.exit_code == ExitCode.DONE and batches_of(resolved)):
             with ignore_broken_pipe():
                 for line in render_brief(summary, str(folder.path)):
                     print(line)

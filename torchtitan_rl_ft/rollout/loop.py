@@ -141,7 +141,7 @@ class RolloutLoop:
         """Evaluate and export the final policy, then end the run."""
         context, policy = self._context, self._context.policy.current
         assert policy is not None
-        if context.config.rl.eval_prompts:
+        if context.config.rl.eval_prompts or not self._batches.rules.total_steps:
             self._enter("evaluation")
             if not self._evaluator.evaluate(policy):
                 return

@@ -60,7 +60,7 @@ class Program:
         if "--role" in self.arguments and "serving" not in self.arguments:
             return None
         if self.main in (PACKAGE, TORCHTITAN):
-            runs_job = self.arguments[:1] == ["run"] or "--smoke" in self.arguments
+            runs_job = self.arguments[:1] in (["run"], ["eval"]) or "--smoke" in self.arguments
             return Kind.PARENT if runs_job else None
         return _KINDS.get(self.main)
 

@@ -1,11 +1,47 @@
-"""How the responses of an evaluation set are sampled."""
+"""How the responses of an evaluation set are sampled, and what `torchtitan eval` asks for."""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
 
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.config.sections.data import EvalSet
+from torchtitan_rl_ft.files import read_if_exists, write_atomic
+from torchtitan_rl_ft.run_folder import RunFolder
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.config.resolve import Resolved
+
+REQUEST_FILE = "eval_request.json"
+
+
+class EvalRequest(msgspec.Struct):
+    """Makes the rollout-only job in its run folder evaluate once, and generate no batch."""
+
+    split: str
+    """Either "train" or "held-out". Empty: the held-out prompts, if there are any."""
+
+    prompts: int | None
+    pass_reward: float | None
+    step: int
+    """Of the model, for rewards that follow a schedule."""
+
+    @classmethod
+    def of(cls, job: Resolved) -> EvalRequest | None:
+        if job.sections.rollout.debug_mode != "rollout_only":
+            return None
+        data = read_if_exists(job.run_folder.path / REQUEST_FILE)
+        return msgspec.json.decode(data, type=cls) if data else None
+
+    def write(self, folder: RunFolder) -> None:
+        write_atomic(folder.path / REQUEST_FILE, msgspec.json.encode(self))
+
+
+def batches_of(job: Resolved) -> int:
+    """An evaluation keeps the `training.steps` of its job, because rewards may read them."""
+    return 0 if EvalRequest.of(job) else job.get("training.steps")
 
 
 class Sampling(NamedTuple):

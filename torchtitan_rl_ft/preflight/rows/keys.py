@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from torchtitan_rl_ft.config.derived.evaluation import EvalRequest
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
 from torchtitan_rl_ft.config.loading.file_paths import marked_values
 from torchtitan_rl_ft.config.markers import PLUGIN
@@ -45,7 +46,8 @@ def rules(start: Start) -> Iterator[Finding]:
 
 def advice(start: Start) -> Iterator[Finding]:
     """The values that were chosen for the user, and those that look wrong."""
-    if not (start.is_real and start.plan.on_cluster):  # its nodes may change them
+    unsettled = start.is_real and start.plan.on_cluster  # its nodes may change them
+    if not (unsettled or EvalRequest.of(start.job)):
         yield from map(fact, start.job.notes)
     yield from map(warning, checks.all_warnings(start.for_rules))
     if start.role and start.job.sections.observability.on_event:

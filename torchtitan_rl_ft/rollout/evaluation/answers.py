@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from torchtitan_rl_ft.config.derived.evaluation import Sampling
@@ -42,6 +42,9 @@ class Answer:
     at_floor: bool = False
     """That reward is the default. An answer may have no group, so it gets the series' lowest."""
 
+    tokens: int = 0
+    """Those that the model sampled, in all turns."""
+
     truncated: bool = False
     transcript: Transcript | None = None
 
@@ -52,6 +55,7 @@ async def sample_answers(
     version_number: int,
     config: Sections,
     probes: EvaluationProbes,
+    on_progress: Callable[[int], None] = lambda answered: None,
 ) -> list[Answer]:
     """In no fixed order. A prompt's k answers are split into groups of the size that training
     uses, so that no request, reward call or number of open episodes grows with k."""
@@ -74,6 +78,7 @@ async def sample_answers(
                 if answer.at_floor and answer.transcript:
                     answer.failed = answer.failed or answer.transcript.error
             answers.extend(group)
+            on_progress(len(answers))
 
     # A greedy request changes what SGLang draws for the seeds in its batch.
     for sampling in dict.fromkeys(each.sampling for each in sets):
@@ -102,6 +107,8 @@ async def _fill(
             answers[episode.index].blamed = episode.blamed
             probes.add(episode, evaluated.sampling)
         partial.close()
+    for i, sample in zip(group.episode_of, group.samples, strict=True):
+        answers[i].tokens += sample.sampled_tokens
     for i, answer in enumerate(answers):
         answer.response, answer.log = group.texts[i], group.sample_logs[i]
         answer.truncated = group.samples[group.episode_of.index(i)].finish_reason == "length"

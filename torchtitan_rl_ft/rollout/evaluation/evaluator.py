@@ -6,7 +6,9 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
+from torchtitan_rl_ft.config.derived.evaluation import EvalRequest
 from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.liveness.clock import Deadline
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.evaluation.answers import sample_answers
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
@@ -18,6 +20,8 @@ from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
 from torchtitan_rl_ft.rollout.wrong_engines.guard import EngineGuard
 from torchtitan_rl_ft.rollout.wrong_engines.probes import EvaluationProbes
 
+PROGRESS_S = 10.0
+
 
 class Evaluator:
     def __init__(
@@ -28,12 +32,14 @@ class Evaluator:
         log: EvaluationLog,
         guard: EngineGuard,
         exports: RunExports | None,
+        request: EvalRequest | None = None,
     ) -> None:
         self._context, self._sets, self._rollout = context, sets, rollout
         self._log, self._guard, self._exports = log, guard, exports
         self._policy: ServedPolicy | None = None
         self._task: asyncio.Task[None] | None = None
         self._was_due = False
+        self._request, self._progress_due = request, Deadline(PROGRESS_S)
 
     def evaluate_tip(self, allowed: bool) -> None:
         """Evaluate the policy of the last commit for as long as the schedule allows it. No batch
@@ -70,10 +76,15 @@ class Evaluator:
             return
         while True:
             probes = EvaluationProbes()
-            answers = await sample_answers(self._rollout, self._sets, policy.number, config, probes)
+            answers = await sample_answers(
+                self._rollout, self._sets, policy.number, config, probes, self._progress
+            )
             if await self._guard.vouches_for(probes.specimens()):
                 break
-        record = await asyncio.to_thread(record_of, self._sets, answers, policy, self._log.floor)
+        request = (self._request, config) if self._request else None
+        record = await asyncio.to_thread(
+            record_of, self._sets, answers, policy, self._log.floor, request
+        )
         record["series"] = self._log.series
         ranked = record | record.get("sets", {}).get(config.export.best_set, {})
         if ranked["reward/mean"] is not None and self._exports is not None:
@@ -85,13 +96,20 @@ class Evaluator:
         finally:
             await storing
 
+    def _progress(self, answered: int) -> None:
+        if self._request and self._progress_due.expired():
+            self._progress_due.restart()
+            total = sum(len(each.prompts) * each.samples for each in self._sets)
+            cause = f"scored {answered} of {total} responses"
+            ev.emit(self._context.events, ev.Phase, phase="evaluation", cause=cause)
+
     async def _store(self, record: dict[str, Any], policy: ServedPolicy) -> None:
         events = self._context.events
         warnings = await asyncio.to_thread(_warnings, record)
         await self._log.add(record, policy.version.history_id)
         for cause in warnings:
             ev.emit(events, ev.Warn, cause=cause)
-        if record["reward/mean"] is not None:
+        if record["reward/mean"] is not None and not self._request:
             ev.emit(
                 events,
                 ev.Eval,

@@ -11,13 +11,18 @@ import itertools
 import math
 import statistics
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import Any
 
+import numpy as np
 from msgspec.structs import asdict
 
+from torchtitan_rl_ft.config.derived.evaluation import EvalRequest
+from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.events import json_text
 from torchtitan_rl_ft.journal.drop_kinds import TOO_LONG
 from torchtitan_rl_ft.rewards.scores import reward_metrics
+from torchtitan_rl_ft.rollout.advantages import has_signal
 from torchtitan_rl_ft.rollout.evaluation.accuracy import accuracy_key, pass_at
 from torchtitan_rl_ft.rollout.evaluation.answers import Answer
 from torchtitan_rl_ft.rollout.evaluation.sets import EvaluationSet
@@ -26,7 +31,11 @@ from torchtitan_rl_ft.rollout.transcript import sums_of
 
 
 def record_of(
-    sets: Sequence[EvaluationSet], answers: Iterable[Answer], policy: ServedPolicy, floor: float
+    sets: Sequence[EvaluationSet],
+    answers: Iterable[Answer],
+    policy: ServedPolicy,
+    floor: float,
+    request: tuple[EvalRequest, Sections] | None = None,
 ) -> dict[str, Any]:
     """The content of `eval.json`. `floor` is the lowest reward of the earlier evaluations."""
     by_set: dict[str, list[Answer]] = {each.name: [] for each in sets}
@@ -37,18 +46,24 @@ def record_of(
             floor = min(floor, answer.reward or 0.0)
     for found in by_set.values():
         found.sort(key=lambda a: (a.number, a.sample))
-        for answer in found:
-            if answer.at_floor:
-                answer.reward = floor
+    floored = {
+        name: [replace(a, reward=floor) if a.at_floor else a for a in found]
+        for name, found in by_set.items()
+    }
+
+    def figures(sets: Sequence[EvaluationSet]) -> dict[str, Any]:
+        found = _figures(sets, floored, floor)
+        return found | _details(sets, by_set, floor, *request) if request else found
+
     record = {
-        **_figures(sets, by_set, floor),
+        **figures(sets),
         "reward/floor": floor,
         "policy_version": policy.number,
         "step": policy.version.step,
     }
-    if named := {each.name: _figures([each], by_set, floor) for each in sets if each.name}:
+    if named := {each.name: figures([each]) for each in sets if each.name}:
         record["sets"] = named
-    lines = [_line(a, each, policy.number) for each in sets for a in by_set[each.name]]
+    lines = [_line(a, each, policy.number) for each in sets for a in floored[each.name]]
     return record | {"answers": lines}
 
 
@@ -79,8 +94,7 @@ def _figures(
     }
     if (k := sets[0].samples) > 1 and all(each.samples == k for each in sets):
         figures |= {"samples_per_prompt": k, f"mean@{k}": figures["accuracy"]}
-        for j in [*(1 << n for n in range(k.bit_length())), k]:
-            figures[f"pass@{j}"] = _mean([pass_at(j, m.count(1), len(m)) for m in marks])
+        figures |= _passes(marks, k)
         figures[f"reward/best@{k}"] = _mean(list(map(max, rewards)))
     episodes = sums_of(a.transcript for a in answers if a.transcript)
     return {
@@ -88,6 +102,55 @@ def _figures(
         **reward_metrics(a.log for a in answers),
         **{f"episodes/{key}": value for key, value in episodes.items()},
     }
+
+
+def _details(
+    sets: Sequence[EvaluationSet],
+    by_set: dict[str, list[Answer]],
+    floor: float,
+    request: EvalRequest,
+    config: Sections,
+) -> dict[str, Any]:
+    """What `torchtitan eval` adds. Failed answers still have the rewards that training gives."""
+    answers = [a for each in sets for a in by_set[each.name]]
+    counted = [a for a in answers if a.failed or a.reward is not None]
+    rewards = [floor if a.at_floor or a.reward is None else a.reward for a in counted]
+    marks, least = _marks([by_set[each.name] for each in sets]), request.pass_reward
+    if least is not None or not marks:
+        least = 1.0 if least is None else least
+        marks = [[float(_reaches(a, least)) for a in p] for p in _by_prompt(counted)]
+    size, prompts = config.rl.samples_per_prompt, _by_prompt(answers)
+    groups = [p[i : i + size] for p in prompts for i in range(0, max(1, len(p) - size + 1), size)]
+    flat = [not has_signal(np.array([a.reward for a in g], np.float32)) for g in groups if g[1:]]
+    tokens = [a.tokens for a in answers if a.response is not None]
+    alike = all(each.samples == sets[0].samples for each in sets)
+    return {
+        **({"samples_per_prompt": sets[0].samples, **sets[0].sampling._asdict()} if alike else {}),
+        **_passes(marks, min(each.samples for each in sets)),
+        "pass_reward": least,
+        "split": sets[0].split,
+        "too_long": sum(each.too_long + len(each.prompts) for each in sets) - len(prompts),
+        "declined_samples": len(answers) - len(counted),
+        "reward/min": min(rewards, default=None),
+        "reward/max": max(rewards, default=None),
+        "groups": len(flat),
+        "no_signal": _mean(flat),
+        "tokens/mean": _mean(tokens),
+        "tokens/median": statistics.median(tokens) if tokens else None,
+        "tokens/max": max(tokens, default=None),
+        "max_response_tokens": config.rollout.response_limit(held_out=True),
+    }
+
+
+def _reaches(answer: Answer, least: float) -> bool:
+    """Weights such as 0.7, 0.2 and 0.1 add up to slightly less than 1."""
+    reward = answer.reward or 0.0
+    return not _has_no_score(answer) and (reward >= least or math.isclose(reward, least))
+
+
+def _passes(marks: Sequence[Sequence[float]], k: int) -> dict[str, float | None]:
+    sizes = [*(1 << n for n in range(k.bit_length())), k]
+    return {f"pass@{j}": _mean([pass_at(j, m.count(1), len(m)) for m in marks]) for j in sizes}
 
 
 def _marks(sets: Sequence[Sequence[Answer]]) -> list[list[float]]:
@@ -127,6 +190,7 @@ def _standard_error(prompts: Sequence[Sequence[float]]) -> float | None:
 def _line(answer: Answer, of: EvaluationSet, version_number: int) -> dict[str, Any]:
     prompt = answer.prompt
     line = {"question": prompt.question, "prompt": prompt.text, "answer": prompt.answer}
+    line["origin"] = prompt.origin or f"number {prompt.index}"
     if of.name:
         line["set"] = of.name
     if of.samples > 1:
@@ -137,4 +201,8 @@ def _line(answer: Answer, of: EvaluationSet, version_number: int) -> dict[str, A
         line["episode"] = json_text.parse(json_text.text_of(asdict(answer.transcript)).encode())
     if answer.response is not None:
         line |= {"response": answer.response, "reward": answer.reward, "version": version_number}
+        scores = {
+            k.split("/")[1]: v[0] for k, v in answer.log.items() if k.split("/")[2:] == ["mean"]
+        }
+        line |= {"rewards": scores, "tokens": answer.tokens, "truncated": answer.truncated}
     return line

@@ -2,17 +2,28 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, cast
 
-from torchtitan_rl_ft.config.derived.evaluation import GREEDY, Sampling, samples_of, sampling_of
+from torchtitan_rl_ft.config.derived.evaluation import (
+    GREEDY,
+    EvalRequest,
+    Sampling,
+    samples_of,
+    sampling_of,
+)
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import Sections
+from torchtitan_rl_ft.config.sections.data import EvalSet
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.plugins.protocols import DataSource, HeldOutSource, Prompt
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.data.prompt_source import DatasetSource
+
+TRAINING_PROMPTS = 100
 
 
 @dataclass(frozen=True)
@@ -23,6 +34,9 @@ class EvaluationSet:
     prompts: Sequence[Prompt]
     samples: int = 1
     sampling: Sampling = GREEDY
+    split: str = "held-out"
+    too_long: int = 0
+    """The number of prompts that were left out."""
 
 
 def held_out_sets(source: DataSource, config: Sections) -> list[EvaluationSet]:
@@ -40,10 +54,35 @@ def held_out_sets(source: DataSource, config: Sections) -> list[EvaluationSet]:
     return sets
 
 
-def evaluation_sets(source: DataSource, config: Sections, codec: Codec) -> list[EvaluationSet]:
-    """The held-out sets, without the prompts that training would drop as too long."""
-    limit = config.rollout.max_prompt_tokens
-    return [
-        replace(each, prompts=[p for p in each.prompts if len(codec.encode(p.text)) <= limit])
-        for each in held_out_sets(source, config)
-    ]
+def evaluation_sets(
+    source: DataSource, config: Sections, codec: Codec, request: EvalRequest | None = None
+) -> list[EvaluationSet]:
+    """The held-out or the requested sets, without the prompts that training would drop as too long.
+    Raises ConfigError."""
+    limit, sets = config.rollout.max_prompt_tokens, []
+    for each in _requested(source, config, request) if request else held_out_sets(source, config):
+        prompts = [p for p in each.prompts if len(codec.encode(p.text)) <= limit]
+        sets.append(replace(each, prompts=prompts, too_long=len(each.prompts) - len(prompts)))
+    if request and not any(each.prompts for each in sets):
+        raise ConfigError(f"no prompt fits rollout.max_prompt_tokens = {limit}: raise it")
+    return sets
+
+
+def _requested(source: DataSource, config: Sections, request: EvalRequest) -> list[EvaluationSet]:
+    sets = [] if request.split == "train" else held_out_sets(source, config)
+    if any(each.prompts for each in sets):
+        return [replace(each, prompts=_some(each.prompts, request.prompts)) for each in sets]
+    if request.split == "held-out":
+        raise ConfigError(
+            "the job holds out no prompts: use --split train, or set data.eval_path and "
+            "rl.eval_prompts"
+        )
+    drawn = source.next(request.prompts or config.rl.eval_prompts or TRAINING_PROMPTS)
+    prompts, table = list({(p.index, p.text): p for p in drawn}.values()), EvalSet(name="")
+    samples, sampling = samples_of(config, table), sampling_of(config, table)
+    return [EvaluationSet("", prompts, samples, sampling, "train")]
+
+
+def _some(prompts: Sequence[Prompt], most: int | None) -> Sequence[Prompt]:
+    """Not the first ones, because a file may be sorted by difficulty."""
+    return random.Random(0).sample(prompts, most) if most and most < len(prompts) else prompts

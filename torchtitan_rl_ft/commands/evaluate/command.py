@@ -1,0 +1,129 @@
+"""Prepares the evaluation's run folder, runs its job, and prints the figures."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import shutil
+import signal
+import sys
+from collections.abc import Callable, Collection, Generator, Sequence
+from pathlib import Path
+
+from torchtitan_rl_ft.commands.evaluate import model, text
+from torchtitan_rl_ft.commands.evaluate.job import evaluating
+from torchtitan_rl_ft.config.derived.evaluation import EvalRequest
+from torchtitan_rl_ft.config.derived.lora import PATH_KEY
+from torchtitan_rl_ft.config.derived.model_folder import KEY
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.loading.command_line import Override
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.data import run_date
+from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.export.writer import ExportError
+from torchtitan_rl_ft.host import caller, gpus
+from torchtitan_rl_ft.host.local_folder import private_folder
+from torchtitan_rl_ft.host.stderr import say
+from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
+from torchtitan_rl_ft.models.hf_config import ModelConfigError
+from torchtitan_rl_ft.preflight.rows.busy_gpus import IGNORED_BYTES
+from torchtitan_rl_ft.reports.liveness import is_running
+from torchtitan_rl_ft.rollout.evaluation.series import stored_figures
+from torchtitan_rl_ft.run_folder import RunFolder
+
+
+def read_run(folder: RunFolder, overrides: Sequence[Override]) -> Resolved:
+    """The job of a run folder. This process then reads the run's copies of its code and data.
+    Raises ConfigError."""
+    if not folder.resolved_config.exists():
+        raise ConfigError(
+            f"{folder.path} is not a run folder: name a job's TOML file or its job.dump_folder, "
+            "and a model with --model"
+        )
+    if {"job.dump_folder", "job.config_file"} & {o.path for o in overrides}:
+        raise ConfigError("a run folder cannot be combined with a file or --job.dump_folder")
+    os.environ.update(folder.inputs_env())
+    return Resolved.read(folder.path).with_overrides(overrides)
+
+
+def main(
+    run: Resolved,
+    args: argparse.Namespace,
+    typed: Collection[str],
+    start: Callable[[Resolved], int],
+) -> int:
+    """Evaluate on the task of `run`, and return the exit code. `typed` has the keys on the command
+    line, and `start` runs a job. Raises ConfigError."""
+    _avoid_busy_gpus(run)
+    for signum in (signal.SIGTERM, signal.SIGHUP) if args.own_process else ():
+        if signal.getsignal(signum) is signal.SIG_DFL:  # until the supervisor handles them
+            signal.signal(signum, signal.default_int_handler)
+    try:
+        with _folder(args.out) as folder, contextlib.redirect_stdout(sys.stderr):
+            scored = _prepare(run, args, typed, folder)
+            code = start(scored.job)
+            figures = stored_figures(scored.job.run_folder.latest_evaluation)
+    except (ExportError, ModelConfigError, OSError) as e:
+        raise ConfigError(str(e)) from None
+    if code != ExitCode.DONE:
+        if code == ExitCode.FAILED and not args.out:
+            say("to keep the logs, add --out DIR")
+        return code
+    found = {k: v for k, v in figures.items() if k not in ("history", "series", "policy_version")}
+    found |= {"model": scored.name, "step": scored.step, "verdict": text.verdict(figures, run)}
+    caller.report(figures=found)
+    with ignore_broken_pipe():
+        print(json.dumps(found, indent=1) if args.json else text.render(found, args.out))
+    return ExitCode.FAILED if found["failed_samples"] == found["samples"] else ExitCode.DONE
+
+
+def _prepare(
+    run: Resolved, args: argparse.Namespace, typed: Collection[str], folder: Path
+) -> model.Scored:
+    of_run, is_named = os.path.isdir(args.target or ""), args.model or {KEY, PATH_KEY} & {*typed}
+    if is_named and args.step is not None:
+        raise ConfigError("--step selects a checkpoint of the run: leave it out, or name no model")
+    held_out = args.split == "held-out" if args.split else of_run
+    if held_out and of_run and {"rl.eval_prompts", "data.eval_fraction"} & {*typed}:
+        say("warning: if this holds more rows out of data.path, the run has trained on those")
+    job = evaluating(run, folder, typed, held_out=held_out)
+    if args.step == 0 or is_named or not (of_run or args.step):
+        scored = model.named(run, job, args.model)
+    else:
+        scored = model.checkpoint(run, job, args.step)
+    if of_run:
+        with contextlib.suppress(FileNotFoundError):
+            shutil.copy(run.run_folder.path / run_date.FILE, folder)
+    split = args.split or ("" if of_run else "train")
+    EvalRequest(split, args.prompts, args.pass_reward, scored.step).write(job.run_folder)
+    return scored
+
+
+def _avoid_busy_gpus(run: Resolved) -> None:
+    """Memory that is free beside a running job may be what its next phase needs."""
+    busy = [use.gpu for use in gpus.memory_in_use() if use.used_bytes >= IGNORED_BYTES]
+    idle = [gpu for gpu in gpus.visible_gpus() if gpu not in busy]
+    if busy and idle:
+        os.environ.update(gpus.only(idle))
+    elif busy and is_running(run.run_folder):
+        raise ConfigError(
+            f"the job in {run.run_folder.path} is running, and no GPU is idle: evaluate on another "
+            "host, or on the CPU with --job.use_gpus false"
+        )
+
+
+@contextlib.contextmanager
+def _folder(out: Path | None) -> Generator[Path]:
+    """A temporary run folder, or `out`, which loses only its copies of models."""
+    if out and out.exists() and (not out.is_dir() or os.listdir(out)):
+        raise ConfigError(f"--out {out} already exists: remove it, or name a new folder")
+    folder = out.resolve() if out else private_folder()
+    folder.mkdir(parents=True, exist_ok=True)
+    try:
+        yield folder
+    finally:
+        models = (model.FOLDER, "model", "model_converted", "frozen_models", "weights")
+        for name in models if out and (folder / "logs").exists() else ("",):
+            shutil.rmtree(folder / name, ignore_errors=True)

@@ -1,0 +1,79 @@
+"""Words the figures of `torchtitan eval`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from torchtitan_rl_ft.config.resolve import Resolved
+
+MOSTLY = 0.9
+
+
+def verdict(found: dict[str, Any], job: Resolved) -> str:
+    """Whether training `job` on such responses would teach the model anything."""
+    rl, flat = job.sections.rl, found["no_signal"]
+    if found["reward/mean"] is None or found["failed_samples"] == found["samples"]:
+        return "no response got a score; see the warnings"
+    if rl.mask_truncated and found["truncated"] == 1:
+        return "this task can teach nothing: rl.mask_truncated leaves out every response"
+    if rl.teacher or rl.advantage_function:
+        key = "rl.teacher" if rl.teacher else "rl.advantage_function"
+        return f"with {key}, equal rewards may teach the model too"
+    if flat is None:
+        return "the signal is unknown, because it takes several responses to a prompt"
+    if flat < MOSTLY:
+        return f"this task can teach the model: rewards differ in {1 - flat:.0%} of the groups"
+    remedy = "try partial credit, easier prompts or a stronger model"
+    if (found["accuracy"] or 0) >= MOSTLY:
+        remedy = "try harder prompts"
+    elif found["truncated"] > 0.5:
+        remedy = f"raise rollout.max_response_tokens, or {remedy}"
+    what, groups = ("nothing", "every group") if flat == 1 else ("little", "most groups")
+    return f"these prompts can teach the model {what}: rewards are equal in {groups}; {remedy}"
+
+
+def render(found: dict[str, Any], out: Path | None) -> str:
+    rows = [("model", found["model"])]
+    for name, figures in found.get("sets", {"": found}).items():
+        rows += [("", ""), ("set", name)] if name else []
+        rows += _rows(figures)
+    rows.append(("verdict", found["verdict"]))
+    rows.append(("responses", str(out / "eval.json") if out else "add --out DIR to keep them"))
+    return "\n".join(f"{label:<11}{value}".rstrip() for label, value in rows)
+
+
+def _rows(found: dict[str, Any]) -> Iterator[tuple[str, str]]:
+    def say(form: str) -> str:
+        return form.format_map(found)
+
+    kind = "training" if found["split"] == "train" else "held-out"
+    long = say(", without {too_long} that are too long") if found["too_long"] else ""
+    yield "prompts", f"{found['prompts']} {kind} prompts{long}"
+    drawn = "{samples_per_prompt} each, at temperature {temperature:g}, top_p {top_p:g}, top_k "
+    yield "sampling", say(drawn + "{top_k}") if found["temperature"] else "1 each, greedy"
+    if found["reward/mean"] is not None:
+        error = "" if found["reward_stderr"] is None else " +- {reward_stderr:.3f} (standard error)"
+        yield "reward", say("{reward/mean:.3f}" + error + ", from {reward/min:g} to {reward/max:g}")
+        for name in re.findall(r"^rewards/([^/\n]+)/failed$", "\n".join(found), re.MULTILINE):
+            mean, failed = found.get(f"rewards/{name}/mean"), found[f"rewards/{name}/failed"]
+            score = "no score" if mean is None else f"{mean:.3f}"
+            yield "", f"{name}: {score}" + f", failed {failed} times" * bool(failed)
+        passes = (f"{key} {value:.1%}" for key, value in found.items() if key.startswith("pass@"))
+        yield "pass@k", ", ".join(passes)
+        rule = "an accuracy of 1" if found["pass_reward"] is None else "a reward >= {pass_reward:g}"
+        yield "", say(f"a pass is {rule}; --pass-reward sets another")
+    if found["tokens/mean"] is not None:
+        yield (
+            "length",
+            say("mean {tokens/mean:.1f} tokens, median {tokens/median:g}, max {tokens/max}"),
+        )
+        yield "truncated", say("{truncated:.1%}, with a limit of {max_response_tokens} tokens")
+    if found["no_signal"] is not None:
+        yield "no signal", say("{no_signal:.1%} of {groups} groups have equal rewards")
+    if found["failed_samples"]:
+        yield "failed", say("{failed_samples} of {samples} responses, which count as wrong")
+    if found["declined_samples"]:
+        yield "unscored", say("{declined_samples} of {samples} responses, which are left out")
