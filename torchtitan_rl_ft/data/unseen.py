@@ -31,6 +31,13 @@ _FOR_REWARD = re.compile(
     r"|(?<![a-z])(tests?|testcases|cot|meta)(?![a-z])",
     re.IGNORECASE,
 )
+_ANSWER_NAMES = frozenset(map(fold, ANSWER_COLUMNS))
+# Unlike `label`, `target` or `output`, these names rarely belong to a part of the question.
+_SURE_ANSWER = re.compile(
+    r"(final|correct|right|true|gold(en)?|reference|expected|gt)?(answer(s|key)?|solutions?)"
+    r"|groundtruth|gold|expected(output)?|(is)?correct"
+)
+_SOLVED_EXAMPLE = re.compile(r"example|shot|demo|history|previous|student|candidate", re.IGNORECASE)
 _FOR_MODEL = ("context", "passage", "choices", "options", "history", "instruction", "input")
 _MEDIA = re.compile(
     r"(?i:[^\n]{1,300}\.(png|jpe?g|gif|webp|bmp|tiff?|wav|mp3|flac|ogg|mp4|avi|mov|webm)(\?\S*)?$)"
@@ -60,6 +67,8 @@ def unseen_warnings(data: Dataset, ignored: Sequence[str], has_tools: bool) -> I
             if found := _media_in_prompt(example):
                 yield f"{example.origin}: {unsupported}, but the prompt has {found}"
                 break
+    if answers := [path for column in unseen for path in _possible_answers(data, column)]:
+        unseen = _unseen(data.sample, set(map(fold, (*used, *media, *answers))))
     texts = {column: cells for column, cells in unseen.items() if column not in media}
     if not has_tools and (needed := _needed(texts, data.sample)):
         shown = data.layout.prompt_columns
@@ -96,8 +105,7 @@ def _fields(row: dict[str, Any], used: set[str], parent: str = "") -> Iterator[t
 
 
 def _needed(unseen: dict[str, Cells], sample: list[Example]) -> list[str]:
-    rewards = set(map(fold, ANSWER_COLUMNS))
-    others = [c for c in unseen if not _FOR_REWARD.search(c) and fold(c) not in rewards]
+    others = [c for c in unseen if not _FOR_REWARD.search(c) and fold(c) not in _ANSWER_NAMES]
     needed = {
         c for c in others if fold(c) in _FOR_MODEL or _most([_is_content(*x) for x in unseen[c]])
     }
@@ -250,20 +258,66 @@ def _numbers_for_letters(sample: list[Example]) -> bool:
 
 def shown_answers(data: Dataset) -> list[str]:
     """The fields of the prompt template that reveal the answer without saying so: its column, a
-    part of it, or another answer column that agrees with it."""
+    part of it, another answer column that agrees with it, or an object with an answer field."""
 
     def reveals(column: str) -> bool:
+        if any(_is_own_answer(data, *field) for field in _answer_fields(data, column).items()):
+            return True
+        if not data.layout.answer:
+            return False
         ours, theirs = f"{fold(column)}.", f"{fold(data.layout.answer)}."
         if ours.startswith(theirs) or theirs.startswith(ours):
             return True
-        if fold(column.rpartition(".")[2]) not in map(fold, ANSWER_COLUMNS):
+        if fold(column.rpartition(".")[2]) not in _ANSWER_NAMES:
             return False
         values = [(lookup(e.columns, column), e.answer) for e in data.sample]
         texts = [(str(v), str(answer)) for v, answer in values if not isinstance(v, list | dict)]
         return _most([_has_word(a, b) or _has_word(b, a) for a, b in texts])
 
     columns = dict.fromkeys(field.column for field in data.layout.fields if not field.shown)
-    return list(filter(reveals, columns)) if data.layout.answer else []
+    return list(filter(reveals, columns))
+
+
+def _answer_fields(data: Dataset, column: str) -> dict[str, Cells]:
+    """The nested fields of `column` that are named like an answer, by path. In a path, `#` precedes
+    the position in a list of several items."""
+    found: dict[str, Cells] = defaultdict(list)
+    unread = [(column, lookup(e.columns, column), e) for e in data.sample]
+    for path, stored, example in unread:
+        value, (parent, _, name) = structure(stored), fold(path).rpartition(".")
+        if parent and not blank(value) and (name in _ANSWER_NAMES or _is_sure_answer(name)):
+            found[path].append((value, example))
+        if isinstance(value, dict):
+            labels = ("label",) if isinstance(value.get("text"), list) else ()  # of choices
+            unread += [(f"{path}.{k}", v, example) for k, v in value.items() if k not in labels]
+        elif isinstance(value, list) and not is_chat(value):
+            start = f"{path}.#" if value[1:] else f"{path}."
+            unread += [(f"{start}{i}", v, example) for i, v in enumerate(value[:READ_ITEMS])]
+    return found
+
+
+def _is_own_answer(data: Dataset, path: str, cells: Cells) -> bool:
+    """Whether a field answers its own row, unlike that of a solved example or a choice's label."""
+    sure, in_list = _is_sure_answer(path), ".#" in path
+    if data.layout.answer or data.layout.answer_in_last_turn:
+        texts = [(" ".join(_leaves(value)), " ".join(_leaves(e.answer))) for value, e in cells]
+        agreeing = sum(
+            _has_word(text, answer) if sure else text == answer for text, answer in texts
+        )
+        return (sure or not in_list) and agreeing >= 0.9 * len(cells)
+    return sure and not in_list and not _SOLVED_EXAMPLE.search(path)
+
+
+def _possible_answers(data: Dataset, column: str) -> Iterator[str]:
+    """The parts of `column` that no advice may put into the prompt."""
+    for path, cells in _answer_fields(data, column).items():
+        unchecked = not data.layout.answer and ".#" not in path
+        if unchecked or _is_sure_answer(path) or _is_own_answer(data, path, cells):
+            yield path.partition(".#")[0]
+
+
+def _is_sure_answer(path: str) -> bool:
+    return bool(_SURE_ANSWER.fullmatch(fold(path).rpartition(".")[2]))
 
 
 def _leaves(value: Any, depth: int = READ_DEPTH) -> list[str]:
