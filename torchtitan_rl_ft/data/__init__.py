@@ -6,6 +6,9 @@
 `prompt_source` applies the chat template with `rendering`, keeps evaluation questions out of
 training with `overlap`, and asks `unseen` for columns that the model would need.
 
+`objects` turns a script's Dataset or frame into a file, and `snapshot` keeps a job's copy of
+the scanned rows.
+
 To add a file format, write a reader in `formats/` that yields a `records.Record` for each row
 (`formats/arrow_rows.py` is the shortest). In `formats/__init__.py`, list its suffixes in `FORMATS`
 and call it from `_read`. The other stages work on the records of any format.

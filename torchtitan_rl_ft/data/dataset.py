@@ -10,11 +10,11 @@ import numpy as np
 from torchtitan_rl_ft.data.formats import is_columnar
 from torchtitan_rl_ft.data.locate import Located
 from torchtitan_rl_ft.data.messages import Messages
-from torchtitan_rl_ft.data.records import ReadOptions
-from torchtitan_rl_ft.data.scan import entry_origin
-from torchtitan_rl_ft.data.store import open_store
+from torchtitan_rl_ft.data.scan import TYPES_FOLLOW, entry_origin
+from torchtitan_rl_ft.data.store import RowStore
 from torchtitan_rl_ft.data.template_arguments import row_arguments, without_padding
 from torchtitan_rl_ft.data.values import decode
+from torchtitan_rl_ft.plugins.typed_json import Tag, join, tag_at
 
 INSPECTED_ROWS = 50
 
@@ -30,14 +30,18 @@ class Example(NamedTuple):
     arguments: dict[str, Any]
     """For the chat template."""
 
+    types: Tag
+    """Of `columns`, which are plain JSON like the other fields."""
+
 
 class Dataset:
     """Rows in file order."""
 
-    def __init__(self, located: Located, options: ReadOptions) -> None:
-        """Raises DataError."""
+    def __init__(self, located: Located, store: RowStore, request: str) -> None:
+        """`request` is a hash of the settings that select the rows."""
+        self.located, self.store, self.request = located, store, request
         self.name, self._files = located.name, located.files
-        self._data, self.entries, summary = open_store(self.name, self._files, options)
+        self.entries, summary = store.entries, store.summary
         self.layout, self.columns = summary.layout, summary.columns
         self.fingerprint, self.commits = summary.fingerprint, located.commits
         self.warnings = [*located.warnings, *summary.warnings]
@@ -54,11 +58,22 @@ class Dataset:
 
     def __getitem__(self, index: int) -> Example:
         entry = self.entries[index]
-        row = decode(self._data[entry["start"] : entry["start"] + entry["size"]])
+        stored = self.store.data[entry["start"] : entry["start"] + entry["size"]]
+        values, _, tags = stored.partition(TYPES_FOLLOW)
+        row, types = decode(values), decode(tags) if tags else None
         prompt, answer = self.layout.extract(row)
         columns = dict.fromkeys(self.columns) | row
         system = self.layout.system_prompt(row)
-        if columnar := is_columnar(self._files[entry["file"]].path):
+        if columnar := is_columnar(self._files[entry["file"]]):
             prompt = without_padding(prompt, columnar)  # the arguments of earlier tool calls
         arguments, _ = row_arguments(row, self.layout.arguments, columnar)
-        return Example(prompt, answer, system, columns, entry_origin(self._files, entry), arguments)
+        origin = entry_origin(self._files, entry)
+        return Example(prompt, answer, system, columns, origin, arguments, types)
+
+    def typed(self, example: Example) -> tuple[Any, dict[str, Any]]:
+        """The answer and the columns, with the types that they had in the user's script."""
+        answer, column = example.answer, self.layout.answer
+        if column and answer is not None:
+            path = [column] if column in example.columns else column.split(".")
+            answer = join(answer, tag_at(example.types, path))
+        return answer, join(example.columns, example.types)

@@ -48,7 +48,7 @@ class ChatFormat:
         self._limits, self._codec, self._quoter = config.environment, codec, Quoter(codec)
         self._warn, self._once = warn, Once()
         self._style = functools.lru_cache(_CACHED)(self._new_style)
-        self._recent: deque[tuple[tuple[Prompt, str], Dialogue]] = deque(maxlen=_CACHED)
+        self._recent: deque[tuple[tuple[dict[str, Any], str], Dialogue]] = deque(maxlen=_CACHED)
 
     def messages(self, prompt: Prompt) -> Messages:
         """The messages that the environment starts from, with the system prompt."""
@@ -57,7 +57,7 @@ class ChatFormat:
     def open(self, prompt: Prompt, messages: Messages, tools: list[dict[str, Any]]) -> Dialogue:
         """`messages` and `tools` are the result of the environment's `reset`. Raises ValueError if
         the chat template refuses them."""
-        key = (prompt, repr((messages, tools)))
+        key = (prompt.to_json(), repr((messages, tools)))
         dialogue = next((dialogue for known, dialogue in self._recent if known == key), None)
         if dialogue is None:
             dialogue = self._open(prompt, [_normalized(m) for m in messages], tools)

@@ -16,9 +16,9 @@ from typing import Any
 
 import msgspec
 
+from torchtitan_rl_ft.data.cache import cache_path
 from torchtitan_rl_ft.data.records import DataError, DataFile
 from torchtitan_rl_ft.data.splits import SplitChoice
-from torchtitan_rl_ft.data.store import cache_path
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.models.hub import hub_status, retrying
 

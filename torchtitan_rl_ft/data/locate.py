@@ -1,4 +1,4 @@
-"""The files behind a `data.path`: a file, a folder, a glob or a hub data set."""
+"""The files behind a `data.path`: a file, a folder, a glob, a hub data set or an object."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from typing import NamedTuple
 from torchtitan_rl_ft.config.errors import near_miss
 from torchtitan_rl_ft.data.formats import FORMATS, data_suffix
 from torchtitan_rl_ft.data.hub import HUB_PREFIX, hub_files
+from torchtitan_rl_ft.data.objects import PREFIX, object_file
 from torchtitan_rl_ft.data.records import DataError, DataFile, DataNotFound
 from torchtitan_rl_ft.data.splits import SplitChoice, split_of
 
@@ -51,6 +52,11 @@ def locate(spec: str, split: SplitChoice, subset: str = "", pinned: str = "") ->
     """`pinned` is the commit of a hub data set that a run has begun with. Raises DataError."""
     path = Path(os.path.expanduser(spec))
     try:
+        if spec.startswith(PREFIX):
+            file = object_file(spec, split)
+            if subset:
+                raise DataError(f"{file.name} has no subsets: unset data.subset")
+            return Located(file.name, [file])
         if path.is_dir():
             return _folder(path / subset, split)
         if path.exists():

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -16,6 +18,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections.data import DataSection, EvalSet, paths_of
 from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
 from torchtitan_rl_ft.config.sections.rl import RLSection
+from torchtitan_rl_ft.data import snapshot
 from torchtitan_rl_ft.data.columns import Columns
 from torchtitan_rl_ft.data.dataset import Dataset
 from torchtitan_rl_ft.data.locate import locate_all
@@ -26,6 +29,7 @@ from torchtitan_rl_ft.data.records import DataError, ReadOptions
 from torchtitan_rl_ft.data.rendering import Renderer
 from torchtitan_rl_ft.data.shuffle import ShuffledVisits
 from torchtitan_rl_ft.data.splits import SplitChoice
+from torchtitan_rl_ft.data.store import open_store
 from torchtitan_rl_ft.data.unseen import label_warnings, shown_answers, unseen_warnings
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
 
@@ -59,21 +63,18 @@ class DatasetSource:
         environment: EnvironmentSection | None = None,
         epochs: float = 0.0,
         rl: RLSection | None = None,
+        inputs: Path | None = None,
     ) -> None:
         """Hub data sets are opened at the commits in `state`, a `state_dict` that the caller will
         load. The source ends after `epochs`, unless that is 0. `rl` only affects warnings.
-        Raises ConfigError."""
-        commits, self._rl = _commits(data, state), rl or RLSection()
+        The copies in a job's `inputs` replace the user's files. Raises ConfigError."""
+        self._rl = rl or RLSection()
         self._config, self._environment = data, environment or EnvironmentSection()
         whole_rows, tables = self._environment.sets_task, data.sets if eval_prompts > 0 else []
         self.resume_warnings: list[str] = []
         self.template_warnings: list[str] = []
         try:
-            self._data = _open(data, commits, whole_rows, SplitChoice(data.split))
-            self._sets = {
-                t.name: _open_set(data, commits, whole_rows, t) if t.path or t.split else self._data
-                for t in tables
-            }
+            self._data, self._sets = open_datasets(data, tables, whole_rows, state, inputs)
             self._datasets = list(dict.fromkeys([self._data, *self._sets.values()]))
             self._renderer = Renderer(data, context)
         except ValueError as e:
@@ -161,7 +162,7 @@ class DatasetSource:
 
     def _train_on(self, rows: np.ndarray) -> None:
         self._train_rows, self.training_rows = rows, len(rows)
-        self._visits = ShuffledVisits(len(rows), self._seed)
+        self._visits = ShuffledVisits(len(rows), self._seed, self._config.shuffle)
         layout, template = self._data.layout, self._config.prompt_template.replace(SHOWN + "}", "}")
         self._identity = {
             "content": self._data.fingerprint,
@@ -323,8 +324,18 @@ class DatasetSource:
         unfinished = self._environment.sets_task and not has_question(row.prompt)
         text = "" if unfinished else self._renderer.text(row)
         raw = row.prompt if isinstance(row.prompt, str) else self._renderer.messages(row)
-        columns = row.columns | ({SET_COLUMN: eval_set or None} if self._config.eval_sets else {})
-        return Prompt(text, row.answer, epoch, index, columns, raw or None, row.origin)
+        answer, columns = dataset.typed(row)
+        columns = columns | ({SET_COLUMN: eval_set or None} if self._config.eval_sets else {})
+        return Prompt(text, answer, epoch, index, columns, raw or None, row.origin)
+
+
+def open_datasets(
+    data: DataSection, tables: list[EvalSet], whole_rows: bool, state: Any, inputs: Path | None
+) -> tuple[Dataset, dict[str, Dataset]]:
+    """The training data, and the data of each evaluation set by name. Raises DataError."""
+    read = partial(_open, commits=_commits(data, state), whole_rows=whole_rows, inputs=inputs)
+    train = read(data, SplitChoice(data.split))
+    return train, {t.name: _open_set(data, t, read) if t.path or t.split else train for t in tables}
 
 
 def _digest(rows: np.ndarray) -> str:
@@ -341,7 +352,11 @@ def _commits(data: DataSection, state: Any) -> dict[str, str]:
 
 
 def _open(
-    data: DataSection, commits: dict[str, str], whole_rows: bool, split: SplitChoice
+    data: DataSection,
+    split: SplitChoice,
+    commits: dict[str, str],
+    whole_rows: bool,
+    inputs: Path | None,
 ) -> Dataset:
     options = ReadOptions(
         max_row_bytes=data.max_row_bytes,
@@ -354,19 +369,23 @@ def _open(
         whole_rows=whole_rows,
         listed=len(paths_of(data.path)) > 1,
     )
-    return Dataset(locate_all(paths_of(data.path), split, data.subset, commits), options)
+    paths = paths_of(data.path)
+    request = xxhash.xxh3_64_hexdigest(ascii((paths, split, data.subset, options)).encode())
+    kept = snapshot.load(inputs, request) if inputs else None
+    if kept is not None:
+        return kept
+    located = locate_all(paths, split, data.subset, commits)
+    return Dataset(located, open_store(located.name, located.files, options), request)
 
 
-def _open_set(
-    data: DataSection, commits: dict[str, str], whole_rows: bool, table: EvalSet
-) -> Dataset:
+def _open_set(data: DataSection, table: EvalSet, read: Callable[..., Dataset]) -> Dataset:
     path = table.path or data.path
     subset = table.subset or (data.subset if path == data.path else "")
     data = replace(data, path=path, subset=subset, answer_key=table.answer_key or data.answer_key)
     if table.prompt_key or table.prompt_template:
         data = replace(data, prompt_key=table.prompt_key, prompt_template=table.prompt_template)
     try:
-        return _open(data, commits, whole_rows, SplitChoice(table.split, evaluation=True))
+        return read(data, SplitChoice(table.split, evaluation=True))
     except DataError as e:
         if not table.name:
             raise

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from torchtitan_rl_ft.plugins.typed_json import Tag
+
 
 class DataError(ValueError):
     """The data cannot be used. The message has one problem per line."""
@@ -48,6 +50,9 @@ class DataFile(NamedTuple):
     name: str
     """What messages call the file."""
 
+    kind: str = ""
+    """For the rows of a script's object: "table" if it had fixed columns, or else "rows"."""
+
 
 class Record(NamedTuple):
     number: int
@@ -57,9 +62,12 @@ class Record(NamedTuple):
     unit: str = "line"
     """What `number` counts: "row" where lines do not tell rows apart."""
 
+    types: Tag = None
+    """The Python types of a row from a script's object."""
+
 
 def origin(file: DataFile, unit: str, number: int) -> str:
-    return f"{file.name}, {unit} {number}"
+    return f"row {number} of {file.name}" if file.kind else f"{file.name}, {unit} {number}"
 
 
 def excerpt(value: Any, length: int = 60) -> str:

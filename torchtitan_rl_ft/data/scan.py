@@ -30,6 +30,9 @@ INDEX = np.dtype(
 """Per row: where its JSON is stored, its origin, and hashes of its prompt, last user message,
 answer and arguments for the chat template. With `whole_rows`, "prompt" is the hash of the row."""
 
+TYPES_FOLLOW = b"\n"
+"""Separates a row's JSON from its type tags, if it has any (plugins/typed_json.py)."""
+
 NO_ANSWER_HASH = xxhash.xxh3_64_intdigest(encode(None))
 _ENTRY = struct.Struct("<6Q2I?")
 
@@ -91,7 +94,11 @@ def _records(
         if options.listed and isinstance(record.row, dict):
             row = {spelled(name): value for name, value in record.row.items()}
             if len(row) == len(record.row):  # or it has both `a` and `A`
-                record = record._replace(row=row)
+                types = record.types and [
+                    "dict",
+                    {spelled(c): t for c, t in record.types[1].items()},
+                ]
+                record = record._replace(row=row, types=types)
         yield record
 
 
@@ -138,10 +145,13 @@ class _Scan:
         spellings: dict[str, str] = {}
         for position, file in enumerate(self._files):
             number = 0
-            for number, stored, unit in _records(file, self._options, self._warnings, spellings):
+            for record in _records(file, self._options, self._warnings, spellings):
+                number, stored, unit, types = record
                 try:
                     data = row_json(stored, self._options)
                     hashes = self._check(row := decode(data))
+                    if types:
+                        data += TYPES_FOLLOW + encode(types)
                     yield data, (*hashes, number, self._note(row), position, unit == "line")
                 except BadRow as e:
                     self._bad += 1

@@ -8,12 +8,13 @@ import numpy as np
 
 
 class ShuffledVisits:
-    """Visits every prompt once per epoch, in an order that depends only on (seed, epoch)."""
+    """Visits every prompt once per epoch, in an order that depends only on (seed, epoch).
+    Without `shuffle`, every epoch is in order of index."""
 
-    def __init__(self, size: int, seed: int) -> None:
+    def __init__(self, size: int, seed: int, shuffle: bool = True) -> None:
         if size < 1:
             raise ValueError("there are no prompts")
-        self._size, self._seed = size, seed
+        self._size, self._seed, self._shuffle = size, seed, shuffle
         self._epoch = self._position = 0
         self._order = self._shuffled()
 
@@ -38,10 +39,16 @@ class ShuffledVisits:
             "seed": self._seed,
             "epoch": self._epoch,
             "position": self._position,
-        }
+        } | ({} if self._shuffle else {"shuffle": False})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Raises ValueError if the state was saved with another size or seed."""
+        """Raises ValueError if the state was saved with another size, seed or order."""
+        if state.get("shuffle", True) != self._shuffle:
+            raise ValueError(
+                f"the run was started with data.shuffle = {str(not self._shuffle).lower()}, and "
+                "another order would repeat some rows and skip others; restore it, or start a new "
+                "run in another job.dump_folder"
+            )
         for key, mine in (("size", self._size), ("seed", self._seed)):
             if state.get(key) != mine:
                 raise ValueError(
@@ -54,4 +61,6 @@ class ShuffledVisits:
         self._order = self._shuffled()
 
     def _shuffled(self) -> np.ndarray:
+        if not self._shuffle:
+            return np.arange(self._size)
         return np.random.default_rng([self._seed, self._epoch]).permutation(self._size)

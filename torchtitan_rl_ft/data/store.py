@@ -13,7 +13,6 @@ import mmap
 import os
 import struct
 import tempfile
-import time
 from dataclasses import asdict
 from pathlib import Path
 from typing import IO, NamedTuple
@@ -22,20 +21,27 @@ import msgspec
 import numpy as np
 import xxhash
 
+from torchtitan_rl_ft.data.cache import cache_path, new_entry
 from torchtitan_rl_ft.data.records import DataError, DataFile, ReadOptions
 from torchtitan_rl_ft.data.scan import INDEX, DataSummary, scan
 
 logger = logging.getLogger(__name__)
 
 CACHE_FROM_BYTES = 2 << 20
-KEEP_UNUSED_S = 14 * 24 * 3600
+MAP_FROM_BYTES = 32 << 20
+"""A smaller store is held in memory, where a failure of the storage cannot reach it."""
+
 _FOOTER = struct.Struct("<Q16s")
 
 
 class RowStore(NamedTuple):
-    data: mmap.mmap
+    data: mmap.mmap | bytes
     entries: np.ndarray
     summary: DataSummary
+    key: bytes
+    """The hash of the input, or zeros if the store was not cached."""
+
+    path: Path | None = None
 
 
 def open_store(name: str, files: list[DataFile], options: ReadOptions) -> RowStore:
@@ -53,33 +59,26 @@ def open_store(name: str, files: list[DataFile], options: ReadOptions) -> RowSto
         raise DataError(f"{name} cannot be loaded: {e}") from e
 
 
-def cache_path(request: object, suffix: str) -> Path:
-    """Entries are named by what was asked for, so that edited data replaces its entry."""
-    home = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
-    name = xxhash.xxh3_128_hexdigest(ascii(request).encode())
-    return Path(home, "torchtitan_rl_ft", "data", name + suffix)
+def read_store(path: Path) -> RowStore:
+    """Open a stored file. Raises OSError, or ValueError if it is incomplete."""
+    with open(path, "rb") as file:
+        return _map(file)._replace(path=path)
 
 
 def _cached(name: str, files: list[DataFile], options: ReadOptions, key: bytes) -> RowStore:
     path = cache_path((name, [(f.name, f.path.absolute()) for f in files], options), ".rows")
-    folder = path.parent
-    with contextlib.suppress(OSError, ValueError, struct.error), open(path, "rb") as f:
-        store = _map(f, key)
-        os.utime(path)
-        return store
-    folder.mkdir(parents=True, exist_ok=True)
-    _remove_unused(folder)
-    descriptor, partial = tempfile.mkstemp(".partial.rows", dir=folder)
-    try:
-        with open(descriptor, "w+b") as out:
-            store = _finish(out, scan(name, files, options, out), key)
-            os.fsync(descriptor)
+    with contextlib.suppress(OSError, ValueError):
+        store = read_store(path)
+        if store.key == key:
+            os.utime(path)
+            return store
+    with new_entry() as out:
+        store = _finish(out, scan(name, files, options, out), key)
+        os.fsync(out.fileno())
         if _input_hash(files) != key:
             raise DataError(f"{name} changed while it was read; wait until it is complete")
-        os.replace(partial, path)
-        return store
-    finally:
-        Path(partial).unlink(missing_ok=True)
+        os.replace(out.name, path)
+        return store._replace(path=path)
 
 
 def _input_hash(files: list[DataFile]) -> bytes:
@@ -97,23 +96,20 @@ def _finish(out: IO[bytes], summary: DataSummary, key: bytes) -> RowStore:
     size = out.write(json.dumps(asdict(summary)).encode())
     out.write(_FOOTER.pack(size, key))
     out.flush()
-    return _map(out, key)
+    return _map(out)
 
 
-def _map(file: IO[bytes], key: bytes) -> RowStore:
-    """Raises ValueError if the file is incomplete or was made from other input."""
-    data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-    size, stored_key = _FOOTER.unpack(data[-_FOOTER.size :])
-    if stored_key != key:
-        raise ValueError("stale cache entry")
+def _map(file: IO[bytes]) -> RowStore:
+    length = file.seek(0, os.SEEK_END)
+    if length < _FOOTER.size:
+        raise ValueError("the file is cut off")
+    if length < MAP_FROM_BYTES:
+        file.seek(0)
+        data = file.read()
+    else:
+        data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+    size, key = _FOOTER.unpack(data[-_FOOTER.size :])
     start = len(data) - _FOOTER.size - size
     summary = msgspec.convert(json.loads(data[start : start + size]), DataSummary)
     entries = np.frombuffer(data, INDEX, summary.rows, start - summary.rows * INDEX.itemsize)
-    return RowStore(data, entries, summary)
-
-
-def _remove_unused(folder: Path) -> None:
-    for path in folder.glob("*.rows"):
-        with contextlib.suppress(OSError):
-            if time.time() - path.stat().st_mtime > KEEP_UNUSED_S:
-                path.unlink()
+    return RowStore(data, entries, summary, key)

@@ -1,4 +1,4 @@
-"""Rows as plain JSON, which is what the journal and the reward workers carry."""
+"""Rows as plain JSON, which is what the checks and the prompts are made from."""
 
 from __future__ import annotations
 

@@ -20,6 +20,7 @@ from torchtitan_rl_ft.environments.masking import Mask
 from torchtitan_rl_ft.environments.protocol import Message
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.awaiting import awaited
+from torchtitan_rl_ft.plugins.typed_json import Tag, join
 from torchtitan_rl_ft.plugins.workers.child import failure
 from torchtitan_rl_ft.rewards.conventions import TRL, detect, uses_environments
 from torchtitan_rl_ft.rewards.scores import Score
@@ -87,7 +88,10 @@ class EnvironmentHost:
             "by_column": by_column,
         }
 
-    def reset(self, row: dict[str, Any], seed: int, expected: str = "") -> Answer:
+    def reset(
+        self, row: dict[str, Any], seed: int, expected: str = "", types: Tag = None
+    ) -> Answer:
+        row = join(row, types)
         names.take(names.PLAYING)
         self._seed, self._playing = seed, True
         seeding.seed(seed, 0)

@@ -33,6 +33,7 @@ from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.plugins.outages import Call, Outages
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
+from torchtitan_rl_ft.plugins.typed_json import split
 from torchtitan_rl_ft.plugins.workers.channel import WorkerTimeout
 from torchtitan_rl_ft.plugins.workers.process import Worker, WorkerDied, WorkerRefused, kill
 from torchtitan_rl_ft.rewards.questions import NoJudge, with_judges
@@ -128,9 +129,12 @@ class Instance:
     ) -> tuple[list[Message], list[Tool]]:
         """Waits while the environment is busy. For `expected`, see `Cue`."""
         pool, began_s, pauses = self._pool, clock.now(), doubling(BUSY_RETRY_S, MAX_BUSY_RETRY_S)
+        row, types = split(row)
         try:
             while "busy" in (
-                answer := await self._ask("reset", row=row, seed=seed, expected=expected)
+                answer := await self._ask(
+                    "reset", row=row, types=types, seed=seed, expected=expected
+                )
             ):
                 if clock.now() - max(began_s, pool._progress_s) > self._timeout_s:
                     raise InstanceLost(

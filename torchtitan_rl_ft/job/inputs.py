@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import shutil
+
 from torchtitan_rl_ft import files
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR
+from torchtitan_rl_ft.rollout.plugins import keep_data
 
 
 def freeze(resolved: Resolved) -> None:
@@ -17,3 +21,8 @@ def freeze(resolved: Resolved) -> None:
     run.inputs.chmod(0o700)  # code may hold secrets
     with files.atomic_folder(run.inputs / f"job-{number}") as folder:
         folder.chmod(0o700)
+        if resolved.sections.data.path and JobPlan.of(resolved.sections).generates:
+            keep_data(resolved.sections, folder, earlier)
+    for data in run.inputs.glob("job-*/data"):
+        if data.parent.name != f"job-{number}":
+            shutil.rmtree(data, ignore_errors=True)

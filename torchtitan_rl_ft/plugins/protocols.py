@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.plugins.typed_json import UnsupportedValue, join, split
 
 if TYPE_CHECKING:  # an environment's interpreter may lack it
     from tokenizers import Tokenizer
@@ -19,7 +22,8 @@ _OPTIONAL = ("columns", "raw", "origin")  # stored only when a source sets them
 class Prompt:
     """One prompt in one epoch. A `DataSource` creates it, and rewards and filters receive it.
 
-    The journal stores prompts, so every field must be serializable as JSON.
+    The journal stores prompts, so they cannot hold objects of your own classes. JSON values,
+    tuples, sets, bytes, fractions, dates and NumPy values keep their types.
 
     Attributes:
         text: The text that the model continues, with the chat template already applied.
@@ -54,12 +58,19 @@ class Prompt:
         return raw if isinstance(raw, str) else str(raw[-1].get("content"))
 
     def to_json(self) -> dict[str, Any]:
-        """Return the fields as a dict, as the journal stores them."""
-        return {k: v for k, v in asdict(self).items() if v or k not in _OPTIONAL}
+        """Return the fields as plain JSON, as the journal stores them. If they have other types,
+        the key `"types"` describes those. Raises ConfigError for a type that cannot be stored."""
+        fields = {name: getattr(self, name) for name in self.__dataclass_fields__}
+        try:
+            data, types = split({k: v for k, v in fields.items() if k not in _OPTIONAL or v})
+        except UnsupportedValue as e:
+            raise ConfigError(f"rl.data_source: {describe_prompt(self)}: {e}") from None
+        return data | ({"types": types} if types else {})
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Prompt:
         """Rebuild a prompt from the result of `to_json`. Unknown keys are ignored."""
+        data = join(data, data.get("types"))
         return cls(**{k: data[k] for k in cls.__dataclass_fields__ if k in data})
 
 

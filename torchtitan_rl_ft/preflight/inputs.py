@@ -189,7 +189,7 @@ def _facts(inputs: Inputs, warn: Warn) -> dict[str, Any]:
         "prompt": text if unknown else codec.tokenizer.decode(ids, skip_special_tokens=False),
         "prompt_ids": ids,
         "unknown_tokens": unknown,
-        "answer": first.answer,
+        "answer": first.to_json()["answer"],
         "prompt_tokens": {
             "min": min(lengths),
             "median": statistics.median(lengths),

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.config.derived import debug_mode
+from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.config.sections.data import paths_of
 from torchtitan_rl_ft.journal.stored_run import StoredRun
 from torchtitan_rl_ft.plugins.loading import load
 from torchtitan_rl_ft.rollout.protocols import DataSource, GroupFilter, PluginContext
-from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.run_folder import RunFolder, job_inputs
 
 _STATE_METHODS = ("state_dict", "load_state_dict")
 
@@ -25,24 +27,60 @@ def open_source(
     data, journaling = sections.data, debug_mode.journaling(sections.rollout)
     if not data.path:
         return load_data_source(sections.rl.data_source, context, journaling=journaling)
-    from torchtitan_rl_ft.data.locate import is_hub_name
     from torchtitan_rl_ft.data.prompt_source import DatasetSource  # slow to import
 
-    paths = [path for each in (data, *data.sets) for path in paths_of(each.path)]
-    pinned = continues and journaling and any(map(is_hub_name, paths))
-    cursor = _cursor(sections) if pinned else None
+    rl, cursor = sections.rl, _hub_cursor(sections) if continues else None
     return DatasetSource(
-        data,
-        context,
-        sections.rl.eval_prompts,
-        cursor,
-        sections.environment,
-        sections.rl.epochs,
-        sections.rl,
+        data, context, rl.eval_prompts, cursor, sections.environment, rl.epochs, rl, _kept(sections)
     )
 
 
-def _cursor(sections: Sections) -> Any:
+def keep_data(sections: Sections, inputs: Path, earlier: Path | None) -> None:
+    """Copy the data of a starting job to its `inputs`. Raises ConfigError, OSError."""
+    from torchtitan_rl_ft.data import snapshot
+    from torchtitan_rl_ft.data.prompt_source import open_datasets
+    from torchtitan_rl_ft.data.records import DataError, DataNotFound
+
+    data, whole_rows = sections.data, sections.environment.sets_task
+    tables = data.sets if sections.rl.eval_prompts > 0 else []
+    try:
+        train, sets = open_datasets(
+            data, tables, whole_rows, _hub_cursor(sections), _kept(sections)
+        )
+    except DataNotFound:  # of the roles that are started by hand, only rollout needs the files
+        return
+    except DataError as e:
+        raise ConfigError(str(e).split("\n")) from e
+    for each in {each.request: each for each in (train, *sets.values())}.values():
+        snapshot.save(each, inputs, earlier)
+
+
+def epochs_per_step(source: DataSource, sections: Sections) -> float:
+    """The part of the data that one step trains on. 0 for a plug-in, whose size is unknown."""
+    rows = getattr(source, "training_rows", 0) if sections.data.path else 0
+    return groups_per_batch(sections.rl, sections.fault_tolerance) / rows if rows else 0.0
+
+
+def _paths(sections: Sections) -> list[str]:
+    return [path for each in (sections.data, *sections.data.sets) for path in paths_of(each.path)]
+
+
+def _kept(sections: Sections) -> Path | None:
+    """The inputs whose data this process reads. A script's objects are named by their content, so
+    a command can use the last job's copy, which outlasts the cache."""
+    from torchtitan_rl_ft.data.objects import PREFIX
+
+    if job_inputs() or not all(path.startswith(PREFIX) for path in _paths(sections)):
+        return job_inputs()
+    return RunFolder(sections.job.dump_folder).latest_inputs()
+
+
+def _hub_cursor(sections: Sections) -> Any:
+    """The journal's position, if it holds the commits of hub data sets."""
+    from torchtitan_rl_ft.data.locate import is_hub_name
+
+    if not (debug_mode.journaling(sections.rollout) and any(map(is_hub_name, _paths(sections)))):
+        return None
     return json.loads(StoredRun(RunFolder(sections.job.dump_folder).journal).cursor() or "null")
 
 

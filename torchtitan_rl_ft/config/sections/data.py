@@ -74,6 +74,10 @@ class DataSection:
     """Fraction of data.path to hold out for evaluation, up to rl.eval_prompts rows. Applies when
     neither eval_path nor eval_split is set."""
 
+    shuffle: bool = True
+    """Shuffle the rows in each epoch. False: draw them in their stored order, as a curriculum
+    needs."""
+
     prompt_key: str = ""
     """Column with the prompt, as text or chat messages. Empty: detect it.
     "none": environment.factory or agent writes the whole prompt."""

@@ -15,6 +15,7 @@ from torchtitan_rl_ft.data.formats.csv_rows import read_csv
 from torchtitan_rl_ft.data.formats.json_rows import looks_like_json, read_json
 from torchtitan_rl_ft.data.records import DataError, DataFile, ReadOptions, Record
 from torchtitan_rl_ft.data.text import detect_encoding, open_bytes, open_text
+from torchtitan_rl_ft.data.values import decode
 
 HEAD_BYTES = 1 << 20
 FORMATS = {
@@ -38,16 +39,22 @@ def data_suffix(path: Path) -> str:
     return suffix if suffix in FORMATS else ""
 
 
-def is_columnar(path: Path) -> bool:
-    return FORMATS.get(data_suffix(path)) in ("Parquet", "Arrow")
+def is_columnar(file: DataFile) -> bool:
+    return file.kind == "table" or FORMATS.get(data_suffix(file.path)) in ("Parquet", "Arrow")
 
 
 def read_records(file: DataFile, options: ReadOptions, warnings: list[str]) -> Iterator[Record]:
     """Every row of a file, good or bad. Raises DataError if the file as a whole is unreadable."""
     try:
-        yield from _read(file, options, warnings)
+        yield from _object_rows(file) if file.kind else _read(file, options, warnings)
     except (*_READ_ERRORS, MemoryError) as e:
         raise DataError(f"{file.name} cannot be read: {_reason(e)}") from e
+
+
+def _object_rows(file: DataFile) -> Iterator[Record]:
+    with open(file.path, "rb") as lines:
+        for number, (row, types) in enumerate(map(decode, lines), 1):
+            yield Record(number, row, "row", types)
 
 
 def _reason(error: Exception) -> str:

@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 from torchtitan_rl_ft.config.errors import ConfigError, listed
 from torchtitan_rl_ft.environments.adapters.libraries import opening, require
 from torchtitan_rl_ft.environments.protocol import Busy, Message, Tool
+from torchtitan_rl_ft.plugins.typed_json import plain
 
 CONNECT_S = 30.0
 HIDDEN = re.compile(
@@ -111,7 +112,7 @@ class OpenEnvSession:
         await self.close()  # after Busy
         await self._connect()
         self._done = False
-        columns = {k: v for k, v in row.items() if k != "prompt" and v is not None}
+        columns = {k: v for k, v in plain(row).items() if k != "prompt" and v is not None}
         # Servers pass the seed to libraries that take 32 bits.
         result = await self._ask("reset", {"seed": seed % 2**31, **columns, **self._arguments})
         if self._is_mcp:

@@ -126,7 +126,7 @@ def _distinct(path: Path, *, strict: bool) -> list[_Problem]:
 
 def _read(path: Path) -> Iterator[_Problem]:
     layout = None
-    for file, (number, row, _) in _records(path):
+    for file, (number, row, *_) in _records(path):
         place = f"{file.name}:{number}"
         try:
             plain = decode(row_json(row, _OPTIONS))
