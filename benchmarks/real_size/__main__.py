@@ -32,6 +32,7 @@ from benchmarks.report import Aim, finish, options
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.reports.responses import read_responses, step_file
 from torchtitan_rl_ft.rpc.client import RoleClient
 
 LOADS = Load(512, 8192), Load(2048, 32_768)
@@ -59,6 +60,17 @@ def run_step(job: Job, load: Load, serving: RoleClient) -> None:
     job.wait_for((job.folder.path / DONE).exists, "the step", limit_s)
 
 
+def kept_responses(job: Job, load: Load, path: Path, token: str) -> tuple[int, float]:
+    """How many of the step's responses are kept, and the CPU seconds of the thread that did it."""
+    time.sleep(0.5)  # the thread reads its clock after the file appears
+    rollout = RoleClient("rollout", lambda: job.folder.role_url("rollout"), token)
+    with contextlib.closing(rollout):
+        cpu_s = rollout.get("/v1/status", deadline_s=60)["responses_cpu_s"]
+    lengths = [response.tokens for response in read_responses(path)]
+    assert set(lengths) == {load.length}
+    return len(lengths), cpu_s
+
+
 def measure(load: Load, folder: Path) -> dict[str, Any]:
     with started(load, folder) as job, contextlib.ExitStack() as stack:
         token = next(job.state.glob("*/*.token")).read_text()
@@ -67,10 +79,13 @@ def measure(load: Load, folder: Path) -> dict[str, Any]:
         )
         stack.callback(serving.close)
         roles = {role: stack.enter_context(RoleWatch(job.folder, role, token)) for role in ROLES}
+        responses = step_file(job.folder, load.finished_steps + load.steps)
         began_s = time.monotonic()
         run_step(job, load, serving)
         took_s, drawn = time.monotonic() - began_s, drawn_tokens(serving)
+        job.wait_for(responses.exists, "the responses")
         stack.close()
+        kept, keeping_s = kept_responses(job, load, responses, token)
         restarted = [e.data["subject"] for e in job.events(Kind.SPAWN)]
         for name in (*set(restarted), "rollout"):
             restarted.remove(name)
@@ -82,6 +97,8 @@ def measure(load: Load, folder: Path) -> dict[str, Any]:
         **msgspec.structs.asdict(load),
         "took_s": round(took_s, 1),
         "repeated_share": round(drawn / load.tokens - 1, 4),
+        "kept_responses": kept,
+        "keeping_s": keeping_s,
         "stall_s": {role: round(w.stall_s, 2) for role, w in roles.items()},
         "cpu_us": {role: round(1e6 * w.cpu_s / load.tokens, 2) for role, w in roles.items()},
         "bytes": {role: round(w.growth_bytes / load.tokens, 1) for role, w in roles.items()},
@@ -106,6 +123,7 @@ def aims_of(rows: list[dict[str, Any]]) -> dict[str, Aim]:
         "stall_s": worst(lambda row: max(row["stall_s"].values()), 1.0),
         "false_deaths": Aim(sum(len(row["false_deaths"]) for row in rows), 0),
         "serving_us_per_token": worst(lambda row: row["cpu_us"]["serving"], 2.0),
+        "keeping_responses_percent": worst(lambda r: 100 * r["keeping_s"] / r["took_s"], 1.0),
         "bytes_per_token": Aim(max(map(max, totals("bytes"))), 40),
         "ledger_problems": Aim(sum(len(row["ledger_problems"]) for row in rows), 0),
     }
@@ -127,6 +145,7 @@ def main() -> int:
         with tempfile.TemporaryDirectory(prefix="real_size_") as folder:
             rows.append(row := measure(load, Path(folder)))
         print(f"{load.samples:,} x {load.length:,} tokens in {row['took_s']} s")
+        print(f"  kept {row['kept_responses']} responses in {row['keeping_s']:.2f} s of CPU time")
         for role in ROLES:
             costs = f"{row['cpu_us'][role]:.2f} µs and {row['bytes'][role]:.1f} bytes per token"
             print(f"  {role:10}  longest stall {row['stall_s'][role]:.2f} s  {costs}", flush=True)

@@ -71,7 +71,7 @@ def fill(run: Path, steps: int = 100_000, groups_per_step: int = 8) -> Version:
 
 def _train_one_step(journal: Journal, n: int) -> Version:
     """The tip's batch is never freed, so it must be real: `n` samples of one token."""
-    ids = journal.issue([NewGroup(None)] * n, None)
+    ids = journal.issue([NewGroup({"text": ""})] * n, None)
     for group_id in ids:
         journal.accept(group_id, {})
     arrays: dict[str, np.ndarray] = {name: np.ones(n) for name in ARRAYS}

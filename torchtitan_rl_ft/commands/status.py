@@ -20,6 +20,7 @@ from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.events.metric_rows import read_row
 from torchtitan_rl_ft.events.model import Measured, RunModel
 from torchtitan_rl_ft.events.nodes import on_nodes
+from torchtitan_rl_ft.host.terminal import printable
 from torchtitan_rl_ft.job.session import SERVING, client_of
 from torchtitan_rl_ft.reports.following import follower_of
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR, host_on_cluster, is_running, other_head
@@ -342,7 +343,7 @@ def main_status(target: CommandTarget | None, as_json: bool) -> None:
     if target is not None:
         run = Run.of(folder_of(target))
         found = status(target, run)
-        print(text_of(found, indent=1) if as_json else "\n".join(show(found, run)))
+        print(text_of(found, indent=1) if as_json else "\n".join(map(printable, show(found, run))))
         return
     sessions = list_sessions()
     if as_json:

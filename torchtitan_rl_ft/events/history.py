@@ -5,6 +5,7 @@ from __future__ import annotations
 import bisect
 import itertools
 import math
+import re
 from array import array
 from collections import Counter, defaultdict
 from dataclasses import dataclass
@@ -21,6 +22,11 @@ WALL_JUMP_S = 1.0
 
 MAX_STEPS = 1200
 """A report keeps the details of at most this many steps. A rewind changes no older sums."""
+
+VARIED = "reward_varied/"
+"""With a reward function's name, the share of a step's prompt groups in which its score varied."""
+
+FUNCTION_METRIC = re.compile(rf"rewards/([^/]+)/mean|{VARIED}(.+)")
 
 
 @dataclass(frozen=True)
@@ -41,15 +47,30 @@ class RecoveryRecord:
 class Rewards:
     """The mean reward of each step that no rewind has undone, in 12 bytes."""
 
-    def __init__(self) -> None:
-        self.steps, self.values = array("I"), array("d")
+    def __init__(self, key: str = "reward/mean") -> None:
+        self._key, self.steps, self.values = key, array("I"), array("d")
 
     def add(self, row: Row) -> None:
         kept = bisect.bisect_left(self.steps, row["step"])
         del self.steps[kept:], self.values[kept:]
-        if (reward := row.get("reward/mean")) is not None and 0 <= row["step"] < 2**32:
+        if (reward := row.get(self._key)) is not None and 0 <= row["step"] < 2**32:
             self.steps.append(row["step"])
             self.values.append(reward)
+
+
+class FunctionRewards:
+    """By reward function, its mean and its VARIED in each step."""
+
+    def __init__(self) -> None:
+        self.by_name: dict[str, tuple[Rewards, Rewards]] = {}
+
+    def add(self, row: Row) -> None:
+        for found in filter(None, map(FUNCTION_METRIC.fullmatch, row)):
+            name = found[1] or found[2]
+            if name not in self.by_name:
+                self.by_name[name] = Rewards(f"rewards/{name}/mean"), Rewards(VARIED + name)
+        for series in itertools.chain(*self.by_name.values()):
+            series.add(row)
 
 
 class Segment:

@@ -22,7 +22,7 @@ from torchtitan_rl_ft.events.bounded import Curve, Recent, StepSet
 from torchtitan_rl_ft.events.episodes import EpisodeSums, total
 from torchtitan_rl_ft.events.eval_trend import EvalTrend
 from torchtitan_rl_ft.events.faults import Faults
-from torchtitan_rl_ft.events.history import Rewards, Segment
+from torchtitan_rl_ft.events.history import FunctionRewards, Rewards, Segment
 from torchtitan_rl_ft.events.log import UPDATING, Event, Kind
 from torchtitan_rl_ft.events.metric_rows import Row
 from torchtitan_rl_ft.events.mirror_state import MirrorState
@@ -104,7 +104,7 @@ class RunModel:
         self.outages = Outages(MAX_OUTAGES if detail_s is None else None)
         self.faults = Faults(self.outages, MAX_OUTAGES if detail_s is None else None)
         self.segments: list[Segment] = []
-        self.rewards = Rewards()
+        self.rewards, self.functions = Rewards(), FunctionRewards()
         self.whole: WholeRun | None = None
         self.gap_step: int | None = None  # the log lacked details up to this step
         self._accounts: Accounts | None = None
@@ -194,6 +194,7 @@ class RunModel:
         self.metrics = row
         if self.for_report:
             self.rewards.add(row)
+            self.functions.add(row)
         else:
             self.vitals.add(row)
         for segment in self.segments[-1:]:
@@ -286,6 +287,7 @@ class RunModel:
             self.checkpoint_step = saved if saved and isinstance(saved, int) else None
             self.step, self.published = step, None
             self.metrics, self.rewards, self.vitals = {}, Rewards(), Vitals()
+            self.functions = FunctionRewards()
             self.outcome = self.rollback = str(event.cause)
 
     def _remember(self, event: ev.TypedEvent) -> None:

@@ -356,6 +356,7 @@ class Dump(TypedEvent, frozen=True):
     samples: int = 0
     tokens: int = 0
     reward: float | None = None
+    functions: dict[str, float] = {}  # the batch's metrics of each reward function
 
 
 class SetScore(msgspec.Struct, frozen=True):

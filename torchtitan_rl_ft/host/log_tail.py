@@ -6,6 +6,8 @@ import re
 import shutil
 from pathlib import Path
 
+from torchtitan_rl_ft.host.terminal import printable
+
 _CONTROL_SEQUENCE = re.compile(r"\x1b(\[[0-?]*[ -/]*[@-~]|[@-Z\\^_])")
 """Terminal escape sequences (ECMA-48), which loggers use for colours."""
 
@@ -25,9 +27,9 @@ def tail(log: Path, nbytes: int = _TAIL_BYTES) -> str:
 
 
 def last_lines(log: Path, n: int = 8) -> list[str]:
-    """The last `n` non-empty lines of `log`. Empty if it cannot be read."""
+    """The last `n` non-empty lines of `log`, safe to print. Empty if it cannot be read."""
     lines = [line.rstrip()[:_LINE_CHARS] for line in tail(log).splitlines() if line.strip()]
-    return lines[-n:]
+    return [printable(line.expandtabs()) for line in lines[-n:]]
 
 
 def shorten(log: Path, limit_bytes: int) -> None:

@@ -2,6 +2,10 @@
 
 import sys
 
+from torchtitan_rl_ft.host.terminal import printable
+
 
 def say(line: str) -> None:
-    print(f"torchtitan: {line}", file=sys.stderr, flush=True)
+    """An error from the user's code may quote what a model has written."""
+    text = "\n".join(map(printable, line.split("\n")))
+    print(f"torchtitan: {text}", file=sys.stderr, flush=True)

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import sys
-
 from torchtitan_rl_ft.events.log import EventSink, warn
+from torchtitan_rl_ft.host.stderr import say
 
 
 class StartWarnings:
@@ -16,7 +15,7 @@ class StartWarnings:
         for cause in causes:
             if cause not in self._shown:
                 self._shown.append(cause)
-                print(f"torchtitan: warning: {cause}", file=sys.stderr, flush=True)
+                say(f"warning: {cause}")
 
     def starting_with(self, words: str) -> list[str]:
         return [cause for cause in self._shown if cause.startswith(words)]

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import counted
+from torchtitan_rl_ft.host.terminal import printable
 from torchtitan_rl_ft.journal.audit import Audit, HistoryRow, audit_rows
 from torchtitan_rl_ft.journal.read_only import Rows, read_journal
 from torchtitan_rl_ft.journal.records import GENESIS
@@ -107,7 +108,7 @@ class LedgerReport:
             *_labelled("violation", self.audit.problems),
             ("audit", "passed" if self.audit.ok else f"{len(self.audit.problems)} violations"),
         ]
-        return [f"{name:<11}{text}" for name, text in rows]
+        return [f"{name:<11}{printable(text)}" for name, text in rows]
 
 
 def _groups(rows: Rows) -> list[GroupRow]:

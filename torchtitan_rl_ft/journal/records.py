@@ -7,7 +7,7 @@ import json
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass
 from enum import StrEnum
-from typing import Any, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 import msgspec
 import numpy as np
@@ -115,6 +115,34 @@ class SealedBatch:
         if not isinstance(data, memoryview):
             arrays = {name: array.copy() for name, array in arrays.items()}
         return cls(head["batch_id"], arrays, head["meta"])
+
+
+@dataclass(frozen=True)
+class ArrayInFile:
+    """Reads a slice when it is asked for. A memory map would crash the process if storage fails."""
+
+    file: BinaryIO
+    dtype: np.dtype
+    offset: int
+    size: int
+
+    def __getitem__(self, part: slice) -> np.ndarray:
+        start, end, _ = part.indices(self.size)
+        self.file.seek(self.offset + start * self.dtype.itemsize)
+        return np.frombuffer(self.file.read((end - start) * self.dtype.itemsize), self.dtype)
+
+
+def arrays_in_file(file: BinaryIO) -> dict[str, ArrayInFile]:
+    """The arrays of a sealed batch whose file is verified."""
+    header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
+    body = file.tell()
+    return {
+        name: ArrayInFile(
+            file, np.dtype(KNOWN_ARRAYS[name]), body + at["data_offsets"][0], *at["shape"]
+        )
+        for name, at in header.items()
+        if name in KNOWN_ARRAYS
+    }
 
 
 @dataclass(frozen=True)

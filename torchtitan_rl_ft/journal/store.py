@@ -630,6 +630,13 @@ class Journal(History, Partials, TurnTable, EngineRecords):
         )
         return {group_id: json.loads(prompt) for group_id, prompt in rows}
 
+    def group(self, group_id: int) -> PromptGroup:
+        """A group without its samples. Raises JournalStateError if its prompt is gone."""
+        row = self._db.one("SELECT key, prompt, meta FROM groups WHERE id = ?", group_id)
+        if row is None:
+            raise JournalStateError(f"there is no prompt group {group_id}")
+        return PromptGroup(group_id, row[0], json.loads(row[1]), meta=json.loads(row[2] or "{}"))
+
     def batch_info(self, batch_id: int) -> tuple[dict[str, Any], int, int]:
         """(meta, samples, tokens) of a batch, also after it was freed. An episode counts once,
         whereas the table and the trainers' shares count each of its rows."""

@@ -16,6 +16,7 @@ from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.planning.shared_memory import VERSIONS_HELD, published_dtype
 
 BATCH_BYTES_PER_TOKEN = 17
+TEXT_BYTES_PER_TOKEN, BYTES_PER_RESPONSE = 4, 300
 
 
 @dataclass(frozen=True)
@@ -52,6 +53,7 @@ def disk_uses(job: Resolved, model: ModelSize) -> Iterator[DiskUse]:
     if model.adapter:
         yield DiskUse("adapters", run.adapters, (VERSIONS_HELD + 1) * 4 * model.adapter)
     yield DiskUse("batches", run.journal, _batch_bytes(job, saves))
+    yield DiskUse("responses", run.responses, _response_bytes(job))
 
 
 def _checkpoints(job: Resolved, model: ModelSize) -> DiskUse:
@@ -88,6 +90,14 @@ def _checkpoints(job: Resolved, model: ModelSize) -> DiskUse:
         most += model.published * ITEM_BYTES[job.get("checkpoint.export_dtype")]
     least = fewest * trained * (weight + moments * all_adam)
     return DiskUse("checkpoints", folder, most, least)
+
+
+def _response_bytes(job: Resolved) -> int:
+    rl, rollout = job.sections.rl, job.sections.rollout
+    groups = job.get("training.steps") * groups_per_batch(rl, job.sections.fault_tolerance)
+    text = TEXT_BYTES_PER_TOKEN * (rollout.max_prompt_tokens + rollout.max_response_tokens)
+    limit = job.sections.observability.responses_mb * 2**20
+    return int(min(limit, groups * rl.samples_per_prompt * (BYTES_PER_RESPONSE + text)))
 
 
 def _batch_bytes(job: Resolved, saves: bool) -> int:

@@ -26,7 +26,7 @@ def response_lines(
     facts = [
         f"reward {_number(kept.reward)}" + (f" ({parts})" if parts else ""),
         kept.origin,
-        f"{kept.tokens} token{'s' * (kept.tokens != 1)}",
+        f"{kept.tokens} token{'s' * (kept.tokens != 1)}" if kept.tokens else "",
         "cut at the length limit" if kept.finish_reason == "length" else "",
         kept.dropped,
     ]

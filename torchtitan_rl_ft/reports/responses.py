@@ -33,7 +33,7 @@ class KeptResponse(msgspec.Struct, kw_only=True):
     sample: int = 0
     reward: float | None
     rewards: dict[str, float | None] = {}
-    finish_reason: str = "stop"
+    finish_reason: str | None = None
     tokens: int = 0
     prompt: str
     response: str
@@ -47,6 +47,12 @@ class KeptResponse(msgspec.Struct, kw_only=True):
         """The parts of `response`, each with whether the model wrote it."""
         edges = itertools.pairwise([0, *itertools.chain(*self.observations), len(self.response)])
         return [(i % 2 == 0, self.response[a:b]) for i, (a, b) in enumerate(edges)]
+
+
+def row_number(origin: str, index: int) -> int:
+    """The number by which messages name a prompt: its line or row in a file, or else its index."""
+    found = re.search(r", (?:line|row) (\d+)$", origin)
+    return int(found[1]) if found else index
 
 
 def step_file(folder: RunFolder, step: int) -> Path:

@@ -11,10 +11,11 @@ from typing import Any
 
 from torchtitan_rl_ft.events.accounts import Ettr
 from torchtitan_rl_ft.events.episodes import EpisodeSums
-from torchtitan_rl_ft.events.history import RecoveryRecord, Segment
+from torchtitan_rl_ft.events.history import FunctionRewards, RecoveryRecord, Segment
 from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.events.model import RunModel
 from torchtitan_rl_ft.events.outage import Outage
+from torchtitan_rl_ft.host.terminal import printable
 from torchtitan_rl_ft.reports.episodes import episode_lines
 from torchtitan_rl_ft.reports.ettr_text import ettr_rows, labeled, longest_outages
 from torchtitan_rl_ft.reports.fault_count import FaultCount
@@ -32,6 +33,16 @@ from torchtitan_rl_ft.reports.time_lost import TimeLost
 MEAN_OF_STEPS = 5
 MAX_FAULT_LINES = 8
 LAST_RECOVERIES = 3
+
+
+@dataclass(frozen=True)
+class FunctionSummary:
+    """A reward function's mean score in its first and last steps, before its weight."""
+
+    first: float | None
+    last: float | None
+    never_varied: bool  # within a prompt group, in any of `compared_steps`
+    compared_steps: int
 
 
 @dataclass(frozen=True)
@@ -58,6 +69,7 @@ class Summary:
     steps: int
     reward_steps: list[int]
     rewards: list[float]
+    functions: dict[str, FunctionSummary]
     evaluations: list[tuple[int, float]]  # step and held-out reward
     held_out: list[Evaluation]  # the first and the last evaluation, or the only one
     eval_sets: dict[str, list[Evaluation]]  # all evaluations of each named set
@@ -112,7 +124,11 @@ def summarise(
     # If this job trains nothing, any metrics in the folder are an earlier job's.
     if steps := model.metrics.get("step", 0) if model.job.groups else 0:
         reward_steps, rewards = list(model.rewards.steps), list(model.rewards.values)
+        functions = model.functions
     else:
+        functions = FunctionRewards()
+        for dump in dumps:
+            functions.add({"step": dump.step, **dump.functions})
         reward_steps = [d.step for d in dumps if d.reward is not None]
         rewards = [d.reward for d in dumps if d.reward is not None]
     eval_sets = evaluations_of(model.segments)
@@ -140,6 +156,7 @@ def summarise(
         steps=steps,
         reward_steps=reward_steps,
         rewards=rewards,
+        functions=_functions(functions),
         evaluations=[(e.step, e.reward) for e in evaluations],
         held_out=ends_of(evaluations),
         eval_sets=eval_sets,
@@ -156,6 +173,19 @@ def summarise(
         checkpoint_step=model.checkpoint_step,
         notes=_notes(unreadable, last.wall_jumps_s, model.gap_step),
     )
+
+
+def _functions(functions: FunctionRewards) -> dict[str, FunctionSummary]:
+    return {
+        name: FunctionSummary(
+            first=statistics.fmean(means.values[:MEAN_OF_STEPS]) if means.values else None,
+            last=statistics.fmean(means.values[-MEAN_OF_STEPS:]) if means.values else None,
+            never_varied=bool(varied.values) and not any(varied.values),
+            compared_steps=len(varied.values),
+        )
+        for name, (means, varied) in functions.by_name.items()
+        if means.values or varied.values
+    }
 
 
 def _phases(segment: Segment, ettr: Ettr | None) -> dict[str, float]:
@@ -239,6 +269,7 @@ def _render(summary: Summary, run_folder: str, more: Sequence[tuple[str, str]]) 
     course = [
         (unit, f"{done} of {summary.total_steps} in {summary.wall_s:.0f} s"),
         ("reward", _reward_text(summary, unit)),
+        *labeled("functions", _function_lines(summary, unit)),
         *labeled("episodes", episode_lines(summary.episodes)),
         *labeled("incidents", _some(incidents[:MAX_FAULT_LINES], incidents)),
         ("overload", _overload_text(summary.overload_refusals)),
@@ -250,7 +281,12 @@ def _render(summary: Summary, run_folder: str, more: Sequence[tuple[str, str]]) 
 
 
 def _table(rows: Iterable[tuple[str, str]]) -> list[str]:
-    return [f"{label:<11}{text}" for label, text in rows if text]
+    """A cause may quote what a model has written."""
+    return [
+        f"{'' if i else label:<11}{printable(line)}"
+        for label, text in rows
+        for i, line in enumerate(text.splitlines())
+    ]
 
 
 def _time_lost_text(summary: Summary) -> str:
@@ -304,6 +340,20 @@ def _reward_text(summary: Summary, unit: str) -> str:
     n = min(MEAN_OF_STEPS, len(summary.rewards))
     means = f"means of the first and last {n} {unit}"
     return f"{summary.first_reward:.3f} -> {summary.last_reward:.3f} ({means})"
+
+
+def _function_lines(summary: Summary, unit: str) -> list[str]:
+    """A single function that varies would only repeat the reward."""
+    lines, width = [], max(map(len, summary.functions), default=0)
+    for name, f in summary.functions.items():
+        text = "no score" if f.first is None else f"{f.first:.3f} -> {f.last:.3f}"
+        if f.never_varied:
+            text += (
+                f"; never varied within a group in {f.compared_steps} {unit}, so it gave no signal"
+            )
+        if f.never_varied or len(summary.functions) > 1:
+            lines.append(f"{name:<{width}}  {text}")
+    return lines
 
 
 def _dumps_text(dumps: Sequence[str]) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import cache
@@ -11,7 +12,9 @@ from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.history import FunctionRewards
 from torchtitan_rl_ft.journal.drop_kinds import TOO_OLD
+from torchtitan_rl_ft.journal.errors import JournalStateError
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rollout import schedule
 from torchtitan_rl_ft.rollout.advantages import own_advantages
@@ -21,6 +24,9 @@ from torchtitan_rl_ft.rollout.engine_check import EngineCheck
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
 from torchtitan_rl_ft.rollout.sealing import AcceptedGroup, seal
 from torchtitan_rl_ft.rollout.starvation import NothingToLearn
+
+FUNCTION_CHECK_STEP = 20
+"""A job need not run to its summary to learn that a reward function teaches nothing."""
 
 
 class BatchBuilder:
@@ -128,6 +134,23 @@ class BatchBuilder:
             self.dumps.add(sealed.step)
         if not rl.teacher:  # which gives every batch a signal
             context.starvation.sealed(any(part.any() for part in batch.parts("advantages")))
+        if sealed.step == FUNCTION_CHECK_STEP < self.rules.total_steps:
+            self._warn_of_flat_functions()
+
+    def _warn_of_flat_functions(self) -> None:
+        """If no function varies, `Starvation` has warned already."""
+        functions = FunctionRewards()
+        for step, batch in self._journal.plan.items():
+            with contextlib.suppress(JournalStateError):  # before a journal in memory began
+                functions.add(self._journal.batch_info(batch.batch_id)[0] | {"step": step})
+        shares = {name: varied.values for name, (_, varied) in functions.by_name.items()}
+        flat = [n for n, v in shares.items() if len(v) == FUNCTION_CHECK_STEP and not any(v)]
+        if flat and any(map(any, shares.values())):
+            cause = (
+                f"the score of {', '.join(flat)} has not varied within any prompt group in "
+                f"{FUNCTION_CHECK_STEP} steps, so it teaches nothing; see `torchtitan samples`"
+            )
+            ev.emit(self._context.events, ev.Warn, cause=cause)
 
     def _age(self, version_number: int) -> int:
         """The age in the next batch of the tokens that `version_number` sampled."""

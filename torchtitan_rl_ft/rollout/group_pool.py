@@ -29,9 +29,10 @@ from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.episode import GroupDropped
-from torchtitan_rl_ft.rollout.group_rollout import GroupRollout, ScoredGroup
+from torchtitan_rl_ft.rollout.group_rollout import GroupFiltered, GroupRollout, ScoredGroup
 from torchtitan_rl_ft.rollout.partials import PartialGroup, PartialWriter
 from torchtitan_rl_ft.rollout.protocols import DataSource, Prompt
+from torchtitan_rl_ft.rollout.response_keeper import ResponseKeeper
 from torchtitan_rl_ft.rollout.schedule import Groups, Plan
 from torchtitan_rl_ft.rollout.sealing import AcceptedGroup, group_arrays
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled
@@ -75,6 +76,7 @@ class GroupPool:
         self._context, self._journal, self._config = context, context.journal, context.config
         self._source, self._rollout, self._batches = source, rollout, batches
         self._transcripts = transcripts
+        self.responses = ResponseKeeper(context)
         self._joining = asyncio.Lock()  # or many groups would take all threads
         teacher = teacher_group(context.config)
         self._teacher = Teacher(context, teacher) if teacher else None
@@ -274,7 +276,7 @@ class GroupPool:
                     meta={
                         "reward_log": group.reward_log,
                         "episodes": group.episodes,
-                        **group.origin,
+                        **group.meta,
                     },
                     min_version=group.min_version,
                     max_version=group.max_version,
@@ -321,6 +323,8 @@ class GroupPool:
             )
             arrays = await self._arrays(group_id, scored)
         except GroupDropped as e:
+            if isinstance(e, GroupFiltered):
+                self.responses.add_dropped(group_id, prompt, e.group, str(e))
             sums = sums_of(x.transcript for x in partial.episodes if x.transcript)
             await self._transcripts.add(group_id, prompt, partial.episodes, str(e))
             return self._drop(
@@ -335,7 +339,7 @@ class GroupPool:
             scored.reward_log,
             started_s,
             sums_of(scored.transcripts),
-            self._origin(group_id, partial, trained=True),
+            scored.outcomes() | self._origin(group_id, partial, trained=True),
         )
         if not self._finished:
             self._commit_delay = clock.Deadline(COMMIT_DELAY_S)

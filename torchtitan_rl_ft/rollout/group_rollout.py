@@ -20,6 +20,7 @@ import numpy as np
 
 from torchtitan_rl_ft.concurrency.fairness import turn
 from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.history import VARIED
 from torchtitan_rl_ft.journal.drop_kinds import ENVIRONMENT, FILTER, GENERATION, REWARD
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.plugins.guard import Quarantined
@@ -27,7 +28,7 @@ from torchtitan_rl_ft.plugins.outages import ServiceDown
 from torchtitan_rl_ft.plugins.protocols import describe_prompt
 from torchtitan_rl_ft.rewards.functions import RewardFailed
 from torchtitan_rl_ft.rewards.overlong import overlong_penalty
-from torchtitan_rl_ft.rewards.scores import RewardLog, reward_log
+from torchtitan_rl_ft.rewards.scores import RewardLog, Score, reward_log
 from torchtitan_rl_ft.rollout.advantages import has_signal
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.environment_episode import EnvironmentEpisode
@@ -65,9 +66,25 @@ class ScoredGroup:
     transcripts: list[Transcript]
     """Empty without an environment."""
 
+    scores: dict[str, list[float | None]]
+    """By reward function, before its weight."""
+
     trace: dict[str, Any] | None = None  # see sample_times.py
     sample_logs: Sequence[RewardLog] = ()
     """In an evaluation, each sample's part of `reward_log`."""
+
+    def outcomes(self) -> dict[str, Any]:
+        """What a kept response needs besides the arrays of its batch."""
+        reasons = {i: s.finish_reason for i, s in zip(self.episode_of, self.samples, strict=True)}
+        return {"scores": self.scores, "finish_reasons": list(reasons.values())}
+
+
+class GroupFiltered(GroupDropped):
+    """The group is dropped for its rewards."""
+
+    def __init__(self, reason: str, group: ScoredGroup) -> None:
+        super().__init__(reason)
+        self.group = group
 
 
 class GroupRollout:
@@ -191,6 +208,7 @@ class GroupRollout:
             judged.rewards,
             reward_log(judged.scores),
             transcripts,
+            {name: _by_episode(scores, episodes) for name, scores in judged.scores.items()},
         )
         if held_out:
             scores = {name: iter(results) for name, results in judged.scores.items()}
@@ -202,20 +220,34 @@ class GroupRollout:
             ]
             return group
         if (reason := await self._scorer.filter(prompt, group.rewards)) is not None:
-            raise GroupDropped(f"{FILTER}: {reason}")
+            raise GroupFiltered(f"{FILTER}: {reason}", group)
         # The penalty comes last: DAPO filters by accuracy, which lengths must not blur.
         rl = self._context.config.rl
         if rl.dynamic_sampling:
             for scores in judged.scores.values():  # a broken reward is no mastered task
                 if all(score.error for score in scores):
-                    raise GroupDropped(f"{REWARD} failed: {scores[0].error}")
+                    raise GroupFiltered(f"{REWARD} failed: {scores[0].error}", group)
             self._require_signal(group)
         if rl.overlong_buffer_tokens:
             self._penalize_overlong(group, episodes)
             if self._context.config.environment.error_reward is None:
                 group.rewards = ranked_last(group.rewards, episodes)
         group.reward_log["error_reward/fraction"] = [float(e.blamed) for e in episodes]
+        self._log_variation(group, episodes)
         return group
+
+    def _log_variation(self, group: ScoredGroup, episodes: Sequence[Episode]) -> None:
+        """A function teaches only if it tells responses to one prompt apart. As in the reward,
+        None counts as 0. A function of weight 0 is not meant to teach."""
+        compared = [
+            i
+            for i, episode in enumerate(episodes)
+            if episode.fixed_reward is None and math.isfinite(group.rewards[i])
+        ]
+        for term in self._scorer.rewards.terms:
+            if term.weight and len(compared) > 1:
+                scores = {group.scores[term.name][i] or 0.0 for i in compared}
+                group.reward_log[VARIED + term.name] = [float(len(scores) > 1)]
 
     def _require_signal(self, group: ScoredGroup) -> None:
         """DAPO's dynamic sampling (arXiv 2503.14476, eq. 11). Raises GroupDropped."""
@@ -223,10 +255,10 @@ class GroupRollout:
         rewards = np.array(group.rewards, np.float32)  # as the journal stores them
         rewards = rewards[np.isfinite(rewards)]
         if len(rewards) < 2:
-            raise GroupDropped(f"{FILTER}: fewer than two responses have a reward")
+            raise GroupFiltered(f"{FILTER}: fewer than two responses have a reward", group)
         if not has_signal(rewards):
             starvation.flat(float(rewards[0]))
-            raise GroupDropped(FLAT_GROUP)
+            raise GroupFiltered(FLAT_GROUP, group)
         # Dropped groups reach no batch, so the next one that is kept logs their rewards.
         group.reward_log["reward/unfiltered"] = [*starvation.not_flat(), float(rewards.mean())]
 
@@ -241,6 +273,12 @@ class GroupRollout:
         group.rewards = [r + p for r, p in zip(group.rewards, penalties, strict=True)]
         group.reward_log["overlong/penalty"] = penalties
         group.reward_log["overlong/fraction"] = [float(p < 0) for p in penalties]
+
+
+def _by_episode(scores: Sequence[Score], episodes: Sequence[Episode]) -> list[float | None]:
+    """`scores` lacks the episodes that have a fixed reward."""
+    values = (score.value for score in scores)
+    return [next(values) if e.fixed_reward is None else None for e in episodes]
 
 
 async def _play(episodes: Sequence[Episode], replies: Replies) -> None:

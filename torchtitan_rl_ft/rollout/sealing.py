@@ -79,7 +79,7 @@ class AcceptedGroup:
     reward_log: RewardLog = field(default_factory=dict)
     started_s: float | None = None  # monotonic; None if an earlier process rolled it out
     episodes: EpisodeSums = field(default_factory=dict)
-    origin: dict[str, Any] = field(default_factory=dict)  # for its `meta` in the journal
+    meta: dict[str, Any] = field(default_factory=dict)  # the rest of its `meta` in the journal
 
     @classmethod
     def restore(cls, group: PromptGroup) -> AcceptedGroup:

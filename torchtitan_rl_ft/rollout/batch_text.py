@@ -1,0 +1,122 @@
+"""Turns the tokens of a batch back into responses that one can read."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping
+from itertools import chain, pairwise
+from typing import Any
+
+import numpy as np
+import xxhash
+
+from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.events.json_text import text_of
+from torchtitan_rl_ft.journal.store import PromptGroup
+from torchtitan_rl_ft.plugins.protocols import Prompt
+from torchtitan_rl_ft.reports.responses import EXTREMES, KeptResponse, rank, row_number
+from torchtitan_rl_ft.samples import NOT_SAMPLED
+
+ANSWER_CHARS = 2000
+LEFT_OUT = "\n[... not kept ...]\n"
+
+
+class BatchText:
+    def __init__(
+        self,
+        arrays: Mapping[str, Any],
+        read_group: Callable[[int], PromptGroup],
+        codec: Codec,
+        max_chars: int,
+    ) -> None:
+        """`arrays` are those of a sealed batch, and need only support slices. A text of more than
+        `max_chars` loses its middle."""
+        self._arrays, self._codec, self._max_chars = arrays, codec, max_chars
+        self._offsets = arrays["sample_offsets"][:].tolist()
+        self._prompt_lens = arrays["prompt_lens"][:].tolist()
+        firsts = np.arange(len(self._prompt_lens))
+        if "episode_of" in arrays:
+            firsts = np.unique(arrays["episode_of"][:], return_index=True)[1]
+        self._rows = list(pairwise([*firsts.tolist(), len(self._prompt_lens)]))
+        rewards = (float(str(r)) for r in arrays["rewards"][:][firsts])  # 0.1, not 0.100000001
+        self._rewards = [r if math.isfinite(r) else None for r in rewards]
+        self._group_ids = arrays["group_ids"][:][firsts].tolist()
+        self._groups: dict[int, _Group] = {}
+        for i, group_id in enumerate(self._group_ids):
+            if group_id not in self._groups:
+                self._groups[group_id] = _Group(read_group(group_id), i, max_chars)
+
+    def responses(self, **fields: Any) -> Iterator[KeptResponse]:
+        """Decodes each when it is asked for, so the caller can stop at any size. The best and the
+        worst take turns at first. Whole groups follow, with rows in the same order in every
+        epoch."""
+        ids, rewards = self._group_ids, self._rewards
+        groups = [self._groups[group_id] for group_id in ids]
+        ranked = sorted(
+            (i for i, reward in enumerate(rewards) if reward is not None),
+            key=lambda i: rank(rewards[i], i - groups[i].first, ids[i]),
+        )
+        extremes = chain(*zip(ranked[:EXTREMES], reversed(ranked), strict=False))
+        others = sorted(range(len(ids)), key=lambda i: groups[i].place)
+        for i in dict.fromkeys(chain(extremes, others)):
+            group, sample = groups[i], i - groups[i].first
+            yield KeptResponse(
+                sample=sample,
+                reward=rewards[i],
+                rewards={name: scores[sample] for name, scores in group.scores.items()},
+                finish_reason=group.finish_reasons[sample] if group.finish_reasons else None,
+                batch_size=len(ids),
+                **group.fields | self._texts(*self._rows[i], group.has_episodes) | fields,
+            )
+
+    def _texts(self, first_row: int, end_row: int, is_episode: bool) -> dict[str, Any]:
+        start, end = self._offsets[first_row], self._offsets[end_row]
+        tokens, prompt_len = self._arrays["tokens"][start:end], self._prompt_lens[first_row]
+        prompt, tokens = tokens[:prompt_len], tokens[prompt_len:]
+        if not is_episode:
+            return {"response": self._decode(tokens, self._max_chars), "tokens": len(tokens)}
+        sampled = self._arrays["versions"][start + prompt_len : end] != NOT_SAMPLED
+        # Replies alternate with observations, or with the prompts of later rows.
+        parts = np.split(tokens, np.flatnonzero(np.diff(sampled, prepend=True)))
+        fits = len(tokens) <= self._max_chars // 4
+        limit = self._max_chars if fits else max(2, self._max_chars // len(parts))
+        texts = [self._decode(part, limit) for part in parts]
+        ends = np.cumsum(list(map(len, texts))).tolist()
+        return {
+            "prompt": self._decode(prompt, self._max_chars),
+            "response": "".join(texts),
+            "observations": list(zip(ends[::2], ends[1::2], strict=False)),
+            "tokens": int(sampled.sum()),
+        }
+
+    def _decode(self, tokens: np.ndarray, limit: int) -> str:
+        text, half = self._codec.response_text, limit // 2
+        if len(tokens) <= limit:
+            return _ends(text(tokens.tolist()), limit)
+        return (
+            text(tokens[:half].tolist())[:half] + LEFT_OUT + text(tokens[-half:].tolist())[-half:]
+        )
+
+
+class _Group:
+    """What the responses of a prompt group share. An earlier release stored no scores."""
+
+    def __init__(self, group: PromptGroup, first: int, max_chars: int) -> None:
+        prompt, self.first = Prompt.from_json(group.prompt), first
+        self.scores = group.meta.get("scores", {})
+        self.finish_reasons = group.meta.get("finish_reasons")
+        self.has_episodes = bool(group.meta.get("episodes"))
+        self.place = xxhash.xxh3_64_intdigest(str(prompt.index).encode())
+        answer = prompt.answer if isinstance(prompt.answer, str) else text_of(prompt.answer)
+        self.fields: dict[str, Any] = {
+            "row": row_number(prompt.origin, prompt.index),
+            "origin": prompt.origin or f"number {prompt.index}",
+            "epoch": prompt.epoch,
+            "group": group.group_id,
+            "prompt": _ends(prompt.text, max_chars),
+            "answer": prompt.answer if len(answer) <= ANSWER_CHARS else _ends(answer, ANSWER_CHARS),
+        }
+
+
+def _ends(text: str, limit: int) -> str:
+    return text if len(text) <= limit else text[: limit // 2] + LEFT_OUT + text[-limit // 2 :]

@@ -1,0 +1,89 @@
+"""Writes the files of `responses/`, and keeps them within their size limit."""
+
+from __future__ import annotations
+
+import bisect
+import re
+from collections.abc import Iterable
+from pathlib import Path
+
+import msgspec
+
+from torchtitan_rl_ft.events.json_text import text_of
+from torchtitan_rl_ft.reports.responses import KeptResponse, dropped_file, kept_steps, step_file
+from torchtitan_rl_ft.run_folder import RunFolder
+
+MB = 2**20
+
+_LINE_BREAKS = re.compile("\x85|\u2028|\u2029".encode())
+"""JSON allows them in a string, but `str.splitlines` would break the line."""
+
+
+class ResponseFiles:
+    """For one thread. The constructor and the methods raise OSError."""
+
+    def __init__(self, folder: RunFolder, limit_mb: float) -> None:
+        self._folder, self._limit = folder, limit_mb * MB
+        self._step_bytes = max(self._limit / 128, min(self._limit / 4, 2 * MB))
+        self.max_chars = int(min(max(500, self._step_bytes / 8), MB))
+        """The longest text that leaves room for several others."""
+        self._sizes = {n: step_file(folder, n).stat().st_size for n in kept_steps(folder)}
+        self._by_worth = sorted(self._sizes, key=_worth)
+        dropped = dropped_file(folder)
+        self._dropped_bytes = dropped.stat().st_size if dropped.exists() else 0
+
+    def write_step(self, step: int, responses: Iterable[KeptResponse]) -> None:
+        """Make `step` the newest. As in `metrics.jsonl`, that undoes all later ones."""
+        while (newest := next(reversed(self._sizes), 0)) >= step:
+            self._remove(newest)
+        self._sizes[step] = self._write(step_file(self._folder, step), responses, self._step_bytes)
+        bisect.insort(self._by_worth, step, key=_worth)
+        self._thin_out()
+
+    def write_dropped(self, responses: Iterable[KeptResponse]) -> None:
+        path = dropped_file(self._folder)
+        self._dropped_bytes = self._write(path, responses, self._step_bytes / 4)
+        self._thin_out()
+
+    def _thin_out(self) -> None:
+        excess = sum(self._sizes.values()) + self._dropped_bytes - self._limit
+        while excess > 0 and len(self._sizes) > 2:
+            ends = next(iter(self._sizes)), next(reversed(self._sizes))
+            excess -= self._remove(next(step for step in self._by_worth if step not in ends))
+
+    def _remove(self, step: int) -> int:
+        step_file(self._folder, step).unlink(missing_ok=True)
+        self._by_worth.remove(step)
+        return self._sizes.pop(step)
+
+    def _write(self, path: Path, responses: Iterable[KeptResponse], limit: float) -> int:
+        """Write as many as fit, but at least two. `write_atomic` could pause the job."""
+        path.parent.mkdir(exist_ok=True)
+        partial, size = path.with_name(".partial"), 0
+        try:
+            with open(partial, "wb", buffering=MB // 8) as file:
+                for i, line in enumerate(map(_line, responses)):
+                    if i >= 2 and size + len(line) > limit:
+                        break
+                    size += file.write(line)
+            partial.replace(path)
+        except OSError:
+            partial.unlink(missing_ok=True)
+            raise
+        return size
+
+
+def _worth(step: int) -> tuple[int, int]:
+    """Odd steps go first, then every other one of the rest, and so on; the late ones before the
+    early ones."""
+    return step & -step, -step
+
+
+def _line(response: KeptResponse) -> bytes:
+    try:
+        line = msgspec.json.encode(response)
+        if line.isascii() or not _LINE_BREAKS.search(line):
+            return line + b"\n"
+    except UnicodeEncodeError:  # a lone surrogate
+        pass
+    return text_of(msgspec.structs.asdict(response), compact=True).encode() + b"\n"
