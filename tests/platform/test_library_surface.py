@@ -48,6 +48,8 @@ trainer.checkpoint.manager:RLCheckpointManager dcp_load _find_load_step _states_
 trainer.checkpoint.storage:Stager _stage_untyped_storage
 trainer.checkpoint.storage:Writer finish prepare_local_plan write_data
 trainer.checkpoint.storage:_SyncingFiles create_stream
+platform.dcp_reading:Reader read_metadata
+platform.dcp_reading:Planner load_bytes
 trainer.checkpoint.storage:LoadPlanner commit_tensor
 trainer.context_parallel.layout:GroupLayout get_all_one_dimensional_meshes non_data_parallel_size
 trainer.losses.recorder:RecordingLoss __call__

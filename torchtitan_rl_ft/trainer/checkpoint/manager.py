@@ -16,6 +16,7 @@ import contextlib
 import dataclasses
 import gc
 import logging
+import pickle
 import secrets
 import shutil
 from collections.abc import Generator, Iterable, Mapping
@@ -27,7 +28,7 @@ from typing import Any, Protocol
 
 import torch
 import torch.distributed.checkpoint as dcp
-from torch.distributed.checkpoint import CheckpointException, FileSystemReader
+from torch.distributed.checkpoint import CheckpointException
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType
 from typing_extensions import override
@@ -53,6 +54,7 @@ from torchtitan_rl_ft.journal.checkpoints import (
 )
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
+from torchtitan_rl_ft.platform.dcp_reading import Reader
 from torchtitan_rl_ft.storage.pause import patiently
 from torchtitan_rl_ft.trainer.checkpoint import storage
 from torchtitan_rl_ft.trainer.checkpoint.folder import Remover, WriteLock, require_same_folder
@@ -214,7 +216,10 @@ class RLCheckpointManager(CheckpointManager):
             marker = read_marker(path)
             here = self._coordinator.marker()
             self._verify_files(path, marker)
-            metadata = FileSystemReader(path).read_metadata().state_dict_metadata
+            try:
+                metadata = Reader(path).read_metadata().state_dict_metadata
+            except pickle.UnpicklingError as e:
+                raise CheckpointUnusable(f"no job has written checkpoint {path}: {e}") from e
             self._require_compatible(path, metadata, marker, here)
             changed = sorted(
                 key
@@ -237,7 +242,7 @@ class RLCheckpointManager(CheckpointManager):
     def dcp_load(
         self, state_dict: dict[str, Any], checkpoint_id: str, from_hf: bool, from_quantized: bool
     ) -> None:
-        adapter, reader = self.sd_adapter if from_hf else None, None
+        adapter, reader = self.sd_adapter if from_hf else None, Reader(checkpoint_id)
         if adapter is not None:
             state_dict = adapter.to_hf(state_dict)
             reader = adapter.get_hf_storage_reader(checkpoint_id, from_quantized)
@@ -506,7 +511,7 @@ class RLCheckpointManager(CheckpointManager):
         if self.fence is not None:
             self.fence.confirm()
         try:
-            metadata = patiently(path, FileSystemReader(path).read_metadata)
+            metadata = patiently(path, Reader(path).read_metadata)
             # A file that was removed before it was hashed would be missing from the marker too.
             written = {info.relative_path for info in (metadata.storage_data or {}).values()}
             if gone := sorted(written - files.keys()):

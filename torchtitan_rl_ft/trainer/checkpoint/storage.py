@@ -16,6 +16,7 @@ from torch.distributed.checkpoint.filesystem import FileSystem, _FileSystemWrite
 from typing_extensions import override
 
 from torchtitan_rl_ft.liveness import progress
+from torchtitan_rl_ft.platform import dcp_reading
 from torchtitan_rl_ft.storage.pause import patiently
 
 
@@ -77,7 +78,7 @@ class _SyncingFiles(FileSystem):
             raise
 
 
-class LoadPlanner(dcp.DefaultLoadPlanner):
+class LoadPlanner(dcp_reading.Planner, dcp.LoadPlanner):
     @override
     def commit_tensor(self, read_item: dcp.ReadItem, tensor: torch.Tensor) -> None:
         progress.advance()
