@@ -23,6 +23,19 @@ def write(rows: Rows, copy: Path) -> None:
         rows.db.backup(db)
 
 
+def drop_pickles(copy: Path) -> None:
+    """Remove the environments' snapshots from a journal that has come from elsewhere. Their
+    episodes are then replayed. Raises JournalError."""
+    try:
+        with contextlib.closing(sqlite3.connect(copy, isolation_level=None)) as db:
+            query = "SELECT name FROM sqlite_master WHERE type = 'trigger' AND sql != ?"
+            for (name,) in db.execute(query, [schema.COUNT_ISSUED.strip()]).fetchall():
+                raise sqlite3.DatabaseError(f"unknown trigger {name!r}")  # it could add one later
+            db.execute("UPDATE turns SET snapshot = NULL")
+    except sqlite3.Error as e:
+        raise sqlite_error(e, "write", str(copy)) from e
+
+
 def hide_causes(copy: Path, hide: Callable[[str], str]) -> None:
     """Apply `hide` to each text that may quote an error, and drop deleted content. That reads every
     page in use. Raises JournalError."""

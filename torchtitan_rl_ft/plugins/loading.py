@@ -20,7 +20,9 @@ from typing import Any
 
 from torchtitan_rl_ft.config.derived.plugin_spec import FORMS, PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
+from torchtitan_rl_ft.plugins import kept_code, objects
 from torchtitan_rl_ft.plugins.protocols import PluginContext
+from torchtitan_rl_ft.plugins.sources import Sources
 from torchtitan_rl_ft.plugins.stacks import wrap_exit
 
 logger = logging.getLogger(__name__)
@@ -32,6 +34,9 @@ def find(key: str, spec: str, also: tuple[type, ...] = ()) -> Any:
     parsed, where = PluginSpec.parse(spec), f"{key} = {spec!r}"
     if not parsed.valid:
         raise ConfigError(f"{where} must be written {FORMS}")
+    if parsed.is_object:
+        _prepare_imports()
+        return objects.find(where, parsed.name)
     module = import_module(where, parsed.location)
     found = getattr(module, parsed.name, None)
     if found is None:
@@ -45,7 +50,7 @@ def find(key: str, spec: str, also: tuple[type, ...] = ()) -> Any:
 def load(key: str, spec: str, context: PluginContext) -> Any:
     """Like `find`, but constructs a class with the context and options. Raises ConfigError."""
     found, options = find(key, spec), PluginSpec.parse(spec).options
-    if not inspect.isclass(found):
+    if not inspect.isclass(found.func if isinstance(found, functools.partial) else found):
         if options:
             raise ConfigError(f"{key} = {spec!r}: only a class takes options, not a function")
         return found
@@ -78,8 +83,24 @@ def fingerprint(specs: Sequence[str]) -> str:
     return digest.hexdigest()
 
 
+def code_of(spec: PluginSpec, code: Sources) -> list[bytes]:
+    """The source of a plug-in, wherever it is stored, and of the neighbours that a file imports."""
+    if is_built_in(spec):
+        return [spec.location.encode()]
+    return [code.files[path] for path in code.named[code.add(spec)]] or [source_of(spec)]
+
+
+def is_built_in(spec: PluginSpec) -> bool:
+    return not spec.is_file and spec.location.startswith("torchtitan_rl_ft.")
+
+
 def source_of(spec: PluginSpec) -> bytes:
     """The content of the plug-in's file. Empty if it cannot be found."""
+    if spec.is_object:
+        return objects.source_of(spec.name)
+    code = kept_code.sources()
+    if code.named.get(spec.location):
+        return code.files[code.named[spec.location][0]]
     _search_working_folder()
     try:
         if spec.is_file:
@@ -95,13 +116,19 @@ def _search_working_folder() -> None:
         sys.path.append(os.getcwd())
 
 
+def _prepare_imports() -> None:
+    wrap_exit()
+    kept_code.use()
+    _search_working_folder()
+
+
 def import_module(where: str, location: str) -> ModuleType:
     """Import a module or a Python file. `where` is for messages. Raises ConfigError."""
-    wrap_exit()
     try:
-        _search_working_folder()
+        _prepare_imports()
         if location.endswith(".py"):
-            return _import_file(Path(location).resolve())
+            kept = kept_code.sources().named.get(location)  # a link may point elsewhere by now
+            return _import_file(Path(kept[0]) if kept else Path(location).resolve())
         return importlib.import_module(location)
     except (Exception, SystemExit) as e:  # an import runs the user's code
         raise ConfigError(f"{where}: importing {location}: {describe_error(e)}") from e
@@ -121,7 +148,8 @@ class _NameClashes:
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         """The library, if a plug-in has its name. A plug-in's neighbour wins, as for a script."""
         folders = {plugin.parent for plugin in self._plugins}
-        files = {file for folder in folders if (file := folder / f"{name}.py").is_file()}
+        files = {folder / f"{name}.py" for folder in folders}
+        files = {file for file in files if file in self._plugins or file.is_file()}
         if path is not None or not files:
             return None
         others = [
@@ -147,10 +175,16 @@ def _import_file(path: Path) -> ModuleType:
     sys.path.insert(0, str(path.parent))
     _CLASHES.watch(path)
     name = path.stem
+    if getattr(sys.modules.get(name), "__file__", None) == str(path):  # a neighbour's import
+        return sys.modules[name]
     while name in sys.modules or _CLASHES.find_spec(name):
         name += "_"
     spec = importlib.util.spec_from_file_location(name, path)
     assert spec is not None and spec.loader is not None
     module = sys.modules[name] = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
+    try:
+        spec.loader.exec_module(module)
+    except BaseException:
+        sys.modules.pop(name, None)
+        raise
     return module

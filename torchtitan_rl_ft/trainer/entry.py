@@ -22,7 +22,8 @@ from torchtitan_rl_ft.exit_codes import SECOND_OPINION, ExitCode, MemoryExit
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.platform.patching import patch
-from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder, is_supervised
+from torchtitan_rl_ft.plugins import kept_code
+from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder, is_supervised, job_inputs
 from torchtitan_rl_ft.storage import output
 from torchtitan_rl_ft.trainer.process import heartbeat
 
@@ -115,6 +116,9 @@ def _train(train: Callable[[], None]) -> None:
     if RUN_ENV in os.environ:
         run = RunFolder(os.environ[RUN_ENV])
         job = Resolved.read(run.path)
+        if job_inputs() is None:  # torchrun has started this rank
+            os.environ.update(run.inputs_env())
+        kept_code.use()
         recovery, train = job.sections.recovery, advising(job)(train)
         # The launcher of a multi-rank standby never learns its replica id, so it cannot regroup.
         multi_rank_standby = standby.is_standby() and os.environ.get("WORLD_SIZE", "1") != "1"

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from torchtitan_rl_ft.environments.protocol import Environment
+from torchtitan_rl_ft.plugins import kept_code
 
 
 def load(
@@ -23,6 +24,7 @@ def load(
     restarted: bool,
 ) -> Callable[[], Environment]:
     """`adapter` is `EnvironmentSection.adapter`. Raises ConfigError."""
+    kept_code.use()
     if adapter not in ("trl", "agent"):  # a module may have these names
         name = name.removeprefix(f"{adapter}:")
     extra = {"trl": [tools], "skyrl": [max_turns], "openenv": [restarted]}.get(adapter, [])

@@ -11,7 +11,6 @@ import contextlib
 import io
 import json
 import os
-import zlib
 from collections.abc import Collection, Generator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -112,9 +111,8 @@ def captured(job: Resolved, redactor: Redactor, damaged: Collection[str]) -> Gen
 
         logs = [*logs_of(run), run.latest_evaluation]
         for path in (file for log in logs for file in (log, *log.glob("[!.]*")) if file.is_file()):
-            source = hold(path)
-            if path.parent.name == "snapshots" and _may_hold_secret(source, redactor):
-                sources.popitem()  # it is only a cache
+            if path.parent.name != "snapshots":  # pickled caches
+                hold(path)
         copy = run.path / SCRATCH / FILE_NAME
         stack.callback(copy.unlink, missing_ok=True)
         with read_journal(run.journal, thorough=False) as rows:  # no batch is removed meanwhile
@@ -167,12 +165,6 @@ def _hub_has(job: Resolved, path: Path) -> bool:
     is_weights = path.is_relative_to(model) and path.suffix == ".safetensors"
     is_derived = is_weights or path.is_relative_to(converted_folder(job))
     return is_derived and (model / hub.RECORD_FILE).exists()
-
-
-def _may_hold_secret(run_model: Source, redactor: Redactor) -> bool:
-    with contextlib.suppress(zlib.error):
-        return redactor.finds(zlib.decompress(b"".join(run_model.blocks()).partition(b"\n")[2]))
-    return True
 
 
 def _without_commands(config: Path) -> BinaryIO:

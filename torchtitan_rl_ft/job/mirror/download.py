@@ -10,6 +10,7 @@ import contextlib
 import itertools
 import json
 import os
+import re
 import shutil
 import time
 from collections.abc import Callable, Iterable
@@ -46,9 +47,11 @@ from torchtitan_rl_ft.job.rollback import applying
 from torchtitan_rl_ft.job.rollback.copying import logs_of, self_contained
 from torchtitan_rl_ft.job.rollback.later_files import step_files
 from torchtitan_rl_ft.job.rollback.target import spans
+from torchtitan_rl_ft.journal import backup
 from torchtitan_rl_ft.journal.checkpoints import finder
 from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.protocol import CheckpointRef
+from torchtitan_rl_ft.journal.stored_run import FILE_NAME
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -59,11 +62,11 @@ REPORT_EVERY_S = 30.0
 ATTEMPTS = 5
 """A running job may replace the upload that is being read."""
 
-_RESULTS = (
-    *("export", "eval", "events", "metrics", "transcripts"),
-    *("snapshots/", "plugins/", "memory/", "nodes"),
-)
+_RESULTS = ("export", "eval", "events", "metrics", "transcripts", "plugins/", "memory/", "nodes")
 """The names of the files that training does not need start with these."""
+
+_CODE = re.compile(r"^(inputs|working_dir|snapshots|plugins/steps)(/|$)|\.(pyc?|so)$")
+"""Files that a job would import or unpickle. They are never downloaded."""
 
 
 class Lost(MirrorRefused):
@@ -155,6 +158,7 @@ class Download:
             steps = ((n, exports.step_of(e.whole)) for n, e in entries.items() if e.whole)
             later = {CHECKPOINTS, *(exports.top(name) for name, step in steps if step > back.step)}
             entries = {n: e for n, e in entries.items() if exports.top(n) not in later} | back.files
+        entries = {name: entry for name, entry in entries.items() if not _CODE.search(name)}
         _announce(self._store, (back or self._held).step, entries.values())
         self._fetch(entries)
         self._adapt(lasts)
@@ -207,6 +211,7 @@ class Download:
                 self._lineage.rollbacks.append(Rollback(intent.wall_s, held.tip))
             journal.free_through((back or held).step)
             journal.move_checkpoints(lambda path: str(self._checkpoints / Path(path).name))
+        backup.drop_pickles(new.journal / FILE_NAME)
         stored = json.loads(new.resolved_config.read_bytes())
         stored["homes"] = msgspec.to_builtins([home := homes.Home.of(job)])
         own = ["job.dump_folder", *home.outputs, homes.SESSION, KEY, *load_schema().marked(COMMAND)]
@@ -240,7 +245,7 @@ class Download:
         run = self._run
         outdated = [
             *(run.journal, *in_the_way, *logs_of(run), plugins_folder(run)),
-            *(run.latest_evaluation, run.evaluation(0).parent),
+            *(run.responses, run.latest_evaluation, run.evaluation(0).parent),
             *(f.path for f in step_files(self._job, sealed=0) if f.kind.startswith("export")),
         ]
         later = [Path(c.path) for c in finder(self._checkpoints)() if c.step > self._held.step]
@@ -262,8 +267,8 @@ def _lost_with(name: str) -> tuple[str, tuple[str, ...]]:
     if name.startswith("export"):
         return "that export", (f"{exports.top(name)}/",)
     if name.startswith("events"):
-        return "those events", (f"{name}/", "events.recent/", "snapshots/")
-    return "that file", (f"{name}/", *["snapshots/"] * name.startswith("metrics"))
+        return "those events", (f"{name}/", "events.recent/")
+    return "that file", (f"{name}/",)
 
 
 def _fetch(store: Store, entries: dict[str, Entry], path_of: Callable[[str], Path]) -> list[Lost]:

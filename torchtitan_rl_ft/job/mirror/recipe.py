@@ -10,19 +10,18 @@ import msgspec
 from xxhash import xxh32_hexdigest
 
 from torchtitan_rl_ft.config.derived.groups import takes_versions
-from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
-from torchtitan_rl_ft.config.loading.file_paths import marked_values
 from torchtitan_rl_ft.config.markers import (
     FIXED,
     FOR_EVALUATION,
     INITIAL_LOAD,
-    PLUGIN,
     SHAPES_SAMPLES,
 )
 from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import Key, load_schema
-from torchtitan_rl_ft.rollout.evaluation.series import code_of
+from torchtitan_rl_ft.job import user_code
+from torchtitan_rl_ft.plugins.loading import code_of
+from torchtitan_rl_ft.plugins.sources import Sources
 
 _LEARNING = re.compile(
     r"(model|lora|data|rl|optimizer|lr_scheduler)\.|training\.max_norm"
@@ -44,8 +43,12 @@ class Recipe(msgspec.Struct):
     code: dict[str, str] = {}
     """Hashes of the plug-ins' sources, by key."""
 
+    imported: dict[str, str] = {}
+    """The same for the user's other files that they import."""
+
     @classmethod
-    def of(cls, job: Resolved) -> Recipe:
+    def of(cls, job: Resolved, sources: Sources | None = None) -> Recipe:
+        """Without `sources`, the code is read from the user's files."""
         recipe = cls()
         for key in filter(_shapes_learning, load_schema().all_keys()):
             value = job.origins[key.path].lowered_from or job.get(key.path)
@@ -57,27 +60,21 @@ class Recipe(msgspec.Struct):
         frozen = sorted((g.name, Path(g.model).name) for g in groups if not takes_versions(g))
         recipe.hashes["rollout.groups"] = xxh32_hexdigest(repr(frozen).encode())
         recipe.chosen.append("rollout.groups")  # a teacher or a judge, but not the layout
-        for path, specs in _plugins(job).items():
-            code = [code_of(spec) for spec in map(PluginSpec.parse, specs) if spec.valid]
-            if code and all(own for own, *_ in code):  # another check reports a missing file
+        sources = sources or Sources()
+        for path, specs in user_code.plugins(job).items():
+            code = [code_of(spec, sources) for spec in specs]
+            if all(own for own, *_ in code):  # another check reports a missing file
                 recipe.code[path] = xxh32_hexdigest(repr(code).encode())
+                if rest := sources.digest_of_rest(specs):
+                    recipe.imported[path] = rest[:8]
         return recipe
 
     def differences(self, other: Recipe) -> list[str]:
         keys = {*self.chosen, *other.chosen} & self.hashes.keys() & other.hashes.keys()
         values = {key for key in keys if self.hashes[key] != other.hashes[key]}
         edited = {key for key, code in self.code.items() if other.code.get(key, code) != code}
+        edited |= {k for k, code in self.imported.items() if other.imported.get(k, code) != code}
         return [*sorted(values), *(f"the code of {key}" for key in sorted(edited - values))]
-
-
-def _plugins(job: Resolved) -> dict[str, list[str]]:
-    found: dict[str, list[str]] = {}
-    for path, spec in job.sections.environment.plugins:  # these keys also have other forms
-        found.setdefault(path, []).append(spec)
-    for path, key, table in marked_values(job.values, PLUGIN):
-        if key.section != "environment":
-            found.setdefault(path, []).extend(reward_specs(table[key.name]))
-    return found
 
 
 def _shapes_learning(key: Key) -> bool:

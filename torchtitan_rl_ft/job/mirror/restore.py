@@ -9,6 +9,7 @@ from torchtitan_rl_ft.config.derived import start_state
 from torchtitan_rl_ft.config.derived.mirror import KEY
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.job import setup
 from torchtitan_rl_ft.job.mirror.capture import position
 from torchtitan_rl_ft.job.mirror.claim import Writer
@@ -94,6 +95,8 @@ def restore(job: Resolved) -> None:
         if continues_from(job, held):
             require_no_rival(job, store, held)
             changes = held.recipe.differences(Recipe.of(job))
+            if changes:
+                say(f"this job differs from the mirror's last one in {', '.join(changes)}")
             Download(store, held, job).run(lasts=bool(changes and held.step))
 
     newest_whole(store, download)

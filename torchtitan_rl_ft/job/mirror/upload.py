@@ -31,6 +31,7 @@ from torchtitan_rl_ft.journal.protocol import CheckpointRef
 from torchtitan_rl_ft.journal.reach import Reach
 from torchtitan_rl_ft.journal.read_only import read_journal
 from torchtitan_rl_ft.journal.stored_run import StoredRun
+from torchtitan_rl_ft.plugins.sources import Sources
 from torchtitan_rl_ft.reports.redaction import Redactor
 
 REMOVED_AT_ONCE = 256
@@ -42,7 +43,8 @@ class Uploader:
     def __init__(self, job: Resolved, redactor: Redactor, *, trains: bool = True) -> None:
         """Unless the caller `trains`, the mirror keeps its recipe."""
         self._job, self._redactor, self.store = job, redactor, Store(job.get(KEY))
-        self._recipe = Recipe.of(job) if trains else None  # before anyone edits a plug-in
+        inputs = job.run_folder.latest_inputs()
+        self._recipe = Recipe.of(job, Sources.load(inputs)) if trains else None
         self.claim = Claim(self.store, job.run_folder.path, self._recipe or Recipe())
         self._blocks, self._lasting = Blocks(self.store), lasting.Lasting(self.store)
         self._unfinished = False

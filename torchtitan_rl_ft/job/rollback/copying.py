@@ -102,7 +102,13 @@ def copy_into(
     if copy.get(mirror.KEY):
         copy = copy.with_choice(mirror.KEY, "", "the mirror belongs to the original")
     with files.atomic_folder(new.path) as partial:
-        for name, source in files_to_copy(job, target, copy.get(homes.CHECKPOINTS)).items():
+        run, wanted = job.run_folder, files_to_copy(job, target, copy.get(homes.CHECKPOINTS))
+        for file in step_files(job, sealed=0):  # a mirror has neither these nor the inputs
+            if file.kind == "responses" and file.step <= target.step:
+                wanted[file.path.relative_to(run.path)] = file.path
+        if os.access(run.inputs, os.R_OK):  # not those of another user
+            shutil.copytree(run.inputs, RunFolder(partial).inputs)
+        for name, source in wanted.items():
             (partial / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(source, partial / name)
             os.chmod(partial / name, source.stat().st_mode | 0o200)

@@ -16,10 +16,14 @@ from torchtitan_rl_ft.events.jsonl import parse_object
 from torchtitan_rl_ft.export.writer import read_record
 from torchtitan_rl_ft.files import fsync_dir
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
+from torchtitan_rl_ft.reports.responses import STEP_FILE
 from torchtitan_rl_ft.run_folder import RunFolder
 
 DUMP_KEYS = ("rollout.save_debug_rollout_data", "rollout.save_debug_train_data")
-OF_LAST_STEP = ("reward.png", "trace.json.gz", "plugins/steps")
+OF_LAST_STEP = (
+    *("reward.png", "report.html", "trace.json.gz"),
+    *("responses/dropped.jsonl", "plugins/steps"),
+)
 """Views of the whole run, and the tool results of unfinished episodes."""
 
 TRASH = ".discarded"
@@ -57,6 +61,7 @@ def _numbered(job: Resolved) -> list[tuple[str, Path, str]]:
         ("published weights", run.weights, version),
         ("published adapters", run.adapters, version),
         ("evaluations", run.evaluation(0).parent, r"(?:series-\d+-)?step-(\d+)\.json"),
+        ("responses", run.responses, STEP_FILE),
         ("profiles", run.profiles, r"step_(\d+)"),
     ]
 

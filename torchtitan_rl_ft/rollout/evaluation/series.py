@@ -6,11 +6,10 @@ evaluation without a number is older than that file, and belongs to series 0.
 
 from __future__ import annotations
 
-import ast
 import hashlib
 import json
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -21,7 +20,7 @@ from torchtitan_rl_ft.config.markers import SHAPES_SCORES
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.events import evaluation_file
 from torchtitan_rl_ft.files import write_atomic
-from torchtitan_rl_ft.plugins import loading
+from torchtitan_rl_ft.plugins import kept_code, loading, sources
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.rewards import judge
@@ -60,7 +59,8 @@ def series_of(resolved: Resolved, prompts: Sequence[Prompt]) -> int:
     # Before the chat template, which a resume cannot change but which may insert today's date.
     rows = [(p.raw or p.text, p.answer, p.columns) for p in prompts]
     text = json.dumps([rows, _scoring(resolved)], default=str)
-    digest = hashlib.sha256(text.encode()).hexdigest()
+    rest = kept_code.sources().digest_of_rest(_specs(resolved))
+    older, digest = (hashlib.sha256(each.encode()).hexdigest() for each in (text, text + rest))
     digests = _read(run.path / FILE).get("digests")
     if digests is None and (run.path / FILE).exists():
         logger.warning("%s is damaged; starting a new series", run.path / FILE)
@@ -69,7 +69,10 @@ def series_of(resolved: Resolved, prompts: Sequence[Prompt]) -> int:
     elif digests is None:
         digests = [] if _same_prompts(_read(run.latest_evaluation), prompts) else [UNKNOWN]
     if digest not in digests:
-        digests.append(digest)
+        if older in digests:  # of a release that followed fewer imports
+            digests[digests.index(older)] = digest
+        else:
+            digests.append(digest)
         _write(run, digests)
     return digests.index(digest)
 
@@ -83,7 +86,7 @@ def close_unlisted_series(earlier: Resolved, resolved: Resolved) -> None:
     specs = reward_specs(rl.reward)
     code = _read(plugins_folder(run) / "history.json").get("fingerprint")
     edited = code not in (None, loading.fingerprint([*specs, rl.filter]))
-    users_own = any(not _is_built_in(PluginSpec.parse(spec)) for spec in specs)
+    users_own = any(not loading.is_built_in(PluginSpec.parse(spec)) for spec in specs)
     if (edited and users_own) or _scoring(earlier) != _scoring(resolved):
         _write(run, [UNKNOWN])
 
@@ -113,50 +116,25 @@ def _scoring(resolved: Resolved) -> list[Any]:
     sets = [(t.name, samples_of(config, t), sampling_of(config, t)) for t in config.data.sets]
     if sets != [("", 1, GREEDY)]:  # the digests of other jobs are stored
         values += [sets, config.export.best_set]
-    plugins = [spec for _, spec in environment.plugins]
     if environment.key:
         values += map(resolved.get, ENVIRONMENT_KEYS)
         values.append(json.dumps(environment.options, sort_keys=True))
-        if not plugins:  # an id or a URL
+        if not environment.plugins:  # an id or a URL
             values.append(environment.factory)
     for path in sorted(set(load_schema().marked(SHAPES_SCORES)) - {*KEYS, *ENVIRONMENT_KEYS}):
         if resolved.get(path) != load_schema().find(path).default:
             values.append((path, resolved.get(path)))
-    specs = map(PluginSpec.parse, [*reward_specs(resolved.sections.rl.reward), *plugins])
-    functions = [(s.name, s.options, code_of(s)) for s in specs]
-    if any(judge.__name__ in _imports(source) for *_, code in functions for source in code):
+    kept = kept_code.sources()
+    functions = [(s.name, s.options, loading.code_of(s, kept)) for s in _specs(resolved)]
+    if any(judge.__name__ in sources.imports(text) for *_, code in functions for text in code):
         frozen = (g for g in config.rollout.groups if not takes_versions(g))
         values.append(sorted((g.name, Path(g.model).name) for g in frozen))  # folders may move
     return [*values, *functions]
 
 
-def _is_built_in(spec: PluginSpec) -> bool:
-    return not spec.is_file and spec.location.startswith("torchtitan_rl_ft.")
-
-
-def code_of(spec: PluginSpec) -> list[bytes]:
-    """The source of a plug-in, wherever it is stored, and of the neighbours that a file imports."""
-    if _is_built_in(spec):
-        return [spec.location.encode()]
-    sources = [loading.source_of(spec)]
-    for source in sources if spec.is_file else ():  # the list grows
-        for module in _imports(source):
-            path = Path(spec.location).parent.joinpath(*module.split("."))
-            files = filter(Path.is_file, (Path(f"{path}.py"), path / "__init__.py"))
-            sources += [found for found in map(Path.read_bytes, files) if found not in sources]
-    return sources
-
-
-def _imports(source: bytes) -> Iterator[str]:
-    try:
-        tree = ast.parse(source)
-    except SyntaxError:  # loading the reward reports it
-        return
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
-            yield from (alias.name for alias in node.names)
-        elif isinstance(node, ast.ImportFrom) and node.module:
-            yield from (node.module, *(f"{node.module}.{alias.name}" for alias in node.names))
+def _specs(resolved: Resolved) -> list[PluginSpec]:
+    plugins = [spec for _, spec in resolved.sections.environment.plugins]
+    return list(map(PluginSpec.parse, [*reward_specs(resolved.sections.rl.reward), *plugins]))
 
 
 def _read(path: Path) -> dict[str, Any]:

@@ -1,0 +1,71 @@
+"""Reads the user's code for a starting job, and compares it with that of the job before."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs, split_library
+from torchtitan_rl_ft.config.errors import listed
+from torchtitan_rl_ft.config.loading.file_paths import marked_values
+from torchtitan_rl_ft.config.markers import PLUGIN
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.host.stderr import say
+from torchtitan_rl_ft.plugins import kept_code
+from torchtitan_rl_ft.plugins.call_log import plugins_folder
+from torchtitan_rl_ft.plugins.sources import Sources
+
+
+def plugins(job: Resolved) -> dict[str, list[PluginSpec]]:
+    """The valid specs of each key that names a plug-in."""
+    named = job.sections.environment.plugins  # these keys also have other forms
+    for path, key, table in marked_values(job.values, PLUGIN):
+        if key.section != "environment":
+            named += [(path, text) for text in reward_specs(table[key.name])]
+    found: dict[str, list[PluginSpec]] = {}
+    for path, text in named:
+        if PluginSpec.parse(text).valid:
+            found.setdefault(path, []).append(PluginSpec.parse(text))
+    return found
+
+
+def read(job: Resolved, code: Sources | None = None) -> Sources:
+    """All that the job names. Files that `code` has are not read again. Raises OSError."""
+    code = code or kept_code.sources()
+    modules = [f"{job.sections.job.module}.config_registry"]
+    library, name = split_library(job.sections.environment.factory)
+    if library == "verifiers":
+        modules.append(name.rpartition("/")[2].replace("-", "_"))
+    for specs in (*plugins(job).values(), [PluginSpec(module, "", {}) for module in modules]):
+        for spec in specs:
+            code.add(spec)
+    return code
+
+
+def keep(job: Resolved, code: Sources | None, inputs: Path, earlier: Path | None) -> None:
+    """Store the code in the job's `inputs`, and say what has changed. Raises OSError."""
+    code = read(job, code)
+    code.write(inputs)
+    changed = changes(earlier, code)
+    if changed:
+        say(f"this job runs other code than the last one: {listed(changed)}")
+    for key, specs in plugins(job).items():
+        used = {path for spec in specs for path in code.imported[code.add(spec)]}
+        if key.startswith(("rl.reward", "rl.filter", "environment.")) and used & {*changed}:
+            # Its fingerprint covers only the files that the keys name.
+            (plugins_folder(job.run_folder) / "history.json").unlink(missing_ok=True)
+
+
+def changes(earlier: Path | None, code: Sources) -> list[str]:
+    """The files and objects that differ from those in a job's inputs. A moved file does not."""
+    old = Sources()
+    with contextlib.suppress(ValueError, TypeError):  # a damaged record must not prevent a resume
+        old = Sources.load(earlier)
+    if not old.named:
+        return []
+    now = Sources(files=dict(code.files))
+    edited = [path for path in now.read(old.files) if now.files[path] != old.files[path]]
+    imported = {path for paths in code.imported.values() for path in paths}
+    edited += [path for path in imported if code.files[path] not in old.files.values()]
+    edited += [name for name, stub in code.stubs.items() if old.stubs.get(name, stub) != stub]
+    return sorted(set(edited))

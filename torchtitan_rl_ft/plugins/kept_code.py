@@ -1,0 +1,156 @@
+"""Makes a job's processes import the sources that the job has kept, under their original paths.
+
+An environment's interpreter imports this module, so it must work on Python 3.10 without libraries.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import io
+import linecache
+import logging
+import os
+import pkgutil
+import sys
+import time
+import traceback
+from collections.abc import Iterator
+from importlib import machinery, util
+from pathlib import Path
+from types import CodeType
+from typing import Any
+
+from torchtitan_rl_ft.files import read_if_exists, write_atomic
+from torchtitan_rl_ft.plugins.sources import COMPUTED_IMPORT, Sources, copy_of, is_users
+from torchtitan_rl_ft.run_folder import job_inputs
+
+logger = logging.getLogger(__name__)
+
+CLOCK_ERROR_S = 2.0  # of a file's time stamps
+
+_load = functools.cache(Sources.load)
+
+
+def sources() -> Sources:
+    """The code of this process's job. Outside a job, it is read from the user's files."""
+    inputs = job_inputs()
+    return _load(inputs) if inputs else Sources()
+
+
+def use(since: float | None = None, written: tuple[str, ...] = ()) -> None:
+    """Call this before the user's code is imported. It does nothing outside a job."""
+    inputs = job_inputs()
+    has_code = any(not key.startswith("torchtitan_rl_ft.") for key in sources().named)
+    if inputs and has_code and not any(isinstance(f, _Imports) for f in sys.meta_path):
+        since = since or max(sources().read_at, time.time() - CLOCK_ERROR_S)
+        _Imports(inputs, since, set(written)).install()
+
+
+class _Imports:
+    """Serves kept files, and keeps others at their first use. Files that appear `since` the process
+    began, or that it has `written`, stay on disk: they may be a model's program under test."""
+
+    def __init__(self, inputs: Path, since: float, written: set[str]) -> None:
+        self.inputs, self.sources = inputs, sources()
+        self._since, self._written = since, written
+        self._watches_writes = False
+
+    def install(self) -> None:
+        from multiprocessing import spawn
+
+        from_disk, for_child = machinery.SourceFileLoader.get_code, spawn.get_preparation_data
+
+        def get_code(loader: machinery.SourceFileLoader, fullname: str) -> CodeType | None:
+            path = os.path.abspath(loader.path)
+            source = self._source(path) if is_users(path, fullname or "") else None
+            if source is None:
+                return from_disk(loader, fullname)
+            code = loader.source_to_code(source, loader.path)
+            lines = io.StringIO(util.decode_source(source)).readlines()
+            linecache.cache[code.co_filename] = (len(source), None, lines, path)  # never expires
+            if not self._watches_writes and COMPUTED_IMPORT.search(source):
+                self._watches_writes = True
+                sys.addaudithook(self._note_write)
+            return code
+
+        # A loader of our own would miss editable installs and `spec_from_file_location`.
+        machinery.SourceFileLoader.get_code = get_code  # pyrefly: ignore
+        spawn.get_preparation_data = lambda name: for_child(name) | {__name__: self}
+        sys.path_hooks.insert(0, functools.partial(_Folder, self))
+        sys.path_importer_cache.clear()
+        sys.meta_path.append(self)
+        if sys.excepthook is sys.__excepthook__:  # which reads its lines from disk
+            sys.excepthook = traceback.print_exception
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Installs the same in a process that `multiprocessing` spawns."""
+        program = (
+            f"import sys; sys.path.append({str(Path(__file__).parents[2])!r}); "
+            f"from {__name__} import use; use({self._since}, {tuple(self._written)})"
+        )
+        return exec, (program, {})
+
+    def find_spec(self, name: str, path: Any, target: Any = None) -> machinery.ModuleSpec | None:
+        """The last resort, for a node that has another search path than the head."""
+        folder = self.sources.modules.get(name)
+        return _Folder(self, folder).find_spec(name) if folder else None
+
+    def _source(self, path: str) -> bytes | None:
+        if path in self._written:
+            return None
+        copy, current, is_old = copy_of(path, self.inputs), None, False
+        with contextlib.suppress(OSError):
+            current, is_old = Path(path).read_bytes(), os.stat(path).st_ctime < self._since
+        kept = read_if_exists(copy)
+        if kept is None and current is not None and is_old:
+            compile(current, path, "exec", dont_inherit=True)  # never keep a half-saved file
+            write_atomic(copy, current)
+            return current
+        if kept is not None and current not in (None, kept):
+            logger.warning("%s has changed; this job runs %s", path, copy)
+        return kept
+
+    def _note_write(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
+            path = os.path.abspath(str(arguments[0]))
+            if path.endswith(".py") and os.path.exists(copy_of(path, self.inputs)):
+                self._written.add(path)
+
+
+class _Folder:
+    """Finds the modules of one of the user's folders, also if they are gone."""
+
+    def __init__(self, imports: _Imports, path: str) -> None:
+        self.path, self._sources = os.path.join(os.getcwd(), path), imports.sources
+        self._copy = copy_of(path, imports.inputs)
+        if not is_users(self.path) or not any(map(os.path.isdir, (self.path, self._copy))):
+            raise ImportError(path)  # Python then asks the next hook
+        self._disk = machinery.FileFinder(
+            self.path,
+            (machinery.ExtensionFileLoader, machinery.EXTENSION_SUFFIXES),
+            (machinery.SourceFileLoader, machinery.SOURCE_SUFFIXES),
+            (machinery.SourcelessFileLoader, machinery.BYTECODE_SUFFIXES),
+        )
+        self.invalidate_caches = self._disk.invalidate_caches
+
+    def find_spec(self, fullname: str, target: Any = None) -> machinery.ModuleSpec | None:
+        name = fullname.rpartition(".")[2]
+        stem, found = os.path.join(self.path, name), self._disk.find_spec(fullname)
+        if found and isinstance(found.loader, machinery.ExtensionFileLoader):
+            return found
+        for ending in ("/__init__.py", ".py"):
+            if os.path.isfile(self._copy / f"{name}{ending}"):
+                return util.spec_from_file_location(fullname, stem + ending)
+        if found and found.loader and name == fullname and stem in self._sources.absent:
+            return None
+        if found is None and os.path.isdir(self._copy / name):
+            found = machinery.ModuleSpec(fullname, None)  # a part of a namespace package
+            found.submodule_search_locations = [stem]
+        return found
+
+    def iter_modules(self, prefix: str = "") -> Iterator[tuple[str, bool]]:
+        """For `pkgutil.iter_modules`."""
+        finders = self._disk, machinery.FileFinder(str(self._copy))
+        listing = pkgutil.iter_importer_modules  # pyrefly: ignore
+        return iter(sorted({module for finder in finders for module in listing(finder, prefix)}))
