@@ -144,12 +144,14 @@ def _check_and_run(
 def _checked(resolved: Resolved, role: str | None) -> Start:
     """Run the first checks of a job, or of a role that is started by hand. Raises ConfigError,
     OSError."""
-    from torchtitan_rl_ft.job import setup
+    from torchtitan_rl_ft.job import setup, user_code
     from torchtitan_rl_ft.preflight import table
     from torchtitan_rl_ft.preflight.start import Command, Start
 
     command = Command.RUN if role is None else Command.ROLE
-    table.require(start := Start(resolved, command, role, extra_rules=[_chaos_problems]))
+    start = Start(resolved, command, role, extra_rules=[_chaos_problems])
+    start.code = None if role else user_code.read(resolved)
+    table.require(start)
     if role is not None:
         start.job = setup.join(start.job)
         settle_device(start.job)

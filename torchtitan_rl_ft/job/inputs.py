@@ -6,13 +6,18 @@ import shutil
 
 from torchtitan_rl_ft import files
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.job import user_code
 from torchtitan_rl_ft.planning.job_plan import JobPlan
+from torchtitan_rl_ft.plugins import objects
+from torchtitan_rl_ft.plugins.sources import Sources
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR
 from torchtitan_rl_ft.rollout.plugins import keep_data
+from torchtitan_rl_ft.run_folder import RunFolder
 
 
-def freeze(resolved: Resolved) -> None:
-    """Create `inputs/job-N` for a job that has passed its checks. Raises ConfigError, OSError."""
+def freeze(resolved: Resolved, code: Sources | None = None) -> None:
+    """Create `inputs/job-N` for a job that has passed its checks. `code` is what it has read
+    before them. Raises ConfigError, OSError."""
     run = resolved.run_folder
     earlier = run.latest_inputs()
     last = int(earlier.name.removeprefix("job-")) if earlier else 0
@@ -23,6 +28,12 @@ def freeze(resolved: Resolved) -> None:
         folder.chmod(0o700)
         if resolved.sections.data.path and JobPlan.of(resolved.sections).generates:
             keep_data(resolved.sections, folder, earlier)
+        objects.keep(folder)
+        user_code.keep(resolved, code, folder, earlier)
+
+
+def remove_earlier_data(run: RunFolder) -> None:
+    """Not for a role that is started by hand: another one may have just frozen its own."""
     for data in run.inputs.glob("job-*/data"):
-        if data.parent.name != f"job-{number}":
+        if data.parent != run.latest_inputs():
             shutil.rmtree(data, ignore_errors=True)

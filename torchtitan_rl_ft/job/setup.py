@@ -30,13 +30,14 @@ from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.files import NO_LOCKS
 from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.host.storage import mount_warnings, sharing_problem, without_locks
-from torchtitan_rl_ft.job import inputs, resuming, transport
+from torchtitan_rl_ft.job import inputs, resuming, transport, user_code
 from torchtitan_rl_ft.job.model_identity import record_model
 from torchtitan_rl_ft.job.session import SERVING, Session
 from torchtitan_rl_ft.job.start_warnings import StartWarnings
 from torchtitan_rl_ft.planning.job_plan import JobPlan, RoleSet
 from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.planning.threads import thread_env
+from torchtitan_rl_ft.plugins.sources import Sources
 from torchtitan_rl_ft.rollout.evaluation.series import close_unlisted_series
 from torchtitan_rl_ft.run_folder import RUN_ENV, SECRET_ENV, STANDBY_ENV, RunFolder
 from torchtitan_rl_ft.serving.policy.versions import VersionsCorrupt, VersionStore
@@ -165,7 +166,10 @@ def model_on_trial(resolved: Resolved) -> Generator[None]:
 
 
 def prepare(
-    resolved: Resolved, session: Session, warnings: StartWarnings | None = None
+    resolved: Resolved,
+    session: Session,
+    warnings: StartWarnings | None = None,
+    code: Sources | None = None,
 ) -> start_state.JobStart:
     """Prepare the run folder, and take over or clean up an earlier job's session. The caller holds
     the folder's lock, and has run the start checks.
@@ -192,7 +196,8 @@ def prepare(
         warnings.add(*resuming.kept_session_warnings(resolved))
     prepare_model(resolved)
     folder.remove_scratch()
-    _record(resolved, warnings)
+    _record(resolved, warnings, code)
+    inputs.remove_earlier_data(folder)
     return start
 
 
@@ -220,6 +225,10 @@ def join(resolved: Resolved) -> Resolved:
         _record(resolved, StartWarnings())
     else:
         _compare_with_record(resolved)
+        if not running:  # the user may have mended what failed the last start
+            inputs.freeze(resolved)
+        elif changed := user_code.changes(folder.latest_inputs(), user_code.read(resolved)):
+            say(f"warning: the edits of {', '.join(changed)} apply only after all roles have ended")
     folder.secret(create=True)
     return resolved
 
@@ -234,7 +243,7 @@ def _leave_former_homes(folder: RunFolder) -> None:
             VersionStore(folder.weights).relocate(RunFolder(home.folder).weights)
 
 
-def _record(resolved: Resolved, warnings: StartWarnings) -> None:
+def _record(resolved: Resolved, warnings: StartWarnings, code: Sources | None = None) -> None:
     """Make this job's model and configuration the run's, and print what a resume changes."""
     if resumes := start_state.holds_run(resolved):
         resume = resuming.Resume(resolved)
@@ -246,7 +255,7 @@ def _record(resolved: Resolved, warnings: StartWarnings) -> None:
             note.write(resolved)
     with model_errors(resolved):
         record_model(resolved, fresh=not resumes)
-    inputs.freeze(resolved)
+    inputs.freeze(resolved, code)
     resolved.with_dtype_in_use().write()
 
 

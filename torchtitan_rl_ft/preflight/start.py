@@ -19,6 +19,7 @@ from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.models.size import ModelSize
+    from torchtitan_rl_ft.plugins.sources import Sources
     from torchtitan_rl_ft.preflight.auto_layout import Planner
     from torchtitan_rl_ft.preflight.layout import ClusterLayout
     from torchtitan_rl_ft.weights.transports.choice import TransportChoice
@@ -51,6 +52,9 @@ class Start:
 
     extra_rules: Sequence[Callable[[Resolved], Iterable[str]]] = ()
     """Rules from packages that this one must not import."""
+
+    code: Sources | None = None
+    """The user's code. `run` reads it first, because checks and downloads may take minutes."""
 
     planner: Planner | None = None
     size: ModelSize | None = None

@@ -97,7 +97,8 @@ def main(
         if start.downloads:
             with job.exclusive(resolved.run_folder, wait=True):
                 restore(start.job)
-            start = replace(check_again(), downloads=False)  # some values follow from the run
+            # Some values follow from the run.
+            start = replace(check_again(), downloads=False, code=start.code)
         return _prepare_and_run(start, notifier, storage, early)
 
     try:
@@ -116,9 +117,10 @@ def _prepare_and_run(
     folder, wait = resolved.run_folder, resolved.sections.recovery.auto_continue_train
     with job.exclusive(folder, wait=wait), contextlib.ExitStack() as stack:
         checked.job = ray_job.settle(resolved)
+        code = checked.code if checked.job is resolved else None  # else the files have moved
         resolved = admit(checked, stack)
         session = Session(resolved)
-        start = job.prepare(resolved, session, warnings)
+        start = job.prepare(resolved, session, warnings, code)
         specs = [session.role(s) for s in job.role_specs(resolved.sections, folder)]
         if early is not None and start is start_state.JobStart.REATTACH:
             early.close()  # the engines are running

@@ -6,6 +6,7 @@ evaluation without a number is older than that file, and belongs to series 0.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import logging
@@ -23,6 +24,7 @@ from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.plugins import kept_code, loading, sources
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.plugins.protocols import Prompt
+from torchtitan_rl_ft.plugins.typed_json import UnsupportedValue, plain
 from torchtitan_rl_ft.rewards import judge
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.storage.pause import patiently
@@ -58,9 +60,12 @@ def series_of(resolved: Resolved, prompts: Sequence[Prompt]) -> int:
     run = resolved.run_folder
     # Before the chat template, which a resume cannot change but which may insert today's date.
     rows = [(p.raw or p.text, p.answer, p.columns) for p in prompts]
-    text = json.dumps([rows, _scoring(resolved)], default=str)
-    rest = kept_code.sources().digest_of_rest(_specs(resolved))
-    older, digest = (hashlib.sha256(each.encode()).hexdigest() for each in (text, text + rest))
+    scoring = _scoring(resolved)
+    text = released = json.dumps([rows, scoring], default=str, skipkeys=True)
+    with contextlib.suppress(UnsupportedValue):
+        text = json.dumps([plain(rows), scoring], default=str)
+    text += kept_code.sources().digest_of_rest(_specs(resolved))
+    older, digest = (hashlib.sha256(each.encode()).hexdigest() for each in (released, text))
     digests = _read(run.path / FILE).get("digests")
     if digests is None and (run.path / FILE).exists():
         logger.warning("%s is damaged; starting a new series", run.path / FILE)
@@ -69,7 +74,7 @@ def series_of(resolved: Resolved, prompts: Sequence[Prompt]) -> int:
     elif digests is None:
         digests = [] if _same_prompts(_read(run.latest_evaluation), prompts) else [UNKNOWN]
     if digest not in digests:
-        if older in digests:  # of a release that followed fewer imports
+        if older in digests:  # as release 0.4.0 computed it
             digests[digests.index(older)] = digest
         else:
             digests.append(digest)
@@ -106,7 +111,9 @@ def stored_figures(path: Path) -> dict[str, Any]:
 
 def _same_prompts(record: dict[str, Any], prompts: Sequence[Prompt]) -> bool:
     stored = [(a["prompt"], a["answer"]) for a in record.get("answers", ())]
-    return not stored or json.dumps(stored) == json.dumps([(p.text, p.answer) for p in prompts])
+    return not stored or json.dumps(stored) == json.dumps(
+        [(p.text, plain(p.answer)) for p in prompts]
+    )
 
 
 def _scoring(resolved: Resolved) -> list[Any]:
