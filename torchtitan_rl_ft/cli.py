@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.commands import key_help
 from torchtitan_rl_ft.commands.arguments import ROLES, parse
+from torchtitan_rl_ft.commands.init import JOB_FILE, in_place_of_a_file, lacks_a_file, write_job
 from torchtitan_rl_ft.config.derived.homes import is_new_copy
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.command_line import Override
@@ -66,7 +67,10 @@ def run_job(file: str | None, values: Mapping[str, object]) -> int:
     Raises ConfigError."""
     args, _ = parse(["run"])
     args.file, args.own_process = file, True
-    return _run(args, [Override(path, value) for path, value in values.items()])
+    overrides = [Override(path, value) for path, value in values.items()]
+    if lacks_a_file(file, values):
+        overrides = [*in_place_of_a_file(), *overrides]
+    return _run(args, overrides)
 
 
 def eval_job(target: str | None, values: Mapping[str, object], options: Sequence[str]) -> int:
@@ -216,8 +220,6 @@ def _check(args: argparse.Namespace, overrides: list[Override]) -> int:
 
 
 def _init(args: argparse.Namespace, overrides: list[Override]) -> int:
-    from torchtitan_rl_ft.commands.init import JOB_FILE, write_job
-
     written = write_job(args.folder)
     job = shlex.quote(str(args.folder / JOB_FILE))
     with ignore_broken_pipe():

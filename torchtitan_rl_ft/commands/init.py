@@ -3,14 +3,32 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Container
 from pathlib import Path
 
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.loading.toml_file import SHIPPED
+from torchtitan_rl_ft.config.loading.command_line import Override
+from torchtitan_rl_ft.config.loading.file_values import file_values
+from torchtitan_rl_ft.config.loading.toml_file import SHIPPED, read_toml
+from torchtitan_rl_ft.config.origins import Origin, Source
 
 JOB_FILE = "job.toml"
 _EXAMPLE = "smollm2_135m"
 _TASK = "destinations"
+
+
+def lacks_a_file(file: str | None, keys: Container[str]) -> bool:
+    """Whether a job of the Python API has neither a file nor a registry module."""
+    return file is None and "job.config_file" not in keys and "job.module" not in keys
+
+
+def in_place_of_a_file() -> list[Override]:
+    """The example's layout and recovery, for a job that a script describes."""
+    example = file_values(read_toml(str(SHIPPED / f"{_EXAMPLE}.toml")))
+    values = {"job.config_file": "", "job.layout": example["job"]["layout"]}
+    values |= {f"recovery.{key}": value for key, value in example["recovery"].items()}
+    origin = Origin(Source.FILE, "run() without a file")
+    return [Override(path, value, origin) for path, value in values.items()]
 
 
 def write_job(folder: Path) -> list[Path]:
