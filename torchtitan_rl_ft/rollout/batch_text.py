@@ -107,14 +107,15 @@ class _Group:
         self.finish_reasons = group.meta.get("finish_reasons")
         self.has_episodes = bool(group.meta.get("episodes"))
         self.place = xxhash.xxh3_64_intdigest(str(prompt.index).encode())
-        answer = prompt.answer if isinstance(prompt.answer, str) else text_of(prompt.answer)
+        answer = group.prompt.get("answer")  # as plain JSON
+        text = answer if isinstance(answer, str) else text_of(answer)
         self.fields: dict[str, Any] = {
             "row": row_number(prompt.origin, prompt.index),
             "origin": prompt.origin or f"number {prompt.index}",
             "epoch": prompt.epoch,
             "group": group.group_id,
             "prompt": _ends(prompt.text, max_chars),
-            "answer": prompt.answer if len(answer) <= ANSWER_CHARS else _ends(answer, ANSWER_CHARS),
+            "answer": answer if len(text) <= ANSWER_CHARS else _ends(text, ANSWER_CHARS),
         }
 
 

@@ -58,7 +58,7 @@ class RolloutLoop:
     async def run(self) -> None:
         """Run until the ledger has an outcome. Raises RolloutStalled, ConfigError, JournalError,
         DumpWriteError."""
-        async with self._context.background as background:
+        async with self._groups.responses.running(), self._context.background as background:
             background.keep_running(self._context.policy.run())
             background.keep_running(self._groups.partials.run())
             if self._batches.dumps is not None:
@@ -190,5 +190,6 @@ class RolloutLoop:
             "draining": self._drain_reason,
             "trouble": context.starvation.reason or context.frozen.trouble,
             "serving_unavailable": policy.unavailable,
+            "responses_cpu_s": round(self._groups.responses.cpu_s, 4),
             "counts": journal.counts(),
         }
