@@ -15,9 +15,9 @@ from typing import Any
 import msgspec
 
 from torchtitan_rl_ft.compat.released_recipes import released_values
-from torchtitan_rl_ft.config.derived import mirror
+from torchtitan_rl_ft.config.derived import decay, mirror
 from torchtitan_rl_ft.config.derived.homes import Home, former_homes, on_its_own
-from torchtitan_rl_ft.config.derived.start_state import holds_run
+from torchtitan_rl_ft.config.derived.start_state import StartOptions, holds_run
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading import limit_order
 from torchtitan_rl_ft.config.loading.automatic import (
@@ -240,6 +240,9 @@ class Resolved:
         checked["job"]["dump_folder"] = str(path.resolve().parent)
         known = {key.path: origins.get(key.path, DEFAULT) for key in load_schema().all_keys()}
         job = on_its_own(cls(checked, known, tuple(wrong)))
+        is_released = "data.chat_template" not in origins  # that key came with the implied decay
+        if is_released and decay.named_by(job) and job.get(decay.RATIO) == 0:
+            job = job.with_choice(decay.RATIO, 0.0, decay.KEPT)
         if _CLIP_AGAINST not in origins and job.can_clip_against_engine:
             return job.with_choice(_CLIP_AGAINST, "engine", _KEPT_LOSS)
         return job
@@ -294,7 +297,22 @@ def resolve_overrides(
         anchor_models(draft.values, Path.cwd())
     else:  # on Ray, `Resolved.on_nodes` does this
         draft.put_gpu_defaults()
-    return _with_loss_of_run(on_its_own(draft.finish()))
+    return _with_named_decay(_with_loss_of_run(on_its_own(draft.finish())))
+
+
+def _with_named_decay(job: Resolved) -> Resolved:
+    """A decay that the user names lasts from the warm-up to the end, unless the job says otherwise
+    or resumes a run that ignored it."""
+    keys = decay.named_by(job)
+    if not keys or not job.is_free(decay.RATIO) or job.get(decay.RATIO) != 0:
+        return job
+    with contextlib.suppress(ConfigError):  # no run is there
+        origin = Resolved.read(job.run_folder.path, only_to_look=True).origins[decay.RATIO]
+        # A debug mode replaces the run's configuration too.
+        if origin.detail == decay.KEPT and (holds_run(job) or StartOptions.of(job).debugging):
+            return job.with_choice(decay.RATIO, 0.0, decay.KEPT)
+    why = f"{keys[0]} is set, so the rate decays in all steps after the warm-up"
+    return job.with_choice(decay.RATIO, None, why)
 
 
 def _with_loss_of_run(job: Resolved) -> Resolved:
@@ -324,7 +342,7 @@ class _Draft:
 
     def put_overrides(self, overrides: Sequence[Override]) -> None:
         for override in overrides:
-            self.put(override.path, override.value, Origin(Source.COMMAND_LINE))
+            self.put(override.path, override.value, override.origin)
 
     def drop_extra_saves(self) -> None:
         """A command line that turns off saving also overrides a file's saves on SIGTERM and by

@@ -21,6 +21,7 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 from tokenizers import Tokenizer
 from typing_extensions import override
 
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.data import run_date
 from torchtitan_rl_ft.models.hf_config import optional_json
 from torchtitan_rl_ft.models.tokenizer import named_tokens
@@ -121,6 +122,19 @@ class ChatTemplate:
         usual = "default" if arguments.get("tools") is None else "tool_use"
         names = (str(arguments.get("chat_template")), usual, "default")
         return next((self._named[name] for name in names if name in self._named), None)
+
+
+def check_template(name: str, source: str) -> None:
+    """Raise ConfigError unless a user's text is a chat template."""
+    try:
+        _, variables = _compile(source)
+    except ValueError as e:
+        raise ConfigError(f"{name}, line {getattr(e.__cause__, 'lineno', 1)}: {e}") from None
+    if "messages" not in variables:
+        raise ConfigError(
+            f"{name}: a chat template must read `messages`; to fill in columns, use "
+            "data.prompt_template"
+        )
 
 
 @functools.lru_cache

@@ -16,8 +16,10 @@ from torchtitan_rl_ft.data.columns import Columns
 from torchtitan_rl_ft.data.dataset import Dataset, Example
 from torchtitan_rl_ft.data.messages import Messages
 from torchtitan_rl_ft.data.prompt_template import possible_columns
+from torchtitan_rl_ft.data.rendered_chats import RenderedChats
 from torchtitan_rl_ft.data.template_arguments import ARGUMENT_COLUMNS, KWARGS, row_arguments
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
+from torchtitan_rl_ft.plugins.typed_json import plain
 
 logger = logging.getLogger(__name__)
 
@@ -35,6 +37,7 @@ class Renderer:
             if config.apply_chat_template
             else ChatTemplate.plain(context.tokenizer)
         )
+        self._rendered = RenderedChats(self.chat, config.chat_template_kwargs, context.tokenizer)
         added = context.tokenizer.get_added_tokens_decoder().values()
         self._special = tuple(token.content for token in added if token.special)
 
@@ -43,11 +46,14 @@ class Renderer:
 
     def inputs(self, prompt: Prompt) -> tuple[Messages, dict[str, Any]]:
         """The messages and template arguments behind `prompt.text`, to render them again."""
-        config, row = self._config, prompt.columns
+        config, row = self._config, plain(prompt.columns)
+        if self._rendered.text_of(prompt.raw):
+            whole = [{"role": "user", "content": prompt.text}], config.chat_template_kwargs
+            return self._unrender(prompt.text) or whole
         # A plug-in source may have put more into the text than `raw` tells.
         is_whole = prompt.raw and (config.path or isinstance(prompt.raw, list))
         if prompt.text and not is_whole and (found := self._unrender(prompt.text)):
-            return found
+            return self._with_system(found[0], ""), found[1]
         columns = Columns("", [row])
         taken = [
             config.prompt_key,
@@ -70,12 +76,18 @@ class Renderer:
 
     def is_opaque(self, prompt: Prompt, messages: Messages) -> bool:
         """Whether a source has formatted a chat that `inputs` could not split into `messages`."""
+        if self._rendered.text_of(prompt.raw):
+            return messages[-1]["content"] == prompt.text
         if prompt.raw or not messages or not self.chat.variables({}):
             return False
         return messages[-1]["content"] == prompt.text and self._is_rendered(messages, prompt.text)
 
     def text(self, example: Example) -> str:
         """Raises ConfigError if the chat template refuses the row even without its arguments."""
+        if text := self._rendered.text_of(example.prompt):
+            for problem in filter(self._refusals.first, self._not_applied(example, text)):
+                logger.warning("%s: %s", example.origin, problem)
+            return text
         messages = self.messages(example)
         try:
             return self.chat.render(messages, self._arguments(example))
@@ -99,7 +111,23 @@ class Renderer:
             for name in sorted(self._config.chat_template_kwargs.keys() - used)
         ]
 
+    def _not_applied(self, example: Example, text: str) -> Iterator[str]:
+        """The settings that a prompt which is already rendered as `text` goes without."""
+        unused = list(map(repr, self._arguments(example)))
+        if (example.system_prompt or self._config.system_prompt).strip() not in text:
+            unused.append("its system column" if example.system_prompt else "data.system_prompt")
+        for what in unused:
+            yield (
+                f"the prompt is already a rendered chat, so {what} does not apply; to apply it, "
+                "store the prompt as messages"
+            )
+
     def _problems(self, example: Example) -> Iterator[str]:
+        if text := self._rendered.text_of(example.prompt):
+            for problem in self._not_applied(example, text):
+                self._refusals.first(problem)  # so that it is not logged as well
+                yield problem
+            return
         messages, arguments = self.messages(example), self._arguments(example)
         try:
             text = self.chat.render(messages, arguments)
@@ -163,9 +191,7 @@ class Renderer:
             pattern = "(.*?)".join(map(re.escape, frame.split("\0")))
             if frame.count("\0") == len(roles) and (found := re.fullmatch(pattern, text, re.S)):
                 pairs = zip(roles, found.groups(), strict=True)
-                return self._with_system(
-                    [{"role": r, "content": c} for r, c in pairs], ""
-                ), arguments
+                return [{"role": r, "content": c} for r, c in pairs], arguments
         return None
 
 

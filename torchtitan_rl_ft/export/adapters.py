@@ -77,7 +77,7 @@ def write_adapter(
         config = peft_config(recorded.lora, shapes, base, recorded.text_only)
         if recorded.text_only:  # all keys change alike, so they keep their order
             adapter = Weights({in_text_model(k): v for k, v in adapter.specs.items()}, adapter.data)
-        if recorded.own_tokenizer:
+        if recorded.own_tokenizer or job.sections.data.chat_template:
             copy_metadata(metadata_folder(job), folder, TOKENIZER_PATTERNS)
         write_json(folder / ADAPTER_FILE, config | {"revision": job.get("model.revision") or None})
         write_weights(folder / ADAPTER_WEIGHTS, adapter, dtype)

@@ -186,7 +186,8 @@ def _find_metadata(job: Resolved, marker: Marker, given: Path | None) -> Path:
     """A folder with a tokenizer and the config.json that the checkpoint was trained with."""
     folders = [given] if given else [metadata_folder(job), job.run_folder.model, model_folder(job)]
     recorded = LoraRecord.read(job)
-    if given and ((recorded and recorded.own_tokenizer) or Conversion.of(given).needed):
+    own_files = (recorded and recorded.own_tokenizer) or job.sections.data.chat_template
+    if given and (own_files or Conversion.of(given).needed):
         folders.insert(0, metadata_folder(job))  # the run did not use these files as they are
     for folder in folders:
         if all((folder / name).is_file() for name in ("config.json", "tokenizer.json")):

@@ -17,7 +17,12 @@ from typing import Literal
 
 import numpy as np
 
-from torchtitan_rl_ft.config.derived.converted_model import job_conversion
+from torchtitan_rl_ft.config.derived import decay
+from torchtitan_rl_ft.config.derived.converted_model import (
+    TEMPLATE_KEY,
+    job_conversion,
+    kept_template,
+)
 from torchtitan_rl_ft.config.derived.debug_mode import journaling
 from torchtitan_rl_ft.config.derived.homes import CHECKPOINTS, former_homes
 from torchtitan_rl_ft.config.derived.model_folder import KEY as MODEL_KEY
@@ -93,6 +98,11 @@ def require_same_model(earlier: Resolved, resolved: Resolved, source: Path | Non
     """Raises ConfigError, OSError."""
     with model_errors(resolved):
         parts = model_differences(earlier, resolved, source)
+    if parts == ["chat template"] and (earlier.get(TEMPLATE_KEY) or resolved.get(TEMPLATE_KEY)):
+        raise ConfigError(
+            f"cannot resume with this {TEMPLATE_KEY} ({resolved.origins[TEMPLATE_KEY]}): the run "
+            f"began with another template{kept_template(resolved)}; {REMEDY}"
+        )
     if parts:
         was = earlier.get(MODEL_KEY) or model_folder(earlier)
         raise ConfigError(
@@ -174,6 +184,12 @@ class Resume:
                 f"{TRAINS_NOTHING}: the run in {job.run_folder.path} is complete at step "
                 f"{saved}, and edits to the job or its reward do not change its model. To start "
                 f"over, set job.dump_folder to another folder{mirror}; to train on, raise {length}"
+            )
+        before, now = decay.schedule_steps(self.earlier), decay.schedule_steps(job)
+        if 0 < saved < now and before != now and decay.named_by(job) and decay.decays(job):
+            yield (
+                f"the learning rate jumps at step {saved + 1}, because its schedule now has {now} "
+                f"steps instead of {before}; {decay.TOTAL} fixes that length"
             )
         if other := self._other_job_file():
             yield (

@@ -20,6 +20,7 @@ from torchtitan_rl_ft.preflight.rules import (
     lora,
     model,
     observing,
+    optimizing,
     recovery,
     replica_groups,
     sizes,
@@ -33,6 +34,7 @@ INPUT_RULES = (
     learning.plug_ins,
     model.model_directory,
     data.data_section,
+    data.chat_template,
     evaluation.problems,
     environment.problems,
 )
@@ -127,8 +129,5 @@ def all_problems(job: CheckedJob) -> list[str]:
 
 
 def all_warnings(job: CheckedJob) -> list[str]:
-    return [
-        w
-        for rules in (suspicious, unused_keys, evaluation, cluster, environment, model, lora)
-        for w in rules.warnings(job)
-    ]
+    modules = (suspicious, optimizing, unused_keys, evaluation, cluster, environment, model, lora)
+    return [w for rules in modules for w in rules.warnings(job)]

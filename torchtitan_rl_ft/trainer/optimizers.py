@@ -8,9 +8,10 @@ from typing import Any
 
 import torch
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LambdaLR
 from typing_extensions import override
 
-from torchtitan_rl_ft.trainer.titan import OptimizersContainer
+from torchtitan_rl_ft.trainer.titan import LRSchedulersContainer, OptimizersContainer
 
 
 class RLOptimizers(OptimizersContainer):
@@ -24,6 +25,15 @@ class RLOptimizers(OptimizersContainer):
         if name == "SGD":
             return _sgd
         return OptimizersContainer._resolve_optimizer_factory(name)
+
+
+def hold_final_rate(schedulers: LRSchedulersContainer, steps: int) -> None:
+    """Keep the rate that the schedule has after `steps`. TorchTitan's would turn negative, rise
+    again or fail an assertion."""
+    for scheduler in schedulers:
+        if isinstance(scheduler, LambdaLR):
+            factors = scheduler.lr_lambdas
+            scheduler.lr_lambdas = [lambda step, f=f: f(min(step, steps)) for f in factors]
 
 
 def _sgd(groups: list[dict[str, Any]], **kwargs: Any) -> Optimizer:

@@ -63,6 +63,7 @@ from torchtitan_rl_ft.trainer.losses.warm_up import warm_up_rows
 from torchtitan_rl_ft.trainer.memory import alarm
 from torchtitan_rl_ft.trainer.memory.savings import MemorySaver
 from torchtitan_rl_ft.trainer.model import trained_parameters
+from torchtitan_rl_ft.trainer.optimizers import hold_final_rate
 from torchtitan_rl_ft.trainer.process import (
     addresses,
     heartbeat,
@@ -143,6 +144,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self._cleanup.callback(self.ft_manager.leave)
         torchtitan_cpu.prepare_model(self.model_parts)
         share_tied_shards(self.model_parts)
+        hold_final_rate(self.lr_schedulers, config.lr_scheduler.total_steps or training.steps)
         outer = None
         if (method := config.fault_tolerance.semi_sync_method) is not None:
             outer = outer_optimizer(self.model_parts, method, config.fault_tolerance)

@@ -58,14 +58,19 @@ def read_toml(name: str) -> TomlFile:
     return parse_toml(name, content)
 
 
-def parse_toml(name: str, content: bytes) -> TomlFile:
-    """Raises ConfigError with the line of a syntax error."""
+def decoded(name: str, content: bytes) -> str:
+    """The text of a file, whichever editor saved it. Raises ConfigError."""
     is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # from PowerShell
     try:
-        text = re.sub(r"\r\n?", "\n", content.decode("utf-16" if is_utf16 else "utf-8-sig"))
+        return re.sub(r"\r\n?", "\n", content.decode("utf-16" if is_utf16 else "utf-8-sig"))
     except UnicodeDecodeError as e:
         line = content.count(b"\n", 0, e.start) + 1
         raise ConfigError(f"{name}:{line}: not UTF-8 text") from None
+
+
+def parse_toml(name: str, content: bytes) -> TomlFile:
+    """Raises ConfigError with the line of a syntax error."""
+    text = decoded(name, content)
     try:
         data = tomli.loads(text)
     except tomli.TOMLDecodeError as e:

@@ -65,14 +65,19 @@ TITAN_HELP: dict[str, dict[str, str]] = {
     },
     "lr_scheduler": {
         "warmup_steps": "Steps over which the learning rate rises linearly to optimizer.lr.",
-        "total_steps": "Length of the schedule, in steps. None: training.steps.",
+        "total_steps": (
+            "Length of the schedule, in steps. Later steps keep its final rate. None: "
+            "training.steps."
+        ),
         "decay_ratio": (
             "The last fraction of the schedule, over which the learning rate decays. 0: no decay. "
-            "None: all steps after the warm-up."
+            "None: all steps after the warm-up, which is the default if you set decay_type or "
+            "min_lr_factor."
         ),
-        "decay_type": "Shape of the decay.",
+        "decay_type": "Shape of the decay. Setting it turns the decay on.",
         "min_lr_factor": (
-            "The learning rate at the end of the decay, as a fraction of optimizer.lr."
+            "The learning rate at the end of the decay, as a fraction of optimizer.lr. Setting it "
+            "turns the decay on."
         ),
     },
     "parallelism": {

@@ -76,6 +76,7 @@ TITAN_MARKERS: dict[str, list[Marker]] = {
     "training.gc_freq": [MUTABLE],
     "training.gc_debug": [MUTABLE],
     "optimizer.name": [SELECTS_OPTIMIZER],
+    "optimizer.eps": [Unused(when("optimizer.name", "SGD"))],
     "optimizer.param_groups": [SELECTS_OPTIMIZER],
     "parallelism": [MUTABLE],
     "parallelism.tensor_parallel_degree": [SETS_PACE],

@@ -11,7 +11,10 @@ from torchtitan_rl_ft.config.markers import (
     SELECTS_PROMPTS,
     SHAPES_SAMPLES,
     SHAPES_SCORES,
+    Unused,
     every_key,
+    unless,
+    when,
 )
 from torchtitan_rl_ft.config.ranges import BELOW_ONE, Range
 
@@ -63,16 +66,21 @@ class DataSection:
     """Training prompts: a file, a folder, a glob, a Hugging Face data set, or a list of these
     (docs/reference/data.md). Empty: prompts come from rl.data_source."""
 
-    eval_path: Annotated[str | list[str], DATA_PATH] = ""
+    eval_path: Annotated[str | list[str], DATA_PATH, FOR_EVALUATION] = ""
     """Evaluation prompts, in the same forms. Empty: rows are held out of data.path."""
 
     eval_sets: Annotated[list[EvalSet], FOR_EVALUATION] = field(default_factory=list)
     """Named evaluation sets, as [[data.eval_sets]] tables, instead of eval_path and eval_split
     (docs/reference/evaluation.md)."""
 
-    eval_fraction: Annotated[float, BELOW_ONE] = 0.1
-    """Fraction of data.path to hold out for evaluation, up to rl.eval_prompts rows. Applies when
-    neither eval_path nor eval_split is set."""
+    eval_fraction: Annotated[
+        float,
+        BELOW_ONE,
+        FOR_EVALUATION,
+        Unused(unless("data.eval_path", "")),
+        Unused(unless("data.eval_split", "")),
+    ] = 0.1
+    """Fraction of data.path to hold out for evaluation, up to rl.eval_prompts rows."""
 
     shuffle: bool = True
     """Shuffle the rows in each epoch. False: draw them in their stored order, as a curriculum
@@ -99,13 +107,18 @@ class DataSection:
     system_prompt: Annotated[str, SHAPES_SAMPLES, SHAPES_SCORES] = ""
     """System message for prompts that have none."""
 
+    chat_template: Annotated[str, DATA_PATH, Unused(when("data.apply_chat_template", False))] = ""
+    """Your own chat template, as a Jinja file or as its text. It replaces the model's, also in
+    exports. A resume refuses another template. Empty: the model's."""
+
     chat_template_kwargs: Annotated[dict[str, Any], SHAPES_SAMPLES, SHAPES_SCORES] = field(
         default_factory=dict
     )
     """Arguments for the model's chat template, such as `{enable_thinking = false}`."""
 
     apply_chat_template: Annotated[bool, SHAPES_SAMPLES, SHAPES_SCORES] = True
-    """Format prompts with the model's chat template. False: the model continues the raw text."""
+    """Format prompts with the chat template, unless they already are. False: the model continues
+    the raw text."""
 
     split: str = ""
     """Split of a folder or a Hugging Face data set to train on. Empty: train, or the only one."""
@@ -113,7 +126,7 @@ class DataSection:
     subset: str = ""
     """Subset of data.path: a Hugging Face data set's config, or a subfolder."""
 
-    eval_split: str = ""
+    eval_split: Annotated[str, FOR_EVALUATION] = ""
     """Split to evaluate on, of eval_path or else of path. Empty: eval_path's validation, test or
     only split."""
 

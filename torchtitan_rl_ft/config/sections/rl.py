@@ -51,6 +51,11 @@ _NO_CLIP = Condition(
     'one update per batch and rl.clip_against = "trainer"',
     lambda job: not job.sections.rl.clips,
 )
+_TIS = Condition(
+    "rl.loss",
+    'rl.loss = "tis"',
+    lambda job: job.get("rl.loss") == "tis" and not job.get("rl.loss_function"),
+)
 _CISPO_AGAINST_ENGINE = Condition(
     "rl.loss",
     'cispo and rl.clip_against = "engine"',
@@ -101,11 +106,11 @@ class RLSection:
     replaces the formula of `loss`. With gspo, it receives one ratio per response. Empty: use
     `loss`."""
 
-    clip_ratio_low: Annotated[float, _LOWER_CLIP, Unused(_NO_CLIP)] = 0.2
+    clip_ratio_low: Annotated[float, _LOWER_CLIP, Unused(_NO_CLIP), Unused(_TIS)] = 0.2
     """grpo, gspo and cispo clip the importance ratio from below at 1 - clip_ratio_low. Only cispo
     accepts 1, which removes the lower bound."""
 
-    clip_ratio_high: Annotated[NonNegativeFloat, Unused(_NO_CLIP)] = 0.2
+    clip_ratio_high: Annotated[NonNegativeFloat, Unused(_NO_CLIP), Unused(_TIS)] = 0.2
     """grpo, gspo and cispo clip the importance ratio from above at 1 + clip_ratio_high."""
 
     clip_against: Annotated[Literal["trainer", "engine"], MUTABLE] = "trainer"
@@ -238,7 +243,9 @@ class RLSection:
     """Maximum number of held-out prompts in each evaluation set (docs/reference/evaluation.md).
     0: no evaluation."""
 
-    eval_interval: Annotated[NonNegativeInt, MUTABLE, Default(10, Case.OWN_TASK)] = 0
+    eval_interval: Annotated[
+        NonNegativeInt, MUTABLE, FOR_EVALUATION, Default(10, Case.OWN_TASK)
+    ] = 0
     """Steps between evaluations. One also runs before the first step and at the end. 0: evaluate
     only at the end."""
 
@@ -255,7 +262,7 @@ class RLSection:
     eval_top_k: Annotated[int | None, TOP_K, MUTABLE, FOR_EVALUATION] = None
     """top_k of a sampled evaluation. none: rollout.top_k."""
 
-    mask_off_policy_prefix: Annotated[bool, SHAPES_SAMPLES] = False
+    mask_off_policy_prefix: Annotated[bool, SHAPES_SAMPLES, Unused(when("rl.mode", "sync"))] = False
     """When several policy versions generated one sample, train only on the newest version's
     tokens."""
 

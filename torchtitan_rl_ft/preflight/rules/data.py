@@ -1,10 +1,12 @@
-"""Rules of the `[data]` section that do not read the files."""
+"""Rules of the `[data]` section that do not read the rows."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
 
+from torchtitan_rl_ft.config.derived.converted_model import TEMPLATE_KEY, own_template
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections.data import DataSection, paths_of
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob
 
@@ -17,7 +19,7 @@ _LOST_BACKSLASH = {
     ),
 }
 _QUOTES = "a backslash in double quotes became a control character; use 'single quotes'"
-_CHAT_KEYS = ("system_prompt", "chat_template_kwargs", "apply_chat_template")
+_CHAT_KEYS = ("system_prompt", "chat_template", "chat_template_kwargs", "apply_chat_template")
 """They apply to every episode, wherever its row comes from."""
 
 
@@ -57,6 +59,19 @@ def data_section(job: CheckedJob) -> Iterator[str]:
             yield job.broken("only data.path has a known size; use training.steps", "rl.epochs")
         default = DataSection()
         used = _CHAT_KEYS if job.resolved.sections.environment.key else ()
+        if job.resolved.is_set("rl.data_source"):  # it finds the template in the model's folder
+            used += ("chat_template",)
         for key in DataSection.__dataclass_fields__:
             if key not in used and getattr(data, key) != getattr(default, key):
                 yield job.broken("this key has no effect without data.path", f"data.{key}")
+
+
+def chat_template(job: CheckedJob) -> Iterator[str]:
+    if not job.resolved.get(TEMPLATE_KEY):
+        return
+    from torchtitan_rl_ft.data.chat_template import check_template  # slow to import
+
+    try:
+        check_template(*own_template(job.resolved))
+    except ConfigError as e:
+        yield from e.problems

@@ -135,6 +135,7 @@ def optimizer(job: CheckedJob) -> Iterator[str]:
     yield from job.within(NOT_NEGATIVE, "optimizer", "weight_decay")
     yield from job.within(BELOW_ONE, "optimizer", "beta1", "beta2")
     yield from job.within(NOT_NEGATIVE, "lr_scheduler", "warmup_steps", "min_lr_factor")
+    yield from job.positive("lr_scheduler", "total_steps")
     given = [f"optimizer.{k}" for k in FLAT_OPTIMIZER if job.resolved.given(f"optimizer.{k}")]
     groups = job.resolved.get("optimizer.param_groups")
     if given and len(groups) > 1:

@@ -68,7 +68,9 @@ def expert_parallelism(job: CheckedJob) -> Iterator[str]:
 
 def batch(job: CheckedJob) -> Iterator[str]:
     rl, ft = job.resolved.sections.rl, job.resolved.sections.fault_tolerance
-    yield from job.positive("training", "local_batch_size", "steps", "seq_len")
+    yield from job.positive("training", "local_batch_size", "seq_len")
+    for problem in job.positive("training", "steps"):
+        yield f"{problem}; to score a model without training, use `torchtitan eval`"
     if job.resolved.get("comm.mode") in ("fake_backend", "local_tensor"):
         yield job.broken("TorchTitan's dry runs cannot train a job; remove the key", "comm.mode")
     samples = rl.groups_per_step * rl.samples_per_prompt

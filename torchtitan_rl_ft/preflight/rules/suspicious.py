@@ -71,6 +71,8 @@ def _learning(job: CheckedJob) -> Iterator[str]:
             "rl.mode",
             "rl.max_policy_age",
         )
+    if job.resolved.get("debug.seed") and not job.resolved.is_set("rl.seed"):
+        yield job.broken("this seeds neither prompts nor sampling; set rl.seed too", "debug.seed")
     if job.resolved.get("metrics.save_for_all_ranks"):
         yield job.broken(
             "TensorBoard and W&B are written once per run, not per rank",
@@ -81,7 +83,7 @@ def _learning(job: CheckedJob) -> Iterator[str]:
 def _loss(job: CheckedJob) -> Iterator[str]:
     rl = job.resolved.sections.rl
     narrow = max(rl.clip_ratio_low, rl.clip_ratio_high) <= WIDE_SEQUENCE_CLIP
-    if not rl.clips and (rl.loss_function or rl.loss in ("gspo", "cispo")):
+    if not rl.clips and (rl.loss_function or rl.loss != "grpo"):
         yield job.broken(
             "with one update per batch, the loss gets a ratio of 1 and clips nothing "
             "(docs/reference/updates.md)",

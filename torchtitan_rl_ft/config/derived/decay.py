@@ -1,0 +1,28 @@
+"""Whether a job's learning rate decays."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.config.resolve import Resolved
+
+RATIO, TOTAL = "lr_scheduler.decay_ratio", "lr_scheduler.total_steps"
+KEPT = "the run began in a release that ignored its decay, and keeps its constant rate"
+
+
+def named_by(job: Resolved) -> list[str]:
+    """The keys with which the user has asked for a decay."""
+    keys = ("lr_scheduler.decay_type", "lr_scheduler.min_lr_factor")
+    return [key for key in keys if job.origins[key].is_users]
+
+
+def schedule_steps(job: Resolved) -> int:
+    return job.get(TOTAL) or job.get("training.steps")
+
+
+def decays(job: Resolved) -> bool:
+    """A decay needs two steps, because its first one has the full rate."""
+    total, ratio = schedule_steps(job), job.get(RATIO)
+    after_warm_up = total - job.get("lr_scheduler.warmup_steps")
+    return after_warm_up > 1 and (ratio is None or round(total * ratio) > 1)
