@@ -8,7 +8,12 @@ import pytest
 from rollout_parts import context
 
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
-from torchtitan_rl_ft.rewards.functions import InProcessReward, WorkerReward, WorkerSettings
+from torchtitan_rl_ft.rewards.functions import (
+    InProcessReward,
+    PluginWorkers,
+    WorkerReward,
+    WorkerSettings,
+)
 
 pytestmark = pytest.mark.extended
 
@@ -38,7 +43,9 @@ async def load(tmp_path, monkeypatch):
         async def load(source, timeout_s=60, workers=2, **settings):
             (tmp_path / "mine.py").write_text(HEAD + source)
             settings = WorkerSettings(timeout_s, workers, **settings)
-            reward = WorkerReward("mine.py:f", context(), settings)
+            reward = WorkerReward(
+                "mine.py:f", PluginWorkers("rl.reward", ["mine.py:f"], context(), settings)
+            )
             stack.push_async_callback(reward.close)
             await reward.start()
             return reward

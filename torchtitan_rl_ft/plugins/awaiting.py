@@ -18,6 +18,13 @@ def event_loop() -> asyncio.AbstractEventLoop:
     return loop
 
 
+def is_async(function: Any) -> bool:
+    """Whether a function, a partial or a callable instance is declared `async`."""
+    while isinstance(function, functools.partial):
+        function = function.func
+    return any(map(inspect.iscoroutinefunction, (function, function.__call__)))
+
+
 def awaited(result: Any) -> Any:
     return event_loop().run_until_complete(result) if inspect.isawaitable(result) else result
 

@@ -130,6 +130,10 @@ class Call:
     def begin(self) -> None:
         self._tried_s = clock.now()
 
+    def withdraw(self) -> None:
+        """The call is not made after all, so it is no evidence."""
+        self._operation.calls.pop(self._number, None)
+
     def succeeded(self) -> None:
         outages, own = self._outages, self._operation
         if self.has_worked and not self.kind:  # a replayed turn may not need the service

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from torchtitan_rl_ft.plugins.outages import Call, Outages
 from torchtitan_rl_ft.rewards.functions import RewardFailed
@@ -23,6 +23,15 @@ class GroupScoring:
     name: str
     prompt: Hashable
     tries: int
+    _announced: list[Call] = field(default_factory=list)
+
+    def announce(self, calls: int) -> None:
+        """Set the number of first tries that have begun, before their results can be read.
+        `Outages` needs calls in the order of their start."""
+        while len(self._announced) < calls:
+            self._announced.append(Call(self.outages, self.name, self.prompt))
+        while len(self._announced) > calls:
+            self._announced.pop().withdraw()
 
     async def each(self, count: int) -> list[Score]:
         """For a function that scores one response at a time."""
@@ -49,7 +58,8 @@ class GroupScoring:
         return scores
 
     def _call(self) -> Call:
-        return Call(self.outages, self.name, self.prompt)
+        self.announce(len(self._announced) or 1)
+        return self._announced.pop(0)
 
     async def _try_together(self, positions: Sequence[int]) -> list[Score]:
         call, scores = self._call(), await self._try(positions)

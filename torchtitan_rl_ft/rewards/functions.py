@@ -1,4 +1,4 @@
-"""One reward function, called in worker processes or in this process."""
+"""Reward functions, called in worker processes or in this process."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from typing import Any, Protocol
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.host import open_files
+from torchtitan_rl_ft.plugins.awaiting import is_async
 from torchtitan_rl_ft.plugins.connections import disconnected
 from torchtitan_rl_ft.plugins.guard import Launch
 from torchtitan_rl_ft.plugins.loading import describe_error
@@ -25,8 +26,8 @@ from torchtitan_rl_ft.plugins.workers.channel import WorkerTimeout
 from torchtitan_rl_ft.plugins.workers.process import WorkerDied, WorkerRefused
 from torchtitan_rl_ft.rewards.conventions import NATIVE, native_caller
 from torchtitan_rl_ft.rewards.judge import Ticket, holding
-from torchtitan_rl_ft.rewards.pool import WorkerPool
-from torchtitan_rl_ft.rewards.questions import with_judges
+from torchtitan_rl_ft.rewards.pool import Questions, WorkerPool
+from torchtitan_rl_ft.rewards.questions import NoJudge, with_judges
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rewards.threads import DaemonThreads
 
@@ -35,6 +36,16 @@ logger = logging.getLogger(__name__)
 MAX_DEFAULT_WORKERS = 8
 DEFAULT_CONCURRENCY = 256
 THREADS = min(32, (os.cpu_count() or 1) + 4)  # as in asyncio's default executor
+
+CROWDED = (
+    "a call timed out beside many others, and finished when it was repeated. If calls slow each "
+    "other down, lower rl.reward_concurrency"
+)
+ON_GPU = (
+    "each worker (rl.reward_workers) takes GPU memory that the job has not planned for, and "
+    '"cuda" is a GPU of the job. Use the CPU, or a GPU that no engine or trainer has '
+    "(docs/reference/rewards.md#reward-models)"
+)
 
 Start = Callable[[Prompt, Launch], Awaitable[asyncio.Future[Any]]]
 """Starts an in-process call: `CallGuard.start` for one function, or `unguarded`."""
@@ -74,8 +85,7 @@ class InProcessReward:
         """`timeout_s` limits the calls for one group together, from when they start."""
         self._reward, self._timeout_s, self._start = reward, timeout_s, start
         self._caller = native_caller(reward)
-        called = reward if inspect.isroutine(reward) else reward.__call__
-        self._is_async = inspect.iscoroutinefunction(called)
+        self._is_async = is_async(reward)
         most = concurrency or DEFAULT_CONCURRENCY
         self._most = most if self._is_async else min(most, THREADS)
         self._threads, self._free = DaemonThreads(), asyncio.Semaphore(self._most)
@@ -172,15 +182,21 @@ class WorkerSettings:
 
 
 class PluginWorkers:
-    """The worker processes of one function. `key` is "rl.reward" or "rl.filter"."""
+    """The worker processes that some functions share. `key` is "rl.reward" or "rl.filter"."""
 
     def __init__(
-        self, key: str, spec: str, context: PluginContext, settings: WorkerSettings
+        self, key: str, specs: Sequence[str], context: PluginContext, settings: WorkerSettings
     ) -> None:
-        self._name, self._settings = f"{key} = {spec!r}", settings
+        self._key, self._name = key, f"{key} = {', '.join(map(repr, specs))}"
+        self.settings = settings
+        self.encode = functools.lru_cache(1)(  # once for the calls of a group
+            lambda text: context.tokenizer.encode(text, add_special_tokens=False).ids
+        )
+        self._warn_once = functools.cache(settings.warn)
+        self._greeting: dict[str, Any] = {}
         setup = {
             "key": key,
-            "spec": spec,
+            "specs": specs,
             "seed": context.seed,
             "model_path": str(context.model_path),
             "args": settings.args,
@@ -191,79 +207,121 @@ class PluginWorkers:
             size=settings.workers or max(2, min(MAX_DEFAULT_WORKERS, cores)),
             timeout_s=settings.timeout_s,
             concurrency=settings.concurrency or max(DEFAULT_CONCURRENCY, settings.workers),
-            on_crowded=functools.cache(self._warn_of_crowding),
+            on_crowded=lambda: self._warn_once(f"{self._name}: {CROWDED}"),
         )
         open_files.raise_limit()  # workers inherit it, and each call may hold connections
 
-    def _warn_of_crowding(self) -> None:
-        self._settings.warn(
-            f"{self._name}: a call timed out beside many others, and finished when it was "
-            "repeated. If calls slow each other down, lower rl.reward_concurrency"
-        )
-
     async def greeting(self) -> dict[str, Any]:
-        """Import the function in a first worker. Raises ConfigError."""
+        """Import the functions in a first worker. Raises ConfigError."""
         try:
-            return await self.pool.start()
+            self._greeting = self._greeting or await self.pool.start()
+            return self._greeting
         except WorkerRefused as e:
             raise ConfigError(str(e)) from e
         except WorkerDied as e:
             raise ConfigError(f"{self._name} cannot be imported: {e}") from e
 
-    async def ask(self, request: dict[str, Any]) -> dict[str, Any]:
-        """The worker's answer, which has "error" if the call failed."""
+    async def ask(self, questions: Questions) -> list[dict[str, Any]]:
+        """One worker's answers, with "error" if a call failed. None follow a crash or a timeout."""
+        answers: list[dict[str, Any]] = []
         try:
-            try:
-                answer = await self.pool.ask(request)
-            except WorkerDied:  # it may have been killed from outside
-                answer = await self.pool.ask(request)
+            await self._ask_again_after_death(questions, answers)
         except WorkerTimeout:
-            limit_s = self._settings.timeout_s
-            return {
-                "error": f"timed out after {limit_s:g} s (rl.reward_timeout_s)",
-                "cause": "timeout",
-            }
+            error = f"timed out after {self.settings.timeout_s:g} s (rl.reward_timeout_s)"
+            answers.append({"error": error, "cause": "timeout"})
         except WorkerDied as e:  # no response can make an import fail
-            return {
-                "error": str(e),
-                "cause": "service" if isinstance(e, WorkerRefused) else "response",
-            }
-        if "traceback" in answer:
-            logger.info("%s:\n%s", self._name, answer["traceback"])
-        return answer
+            cause = "service" if isinstance(e, WorkerRefused) else "response"
+            answers.append({"error": str(e), "cause": cause})
+        for (spec, _), answer in zip(questions, answers, strict=False):
+            if "traceback" in answer:
+                logger.info("%s = %r:\n%s", self._key, spec, answer["traceback"])
+            if answer.get("on_gpu"):
+                self._warn_once(f"{self._name}: {ON_GPU}")
+        return answers
+
+    async def _ask_again_after_death(self, questions: Questions, answers: list[Any]) -> None:
+        """The worker may have been killed from outside, so each call gets a second one."""
+        died_at: set[int] = set()
+        while True:
+            try:
+                return await self.pool.ask_in_order(questions, answers)
+            except WorkerDied:
+                if len(answers) in died_at:
+                    raise
+                died_at.add(len(answers))
 
     async def close(self) -> None:
         await self.pool.close()
 
 
-class WorkerReward(PluginWorkers):
+class WorkerReward:
     """A reward in worker processes. A call that hangs, exits or raises fails only its own
     responses."""
 
-    def __init__(self, spec: str, context: PluginContext, settings: WorkerSettings) -> None:
-        super().__init__("rl.reward", spec, context, settings)
-        self._tokenizer = context.tokenizer
-        self.convention, self.batched = NATIVE.name, False
+    def __init__(self, spec: str, workers: PluginWorkers) -> None:
+        self.spec, self.workers = spec, workers
+        self.convention, self.batched, self.is_async = NATIVE.name, False, False
 
     async def start(self) -> None:
         """Import the function and learn its convention. Raises ConfigError."""
-        greeting = await self.greeting()
-        self.convention, self.batched = greeting["convention"], greeting["batched"]
+        self.convention, self.batched, self.is_async = (await self.workers.greeting())[self.spec]
+
+    def parts(self, positions: Sequence[int]) -> list[Sequence[int]]:
+        """The responses of each call."""
+        return [positions] if self.batched else [[i] for i in positions]
 
     async def scores(self, prompt: Prompt, responses: Sequence[Response]) -> list[Score]:
-        request = {
-            "prompt": prompt.to_json(),
-            "prompt_ids": self._tokenizer.encode(prompt.text, add_special_tokens=False).ids,
-            "step": self._settings.step(),
-        }
-        parts = [responses] if self.batched else [[response] for response in responses]
-        calls = (self._call({**request, "sample": i}, part) for i, part in enumerate(parts))
-        return [score for scores in await asyncio.gather(*calls) for score in scores]
+        parts = self.parts(range(len(responses)))
+        rounds = await asyncio.gather(*(call_in_order([self], prompt, responses, p) for p in parts))
+        return [score for found in rounds for score in found[self]]
 
-    async def _call(self, request: dict[str, Any], responses: Sequence[Response]) -> list[Score]:
-        request = {**request, "responses": list(map(vars, responses))}
-        answer = await with_judges(lambda t: self.ask({**request, "ticket": t and vars(t)}))
-        if "error" in answer:
+    async def close(self) -> None:
+        await self.workers.close()
+
+
+Round = dict[WorkerReward, list[Score]]
+
+
+async def call_in_order(
+    functions: Sequence[WorkerReward],
+    prompt: Prompt,
+    responses: Sequence[Response],
+    positions: Sequence[int],
+) -> Round:
+    """Score the responses at `positions` in one worker, as far as it gets."""
+    workers = functions[0].workers
+    calls = [(function, part) for function in functions for part in function.parts(positions)]
+    shared = {
+        "prompt": prompt.to_json(),
+        "prompt_ids": workers.encode(prompt.text),
+        "step": workers.settings.step(),
+    }
+    requests: list[dict[str, Any]] = [
+        shared | {"spec": f.spec, "sample": p[0], "responses": [vars(responses[i]) for i in p]}
+        for f, p in calls
+    ]
+    answers: list[dict[str, Any]] = []
+
+    async def attempt(ticket: Ticket | None) -> None:
+        held = {"ticket": ticket and vars(ticket)}
+        answers[:] = await workers.ask([(each["spec"], each | held) for each in requests])
+
+    has_judge, lacks_reply = True, False
+    try:
+        await with_judges(attempt)
+    except NoJudge:  # as in `preview`, which still shows the other functions
+        if not any(answer.get("asked") for answer in answers):
+            raise
+        has_judge = False
+    found: Round = {}
+    for (function, part), answer in zip(calls, answers, strict=False):
+        if (answer.get("asked") and not has_judge) or (lacks_reply and "error" in answer):
+            scores = [Score()] * len(part)
+            lacks_reply |= not function.is_async
+        elif "error" in answer:
             cause = "service" if answer.get("disconnected") else answer.get("cause", "")
-            return [Score(error=answer["error"], cause=cause)] * len(responses)
-        return [Score(**score) for score in answer["scores"]]
+            scores = [Score(error=answer["error"], cause=cause)] * len(part)
+        else:
+            scores = [Score(**score) for score in answer["scores"]]
+        found.setdefault(function, []).extend(scores)
+    return found

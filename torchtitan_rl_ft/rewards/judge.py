@@ -123,6 +123,7 @@ class Ticket:
     pid: int
     key: str
     blocked: bool = False
+    asked: bool = False
 
 
 _current: ContextVar[Ticket | None] = ContextVar("ticket", default=None)
@@ -152,6 +153,8 @@ def _tickets() -> list[Ticket]:
         misplaced.set()
         raise JudgeError(MISPLACED)
     held[tickets[0]]()
+    for ticket in tickets:
+        ticket.asked = True
     return tickets
 
 

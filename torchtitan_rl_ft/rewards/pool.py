@@ -7,7 +7,9 @@ import contextlib
 import math
 import os
 import socket
-from collections.abc import Callable, Mapping, Sequence
+import time
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -28,6 +30,9 @@ FEW_CALLS = 8
 
 HARMLESS_STALL = 0.1
 """The share of its time limit for which others may block a call without excusing its failure."""
+
+Questions = Sequence[tuple[Hashable, Mapping[str, Any]]]
+"""Each with the function that it calls."""
 
 
 @dataclass(eq=False)
@@ -63,6 +68,9 @@ class WorkerPool:
         self._command, self._size, self._on_crowded = tuple(command), size, on_crowded
         self._timeout_s, self._start_timeout_s = timeout_s, start_timeout_s
         self._free = asyncio.Semaphore(concurrency or size)
+        self._turns = defaultdict[Hashable, asyncio.Semaphore](
+            lambda: asyncio.Semaphore(concurrency or size)
+        )
         self._slots = math.ceil((concurrency or size) / size)
         self._stacks = StackLog()
         self._calls: dict[Worker, list[_Call]] = {}
@@ -79,11 +87,19 @@ class WorkerPool:
 
     async def ask(self, question: Mapping[str, Any]) -> Any:
         """Raises WorkerTimeout, WorkerDied, OSError."""
+        answers: list[Any] = []
+        await self.ask_in_order([(None, question)], answers)
+        return answers[0]
+
+    async def ask_in_order(self, questions: Questions, answers: list[Any]) -> None:
+        """Fill `answers` from one worker, which takes no other question in between. Each has its
+        own time limit, and starts when the one before it ends or waits. Raises as `ask` does, for
+        the first question that has no answer."""
         call, harmless_s, late = _Call(self._slots), HARMLESS_STALL * self._timeout_s, False
         async with self._free:
             while True:
                 try:
-                    answer = await self._exchange(call, question)
+                    await self._exchange(call, questions, answers)
                 except (WorkerTimeout, WorkerDied) as e:
                     late = isinstance(e, WorkerTimeout)
                     unhindered = isinstance(e, CallCancelled) and e.stalled_s < harmless_s
@@ -91,11 +107,11 @@ class WorkerPool:
                         raise
                 else:
                     # A stall can trip a timeout in the user's code.
-                    raised = call.shared and "error" in answer
-                    if not raised or answer.get("stalled_s", 0) < harmless_s:
+                    raised = (answer for answer in answers if call.shared and "error" in answer)
+                    if all(answer.get("stalled_s", 0) < harmless_s for answer in raised):
                         if late:
                             self._on_crowded()
-                        return answer
+                        return
                 call = _Call(FEW_CALLS if call.most > FEW_CALLS else 1)
 
     async def close(self) -> None:
@@ -104,30 +120,53 @@ class WorkerPool:
         self._changed.set()
         await asyncio.gather(*(worker.stop() for worker in self._calls))
 
-    async def _exchange(self, call: _Call, question: Any) -> Any:
+    async def _exchange(self, call: _Call, questions: Questions, answers: list[Any]) -> None:
         """Ask a worker. It leaves if the call gets no answer, or the caller stops waiting."""
+        answers.clear()
         worker, offered = await self._take(call), False
         calls = self._calls[worker]
         if calls:
             call.shared = calls[0].shared = True  # the others are marked already
         calls.append(call)
+        tasks: list[asyncio.Task[Any]] = []
+        overlaps, blocked_s = call.most > 1, 0.0
 
-        def offer() -> None:
-            nonlocal offered
-            if not offered:
-                offered = True
-                self._offer(worker)
+        async def ask(function: Hashable, question: Any, free: asyncio.Event) -> Any:
+            try:
+                async with self._turns[function]:
+                    if overlaps:
+                        return await worker.ask_overlapping(question, self._timeout_s, free.set)
+                    return await worker.ask(question, self._timeout_s)
+            finally:
+                free.set()
 
         try:
-            if call.most == 1:
-                return await worker.ask(question, self._timeout_s)
-            return await worker.ask_overlapping(question, self._timeout_s, offer)
+            for function, question in questions:
+                call.shared |= not all(task.done() for task in tasks)
+                free, began_s = asyncio.Event(), time.monotonic()
+                tasks.append(asyncio.create_task(ask(function, question, free)))
+                await free.wait()
+                if tasks[-1].done():
+                    blocked_s += time.monotonic() - began_s
+                    if tasks[-1].exception():
+                        break
+            if not all(task.done() for task in tasks):
+                if blocked_s:  # the plain functions of each further call block this one as long
+                    harmless = math.ceil(HARMLESS_STALL * self._timeout_s / blocked_s)
+                    call.most = min(call.most, harmless)
+                offered = True
+                self._offer(worker)
+            for task in tasks:
+                answers.append(await task)
         except BaseException:
             self._leaving.add(worker)
             raise
         finally:
+            for task in tasks:
+                task.cancel()
             calls.remove(call)
-            offer()
+            if not offered:
+                self._offer(worker)
             self._changed.set()
             if worker in self._leaving and not calls:
                 await self._remove(worker)

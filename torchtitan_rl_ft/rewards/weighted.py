@@ -10,7 +10,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived.plugin_spec import BUILT_IN_REWARDS, PluginSpec, reward_specs
@@ -30,11 +30,13 @@ from torchtitan_rl_ft.rewards.culprits import GroupScoring
 from torchtitan_rl_ft.rewards.failure_limit import FailureLimit
 from torchtitan_rl_ft.rewards.functions import (
     InProcessReward,
+    PluginWorkers,
     RewardFunction,
     WorkerReward,
     WorkerSettings,
     unguarded,
 )
+from torchtitan_rl_ft.rewards.ordered import OrderedCalls
 from torchtitan_rl_ft.rewards.questions import NoJudge
 from torchtitan_rl_ft.rewards.scores import Score, weighted_sum
 
@@ -48,6 +50,9 @@ WARN_FIRST_FAILURES = 4
 
 ENVIRONMENT = "environment"
 """The name and the spec of the environment's own reward."""
+
+SKIPPED = Score()
+"""Of a function that follows one that has failed on the response."""
 
 Given = Sequence[Mapping[str, Score]]
 """For each response, the scores that its environment's worker computed, by spec."""
@@ -84,6 +89,16 @@ class Judged:
 
     scores: dict[str, list[Score]]
     """By the name of the term."""
+
+
+@dataclass(frozen=True)
+class _Group:
+    prompt: Prompt
+    responses: Sequence[Response]
+    given: Given
+    held_out: bool
+    rounds: dict[PluginWorkers, OrderedCalls]
+    results: dict[str, asyncio.Task[list[Score]]] = field(default_factory=dict)
 
 
 class WeightedRewards:
@@ -129,9 +144,15 @@ class WeightedRewards:
     async def _judge(
         self, prompt: Prompt, responses: Sequence[Response], given: Given, held_out: bool
     ) -> Judged:
-        results = await asyncio.gather(
-            *(self._scores(t, prompt, responses, given, held_out) for t in self.terms)
-        )
+        shared = [t.function for t in self.terms if isinstance(t.function, WorkerReward)]
+        rounds = {
+            workers: OrderedCalls([f for f in shared if f.workers is workers], prompt, responses)
+            for workers in {function.workers for function in shared}
+        }
+        group = _Group(prompt, responses, given, held_out, rounds)
+        for term in self.terms:
+            group.results[term.name] = asyncio.create_task(self._scores(term, group))
+        results = await asyncio.gather(*group.results.values())
         scores = {term.name: found for term, found in zip(self.terms, results, strict=True)}
         for term in self.terms:
             if errors := [score.error for score in scores[term.name] if score.error]:
@@ -139,28 +160,41 @@ class WeightedRewards:
         weights = [term.weight for term in self.terms]
         return Judged([weighted_sum(each, weights) for each in zip(*results, strict=True)], scores)
 
-    async def _scores(
-        self,
-        term: Term,
-        prompt: Prompt,
-        responses: Sequence[Response],
-        given: Given,
-        held_out: bool,
-    ) -> list[Score]:
-        function, count = term.function, len(responses)
+    async def _scores(self, term: Term, group: _Group) -> list[Score]:
+        function, prompt, responses = term.function, group.prompt, group.responses
+        shown, before = list(range(len(responses))), []
+        if isinstance(function, WorkerReward):
+            before = group.rounds[function.workers].before(function)
 
-        async def score(positions: Sequence[int]) -> list[Score]:
+        async def score(places: Sequence[int]) -> list[Score]:
+            positions = [shown[i] for i in places]
+            if isinstance(function, WorkerReward):
+                return await group.rounds[function.workers].scores(function, positions)
             return await function.scores(prompt, [responses[i] for i in positions])
 
-        async def call() -> list[Score]:
-            if isinstance(function, GivenReward) and given:
-                found = (each.get(term.spec, Score()) for each in given)
-                return [replace(s, cause=s.cause or "response") if s.error else s for s in found]
+        async def await_earlier() -> int:
+            for earlier in (t.name for t in self.terms if t.function in before):
+                scores = await group.results[earlier]
+                shown[:] = [i for i in shown if not scores[i].error]
+            return len(shown)
+
+        async def score_shown() -> list[Score]:
             if self.outages is None:
-                return await score(range(count))
+                return await score(range(await await_earlier()))
             which = hash((prompt.index, prompt.text))
-            group = GroupScoring(score, self.outages, _label(term.spec), which, self._tries)
-            return await (group.together if function.batched and count > 1 else group.each)(count)
+            scoring = GroupScoring(score, self.outages, _label(term.spec), which, self._tries)
+            scoring.announce(1 if function.batched else len(shown))
+            count = await await_earlier()
+            scoring.announce(min(1, count) if function.batched else count)
+            together = function.batched and count > 1
+            return await (scoring.together if together else scoring.each)(count)
+
+        async def call() -> list[Score]:
+            if isinstance(function, GivenReward) and group.given:
+                found = (each.get(term.spec, Score()) for each in group.given)
+                return [replace(s, cause=s.cause or "response") if s.error else s for s in found]
+            scores = iter(await score_shown())
+            return [next(scores) if i in shown else SKIPPED for i in range(len(responses))]
 
         if self._limit is None:  # as in `preview` and `check`
             try:
@@ -172,7 +206,7 @@ class WeightedRewards:
             prompt,
             call,
             error_of=_group_error,
-            held_out=held_out,
+            held_out=group.held_out,
             slow=self.is_waiting,
         )
 
@@ -196,8 +230,9 @@ def _label(spec: str) -> str:
 
 
 def _group_error(scores: Sequence[Score]) -> str | None:
-    """The first error, if the function failed for every response."""
-    return scores[0].error if all(score.error for score in scores) else None
+    """The first error, if the function failed for every response. Empty if it got none."""
+    errors = [score.error for score in scores if score is not SKIPPED]
+    return next(iter(errors), "") if all(errors) else None
 
 
 def _filled(judged: Judged, responses: int, reward: float) -> Judged:
@@ -233,16 +268,23 @@ async def open_rewards(
     if ENVIRONMENT in given:
         specs, weights = [*specs, ENVIRONMENT], [*weights, 1.0]
     args = _slime_args(resolved, context)
+    advise = warn if limit else logger.warning  # `check` takes all that `warn` gets for errors
     settings = WorkerSettings(
-        rl.reward_timeout_s, rl.reward_workers, args, step, rl.reward_concurrency, warn
+        rl.reward_timeout_s, rl.reward_workers, args, step, rl.reward_concurrency, advise
     )
     optional, tries = bool(rl.teacher) and not rl.reward, rl.max_prompt_failures
     rewards = WeightedRewards([], warn, limit, optional=optional, outages=outages, tries=tries)
+    isolated = [
+        s for s in specs if s not in given and (rl.isolate_rewards or not runs_in_process(s))
+    ]
+    workers: dict[str, PluginWorkers] = {}
+    for shared in _sharing_code(isolated):
+        workers |= dict.fromkeys(shared, PluginWorkers("rl.reward", shared, context, settings))
     try:
         for name, spec, weight in zip(_names(specs), specs, weights, strict=True):
             if spec in given:
                 function = GivenReward()
-            elif not rl.isolate_rewards and runs_in_process(spec):
+            elif spec not in workers:
                 start = functools.partial(guard.start, _label(spec)) if guard else unguarded
                 function = InProcessReward(
                     load_reward(spec, context),
@@ -251,7 +293,7 @@ async def open_rewards(
                     rl.reward_concurrency,
                 )
             else:
-                function = WorkerReward(spec, context, settings)
+                function = WorkerReward(spec, workers[spec])
                 await function.start()
             rewards.terms.append(Term(name, spec, function, weight))
     except BaseException:
@@ -270,10 +312,21 @@ def load_reward(spec: str, context: PluginContext) -> Reward:
 
 def runs_in_process(spec: str) -> bool:
     """True for a `module:name` plug-in in this package's own form."""
-    if spec in BUILT_IN_REWARDS or PluginSpec.parse(spec).is_file:
+    parsed = PluginSpec.parse(spec)
+    if spec in BUILT_IN_REWARDS or parsed.is_file or parsed.is_object:
         return False
     found = loading.find("rl.reward", spec)
     return inspect.isclass(found) or detect(found) in (NATIVE, None)
+
+
+def _sharing_code(specs: Sequence[str]) -> list[list[str]]:
+    """Group the functions that can reach the same globals of the user's."""
+    code = {spec: {PluginSpec.parse(spec).location} for spec in specs}
+    groups: list[set[str]] = []
+    for spec in specs:
+        joined = [group for group in groups if any(code[spec] & code[other] for other in group)]
+        groups = [group for group in groups if group not in joined] + [{spec}.union(*joined)]
+    return [sorted(group, key=specs.index) for group in groups]
 
 
 def _names(specs: Sequence[str]) -> list[str]:

@@ -1,8 +1,10 @@
-"""The process that calls one reward or filter, in its main thread. `functions.py` asks it."""
+"""The process that calls a file's rewards, or the filter, in its main thread (see functions.py)."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import functools
 import inspect
 import json
 import os
@@ -15,12 +17,12 @@ from typing import Any
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.plugins import loading
-from torchtitan_rl_ft.plugins.awaiting import awaited, event_loop
+from torchtitan_rl_ft.plugins.awaiting import awaited, event_loop, is_async
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.plugins.stacks import log_stack_on_signals, logging_stack_on_exit
 from torchtitan_rl_ft.plugins.workers.child import failure
 from torchtitan_rl_ft.plugins.workers.overlap import OverlappingCalls
-from torchtitan_rl_ft.rewards.conventions import NATIVE, SIGNATURES, RewardCall, detect
+from torchtitan_rl_ft.rewards.conventions import NATIVE, SIGNATURES, TRL, RewardCall, detect
 from torchtitan_rl_ft.rewards.judge import Ticket, holding
 from torchtitan_rl_ft.rewards.scores import Score
 
@@ -37,6 +39,8 @@ class RewardWorker:
             self._function, self._options = loading.load("rl.reward", spec, context), {}
         # As in the rollout process, a `module:name` plug-in may name its parameters freely.
         default = None if PluginSpec.parse(spec).is_file else NATIVE
+        if PluginSpec.parse(spec).is_object and _takes_keywords(self._function):
+            default = TRL
         convention = (detect(self._function) or default) if callable(self._function) else None
         if convention is None:
             raise ConfigError(
@@ -44,7 +48,7 @@ class RewardWorker:
                 f"{SIGNATURES}"
             )
         self.convention = convention
-        self.greeting = {"convention": convention.name, "batched": convention.batched}
+        self.greeting = [convention.name, convention.batched, is_async(self._function)]
 
     def answer(self, request: dict[str, Any]) -> dict[str, Any]:
         return awaited(self.start(request))
@@ -76,11 +80,18 @@ class FilterWorker:
         self._filter = loading.load("rl.filter", spec, _context(seed, model_path))
         if not callable(self._filter):
             raise ConfigError(f"rl.filter = {spec!r} cannot be called")
-        self.greeting: dict[str, Any] = {}
+        self.greeting: list[Any] = []
 
     def start(self, request: dict[str, Any]) -> Any:
-        reason = self._filter(Prompt.from_json(request["prompt"]), request["rewards"])
+        reason = awaited(self._filter(Prompt.from_json(request["prompt"]), request["rewards"]))
         return {"reason": None if reason is None else str(reason)}
+
+
+def _takes_keywords(function: Any) -> bool:
+    try:
+        return inspect.getfullargspec(function).varkw is not None
+    except TypeError:  # compiled code
+        return False
 
 
 def _context(seed: int, model_path: str) -> PluginContext:
@@ -91,7 +102,9 @@ def _context(seed: int, model_path: str) -> PluginContext:
 
 
 def _answer(
-    worker: RewardWorker | FilterWorker, calls: OverlappingCalls, request: dict[str, Any]
+    workers: dict[str, RewardWorker | FilterWorker],
+    calls: OverlappingCalls,
+    request: dict[str, Any],
 ) -> dict[str, Any]:
     if "cancel" in request:
         return calls.cancel(request["cancel"])
@@ -99,11 +112,11 @@ def _answer(
     ticket = ticket and Ticket(**ticket)
     try:
         with holding(ticket):
-            answer = worker.start(request)
+            answer = workers[request.pop("spec")].start(request)
     except Exception as e:  # the user's code
-        return failure(e)
+        answer = failure(e)
     if not inspect.isawaitable(answer):
-        return answer
+        return answer | _used(ticket)
     call = _finish(answer, ticket)
     return awaited(call) if call_id is None else calls.start(call_id, call)
 
@@ -111,24 +124,34 @@ def _answer(
 async def _finish(answer: Awaitable[dict[str, Any]], ticket: Ticket | None) -> dict[str, Any]:
     try:
         with holding(ticket):
-            return await answer
+            return await answer | _used(ticket)
     except (Exception, SystemExit, asyncio.CancelledError) as e:  # the user's code
-        return failure(e)
+        return failure(e) | _used(ticket)
 
 
-def serve(key: str, args: dict[str, Any], **plugin: Any) -> None:
+def _used(ticket: Ticket | None) -> dict[str, bool]:
+    """Whether the call has asked a judge, and whether this process holds GPU memory."""
+    on_gpu = getattr(sys.modules.get("torch.cuda"), "is_initialized", bool)()
+    return {"asked": bool(ticket and ticket.asked), "on_gpu": on_gpu}
+
+
+def serve(key: str, specs: list[str], args: dict[str, Any], **plugin: Any) -> None:
     # The function and its subprocesses must neither read requests nor print into the answers.
     calls = OverlappingCalls(os.dup(0), os.dup(1))
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)
+    load = FilterWorker if key == "rl.filter" else functools.partial(RewardWorker, args=args)
     try:
-        worker = FilterWorker(**plugin) if key == "rl.filter" else RewardWorker(**plugin, args=args)
+        workers = {spec: load(spec, **plugin) for spec in specs}
     except ConfigError as e:
         calls.channel.send({"error": str(e)})
         return
-    calls.channel.serve(worker.greeting, lambda request: _answer(worker, calls, request))
-    if isinstance(worker, RewardWorker):
-        worker.close()
+    greeting = {spec: worker.greeting for spec, worker in workers.items()}
+    calls.channel.serve(greeting, lambda request: _answer(workers, calls, request))
+    with contextlib.ExitStack() as stack:
+        for worker in workers.values():
+            if isinstance(worker, RewardWorker):
+                stack.callback(worker.close)
 
 
 def main() -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 
-from torchtitan_rl_ft.rewards.functions import WorkerReward, WorkerSettings
+from torchtitan_rl_ft.rewards.functions import PluginWorkers, WorkerReward, WorkerSettings
 from torchtitan_rl_ft.rollout.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.rollout.tasks.math_problems import (
     DEFAULT_HELD_OUT,
@@ -33,7 +33,7 @@ class MathReward:
             timeout_s=float(context.options.get("timeout_s", TIMEOUT_S)),
             workers=int(context.options.get("workers", 0)),
         )
-        self._math = WorkerReward("math", context, settings)
+        self._math = WorkerReward("math", PluginWorkers("rl.reward", ["math"], context, settings))
 
     async def __call__(self, prompt: Prompt, response: Response) -> float | None:
         (score,) = await self._math.scores(prompt, [response])
