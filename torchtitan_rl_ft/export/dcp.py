@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import warnings
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -17,6 +18,7 @@ from torchtitan_rl_ft.export.writer import ExportError, Weights
 from torchtitan_rl_ft.models.architecture import Architecture, expert_index
 from torchtitan_rl_ft.models.lora import Lora
 from torchtitan_rl_ft.models.titan import titan_names
+from torchtitan_rl_ft.platform.dcp_reading import Planner, Reader
 from torchtitan_rl_ft.weights.carried import carried_tensors
 from torchtitan_rl_ft.weights.publisher import chunks
 from torchtitan_rl_ft.weights.shards import DTYPES
@@ -29,7 +31,7 @@ def checkpoint_weights(
 ) -> Weights:
     """Tensors are loaded a buffer at a time, as they are consumed. The untrained ones come from
     the folder `initial`. Raises ExportError, ModelConfigError, OSError."""
-    stored = dcp.FileSystemReader(path).read_metadata().state_dict_metadata
+    stored = _index(path)
     keys, tensors = titan_names(architecture), {}
     for name, shape in architecture.tensor_shapes().items():
         found = stored.get(keys[name])
@@ -49,9 +51,17 @@ def checkpoint_weights(
 
 def checkpoint_adapter(path: Path, lora: Lora) -> Factors:
     """Raises ExportError, OSError."""
+    _index(path)  # dcp.load does not say why it cannot read one
     stacks = {name: torch.empty(shape) for name, shape in lora.stack_shapes().items()}
     _read(path, {PREFIX + name: stack for name, stack in stacks.items()})
     return unstack(lora, stacks)
+
+
+def _index(path: Path) -> Mapping[str, Any]:
+    try:
+        return Reader(path).read_metadata().state_dict_metadata
+    except pickle.UnpicklingError as e:
+        raise ExportError(f"checkpoint {path} cannot be read: {e}") from e
 
 
 def _load(
@@ -77,7 +87,7 @@ def _read(path: Path, state: dict[str, torch.Tensor]) -> None:
     try:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "torch.distributed is disabled")
-            dcp.load(state, storage_reader=dcp.FileSystemReader(path), no_dist=True)
+            dcp.load(state, storage_reader=Reader(path), planner=Planner(), no_dist=True)
     except dcp.CheckpointException as e:
         cause, _ = next(iter(e.failures.values()))
         raise ExportError(f"checkpoint {path} cannot be read: {cause}") from e
