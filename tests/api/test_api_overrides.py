@@ -2,7 +2,6 @@
 
 import functools
 import importlib
-import sys
 from pathlib import Path
 
 import numpy as np
@@ -54,11 +53,10 @@ def test_functions_become_their_names(tmp_path, monkeypatch):
     task = importlib.import_module("api_task")
     found = Overrides({"rl.reward": [task.score, sorting.reward, "math"]})
     names = [f"{tmp_path}/api_task.py:score", f"{sorting.__name__}:reward", "math"]
-    assert (found.values, found.modules) == ({"rl.reward": names}, {sorting.__name__})
+    assert (found.values, found.objects.packaged) == ({"rl.reward": names}, {sorting.__name__})
 
-    monkeypatch.setitem(sys.modules, "__main__", task)
-    with pytest.raises(ConfigError, match='%%writefile my_task.py.*"my_task.py:score"'):
-        Overrides({"rl.reward": task.score})
+    mixed = Overrides({"rl.reward": [task.score, functools.partial(task.score)]})
+    assert mixed.values == {"rl.reward": ["__main__:score", "__main__:score_2"]}
 
 
 @pytest.mark.parametrize(
@@ -72,8 +70,7 @@ def test_functions_become_their_names(tmp_path, monkeypatch):
         ({"checkpoint.no_enable": True}, "set checkpoint.enable to False"),
         ({"environment.options": {"a": {1}}}, "no key can hold a set"),
         ({"job.description": sorting.reward}, "no key can hold a function"),
-        ({"rl.reward": lambda prompt, response: 1}, "cannot import <lambda>"),
-        ({"rl.reward": functools.partial(sorting.reward)}, "option=value"),
+        ({"rl.reward": {len}}, "no key can hold a set"),
         (["--role", "trainer"], "'--role' is not of the form --section.key"),
         ("--training.steps 3", "must be a mapping"),
     ],

@@ -4,6 +4,9 @@
         |                               ^                                              |
         +-> result.py                   +--------------- host/caller.py ---------------+
 
+overrides.py gives functions to script_objects.py, which pickles (pickling.py) and digests
+(contents.py) those that the job cannot import. plugins/objects.py loads them.
+
 The job runs in a child process, because a supervisor needs a process of its own: it handles
 signals, runs an event loop, changes the environment, and kills all its descendants at the end.
 """

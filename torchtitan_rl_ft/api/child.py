@@ -9,6 +9,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import shutil
 import signal
 import sys
 import threading
@@ -18,6 +19,7 @@ from typing import Any
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import caller
+from torchtitan_rl_ft.plugins.objects import SCRIPT_ENV
 
 PARENT_POLL_S = 0.2
 SIGTERM_LAG_S = 1.0  # a scheduler signals one process after another
@@ -47,6 +49,8 @@ def main(
     except Exception as e:
         caller.report(cause=f"{type(e).__name__}: {e}", exit_code=ExitCode.FAILED)
         raise
+    finally:  # the parent may be dead
+        shutil.rmtree(os.environ.get(SCRIPT_ENV, ""), ignore_errors=True)
     caller.report(exit_code=exit_code)
     return exit_code
 

@@ -18,6 +18,7 @@ from typing import Any, TextIO
 
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.caller import JobState
+from torchtitan_rl_ft.plugins.objects import SCRIPT_ENV
 
 COMMAND = ("-m", "torchtitan_rl_ft.api.child")
 IN_JOB_ENV = "TORCHTITAN_RL_FT_IN_JOB"
@@ -27,9 +28,11 @@ PIPE_BYTES = 1 << 20  # one read empties a pipe
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
-def run_to_end(file: str | None, values: dict[str, Any], modules: Iterable[str]) -> JobState:
-    """Run a job whose processes must be able to import `modules`. The result always has
-    `exit_code` and `cause`."""
+def run_to_end(
+    file: str | None, values: dict[str, Any], modules: Iterable[str], objects: str
+) -> JobState:
+    """Run a job whose processes must be able to import `modules`. `objects` is the folder of the
+    pickles, or empty. The result always has `exit_code` and `cause`."""
     reports, relayed = bytearray(), {}
     with contextlib.ExitStack() as stack:
         selector = stack.enter_context(selectors.DefaultSelector())
@@ -54,7 +57,7 @@ def run_to_end(file: str | None, values: dict[str, Any], modules: Iterable[str])
             stdout=relayed.get("stdout"),
             stderr=relayed.get("stderr"),
             pass_fds=[pipe],
-            env=_environment(modules, plain="stdout" in relayed),
+            env=_environment(modules, plain="stdout" in relayed) | {SCRIPT_ENV: objects},
             start_new_session=_forwards_ctrl_c(),
         )
         _wait(child, selector)

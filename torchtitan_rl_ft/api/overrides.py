@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-import functools
-import inspect
 import os
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from torchtitan_rl_ft.api.script_objects import ScriptObjects
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.command_line import find_key, split_overrides
 from torchtitan_rl_ft.config.markers import PLUGIN
 from torchtitan_rl_ft.config.schema.keys import Key, load_schema
 from torchtitan_rl_ft.config.schema.value_types import WrongValue
+from torchtitan_rl_ft.data.objects import stored_values
+from torchtitan_rl_ft.host.stderr import say
+
+_ROWS = ("data.path", "data.eval_path", "data.eval_sets")
+_OPTIONS = "environment.options"
+_BIND = "To pass a value as it is, bind it to the factory or agent with functools.partial"
 
 
 class Overrides:
@@ -21,7 +25,7 @@ class Overrides:
 
     def __init__(self, given: Mapping[str, Any] | Sequence[Any] | None) -> None:
         self.values: dict[str, Any] = {}  # plain JSON, by "section.key"
-        self.modules: set[str] = set()  # of the functions that are named as module:name
+        self.objects = ScriptObjects()
         if isinstance(given, Mapping):
             self._add_mapping(given)
         elif isinstance(given, Sequence) and not isinstance(given, str | bytes):
@@ -41,19 +45,29 @@ class Overrides:
             self.values["rollout.keep_serving"] = True
 
     def _add_mapping(self, given: Mapping[str, Any]) -> None:
+        """Rewards come first, so that no other object takes the name of their metrics."""
         problems = []
-        for name, value in _dotted(given):
+        for name, value in sorted(_dotted(given), key=lambda item: item[0] != "rl.reward"):
             try:
                 key = _key(name)
-                if key.path in self.values:
-                    raise ConfigError(f"{key.path} is given twice: keep one")
-                self.values[key.path] = key.type.accept(self._plain(value, key))
+                if PLUGIN in key.markers:
+                    value = self.objects.specs(key.path, value)
+                found = stored_values(key.path, value) if key.path in _ROWS else {key.path: value}
+                for path, item in found.items():
+                    self._add(_key(path), item)
             except ConfigError as e:
                 problems.append(f"overrides: {e}")
             except WrongValue as e:
                 problems.append(f"overrides: {e.at(name)}")
         if problems:
             raise ConfigError(problems)
+
+    def _add(self, key: Key, value: Any) -> None:
+        if key.path in self.values:
+            raise ConfigError(f"{key.path} is given twice: keep one")
+        self.values[key.path] = key.type.accept(self._plain(value, key))
+        if key.path == _OPTIONS and _loses_types(value):
+            say(f"warning: in {_OPTIONS}, tuples become lists and keys become text. {_BIND}")
 
     def _plain(self, value: Any, key: Key) -> Any:
         """`value` in the types of JSON. Raises WrongValue."""
@@ -65,33 +79,16 @@ class Overrides:
             return {str(name): self._plain(item, key) for name, item in value.items()}
         if isinstance(value, Sequence) and not isinstance(value, bytes):
             return [self._plain(item, key) for item in value]
-        if PLUGIN in key.markers and callable(value):
-            return self._plugin_name(value)
         if hasattr(value, "tolist"):  # NumPy's and torch's numbers
             return self._plain(value.tolist(), key)
-        raise WrongValue(f"expected {key.type}, but no key can hold a {type(value).__name__}")
+        problem = f"expected {key.type}, but no key can hold a {type(value).__name__}"
+        raise WrongValue(f"{problem}. {_BIND}" if key.path == _OPTIONS else problem)
 
-    def _plugin_name(self, function: Any) -> str:
-        """The name under which the job's processes can import `function`. Raises WrongValue."""
-        if isinstance(function, functools.partial) or not hasattr(function, "__name__"):
-            raise WrongValue(
-                f"a {type(function).__name__} object cannot be sent to the job's processes. Name "
-                'its function or class instead, as in "my_task.py:name?option=value"'
-            )
-        name, module = function.__name__, inspect.getmodule(function)
-        file = getattr(module, "__file__", None)
-        importable = file and module is not sys.modules["__main__"]
-        if module is None or not importable or getattr(module, name, None) is not function:
-            example = name if name.isidentifier() else "name"
-            raise WrongValue(
-                f"the job's processes cannot import {name}. Define it with `def` or `class` at the "
-                "top level of a file other than the running script (in a notebook, start its cell "
-                f'with `%%writefile my_task.py`), and pass "my_task.py:{example}"'
-            )
-        if not module.__package__:
-            return f"{os.path.abspath(str(file))}:{name}"
-        self.modules.add(module.__name__)
-        return f"{module.__name__}:{name}"
+
+def _loses_types(value: Any) -> bool:
+    if isinstance(value, Mapping):
+        return any(not isinstance(k, str) or _loses_types(v) for k, v in value.items())
+    return isinstance(value, tuple) or (isinstance(value, list) and any(map(_loses_types, value)))
 
 
 def _dotted(given: Mapping[Any, Any]) -> Iterator[tuple[str, Any]]:

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.api import job_process
+from torchtitan_rl_ft.api.module_state import changed_variables
 from torchtitan_rl_ft.api.overrides import Overrides
 from torchtitan_rl_ft.api.result import RunResult, result_of
+from torchtitan_rl_ft.commands.init import lacks_a_file
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.run_folder import is_supervised
 
 
@@ -28,11 +33,13 @@ def run(
     run its own `job.dump_folder`.
 
     Args:
-        config_file: The job's TOML file, or the name of a shipped one, such as `"rl_ft.toml"`. It
-            may be `None` if `overrides` sets `job.module`.
+        config_file: The job's TOML file, or the name of a shipped one, such as `"rl_ft.toml"`. With
+            `None`, the job gets the layout and recovery of `torchtitan init`, and a run folder that
+            is named after the script, unless `overrides` sets `job.module`.
         overrides: Values that replace the file's. Pass a mapping with dotted keys,
             `{"training.steps": 50}`, or with sections, `{"training": {"steps": 50}}`, or pass
-            command-line arguments, `["--training.steps", "50"]`.
+            command-line arguments, `["--training.steps", "50"]`. A mapping can also hold your data
+            and functions as objects.
 
     Returns:
         The job's outcome, metrics and export path. A job that fails or is preempted also returns,
@@ -65,8 +72,29 @@ def run(
         )
     given = Overrides(overrides)
     file = None if config_file is None else os.fspath(config_file)
-    state = job_process.run_to_end(file, given.values, given.modules)
+    if file is None and not given.values:
+        raise ConfigError("no job was given: pass a TOML file, or keys as the second argument")
+    if lacks_a_file(file, given.values):
+        given.values.setdefault("job.dump_folder", f"./outputs/{_script_name()}")
+    if changed := changed_variables(given.objects.modules):
+        say(
+            "warning: the job imports your modules afresh, and will not see this process's value "
+            f"of {', '.join(changed)}. Set it in its file, pass it with functools.partial, or call "
+            "cloudpickle.register_pickle_by_value(module)"
+        )
+    with given.objects.stored() as objects:
+        state = job_process.run_to_end(file, given.values, given.objects.packaged, objects)
     if state["exit_code"] == ExitCode.CONFIG:
         late = "\n    ".join([state["cause"], *state.get("detail", [])])  # found by a role
         raise ConfigError(state.get("problems") or late)
     return result_of(state)
+
+
+def _script_name() -> str:
+    """Tells the calling script or notebook from the others that run in this folder."""
+    main = vars(sys.modules["__main__"])
+    notebook = main.get("__vsc_ipynb_file__") or os.environ.get("JPY_SESSION_NAME", "")
+    if not os.path.isfile(main.get("__file__") or ""):
+        return Path(notebook).stem if notebook.endswith(".ipynb") else "interactive"
+    parts = Path(os.path.relpath(main["__file__"])).with_suffix("").parts
+    return "-".join(part for part in parts if part != os.pardir)

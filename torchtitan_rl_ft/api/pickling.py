@@ -1,0 +1,133 @@
+"""Pickles a script's objects so that they behave in the job as they do in the script."""
+
+from __future__ import annotations
+
+import functools
+import io
+import linecache
+import marshal
+import os
+import re
+import site
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from types import CellType, CodeType, FunctionType
+from typing import IO, Any
+
+import cloudpickle
+from typing_extensions import override
+
+from torchtitan_rl_ft.config.derived.plugin_spec import SCRIPT
+from torchtitan_rl_ft.plugins import objects
+
+_CACHED = type(functools.cache(len))
+_PER_PROCESS = ("os", "random", "numpy.random.mtrand", "dataclasses")
+"""Their global instances, such as `environ` and the generator of `choice`, must not be copied."""
+
+
+class _Call:
+    """Unpickles as the result of a call."""
+
+    def __init__(self, function: Any, *arguments: Any) -> None:
+        self._call = function, arguments
+
+    def __reduce__(self) -> Any:
+        return self._call
+
+
+@dataclass
+class Variable:
+    """Unpickles as `value`. If that fails, the error has the `label`."""
+
+    label: str
+    value: Any
+
+    def __reduce__(self) -> Any:
+        return objects.leave, (_Call(objects.enter, self.label), self.value)
+
+
+class Pickler(cloudpickle.Pickler):
+    def __init__(self, file: IO[bytes]) -> None:
+        super().__init__(file)
+        self._definitions: dict[str, Any] = {}
+        self._sources: dict[str, list[str]] = {}
+        self._cells: dict[int, CellType] = {}
+
+    def write(self, named: dict[str, Any]) -> None:
+        """Write a file for plugins/objects.py. Pickling the first item fills the other two."""
+        variables = {name: Variable(name, value) for name, value in named.items()}
+        self.dump((variables, self._definitions, self._sources))
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        if is_tensor(obj) and obj.device.type != "cpu":
+            raise TypeError(f"a tensor on {obj.device}")
+        if isinstance(obj, io.TextIOWrapper) and obj not in (sys.stdout, sys.stderr):
+            raise TypeError("an open file")  # cloudpickle would make a copy in memory
+        if isinstance(obj, CodeType):  # cloudpickle would drop the file's name
+            return marshal.loads, (marshal.dumps(self._located(obj)),)
+        if isinstance(obj, functools.cached_property):  # it holds a lock
+            return type(obj), (obj.func,), {"attrname": obj.attrname}
+        if type(obj).__module__ in _PER_PROCESS:
+            module = sys.modules[type(obj).__module__]
+            for name in (name for name, value in vars(module).items() if value is obj):
+                return getattr, (module, name)
+        if isinstance(obj, FunctionType | type | _CACHED) and obj.__module__ == SCRIPT:
+            self._definitions.setdefault(getattr(obj, "__qualname__", ""), obj)
+        if isinstance(obj, _CACHED) and not importable(obj):  # it would go by its name
+            return objects.cached, (obj.__wrapped__, obj.cache_parameters()), vars(obj)
+        reduced = super().reducer_override(obj)
+        by_value = isinstance(obj, FunctionType) and reduced is not NotImplemented
+        return self._function(obj, reduced) if by_value else reduced
+
+    def _function(self, function: FunctionType, reduced: Any) -> Any:
+        """Label its variables, add those of hints that are text, and keep `nonlocal` shared."""
+        make, (*arguments, _), (attributes, slots), *rest = reduced
+        used, cells = slots["__globals__"], function.__closure__ or ()
+        hints = " ".join(h for h in function.__annotations__.values() if isinstance(h, str))
+        for name in re.findall(r"(?<![\w.'\"])\w+", hints):
+            if name in function.__globals__:
+                used[name] = function.__globals__[name]
+
+        def labelled(name: str, value: Any) -> Variable:
+            return Variable(f"{function.__name__}'s variable {name}", value)
+
+        slots["__globals__"] = {name: labelled(name, value) for name, value in used.items()}
+        slots["__closure__"] = tuple(map(labelled, function.__code__.co_freevars, cells))
+        shared = tuple(self._cells.setdefault(id(cell), CellType()) for cell in cells)
+        return make, (*arguments, shared), (attributes, slots), *rest
+
+    def _located(self, code: CodeType) -> CodeType:
+        """Keep the source for tracebacks, and name a notebook's cell as the notebook does."""
+        name = code.co_filename
+        shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
+        if shell and hasattr(shell.compile, "format_code_name"):  # since IPython 8
+            name = " ".join(shell.compile.format_code_name(name) or [name])
+        self._sources[name] = linecache.getlines(code.co_filename)
+        inner = (self._located(c) if isinstance(c, CodeType) else c for c in code.co_consts)
+        return code.replace(co_filename=name, co_consts=tuple(inner))
+
+
+def is_tensor(value: Any) -> bool:
+    return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)
+
+
+def is_users(path: str) -> bool:
+    """False for the files of Python, of installed libraries and of this package."""
+    others = [Path(os.__file__).parent, Path(__file__).parents[1]]
+    others += map(Path, [*site.getsitepackages(), site.getusersitepackages()])
+    return not any(Path(path).resolve().is_relative_to(folder.resolve()) for folder in others)
+
+
+def is_own_module(module: Any) -> bool:
+    return bool(getattr(module, "__file__", None)) and is_users(module.__file__)
+
+
+def importable(value: Any) -> bool:
+    """Whether another process can get `value` from its module, by its name."""
+    module = sys.modules.get(getattr(value, "__module__", ""))
+    if module is None or module is sys.modules[SCRIPT] or not getattr(module, "__file__", None):
+        return False
+    copied = module.__name__ in cloudpickle.list_registry_pickle_by_value()
+    return not copied and getattr(module, getattr(value, "__name__", ""), None) is value
