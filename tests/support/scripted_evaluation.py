@@ -20,7 +20,7 @@ async def evaluate(results, floor=0.0):
     return await evaluate_sets({"": [[result] for result in results]}, floor)
 
 
-async def evaluate_sets(results, floor=0.0):
+async def evaluate_sets(results, floor=0.0, request=None):
     """By set, a list of k results for each prompt."""
     sets = [
         EvaluationSet(name, [Prompt("?", row) for row in rows], len(rows[0]))
@@ -29,7 +29,7 @@ async def evaluate_sets(results, floor=0.0):
     answers = await sample_answers(
         SimpleNamespace(run=_run), sets, 1, Sections(), EvaluationProbes()
     )
-    return record_of(sets, answers, ServedPolicy(1, Version(0, "t")), floor)
+    return record_of(sets, answers, ServedPolicy(1, Version(0, "t")), floor, request)
 
 
 async def _run(name, prompt, partial, evaluated):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-from typing import Any, TypedDict, Unpack
+from typing import TypedDict, Unpack
 
 
 class JobState(TypedDict, total=False):
@@ -19,7 +19,6 @@ class JobState(TypedDict, total=False):
     cause: str  # why the job ends
     detail: list[str]  # further lines, such as the end of a log
     problems: list[str]  # of the ConfigError that refused the job
-    figures: dict[str, Any]  # of `torchtitan eval`
     exit_code: int
 
 

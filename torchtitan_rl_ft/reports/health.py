@@ -30,6 +30,9 @@ def activity(model: RunModel) -> str:
         return f"{work}: {waiting}" if waiting else work
     if waiting:
         return waiting
+    if not (model.groups or model.job.total_steps):
+        starting = all(e.state in ("unknown", "starting") for e in model.processes.engines.values())
+        return "engines starting" if starting else "evaluating"
     if model.engines and not model.engines_serving:
         states = {engine.state for engine in model.processes.engines.values()} - {"unknown"}
         if not states and model.first_event is not None and model.first_event.phase == "reattach":
@@ -38,8 +41,6 @@ def activity(model: RunModel) -> str:
             return "engines starting"
         trainers = ", trainers starting" if model.groups else ""
         return f"engines up{trainers}: waiting for the initial weights"
-    if not (model.groups or model.job.total_steps):
-        return "evaluating"
     if not model.batches_sealed or not model.groups:
         return "rolling out the first batch" if model.engines else "loading the first dump"
     return "first step" if model.training_began else "first batch sealed, trainers starting"

@@ -16,14 +16,14 @@ from torchtitan_rl_ft.commands.evaluate import model, text
 from torchtitan_rl_ft.commands.evaluate.job import evaluating
 from torchtitan_rl_ft.config.derived.evaluation import EvalRequest
 from torchtitan_rl_ft.config.derived.lora import PATH_KEY
-from torchtitan_rl_ft.config.derived.model_folder import KEY
+from torchtitan_rl_ft.config.derived.model_folder import KEY, metadata_folder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.data import run_date
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.export.writer import ExportError
-from torchtitan_rl_ft.host import caller, gpus
+from torchtitan_rl_ft.host import gpus
 from torchtitan_rl_ft.host.local_folder import private_folder
 from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
@@ -45,7 +45,11 @@ def read_run(folder: RunFolder, overrides: Sequence[Override]) -> Resolved:
     if {"job.dump_folder", "job.config_file"} & {o.path for o in overrides}:
         raise ConfigError("a run folder cannot be combined with a file or --job.dump_folder")
     os.environ.update(folder.inputs_env())
-    return Resolved.read(folder.path).with_overrides(overrides)
+    run = Resolved.read(folder.path)
+    if run.values["data"].get("chat_template"):
+        kept = metadata_folder(run) / "chat_template.jinja"
+        run = run.with_choice("data.chat_template", str(kept), "the run's copy")
+    return run.with_overrides(overrides)
 
 
 def main(
@@ -73,7 +77,6 @@ def main(
         return code
     found = {k: v for k, v in figures.items() if k not in ("history", "series", "policy_version")}
     found |= {"model": scored.name, "step": scored.step, "verdict": text.verdict(figures, run)}
-    caller.report(figures=found)
     with ignore_broken_pipe():
         print(json.dumps(found, indent=1) if args.json else text.render(found, args.out))
     return ExitCode.FAILED if found["failed_samples"] == found["samples"] else ExitCode.DONE
@@ -83,16 +86,16 @@ def _prepare(
     run: Resolved, args: argparse.Namespace, typed: Collection[str], folder: Path
 ) -> model.Scored:
     of_run, is_named = os.path.isdir(args.target or ""), args.model or {KEY, PATH_KEY} & {*typed}
-    if is_named and args.step is not None:
-        raise ConfigError("--step selects a checkpoint of the run: leave it out, or name no model")
+    if args.model and args.step is not None:
+        raise ConfigError("--step and --model both select the model: leave one out")
     held_out = args.split == "held-out" if args.split else of_run
     if held_out and of_run and {"rl.eval_prompts", "data.eval_fraction"} & {*typed}:
         say("warning: if this holds more rows out of data.path, the run has trained on those")
     job = evaluating(run, folder, typed, held_out=held_out)
-    if args.step == 0 or is_named or not (of_run or args.step):
-        scored = model.named(run, job, args.model)
+    if args.step or (of_run and args.step is None and not is_named):
+        scored = model.checkpoint(run, job, args.step, moved=KEY in typed)
     else:
-        scored = model.checkpoint(run, job, args.step)
+        scored = model.named(run, job, args.model)
     if of_run:
         with contextlib.suppress(FileNotFoundError):
             shutil.copy(run.run_folder.path / run_date.FILE, folder)

@@ -17,6 +17,7 @@ from torchtitan_rl_ft.models.files import has_weights
 from torchtitan_rl_ft.planning.placement import DEVICE_OPTIONS
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 
+# Each pattern matches the beginning of "section.key".
 _KEPT = re.compile(
     r"(model|environment)\.|data\.(?!shuffle)|job\.use_gpus|training\.steps"
     r"|rl\.(data_source|seed|reward|isolate_|max_prompt_|samples_|groups_|eval_(?!interval))"
@@ -27,8 +28,10 @@ _KEPT_IF_TYPED = re.compile(r"rollout\.groups|observability\.status_|data\.shuff
 _READ_BEFORE = re.compile(
     r"job\.(config|module|dump_)|lora\.adapter_|rl\.teacher$|rollout\.engines"
 )
+_SAMPLES = "rl.eval_samples_per_prompt"
 _SAMPLING = re.compile(r"rl\.eval_(samples|temperature|top_)|rollout\.eval_")
 
+CPU_CACHE_TOKENS = 8192
 _LAYOUT_OPTIONS = (*DEVICE_OPTIONS, "--ep-size", "--expert-parallel-size", "--moe-a2a-backend")
 _GPU_OPTIONS = re.compile(r"backend|cuda|mem-fraction|kv-cache-dtype|memory-saver")
 
@@ -58,15 +61,20 @@ def evaluating(job: Resolved, folder: Path, typed: Collection[str], *, held_out:
     if job.sections.rl.teacher and not job.sections.rl.reward:
         sets_task = job.sections.environment.sets_task
         chosen["rl.reward"] = [] if sets_task else f"{__name__}:{no_reward.__name__}"
-    own = {p: v for p, v in chosen.items() if not (p in typed and task.given(p))}
-    if "rl.eval_samples_per_prompt" in typed and (sets := task.get("data.eval_sets")):
-        own["data.eval_sets"] = [table | {"samples_per_prompt": 0} for table in sets]
-    return task.with_overrides([Override(*pair) for pair in own.items()])
+    if _SAMPLES in typed and task.get("data.eval_sets"):
+        chosen["data.eval_sets"] = [
+            t | {"samples_per_prompt": 0} for t in values["data"]["eval_sets"]
+        ]
+    for path, value in chosen.items():
+        if path == _SAMPLES or not (path in typed and task.given(path)):
+            task = task.with_choice(path, value, "for an evaluation")
+    return task.with_overrides([])  # derives the automatic values
 
 
 def _own_values(task: Resolved) -> dict[str, Any]:
     rl, rollout = task.sections.rl, task.sections.rollout
     values: dict[str, Any] = {
+        _SAMPLES: rl.eval_samples_per_prompt,
         "job.layout": "auto",
         "training.seq_len": rollout.longest_sample,
         "rollout.debug_mode": "rollout_only",
@@ -74,10 +82,10 @@ def _own_values(task: Resolved) -> dict[str, Any]:
         "rollout.weight_transport": "disk",
         "observability.status_page": task.given("observability.status_port"),
     }
-    if not task.is_set("rl.eval_samples_per_prompt"):
+    if not task.is_set(_SAMPLES):
         temperature = rollout.temperature if rl.eval_temperature is None else rl.eval_temperature
         if temperature and (rl.eval_top_k or rollout.top_k) != 1:
-            values["rl.eval_samples_per_prompt"] = rl.samples_per_prompt
+            values[_SAMPLES] = rl.samples_per_prompt
             values["rl.eval_temperature"] = temperature
     return values
 
@@ -97,7 +105,10 @@ def _engines(job: Resolved, typed: Collection[str]) -> dict[str, Any]:
             model = str(kept) if has_weights(kept) else group.model
             words = group.engine_args if len(visible_gpus()) > 2 else _portable(group.engine_args)
             tables.append(dict(name=group.name, role="frozen", model=model, engine_args=words))
-    return {"rollout.engine_args": _portable(rollout.engine_args), "rollout.groups": tables}
+    words = _portable(rollout.engine_args)
+    if not visible_gpus():  # the default cache would cut long responses short
+        words.insert(0, f"--max-total-tokens={max(CPU_CACHE_TOKENS, 2 * rollout.longest_sample)}")
+    return {"rollout.engine_args": words, "rollout.groups": tables}
 
 
 def _portable(words: Sequence[str]) -> list[str]:

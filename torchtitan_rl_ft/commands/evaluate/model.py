@@ -12,7 +12,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.export.checkpoint import export_checkpoint
-from torchtitan_rl_ft.export.writer import read_record, write_export
+from torchtitan_rl_ft.export.writer import ExportError, read_record, write_export
 from torchtitan_rl_ft.models import peft
 from torchtitan_rl_ft.models.conversion import Conversion
 from torchtitan_rl_ft.models.families import read_architecture
@@ -28,14 +28,20 @@ class Scored(NamedTuple):
     step: int
 
 
-def checkpoint(run: Resolved, job: Resolved, step: int | None) -> Scored:
-    """`job` with a checkpoint of `run`, by default the newest. Raises ConfigError, ExportError."""
-    folder, out, base = run.run_folder, job.run_folder.path / FOLDER, None
+def checkpoint(run: Resolved, job: Resolved, step: int | None, *, moved: bool) -> Scored:
+    """`job` with a checkpoint of `run`, by default the newest. `moved`: the user has said where the
+    initial model is now. Raises ConfigError."""
+    folder, out = run.run_folder, job.run_folder.path / FOLDER
     if folder.rollback.exists():
         raise ConfigError(f"a rollback is unfinished: run `torchtitan status {folder.path}` first")
-    if HubModel.installed_in(folder.model) and not has_weights(folder.model):
-        base = _base(run, job)  # or the export would download it into the run
-    step = export_checkpoint(folder.path, out, step=step, dtype=trained_dtype(run), model=base)
+    # The export would download missing weights into the run.
+    missing = HubModel.installed_in(folder.model) and not has_weights(folder.model)
+    base = _base(run, job) if moved or missing else None
+    try:
+        step = export_checkpoint(folder.path, out, step=step, dtype=trained_dtype(run), model=base)
+    except ExportError as e:
+        problem = str(e).replace("with --model", f"with --{KEY}, and give --step")
+        raise ConfigError(f"{problem}. Or score an export with --model, or --step 0") from None
     return Scored(_with_model(job, str(out)), f"step {step} of {folder.path}", step)
 
 

@@ -54,7 +54,7 @@ def _rows(found: dict[str, Any]) -> Iterator[tuple[str, str]]:
     yield "prompts", f"{found['prompts']} {kind} prompts{long}"
     drawn = "{samples_per_prompt} each, at temperature {temperature:g}, top_p {top_p:g}, top_k "
     yield "sampling", say(drawn + "{top_k}") if found["temperature"] else "1 each, greedy"
-    if found["reward/mean"] is not None:
+    if found["reward/mean"] is not None and "rewards/no_reward/mean" not in found:
         error = "" if found["reward_stderr"] is None else " +- {reward_stderr:.3f} (standard error)"
         yield "reward", say("{reward/mean:.3f}" + error + ", from {reward/min:g} to {reward/max:g}")
         for name in re.findall(r"^rewards/([^/\n]+)/failed$", "\n".join(found), re.MULTILINE):

@@ -21,6 +21,7 @@ from torchtitan_rl_ft.config.derived.evaluation import EvalRequest
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.events import json_text
 from torchtitan_rl_ft.journal.drop_kinds import TOO_LONG
+from torchtitan_rl_ft.plugins.typed_json import plain
 from torchtitan_rl_ft.rewards.scores import reward_metrics
 from torchtitan_rl_ft.rollout.advantages import has_signal
 from torchtitan_rl_ft.rollout.evaluation.accuracy import accuracy_key, pass_at
@@ -189,7 +190,7 @@ def _standard_error(prompts: Sequence[Sequence[float]]) -> float | None:
 
 def _line(answer: Answer, of: EvaluationSet, version_number: int) -> dict[str, Any]:
     prompt = answer.prompt
-    line = {"question": prompt.question, "prompt": prompt.text, "answer": prompt.answer}
+    line = {"question": prompt.question, "prompt": prompt.text, "answer": plain(prompt.answer)}
     line["origin"] = prompt.origin or f"number {prompt.index}"
     if of.name:
         line["set"] = of.name
