@@ -2,6 +2,7 @@
 
 import contextlib
 import fractions
+import json
 import pickle
 import sqlite3
 
@@ -26,6 +27,10 @@ def test_code_and_pickles_travel_in_neither_direction(scene):  # noqa: F811
         (scene.run / name).write_text("hunter2")
     columns = "group_id, sample, policy_step, record, snapshot"
     sql(scene.run, f"INSERT INTO turns ({columns}) SELECT max(id), 9, 0, '', 'x' FROM groups")
+    frame, events = 'File "tool.py", line 2, in ask', scene.run / "events.jsonl"
+    event = json.loads(events.read_text().splitlines()[-1])
+    event["cause"] = f'{frame}\n    post("\\n", "hunter2")\n    ^^^^\nKeyError'
+    events.write_text(f"{events.read_text()}{json.dumps(event)}\n")
     scene.upload()
     assert not any(b"hunter2" in data for data in content(scene.files).values())
     held = scene.held()
@@ -33,6 +38,7 @@ def test_code_and_pickles_travel_in_neither_direction(scene):  # noqa: F811
     Manifests(Store(scene.url)).add(held)
     new = scene.start("new")
     assert [name for name in CODE if (new / name).exists()] == []
+    assert json.dumps(f"{frame}\nKeyError") in (new / events.name).read_text()
     assert sql(new, "SELECT snapshot FROM turns WHERE sample = 9") == [(None,)]
 
 

@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import sys
 import textwrap
+from importlib.machinery import PathFinder
 from pathlib import Path
 
 import pytest
@@ -116,6 +117,21 @@ def test_a_node_needs_neither_the_files_nor_the_working_folder(tmp_path):
     os.chdir(tmp_path)
     shutil.rmtree("home")
     assert worker(tmp_path, "recipes.config_registry:f") == "old"
+
+
+def test_an_editable_install_with_an_import_hook_is_kept(monkeypatch):
+    write({"src/mine/__init__.py": "def f():\n    from mine.part import V\n    return V"})
+    write({"src/mine/part.py": OLD})
+
+    class Hook:
+        @staticmethod
+        def find_spec(name, path=None, target=None):
+            return PathFinder.find_spec(name, [os.path.abspath("src")])
+
+    monkeypatch.setattr(sys, "meta_path", [*sys.meta_path, Hook])
+    inputs = start("--rl.filter=mine:f")
+    shutil.rmtree("src")
+    assert worker(inputs, "mine:f") == "old"
 
 
 def test_a_traceback_has_the_users_path_and_the_line_that_ran():

@@ -122,7 +122,7 @@ class _Folder:
     """Finds the modules of one of the user's folders, also if they are gone."""
 
     def __init__(self, imports: _Imports, path: str) -> None:
-        self.path, self._sources = os.path.join(os.getcwd(), path), imports.sources
+        self.path, self._sources = str(Path(path).absolute()), imports.sources
         self._copy = copy_of(path, imports.inputs)
         if not is_users(self.path) or not any(map(os.path.isdir, (self.path, self._copy))):
             raise ImportError(path)  # Python then asks the next hook

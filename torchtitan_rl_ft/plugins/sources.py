@@ -10,7 +10,6 @@ import contextlib
 import functools
 import hashlib
 import importlib.util
-import itertools
 import json
 import os
 import re
@@ -25,8 +24,10 @@ from torchtitan_rl_ft.files import read_if_exists
 from torchtitan_rl_ft.plugins import objects
 
 FOLDER, INDEX = "code", "code.json"
-MAX_GUESSES = 500
-COMPUTED_IMPORT = re.compile(rb"importlib|__import__|entry_point")
+MAX_GUESSES = 300
+COMPUTED_IMPORT = re.compile(
+    rb"import_module|__import__|from_file_location|reload\(|sys\.modules|entry_point"
+)
 
 _STACK = {"sglang", "torch", "torchft", "torchtitan", "torchtitan_rl_ft", "transformers"}
 """Libraries even if they are installed as editable."""
@@ -125,6 +126,7 @@ class _Walk:
         """What the code may add to `sys.path`."""
 
     def run(self) -> tuple[list[str], list[str]]:
+        _names_in.cache_clear()
         spec, read = self._spec, self._sources.read
         if spec.is_file:
             roots = list(read([os.path.realpath(spec.location)]))
@@ -135,8 +137,15 @@ class _Walk:
             roots = [file for module in stub for file in read(self._files_of(module))]
             stem = spec.location.replace(".", "/")
             named = [file for file in roots if file.endswith((f"{stem}.py", f"{stem}/__init__.py"))]
-        imported = self._follow(roots)
-        self._follow([guess for file in imported for guess in read(self._guesses(file))])
+        imported, searched = [], -1
+        while searched != len(self._added):
+            searched, imported = len(self._added), self._follow(roots)
+            for file in imported:
+                bases = [*Path(file).parents[:4], Path.cwd()]
+                self._added.update(_search_folders(self._sources.files[file], bases))
+        guesses = dict.fromkeys(str(guess) for file in imported for guess in self._guesses(file))
+        new = [guess for guess in guesses if guess not in self._sources.files and is_users(guess)]
+        self._follow(list(read(new[:MAX_GUESSES])))
         return named, imported
 
     def _with_neighbours(self, roots: list[str]) -> list[str]:
@@ -149,15 +158,13 @@ class _Walk:
         return named
 
     def _follow(self, roots: list[str]) -> list[str]:
-        found, folders = list(dict.fromkeys(roots)), len(self._added)
-        files_of = functools.cache(self._files_of)
+        found, files_of = list(dict.fromkeys(roots)), functools.cache(self._files_of)
         for file in found:  # the list grows
             source, parents = self._sources.files[file], Path(file).parents
-            self._added.update(_search_folders(source, [*parents[:4], Path.cwd()]))
             for level, module in _statements(source):
                 paths = _locate(module, parents[level - 1 : level]) if level else files_of(module)
                 found += [path for path in self._sources.read(paths) if path not in found]
-        return found if len(self._added) == folders else self._follow(roots)
+        return found
 
     def _files_of(self, module: str) -> list[Path]:
         """The user's files that `import module` runs."""
@@ -183,26 +190,41 @@ class _Walk:
         source = self._sources.files[file]
         if not COMPUTED_IMPORT.search(source):
             return
-        folders = {Path(file).parent, *self._own, *self._added, *self._path}
-        places = {(Path(file).parent, "")}
-        for text in _strings(_parse(source)):
+        searched = {Path(file).parent, *self._own, *self._added, *self._path}
+        folders = [folder for folder in sorted(searched) if is_users(folder)]
+        for text in dict.fromkeys(_strings(_parse(source))):
             stem = text[:-3] if text.endswith(".py") else text.lstrip(".").replace(".", "/")
-            parent, start = os.path.split(stem)
-            for folder in filter(is_users, folders if stem else ()):
-                places |= {(folder / parent, start), (folder / stem, "")}
-        for folder, start in places:
-            for pattern in (f"{start}*.py", f"{start}*/__init__.py"):
-                with contextlib.suppress(OSError):
-                    yield from filter(is_users, itertools.islice(folder.glob(pattern), MAX_GUESSES))
+            for path in (folder / stem for folder in folders if stem.strip("/")):
+                if path.name in _names_in(path.parent):
+                    yield from _locate(path.name, [path.parent])
+                    yield from _modules_in(path)
+                elif "/" in stem.strip("/") or stem.endswith("_"):
+                    yield from _modules_in(path.parent, path.name)
+        yield from _modules_in(Path(file).parent)
+
+
+def _modules_in(folder: Path, start: str = "") -> Iterator[Path]:
+    for name in sorted(_names_in(folder)):
+        if name.startswith(start) and "." not in name:
+            yield from _locate(name, [folder])
+
+
+@functools.cache
+def _names_in(folder: Path) -> set[str]:
+    """Spares a network file system most look-ups."""
+    try:
+        return {name.removesuffix(".py") for name in os.listdir(folder)}
+    except OSError:
+        return set()
 
 
 def _locate(module: str, folders: Iterable[Path]) -> Iterator[Path]:
     """The files of a module and its packages, in Python's order of preference."""
     for name in module.split("."):
-        folders = [folder / name for folder in folders]  # a namespace package has them all
+        folders = [folder / name for folder in folders if not name or name in _names_in(folder)]
         files = (file for stem in folders for file in (stem / "__init__.py", Path(f"{stem}.py")))
         file = next(filter(os.path.isfile, files), None)
-        if file is not None:
+        if file is not None:  # else a namespace package, which has all these folders
             yield file
             folders = [file.parent] if file.name == "__init__.py" else []
 
@@ -241,15 +263,17 @@ def imports(source: bytes) -> list[str]:
     return [module for _, module in _statements(source) if not module.startswith(".")]
 
 
-def _statements(source: bytes) -> Iterator[tuple[int, str]]:
+@functools.cache
+def _statements(source: bytes) -> list[tuple[int, str]]:
     """Each import's number of leading dots, and its module. That is ".x" for `from . import x`."""
+    found = []
     for node in ast.walk(_parse(source)):
         if isinstance(node, ast.Import):
-            yield from ((0, alias.name) for alias in node.names)
+            found += [(0, alias.name) for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
-            if node.module:
-                yield node.level, node.module
-            yield from ((node.level, f"{node.module or ''}.{alias.name}") for alias in node.names)
+            names = [node.module, *(f"{node.module or ''}.{alias.name}" for alias in node.names)]
+            found += [(node.level, name) for name in names if name]
+    return found
 
 
 def _parse(source: bytes) -> ast.AST:

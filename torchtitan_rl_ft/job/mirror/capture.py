@@ -11,6 +11,7 @@ import contextlib
 import io
 import json
 import os
+import re
 from collections.abc import Collection, Generator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -39,6 +40,9 @@ TEXT_BYTES = 1 << 20
 _VERBATIM = ("model", "frozen_models/", "journal/", "weights/")
 """Training state, which must not change. All other JSON may quote an error or a user's text."""
 
+_CODE_LINES = re.compile(rb'(, line \d+, in [^\\"]*)(?:\\n    (?:[^\\"]|\\[^n])*)+')
+"""A frame of a traceback in a JSON string, and the code that it quotes."""
+
 
 @dataclass
 class Source:
@@ -63,6 +67,8 @@ class Source:
                 return
             waiting = b""
             for text in self._lines(file):
+                if self.path.name == "events.jsonl" or self.path.parent.name == "events.recent":
+                    text = _CODE_LINES.sub(rb"\1", text)
                 waiting += self.redactor.in_json(text)
                 while len(waiting) >= BLOCK_BYTES:
                     yield waiting[:BLOCK_BYTES]
@@ -127,7 +133,9 @@ def captured(job: Resolved, redactor: Redactor, damaged: Collection[str]) -> Gen
         hold(copy, JOURNAL)
         for name, path in files_to_copy(job, target, CHECKPOINTS).items():
             is_held = path in logs or path.parent in logs or str(name) in sources
-            if not (is_held or str(name).startswith((JOURNAL, "export")) or _hub_has(job, path)):
+            if not (
+                is_held or str(name).startswith((JOURNAL, "export")) or _is_made_again(job, path)
+            ):
                 hold(path, str(name))
         exports = {
             f.path.name: (f.step, _open_all(f.path, f.path.name, stack))
@@ -159,8 +167,10 @@ def _open_all(folder: Path, name: str, stack: contextlib.ExitStack) -> dict[str,
     }
 
 
-def _hub_has(job: Resolved, path: Path) -> bool:
+def _is_made_again(job: Resolved, path: Path) -> bool:
     """The next job downloads the recorded commit of the initial model, and converts it again."""
+    if job.sections.data.chat_template and path.is_relative_to(converted_folder(job)):
+        return True  # it links to the model's weights
     model = job.run_folder.model
     is_weights = path.is_relative_to(model) and path.suffix == ".safetensors"
     is_derived = is_weights or path.is_relative_to(converted_folder(job))

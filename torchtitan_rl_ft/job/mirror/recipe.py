@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 from xxhash import xxh32_hexdigest
 
+from torchtitan_rl_ft.config.derived import decay
 from torchtitan_rl_ft.config.derived.groups import takes_versions
 from torchtitan_rl_ft.config.markers import (
     FIXED,
@@ -52,6 +53,8 @@ class Recipe(msgspec.Struct):
         recipe = cls()
         for key in filter(_shapes_learning, load_schema().all_keys()):
             value = job.origins[key.path].lowered_from or job.get(key.path)
+            if key.path == decay.RATIO and job.origins[key.path].source is Source.CHOSEN:
+                value = 0.0  # it follows from the run, which may not be here yet
             text = _FOLDER.sub("", json.dumps(value, sort_keys=True))
             recipe.hashes[key.path] = xxh32_hexdigest(text.encode())
             if job.given(key.path) or job.origins[key.path].source is Source.REGISTRY:
