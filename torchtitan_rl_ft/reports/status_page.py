@@ -7,12 +7,8 @@ that a page of another origin cannot reach it by DNS rebinding. An error never e
 from __future__ import annotations
 
 import asyncio
-import base64
 import contextlib
 import dataclasses
-import functools
-import hashlib
-import importlib.resources
 import logging
 import re
 import time
@@ -33,6 +29,7 @@ from torchtitan_rl_ft.reports.ettr_metrics import REST
 from torchtitan_rl_ft.reports.eval_samples import eval_samples
 from torchtitan_rl_ft.reports.health import HealthLimits, JobHealth, health
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR
+from torchtitan_rl_ft.reports.status_html import page
 from torchtitan_rl_ft.reports.status_json import events_json, status_json
 from torchtitan_rl_ft.rpc import server
 
@@ -101,7 +98,9 @@ class StatusPage:
 
     async def _page(self, request: web.Request) -> web.Response:
         text, policy = page()
-        headers = {"Content-Security-Policy": policy}
+        headers = {
+            "Content-Security-Policy": f"{policy}; connect-src 'self'; frame-ancestors 'none'"
+        }
         return web.Response(text=text, content_type="text/html", headers=headers)
 
     async def _status(self, request: web.Request) -> web.Response:
@@ -176,26 +175,6 @@ def is_loopback(host: str) -> bool:
         return urlsplit(f"//{host}").hostname in LOOPBACK
     except ValueError:
         return False
-
-
-@functools.cache
-def page() -> tuple[str, str]:
-    """The page, and a content security policy that allows only its own script and style."""
-    package = importlib.resources.files("torchtitan_rl_ft.reports")
-    text = (package / "status_page.html").read_text(encoding="utf-8")
-    allowed = {
-        name: " ".join(
-            f"'sha256-{base64.b64encode(hashlib.sha256(part.encode()).digest()).decode()}'"
-            for part in re.findall(f"<{name}>(.*?)</{name}>", text, re.DOTALL)
-        )
-        for name in ("script", "style")
-    }
-    policy = (
-        f"default-src 'none'; script-src {allowed['script']}; style-src {allowed['style']}; "
-        "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; "
-        "frame-ancestors 'none'"
-    )
-    return text, policy
 
 
 def _json(value: Any, status: int = 200) -> web.Response:
