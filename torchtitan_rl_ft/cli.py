@@ -306,6 +306,8 @@ def _report(args: argparse.Namespace, overrides: list[Override]) -> int:
     if not folder.path.is_dir():
         raise ConfigError(f"{folder.path} is not a run folder: there is no such directory")
     _finish_rollback(folder)
+    if args.html is not None:
+        return report.main_html(folder, args.html, args.json)
     if args.trace is not None:
         return report.main_trace(folder, args.trace, args.json)
     try:

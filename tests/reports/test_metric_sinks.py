@@ -1,15 +1,19 @@
 """TensorBoard and W&B: one line a step of the living history, whatever restarts and rewinds."""
 
+import hashlib
 import json
+import shutil
 import time
 
 import pytest
+from shown_responses import FUNCTION, HOSTILE, SHOWN, keep
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.reports.metric_sinks import Follower, MetricSinks, standing
 from torchtitan_rl_ft.reports.tensorboard_sink import TensorBoardSink
-from torchtitan_rl_ft.reports.wandb_sink import WandbSink
+from torchtitan_rl_ft.reports.wandb_sink import WandbSink, run_id
+from torchtitan_rl_ft.run_folder import RunFolder
 
 
 class Run:
@@ -169,7 +173,7 @@ def wandb(monkeypatch):
 
 def test_wandb_runs_hold_one_history_each(run, wandb, monkeypatch):
     def life():
-        make = lambda: WandbSink(run.path, {})  # noqa: E731
+        make = lambda: WandbSink(RunFolder(run.path), {}, "id", EventList())  # noqa: E731
         return Follower(run.metrics, run.path / "wandb/.written.json", make)
 
     first = life()
@@ -205,6 +209,7 @@ def offline_lines(folder):
                 run_id = record.run.run_id
             for item in [record.history.item] if record.HasField("history") else []:
                 values = {i.key or "/".join(i.nested_key): json.loads(i.value_json) for i in item}
+                assert f"responses_{values['_step']}_" in values["responses/path"]
                 found.append((run_id, values["_step"], values["loss_metrics/global_avg_loss"]))
     return found
 
@@ -213,7 +218,11 @@ def offline_lines(folder):
 def test_wandb_writes_its_offline_file(run, monkeypatch):
     monkeypatch.delenv("WANDB_MODE", raising=False)
     monkeypatch.setenv("WANDB_RUN_ID", "mine")
-    sink = WandbSink(run.path, {"rl": {"seed": 1}})
+    monkeypatch.setenv("WANDB_DATA_DIR", str(run.path / "wandb"))
+    folder, events = RunFolder(run.path), EventList()
+    keep(folder, 1, HOSTILE + "x" * 100_000)
+    keep(folder, 2, "42")
+    sink = WandbSink(folder, {"rl": {"seed": 1}}, "id", events)
     follower = Follower(run.metrics, run.path / "wandb/.written.json", lambda: sink)
     run.commits(1, 2)
     follower.follow()
@@ -225,3 +234,56 @@ def test_wandb_writes_its_offline_file(run, monkeypatch):
     while offline_lines(run.path) != wanted and time.monotonic() < end_s:
         time.sleep(0.05)
     assert offline_lines(run.path) == wanted
+    assert events.events == []
+    file = min(run.path.glob("wandb/offline-*-mine/files/media/table/responses_1_*"))
+    table = json.loads(file.read_text())
+    best, worst = (dict(zip(table["columns"], row, strict=True)) for row in table["data"])
+    assert (best["reward"], best[f"rewards/{FUNCTION}"], worst["reward"]) == (1, None, 0)
+    assert best["response"].startswith(SHOWN) and len(best["response"]) < 9000
+
+
+def test_a_long_run_gets_few_tables_and_one_of_its_last_step(run, wandb, monkeypatch):
+    monkeypatch.setattr(f"{WandbSink.__module__}._table_rows", lambda _, step: [{"step": step}])
+    wandb.Table, logged = lambda columns, rows: rows[0][0], []
+    sink = WandbSink(RunFolder(run.path), {}, "id", EventList())
+    sink.begin(1, 0, None)
+    sink._run.log = lambda values, step: logged.append((step, values.get("responses")))
+    for step in range(1, 100_001):
+        sink.write(step, {})
+    sink.close()
+    tables = [step for step, table in logged if table == step]
+    assert tables[:20] == list(range(1, 21)) and tables[-1] == 100_000 and len(tables) < 200
+    assert logged == sorted(logged, key=lambda line: line[0])
+
+
+@pytest.mark.parametrize("tables", [True, False])
+def test_tables_that_always_fail_cost_one_warning_and_no_metric(run, wandb, tables):
+    folder, events = RunFolder(run.path), EventList()  # the fake has no `Table`
+    sink = WandbSink(folder, {}, "id", events, tables)
+    for step in (1, 2, 3):
+        keep(folder, step, "42")
+        run.commits(step)
+    Follower(run.metrics, run.path / "wandb/.written.json", lambda: sink).follow()
+    assert wandb.runs[0][2] == [(1, 1.0), (2, 2.0), (3, 3.0)] and len(events.events) == tables
+
+
+def test_the_wandb_id_belongs_to_the_run(tmp_path):
+    folder, copy = RunFolder(tmp_path / "run"), RunFolder(tmp_path / "copy/run")
+    first = run_id(folder, "a", 0, resumed=False)
+    (folder.path / "wandb/.written.json").touch()
+    assert run_id(folder, "a", 1, resumed=True) == first
+    shutil.copytree(folder.path, copy.path)
+    assert run_id(copy, "a", 0, resumed=True) != first
+    assert run_id(folder, "b", 0, resumed=False) != first
+    for rollbacks in (0, 1):  # restored from a mirror
+        shutil.rmtree(folder.path)
+        assert (run_id(folder, "a", rollbacks, resumed=True) == first) == (not rollbacks)
+
+
+def test_a_run_of_an_earlier_release_keeps_its_wandb_id(tmp_path):
+    folder = RunFolder(tmp_path / "run")
+    (folder.path / "wandb").mkdir(parents=True)
+    (folder.path / "wandb/.written.json").touch()
+    released = f"run-{hashlib.sha256(str(folder.path).encode()).hexdigest()[:8]}"
+    assert [run_id(folder, "a", 0, resumed=True) for _ in range(2)] == [released] * 2
+    assert run_id(folder, "b", 0, resumed=False) != released

@@ -12,6 +12,7 @@ import pytest
 from aiohttp.test_utils import TestClient, TestServer
 from config_jobs import GOOD, job
 from prometheus_client.parser import text_string_to_metric_families
+from shown_responses import FUNCTION, HOSTILE, SHOWN, keep
 
 from torchtitan_rl_ft.events.follower import RunFollower
 from torchtitan_rl_ft.events.log import EventList, EventLog, Kind
@@ -99,6 +100,54 @@ async def test_a_foreign_host_header_is_refused(client, host, allowed):
         async with client.get(route, headers={"Host": host}) as answer:
             assert answer.status == (200 if allowed else 403)
             assert allowed or len(await answer.read()) < 100
+
+
+@pytest.mark.parametrize("proxy", [{"Host": "pod.example"}, {"X-Forwarded-For": "192.0.2.1"}])
+async def test_a_proxy_gets_the_models_text_only_with_the_secret(client, resolved, log, proxy):
+    folder = resolved.run_folder
+    keep(folder, 1, "PRIVATE")
+    log.emit(Kind.RUN, phase="end", cause="cannot parse PRIVATE")
+    folder.latest_evaluation.write_text('{"answers": [{"prompt": "PRIVATE", "answer": 1}]}')
+    episode = {"prompt": [], "messages": [], "error": "PRIVATE", "dropped": None}
+    folder.transcripts.write_text(json.dumps(episode) + "\n")
+    secret = folder.secret(create=True)
+    for route in (resource.canonical for resource in client.app.router.resources()):
+        for given in ("", "wröng", secret):
+            headers = proxy | {"Authorization": f"Bearer {given}", "Accept": "text/html"}
+            async with client.get(route, headers=headers) as answer:
+                text = await answer.text()
+            assert ("PRIVATE" in text) == (given == secret and route not in ("/", "/metrics"))
+            is_probe = route in ("/metrics", "/health") and "Host" not in proxy
+            assert (answer.status != 403) == (given == secret or is_probe)
+
+
+async def test_responses_of_the_nearest_kept_step(client, resolved):
+    async def get(step):
+        async with client.get("/api/responses", params={"step": step}) as answer:
+            return await answer.json() if answer.ok else answer.status
+
+    assert await get("") == {"best": [], "worst": []}
+    keep(resolved.run_folder, 2, HOSTILE)
+    keep(resolved.run_folder, 8, "")
+    spans = [(at, at + 1000) for at in range(1000, 200_000, 2000)]
+    keep(resolved.run_folder, 16, "x" * 200_000 + "end", count=12, observations=spans)
+    assert [(await get(7))[key] for key in ("previous", "step", "next")] == [2, 8, 16]
+    (best,) = (await get(0))["best"]
+    assert best["turns"] == [{"by_model": True, "text": SHOWN}]
+    assert (best["row"], best["rewards"]) == (1, {"right": 1, FUNCTION: None})
+    newest = await get("")
+    turns = newest["worst"][4]["turns"]
+    assert [t["by_model"] for t in turns[:2]] == [True, False] and turns[-1]["text"] == "end"
+    assert len(json.dumps(newest)) < 300_000
+    assert [await get(wrong) for wrong in ("-1", "../1", "1.5")] == [400] * 3
+
+
+async def test_each_reward_function_has_a_curve_without_undone_steps(client, resolved):
+    rows = [{"step": n, "rewards/a/mean": n, "rewards/a/size/mean": 9} for n in (1, 2, 3)]
+    rows.append({"step": 2, "rewards/a/mean": None, "rewards/b/mean": 5})
+    resolved.run_folder.metrics.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    async with client.get("/api/status") as answer:
+        assert (await answer.json())["reward_curves"] == {"a": [[1, 1]], "b": [[2, 5]]}
 
 
 async def test_it_is_read_only(client):

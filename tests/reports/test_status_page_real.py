@@ -17,6 +17,7 @@ from pathlib import Path
 import browser
 import httpx
 import pytest
+import shown_responses
 from grafana_dashboard import as_asked, queries
 from told_run import MEMBERS, NASTY, STEPS, ToldRun
 from transcripts import played
@@ -26,6 +27,7 @@ from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.events.model import JobRecord, RunModel
 from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.reports.health import HealthLimits
+from torchtitan_rl_ft.reports.status_file import saved_page
 from torchtitan_rl_ft.reports.status_page import StatusPage
 from torchtitan_rl_ft.rollout.transcript import sums_of
 from torchtitan_rl_ft.rollout.transcript_log import TranscriptLog
@@ -145,6 +147,82 @@ async def test_transcripts_are_shown_as_text(devtools, tmp_path, request):
         await tab.wait("document.documentElement.scrollWidth <= innerWidth")
         assert await tab.run("document.title") != "owned"
         assert tab.problems == served.problems.events == []
+
+
+@needs_chromium
+async def test_responses_in_the_page_and_in_its_file(devtools, tmp_path, request):
+    served = Served(tmp_path / "run")
+    request.addfinalizer(served.close)
+    request.addfinalizer(served.stop)
+    folder, file = served.run.folder, tmp_path / "report.html"
+
+    def train(step):
+        shown_responses.keep(
+            folder,
+            step,
+            shown_responses.HOSTILE + "x" * 50_000,
+            observations=[(100, 200)],
+            count=10,
+        )
+        served.run.tell("rollout", Kind.COMMIT, step=step)
+        served.run.metrics(
+            step, **{f"rewards/{shown_responses.FUNCTION}/mean": step, "rewards/b/mean": 1e20}
+        )
+
+    async def shows(tab, step):
+        await tab.wait(f"document.querySelector('.prompt')?.textContent === 'asked in {step}'")
+
+    async def browse(tab):
+        await shows(tab, 108)
+        await tab.run("$('function-0').onclick({offsetX: 0})")
+        await shows(tab, 100)
+        await tab.run("$('next').click()")
+        await shows(tab, 104)
+        await tab.run("$('chosen').value = 101; $('chosen').dispatchEvent(new Event('change'))")
+        await shows(tab, 100)
+        assert "nearest to 101" in await tab.run("$('responses-at').textContent")
+        assert shown_responses.SHOWN in await tab.run(
+            "document.querySelector('.reply').textContent"
+        )
+        assert shown_responses.FUNCTION in await tab.run("$('functions').textContent")
+        assert await tab.run("document.querySelectorAll('img, .text *').length") == 0
+        await tab.look(390, 800)
+        await tab.wait("document.documentElement.scrollWidth <= innerWidth")
+        assert tab.problems == served.problems.events == []
+
+    train(100)
+    async with browser.tab(devtools, served.url) as tab:
+        await shows(tab, 100)
+        train(104)
+        await shows(tab, 104)
+        await tab.run("window.list = $('responses').firstChild; list.scrollTop = 50")
+        await tab.wait("$('newest').ariaPressed === 'false'")
+        train(108)
+        await tab.wait("last.metrics.step === 108 && !asking")
+        assert await tab.run("list.isConnected && list.scrollTop") == 50
+        await tab.run("$('newest').click()")
+        await browse(tab)
+
+        secret = folder.secret(create=True)
+        await tab.call("Network.enable")
+        await tab.call("Network.setExtraHTTPHeaders", headers={"X-Forwarded-For": "192.0.2.1"})
+        await tab.call("Page.navigate", url=served.url)
+        await tab.wait('document.body?.innerText.includes("needs the run\'s secret")')
+        assert not await tab.run("document.querySelectorAll('.text').length")
+        await tab.picture(tmp_path / "locked.png")
+        await tab.run("$('secret').value = 'wrong'; $('lock').requestSubmit()")
+        await tab.wait("$('refused').textContent")
+        await tab.run(f"$('secret').value = '{secret}'; $('lock').requestSubmit()")
+        await shows(tab, 108)
+
+    follower = RunFollower(folder, RunModel(JobRecord()))
+    follower.poll()
+    file.write_bytes(saved_page(follower, "running"))
+    async with browser.tab(devtools, file.as_uri()) as tab:
+        await browse(tab)
+        assert await tab.run("performance.getEntriesByType('resource').length") == 0
+        await tab.look(1280, 900)
+        await tab.picture(tmp_path / "file.png")
 
 
 @needs_chromium

@@ -344,7 +344,7 @@ def _result_commands(commands: Any) -> None:
     report = _command(
         commands,
         "report",
-        "summarize a run, audit its journal, or write its trace",
+        "summarize a run, audit its journal, or write its page or trace",
         "Summarize the run in RUN, whether it is running, finished or crashed.",
     )
     report.add_argument(
@@ -357,6 +357,15 @@ def _result_commands(commands: Any) -> None:
         action="store_true",
         help="verify from the journal that the current weights were trained on each sample "
         "exactly once; exit with 1 if not",
+    )
+    what.add_argument(
+        "--html",
+        nargs="?",
+        const="",
+        type=local_path,
+        metavar="FILE",
+        help="write the status page, with its curves and responses, as one file (default: "
+        "RUN/report.html)",
     )
     what.add_argument(
         "--trace",

@@ -1,9 +1,11 @@
-"""The part of the run model that shows a sick run: curves of metrics that keep their spikes."""
+"""The part of the run model that shows a sick run: curves of its rewards and its spikes."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 
+from torchtitan_rl_ft.events.bounded import Curve
 from torchtitan_rl_ft.events.metric_rows import Row
 
 Point = tuple[int, float]
@@ -18,6 +20,8 @@ VITALS = {
 
 ENGINE_GAP = "logprob_diff/engine/"
 """Followed by an engine's name, it is the key of that engine's log-prob gap."""
+
+FUNCTION_MEAN = re.compile("rewards/([^/]+)/mean")
 
 MAX_SPANS = 128
 
@@ -73,6 +77,7 @@ class Vitals:
     def __init__(self) -> None:
         self.curves = {name: PeakCurve() for name in VITALS}
         self.engine_gaps: dict[str, PeakCurve] = {}
+        self.rewards: dict[str, Curve] = {}  # by reward function
         self._step = 0
 
     def add(self, row: Row) -> None:
@@ -80,7 +85,12 @@ class Vitals:
         if (step := row["step"]) <= self._step:
             for curve in (*self.curves.values(), *self.engine_gaps.values()):
                 curve.discard_from(step)
+            for means in self.rewards.values():
+                means.discard_after(step - 1)
         self._step = step
+        for found in map(FUNCTION_MEAN.fullmatch, row):
+            if found and row[found[0]] is not None:
+                self.rewards.setdefault(found[1], Curve()).add(step, row[found[0]])
         for name, key in VITALS.items():
             if (value := row.get(key)) is not None:
                 self.curves[name].add(step, value)

@@ -237,6 +237,10 @@ class History(Registry):
         """How often the chain was rewound."""
         return self._rewinds
 
+    def rollbacks(self) -> int:
+        """How many of the rewinds `torchtitan rollback` made."""
+        return len(self._db.all("SELECT id FROM rewinds WHERE member = ?", ev.ROLLBACK))
+
     def last_commit_id(self) -> int:
         return self._number("SELECT coalesce(max(id), 0) FROM commits")
 

@@ -45,10 +45,10 @@ def _question(answer: dict[str, Any]) -> Any:
     return answer.get("question", answer["prompt"])
 
 
-def shortened(value: Any) -> str:
+def shortened(value: Any, max_chars: int = MAX_CHARS) -> str:
     """Keeps both ends: a final answer is at the end."""
     if value is None:
         return ""
     text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
-    half = MAX_CHARS // 2
-    return text if len(text) <= MAX_CHARS else f"{text[:half]} [...] {text[-half:]}"
+    half = max_chars // 2
+    return text if len(text) <= max_chars else f"{text[:half]} [...] {text[-half:]}"

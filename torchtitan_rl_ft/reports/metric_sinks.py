@@ -21,6 +21,7 @@ from torchtitan_rl_ft.events.log import EventSink, first_line, warn
 from torchtitan_rl_ft.events.metric_rows import Row, read_metrics, read_row
 from torchtitan_rl_ft.files import write_atomic
 
+CURSOR = ".written.json"
 POLL_S = 0.5
 RETRY_MAX_S = 60.0
 CLOSE_TIMEOUT_S = 10.0

@@ -22,11 +22,13 @@ from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.journal.ledger_report import LedgerReport
 from torchtitan_rl_ft.reports.following import DETAIL_S, follower_of
 from torchtitan_rl_ft.reports.liveness import is_running
+from torchtitan_rl_ft.reports.status_file import saved_page
 from torchtitan_rl_ft.reports.summary import Summary, render, skipped_lines, summarise
 from torchtitan_rl_ft.reports.trace import write_trace
 from torchtitan_rl_ft.run_folder import RunFolder
 
-TRACE_FILE = "trace.json.gz"
+TRACE_FILE, HTML_FILE = "trace.json.gz", "report.html"
+KILLED = "no final status: the supervisor was killed"
 
 
 def summary_of(
@@ -56,11 +58,13 @@ def _outcome(folder: RunFolder, model: RunModel) -> str:
         return "running"
     if model.rollback is not None:
         return model.rollback
+    if not model.for_report:  # it has no segments
+        return model.outcome or KILLED
     if not model.segments or (run := model.segments[-1].run) is None:
         return "never started"
     if run.phase == "end":
         return f"{run.cause} (exit code {run.exit_code})"
-    return "no final status: the supervisor was killed"
+    return KILLED
 
 
 def main_summary(folder: RunFolder, as_json: bool) -> int:
@@ -86,14 +90,7 @@ def main_ledger(folder: RunFolder, as_json: bool) -> int:
 
 def main_trace(folder: RunFolder, target: str, as_json: bool) -> int:
     """`torchtitan report RUN --trace [FILE]`. Raises ConfigError."""
-    path = Path(target) if target else folder.path / TRACE_FILE
-    if path.is_dir():
-        raise ConfigError(
-            f"--trace {target} is a directory. Name a file, or put the run folder first: "
-            f"torchtitan report {shlex.quote(str(target))} --trace"
-        )
-    if not folder.events.exists():
-        raise ConfigError(f"{folder.path} has no {folder.events.name}: no job ran there")
+    path = _output(folder, "--trace", target, TRACE_FILE)
     tail = JsonlTail(folder.events, parse=decode_line)
     try:
         found = write_trace(path, tail, read_metrics(folder.metrics), {"run": folder.path.name})
@@ -104,6 +101,37 @@ def main_trace(folder: RunFolder, target: str, as_json: bool) -> int:
         lines.append(skipped_lines(tail.unreadable))
     _print(as_json, {"file": str(path), **asdict(found), "unread_lines": tail.unreadable}, lines)
     return ExitCode.DONE
+
+
+def main_html(folder: RunFolder, target: str, as_json: bool) -> int:
+    """`torchtitan report RUN --html [FILE]`. Raises ConfigError, OSError."""
+    path = _output(folder, "--html", target, HTML_FILE)
+    follower = follower_of(Resolved.read(folder.path, only_to_look=True))
+    follower.poll()
+    outcome, step = _outcome(folder, follower.model), follower.model.done
+    content = saved_page(follower, outcome)
+    try:
+        path.write_bytes(content)
+    except OSError as e:
+        raise ConfigError(
+            f"the page cannot be written to {path}: {e.strerror or e}. Name another file "
+            "after --html"
+        ) from e
+    found = {"file": str(path), "bytes": len(content), "step": step, "outcome": outcome}
+    _print(as_json, found, [f"page: {path}: the run at step {step}, {len(content) / 1e6:.1f} MB"])
+    return ExitCode.DONE
+
+
+def _output(folder: RunFolder, flag: str, target: str, default: str) -> Path:
+    path = Path(target) if target else folder.path / default
+    if path.is_dir():
+        raise ConfigError(
+            f"{flag} {target} is a directory. Name a file, or put the run folder first: "
+            f"torchtitan report {shlex.quote(str(target))} {flag}"
+        )
+    if not folder.events.exists():
+        raise ConfigError(f"{folder.path} has no {folder.events.name}: no job ran there")
+    return path
 
 
 def _print(as_json: bool, found: dict[str, Any], lines: list[str]) -> None:

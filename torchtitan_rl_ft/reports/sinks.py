@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import os
+
+from torchtitan_rl_ft.config.derived.debug_mode import journaling
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.reports.metric_sinks import Follower, MetricSink, MetricSinks
+from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.reports.metric_sinks import CURSOR, Follower, MetricSink, MetricSinks
 
 
-def sinks_of(resolved: Resolved, events: EventSink) -> MetricSinks:
+def sinks_of(resolved: Resolved, journal: Journal, events: EventSink) -> MetricSinks:
     """The sinks import their libraries in the side thread."""
     folder, log_freq = resolved.run_folder, int(resolved.get("metrics.log_freq"))
     followers: dict[str, Follower] = {}
@@ -19,16 +23,22 @@ def sinks_of(resolved: Resolved, events: EventSink) -> MetricSinks:
 
             return TensorBoardSink(tensorboard)
 
-        cursor = tensorboard / ".written.json"
+        cursor = tensorboard / CURSOR
         followers["TensorBoard"] = Follower(folder.metrics, cursor, tensorboard_sink, log_freq)
     if resolved.get("metrics.enable_wandb"):
+        # A journal that is not kept is new in every job.
+        resumed = journal.known_history or not journaling(resolved.sections.rollout)
+        identity = journal.uuid, journal.rollbacks(), resumed
+        tables = resolved.sections.observability.wandb_responses
+        # Otherwise an offline run's tables wait for their upload in the home folder.
+        os.environ.setdefault("WANDB_DATA_DIR", str(folder.path / "wandb"))
 
         def wandb_sink() -> MetricSink:
-            from torchtitan_rl_ft.reports.wandb_sink import WandbSink
+            from torchtitan_rl_ft.reports.wandb_sink import WandbSink, run_id
 
-            return WandbSink(folder.path, resolved.values)
+            return WandbSink(folder, resolved.values, run_id(folder, *identity), events, tables)
 
-        cursor = folder.path / "wandb" / ".written.json"
+        cursor = folder.path / "wandb" / CURSOR
         followers["W&B"] = Follower(folder.metrics, cursor, wandb_sink, log_freq)
     sinks = MetricSinks(followers, events)
     sinks.start()

@@ -8,14 +8,29 @@ from dataclasses import asdict, astuple
 from typing import Any
 
 from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.follower import RunFollower
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.events.model import Measured, RunModel
 from torchtitan_rl_ft.events.processes import MAX_REASON_CHARS, ProcessRecord, reason_of, role_of
-from torchtitan_rl_ft.reports.health import activity
+from torchtitan_rl_ft.reports.health import JobHealth, activity
 from torchtitan_rl_ft.reports.time_lost import TimeLost
 
 MAX_OUTAGES = 100
 START_ORDER = ("supervisor", "lighthouse", "serving", "rollout", "trainer", "standby")
+
+
+def page_json(
+    follower: RunFollower, measured: Measured, now_mono_s: float, health: JobHealth
+) -> dict[str, Any]:
+    """Everything that the page shows, except events and what the model wrote."""
+    return {
+        "run": follower.folder.path.name,
+        "folder": str(follower.folder.path),
+        "health": asdict(health),
+        **status_json(follower.model, measured, now_mono_s),
+        "unreadable_lines": follower.unreadable,
+        "ettr_window_s": follower.model.job.ettr_window_s,
+    }
 
 
 def status_json(
@@ -90,6 +105,7 @@ def status_json(
         "metrics": model.metrics,
         "curves": {name: curve.points for name, curve in curves.items()},
         "engine_gap_curves": {name: points for name, curve in gaps if (points := curve.points)},
+        "reward_curves": {name: curve.points for name, curve in model.vitals.rewards.items()},
         "eval_curve": model.eval_curve.points,
         "eval_set_curves": {name: curve.points for name, curve in model.set_curves.items()},
         "last_event": model.last_number,

@@ -3,7 +3,7 @@ let last = null, after = 0, events = [], misses = 0, answered = null, asking = f
 
 function show(s) {
   const m = s.metrics || {}, measured = s.measured, ettr = measured.ettr;
-  const unit = s.groups.total ? "step" : "rollout", done = s.groups.total ? s.step : s.dumped;
+  const unit = s.groups.total ? "step" : "rollout", done = stepsDone(s);
   document.title = `${unit} ${done}/${s.total_steps} · ${s.run}`;
   set($("run"), s.run);
   const health = s.health.state;
@@ -99,8 +99,8 @@ function curves(s) {
     set($("reward-at"), "mean of each step");
     const sets = Object.entries(s.eval_set_curves), colours = ["second", "good", "reconnect", "bad", "wait", "busy"];
     const held = (sets.length ? sets : [["held-out", s.eval_curve]]).map(([name, points], i) => ({ name, points, colour: colours[i % colours.length], dash: true }));
-    plot("reward", [{ points: s.curves.reward, colour: "accent" }, ...held], null, step, short);
-    legend("reward-legend", [["training", "accent"], ...held.map((h) => [h.name, h.colour])]);
+    plot("reward", [{ points: s.curves.reward, colour: "accent" }, ...held], null, step, short, stepChoice());
+    legend("reward-legend", [["training", "accent"], ...held.filter((h) => h.points.length).map((h) => [h.name, h.colour])]);
   }
   if (!$("step").dataset.hover) {
     set($("step-at"), "seconds");
@@ -117,6 +117,7 @@ function curves(s) {
   }
   legend("phases-legend", PHASES.map((c) => [c, c]));
   vitals(s, step);
+  functionCurves(s, step);
 }
 function vitals(s, step) {
   const one = (name) => [{ points: s.curves[name], colour: "accent", label: "" }];
@@ -199,9 +200,7 @@ function showEvents() {
     ["", "long", detail],
   ], "None yet.");
 }
-function finished(s) {
-  return (s.groups.total ? s.step : s.dumped) >= s.total_steps;
-}
+const stepsDone = (s) => s.groups.total ? s.step : s.dumped;
 function notice(text, calm = false) {
   $("notice").classList.toggle("calm", calm);
   set($("notice"), text);
@@ -210,8 +209,15 @@ function notice(text, calm = false) {
 
 // Asking -------------------------------------------------------------------------------------
 
+let secret = ""; // never stored, because a proxy may serve other pages from the same origin
+$("lock").onsubmit = (e) => { e.preventDefault(); secret = $("secret").value.trim(); refresh(); };
 async function ask(path) {
-  const answer = await fetch(path, { signal: AbortSignal.timeout(TIMEOUT_MS), cache: "no-store" });
+  if (saved) return saved[path.split("?")[0]];
+  const headers = secret ? { Authorization: "Bearer " + secret } : {};
+  const answer = await fetch(path, { headers, signal: AbortSignal.timeout(TIMEOUT_MS), cache: "no-store" });
+  $("cards").hidden = answer.status === 403;
+  $("lock").hidden = answer.status !== 403;
+  set($("refused"), headers.Authorization ? "That is not this job's secret." : "");
   if (!answer.ok) throw new Error(`${path}: ${answer.status}`);
   return answer.json();
 }
@@ -225,18 +231,22 @@ async function refresh() {
     last = state; misses = 0; answered = Date.now();
     document.body.classList.remove("gone");
     show(state); showEvents();
-    set($("fresh"), "live");
+    set($("fresh"), saved ? "saved " + new Date(1000 * saved.wall_s).toLocaleString([], { dateStyle: "medium", timeStyle: "short" }) : "live");
+    if (saved && !state.outcome) notice("This file shows the job and its processes as they were at its last event.", state.health.state === "running");
+    await followResponses(state);
     await showAnswers(state);
     await showTranscripts(state);
   } catch (e) {
     misses += 1;
-    if (misses >= GONE_AFTER) gone(e);
+    if (saved) throw e;
+    if (!$("lock").hidden) { tag($("health"), "locked", "busy"); notice(""); }
+    else if (misses >= GONE_AFTER) gone(e);
   } finally { asking = false; }
 }
 function gone(e) {
   document.body.classList.add("gone");
   set($("fresh"), "");
-  if (last && last.health.state !== "stalled" && finished(last)) {
+  if (last && last.health.state !== "stalled" && stepsDone(last) >= last.total_steps) {
     tag($("health"), "done", "good");
     set($("phase"), "");
     notice("The job has finished. Run torchtitan report for its summary.", true);
@@ -249,12 +259,16 @@ function gone(e) {
 }
 async function loop() {
   if (!document.hidden || !last) await refresh();
-  setTimeout(loop, REFRESH_MS);
+  if (!saved) setTimeout(loop, REFRESH_MS);
 }
 document.addEventListener("visibilitychange", () => { if (!document.hidden && last) refresh(); });
 let resized = 0;
 addEventListener("resize", () => {
   clearTimeout(resized);
-  resized = setTimeout(() => { if (last) { curves(last); timeline(last.measured.outages, last.elapsed_s); } }, 100);
+  resized = setTimeout(redraw, 100);
 });
+function redraw() {
+  if (last) { curves(last); timeline(last.measured.outages, last.elapsed_s); }
+}
+$("links").hidden = Boolean(saved);
 loop();

@@ -1,7 +1,7 @@
 """The supervisor's status page, with its JSON, /metrics and /health.
 
-It needs no token, so it is read-only and listens on loopback. It also checks the Host header, so
-that a page of another origin cannot reach it by DNS rebinding. An error never ends the job.
+It is read-only and listens on loopback, where it needs no secret. A request from elsewhere, through
+a proxy or by DNS rebinding, needs the run's secret. An error never ends the job.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import hmac
 import logging
 import re
 import time
@@ -30,12 +31,14 @@ from torchtitan_rl_ft.reports.eval_samples import eval_samples
 from torchtitan_rl_ft.reports.health import HealthLimits, JobHealth, health
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR
 from torchtitan_rl_ft.reports.status_html import page
-from torchtitan_rl_ft.reports.status_json import events_json, status_json
+from torchtitan_rl_ft.reports.status_json import events_json, page_json
+from torchtitan_rl_ft.reports.status_responses import responses_near
 from torchtitan_rl_ft.rpc import server
 
 logger = logging.getLogger(__name__)
 
 LOOPBACK = ("127.0.0.1", "localhost", "::1")
+PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Real-IP")
 
 CHEAP_S = 0.05
 """If measuring ETTR takes more CPU time than this, the result is reused for a while."""
@@ -70,6 +73,7 @@ class StatusPage:
             "/api/events": self._recent_events,
             "/api/evaluation": self._evaluation,
             "/api/transcripts": self._transcripts,
+            "/api/responses": self._responses,
             "/metrics": self._metrics,
             "/health": self._health,
         }.items():
@@ -80,10 +84,8 @@ class StatusPage:
     async def _guard(
         self, request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
     ) -> web.StreamResponse:
-        if not is_loopback(request.headers.get("Host", "")):
-            return _text(403, "this page is only served at http://127.0.0.1:PORT/")
         try:
-            answer = await handler(request)
+            answer = await (handler if self._may_read(request) else self._locked)(request)
         except web.HTTPException as e:
             answer = _text(e.status, e.reason)
             if "Allow" in e.headers:
@@ -96,6 +98,27 @@ class StatusPage:
         answer.headers.update(HEADERS)
         return answer
 
+    def _may_read(self, request: web.Request) -> bool:
+        if _names_loopback(request) and not any(h in request.headers for h in PROXY_HEADERS):
+            return True
+        given = request.headers.get("Authorization", "").encode(errors="replace")
+        try:
+            return hmac.compare_digest(given, f"Bearer {self._follower.folder.secret()}".encode())
+        except FileNotFoundError:
+            return False
+
+    async def _locked(self, request: web.Request) -> web.Response:
+        """Gives no text of the run, because any error may quote a response."""
+        if request.path == "/" and "text/html" in request.headers.get("Accept", ""):
+            answer = await self._page(request)  # it holds no data, and asks for the secret
+            answer.set_status(403)
+            return answer
+        if _names_loopback(request) and request.path == "/metrics":
+            return await self._metrics(request)
+        if _names_loopback(request) and request.path == "/health":
+            return await self._health(request, with_reason=False)
+        return _text(403, "use http://127.0.0.1:PORT/, or send the run's secret as a bearer token")
+
     async def _page(self, request: web.Request) -> web.Response:
         text, policy = page()
         headers = {
@@ -104,18 +127,8 @@ class StatusPage:
         return web.Response(text=text, content_type="text/html", headers=headers)
 
     async def _status(self, request: web.Request) -> web.Response:
-        """Everything that the page shows, except events, evaluation answers and transcripts."""
-        verdict, path = self._check(), self._follower.folder.path
-        return _json(
-            {
-                "run": path.name,
-                "folder": str(path),
-                "health": dataclasses.asdict(verdict),
-                **status_json(self._model, self._measure(), time.monotonic()),
-                "unreadable_lines": self._follower.unreadable,
-                "ettr_window_s": self._model.job.ettr_window_s,
-            }
-        )
+        verdict = self._check()
+        return _json(page_json(self._follower, self._measure(), time.monotonic(), verdict))
 
     async def _recent_events(self, request: web.Request) -> web.Response:
         """The kept events with a number above `?after=n`."""
@@ -133,6 +146,13 @@ class StatusPage:
         self._follower.poll()
         return _json({"summary": episode_lines(self._model.episodes), "transcripts": transcripts})
 
+    async def _responses(self, request: web.Request) -> web.Response:
+        text = request.query.get("step", "")
+        if not re.fullmatch(r"[0-9]{0,15}", text):
+            return _text(400, "`step` must be the number of a step")
+        step = int(text) if text else None
+        return _json(await asyncio.to_thread(responses_near, self._follower.folder, step))
+
     async def _metrics(self, request: web.Request) -> web.Response:
         from torchtitan_rl_ft.reports.prometheus import exposition  # few jobs are scraped
 
@@ -143,9 +163,11 @@ class StatusPage:
         content_type = "text/plain; version=0.0.4; charset=utf-8"
         return web.Response(body=body, headers={"Content-Type": content_type})
 
-    async def _health(self, request: web.Request) -> web.Response:
+    async def _health(self, request: web.Request, with_reason: bool = True) -> web.Response:
         """200 while the job starts or makes progress, else 503. `?strict` needs full strength."""
         verdict = self._check()
+        if not with_reason:
+            verdict = dataclasses.replace(verdict, reason=verdict.state)
         strict = request.query.get("strict", "0") not in ("0", "false")
         if strict and verdict.state in ("degraded", "paused", "stalled"):
             verdict = dataclasses.replace(verdict, ok=False)
@@ -167,6 +189,10 @@ class StatusPage:
             if (took_s := time.thread_time() - began_s) > CHEAP_S:
                 self._measure_at_s = time.monotonic() + REST * took_s
         return self._measured
+
+
+def _names_loopback(request: web.Request) -> bool:
+    return request.remote in LOOPBACK and is_loopback(request.headers.get("Host", ""))
 
 
 def is_loopback(host: str) -> bool:

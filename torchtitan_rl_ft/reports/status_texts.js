@@ -1,4 +1,82 @@
 // Shows what the model wrote: training responses, held-out answers and episodes.
+let chosen = null; // the step that the user reads, or null to follow the newest
+let shown = { best: [], worst: [] }, requests = 0, followed = {};
+const stepChoice = () => ({ at: shown.step, choose });
+function functionCurves(s, stepText) {
+  const box = $("functions"), found = Object.entries(s.reward_curves);
+  if (!found.length) found.push(["reward", s.curves.reward]);
+  while (box.children.length > 2 * found.length) box.lastElementChild.remove();
+  found.forEach(([name, points], i) => {
+    const id = "function-" + i;
+    if (!$(id)) {
+      box.appendChild(make("h2")).append(make("bdi"), Object.assign(make("span", "aside"), { id: id + "-at" }));
+      draw(box, "svg", { id, role: "img", "aria-label": "Mean by step" });
+    }
+    $(id).setAttribute("height", found.length > 3 ? 105 : 150);
+    plot(id, [{ points, colour: "accent" }], null, stepText, short, stepChoice());
+    set($(id).previousSibling.firstChild, name);
+    if (!$(id).dataset.hover) set($(id + "-at"), points.length ? `mean ${short(points[0][1])} → ${short(points.at(-1)[1])}` : "");
+  });
+}
+async function followResponses(s) {
+  const step = stepsDone(s), reading = $("responses").matches(":hover") || document.activeElement === $("chosen");
+  showControls();
+  if (known(chosen) || reading) return;
+  if (followed.step !== step) followed = { step, tries: 0 };
+  // A step's responses are written just after it.
+  if (shown.step !== step && followed.tries++ < 5) await choose(null);
+}
+function savedResponses(step) {
+  const all = saved.responses;
+  if (!all.length) return shown;
+  const found = known(step) ? nearest(all, (r) => Math.abs(r.step - step)) : all.at(-1), at = all.indexOf(found);
+  return { ...found, previous: all[at - 1]?.step, next: all[at + 1]?.step };
+}
+async function choose(step) {
+  const request = ++requests;
+  chosen = step;
+  const found = saved ? savedResponses(step) : await ask("api/responses?step=" + (step ?? "")).catch(() => null);
+  if (request !== requests) return;
+  if (!found) return set($("responses-at"), "the job does not answer; use torchtitan samples");
+  shown = found;
+  const sides = ["best", "worst"].filter((side) => found[side].length);
+  $("responses").replaceChildren();
+  for (const side of sides) $("responses").appendChild(make("div")).append(...found[side].map((r) => response(r, side)));
+  $("chosen").value = found.step ?? "";
+  const instead = known(step) && step !== found.step ? `, the nearest to ${step} that is ${saved ? "in this file" : "kept"}` : "";
+  set($("responses-at"), known(found.step) ? `best and worst of step ${found.step}${instead}` : "");
+  set($("responses-note"), known(found.step) ? `Read them all with: torchtitan samples RUN --step ${found.step} --all --full`
+    : stepsDone(last) ? "This run has kept no responses; torchtitan samples RUN says why." : "None before the first step.");
+  showControls();
+  redraw();
+}
+function showControls() {
+  $("previous").disabled = !known(shown.previous);
+  $("next").disabled = !known(shown.next) && (saved || !(shown.step < stepsDone(last)));
+  $("newest").setAttribute("aria-pressed", !known(chosen));
+}
+function response(r, side) {
+  const box = make("article", "num"), parts = make("div", "legend");
+  const about = [`row ${r.row}`, `${r.tokens} token${r.tokens === 1 ? "" : "s"}`, ...(["stop", "done"].includes(r.finish_reason) ? [] : [`ended by ${r.finish_reason}`])];
+  parts.append(...Object.entries(r.rewards).map(([name, value]) => make("span", "", `${name} ${short(value)}`)));
+  box.append(
+    make("b", "tag " + (side === "best" ? "good" : "bad"), known(r.reward) ? `${side} · ${short(r.reward)}` : "unjudged"),
+    Object.assign(make("span", "", " " + about.join(" · ")), { title: r.origin }), parts, make("div", "text prompt", r.prompt),
+    ...r.turns.map((t) => make("div", t.by_model ? "text reply" : "text", t.text)),
+  );
+  if (!r.turns.length) box.append(make("div", "legend", "The response is empty."));
+  if (r.answer) box.append(make("div", "text", "reference: " + r.answer));
+  return box;
+}
+$("previous").onclick = () => choose(shown.previous);
+$("next").onclick = () => choose(shown.next ?? shown.step + 1);
+$("newest").onclick = () => choose(null);
+$("chosen").onchange = (e) => choose(e.target.value ? Math.min(1e12, Math.max(1, Math.round(e.target.value))) : null);
+// Whoever scrolls or selects is reading, so the step stays.
+for (const kind of ["scroll", "selectstart"]) $("responses").addEventListener(kind, () => {
+  if (!known(chosen)) { chosen = shown.step; requests += 1; showControls(); }
+}, true);
+
 let answersOf = null;
 async function showAnswers(s) {
   const newest = JSON.stringify([s.eval_curve.at(-1), s.metrics["eval/step"]]);
@@ -10,7 +88,7 @@ async function showAnswers(s) {
     ["response", "long", (a) => a.response],
     ["reference", "long", (a) => a.answer],
     ["reward", "short num", (a) => known(a.reward) ? short(a.reward) : "unscored"],
-  ], "No evaluation yet.");
+  ], saved ? "No evaluation." : "No evaluation yet.");
   $("sets-card").hidden = !known(found.step);
   set($("sets-at"), `step ${found.step}`);
   rows($("sets"), Object.entries(found.sets || { "held-out": found }).map(([name, f]) => ({ ...f, name })), [

@@ -8,6 +8,7 @@ const BAD = ["suspect", "retired", "stalled", "parked", "degraded", "paused"];
 const COLOURS = ["accent", "second", "good", "reconnect", "busy"];
 const DONE = ["complete", "requeue"];
 const $ = (id) => document.getElementById(id);
+const saved = $("saved") && JSON.parse($("saved").textContent); // in a file of `report --html`
 
 // Texts --------------------------------------------------------------------------------------
 
@@ -117,6 +118,7 @@ function draw(parent, name, attributes, text) {
   parent.append(node);
   return node;
 }
+const nearest = (found, away) => found.reduce((a, b) => away(b) < away(a) ? b : a);
 function ticks(low, high, count) {
   const raw = (high - low) / count || 1, power = 10 ** Math.floor(Math.log10(raw));
   const step = [1, 2, 5, 10].map((m) => m * power).find((s) => s >= raw);
@@ -125,25 +127,25 @@ function ticks(low, high, count) {
   return found;
 }
 // `series`: [{points: [[x, y], ...], colour, dash, label}]; `range`: [low, high] or null for the data's own.
-// Of series with labels, the pointer shows the nearest point.
-function plot(id, series, range, xText, yText) {
-  const svg = $(id), width = svg.clientWidth || 300, height = 150;
+// Of series with labels, the pointer shows the nearest point. `choice`: {at, choose} marks an x, and takes clicks.
+function plot(id, series, range, xText, yText, choice) {
+  const svg = $(id), width = svg.clientWidth || 300, height = +svg.getAttribute("height");
   const points = series.flatMap((s) => s.points);
   const made = document.createDocumentFragment();
   svg.setAttribute("viewBox", `0 0 ${width} ${height}`);
   if (!points.length) {
-    draw(made, "text", { x: width / 2, y: height / 2, "text-anchor": "middle" }, "nothing yet");
+    draw(made, "text", { x: width / 2, y: height / 2, "text-anchor": "middle" }, saved ? "no data" : "nothing yet");
     svg.replaceChildren(made);
     return;
   }
   const xs = points.map((p) => p[0]), ys = points.map((p) => p[1]);
   let [low, high] = range || [Math.min(...ys), Math.max(...ys)];
-  if (high - low < 1e-9) { low -= Math.abs(low) * 0.1 || 0.5; high += Math.abs(high) * 0.1 || 0.5; }
+  if (high - low < 1e-9 * Math.max(1, Math.abs(high))) { low -= Math.abs(low) * 0.1 || 0.5; high += Math.abs(high) * 0.1 || 0.5; }
   const first = Math.min(...xs), last = Math.max(...xs, first + 1e-9);
   const left = 46, right = width - 8, top = 8, bottom = height - 20;
   const x = (v) => left + (v - first) / (last - first) * (right - left);
   const y = (v) => bottom - (Math.min(high, Math.max(low, v)) - low) / (high - low) * (bottom - top);
-  for (const t of ticks(low, high, 3)) {
+  for (const t of [3, 5].map((n) => ticks(low, high, n)).find((found) => found.length > 1) || []) {
     draw(made, "line", { class: "axis", x1: left, x2: right, y1: y(t), y2: y(t) });
     draw(made, "text", { x: left - 6, y: y(t) + 4, "text-anchor": "end" }, yText(t));
   }
@@ -158,10 +160,15 @@ function plot(id, series, range, xText, yText) {
     } else if (path.length) draw(made, "polyline", { class: "plot", points: path.join(" ") }).style.cssText = look;
   }
   const line = draw(made, "line", { class: "axis", y1: top, y2: bottom, visibility: "hidden" });
+  const pointed = (e) => first + (e.offsetX - left) / (right - left) * (last - first);
+  if (known(choice?.at)) {
+    const at = Math.min(right, Math.max(left, x(choice.at)));
+    draw(made, "line", { class: "mark", x1: at, x2: at, y1: top, y2: bottom });
+  }
+  if (choice) svg.onclick = (e) => { delete svg.dataset.hover; choice.choose(nearest(xs, (v) => Math.abs(v - pointed(e)))); };
   svg.replaceChildren(made);
   svg.onpointermove = (e) => {
-    const at = first + (e.offsetX - left) / (right - left) * (last - first);
-    const nearest = (found, away) => found.reduce((a, b) => away(b) < away(a) ? b : a);
+    const at = pointed(e);
     const near = known(series[0].label)
       ? [nearest(series.flatMap((s) => s.points.map((p) => [...p, s.label])), (p) => Math.hypot(x(p[0]) - e.offsetX, y(p[1]) - e.offsetY))]
       : series.filter((s) => s.points.length).map((s) => nearest(s.points, (p) => Math.abs(p[0] - at)));
@@ -170,7 +177,7 @@ function plot(id, series, range, xText, yText) {
     svg.dataset.hover = "1";
     set($(id + "-at"), `${xText(near[0][0])}: ${near.map((p) => (p[2] ? p[2] + " " : "") + yText(p[1])).join(" / ")}`);
   };
-  svg.onpointerleave = () => { delete svg.dataset.hover; line.setAttribute("visibility", "hidden"); };
+  svg.onpointerleave = () => { delete svg.dataset.hover; redraw(); };
 }
 // A spike would flatten all other points, so a wide range gets a log scale. Zero is at its bottom.
 function plotSpikes(id, series, xText, about) {

@@ -106,7 +106,6 @@ def main(resolved: Resolved) -> int:
         folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=start_count()
     )
     export_events(events, resolved.sections.otel, folder.secret(), metrics=folder.metrics)
-    sinks = sinks_of(resolved, events)
     try:
         return clock.run(_interruptible(resolved, folder, events))
     except DumpInvalid as e:
@@ -116,7 +115,6 @@ def main(resolved: Resolved) -> int:
         print(f"torchtitan: error: {NAME}: {e}", flush=True)
         return ExitCode.FAILED
     finally:
-        sinks.close()
         events.close()
 
 
@@ -151,6 +149,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
         journal = stack.enter_context(
             pause.patiently(folder.journal, lambda: _journal(resolved, events))
         )
+        stack.callback(sinks_of(resolved, journal, events).close)
         if journaling(sections.rollout):
             former = homes.former_homes(folder)
             journal.move_checkpoints(lambda path: homes.own_checkpoint(resolved, former, path))

@@ -37,6 +37,9 @@ class ObservabilitySection:
     status_port: Port = 0
     """Port of the status page. 0: any free port, printed at startup and by `torchtitan status`."""
 
+    wandb_responses: Annotated[bool, Unused(when("metrics.enable_wandb", False))] = True
+    """Send tables of the best and worst responses, with their prompts, to W&B."""
+
     on_event: Annotated[str | list[str], COMMAND] = ""
     """Command to run for faults, parking, stalls, checkpoints, falling evaluations and the end of
     the job. It reads the event as JSON on standard input (docs/reference/alerts.md). Empty:
