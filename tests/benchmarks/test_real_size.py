@@ -13,4 +13,5 @@ def test_a_long_job_with_long_samples_loses_nothing_with_rollout(tmp_path):
     found = measure(load, tmp_path)
     assert found["false_deaths"] == []
     assert found["ledger_problems"] == []
+    assert 10 < found["kept_responses"] < load.samples
     assert 0 <= found["repeated_share"] < 0.5  # 0.75 if the samples began again

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import token_rewards
 import torch
+from kept_responses import trained_responses
 from phase_strike import strike
 from reference_jobs import JOB, LIMIT, Case, run_job
 from reference_trainer import Reference, SemiSyncReference, UpdatesReference, served_steps
@@ -324,7 +325,9 @@ MARKS = {"grpo_kl_heal": [], "grpo_four_updates": IN_CI, "grpo_diloco": IN_CI}
     [pytest.param(c, id=n, marks=MARKS.get(n, pytest.mark.extended)) for n, c in CASES.items()],
 )
 def test_the_export_equals_the_reference(case, tmp_path):
-    compare(run_job(tmp_path, case), case)
+    job = run_job(tmp_path, case)
+    compare(job, case)
+    assert trained_responses(job.folder)
 
 
 def compare(job, case):

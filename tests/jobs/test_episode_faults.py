@@ -12,6 +12,7 @@ from calling_model import AMOUNTS, ASSISTANT, END
 from episode_job import GAME, GROUPS, SAMPLES, TOOL, Episode, Episodes
 from gated_job import freeze_in_an_answer, scheduler_of
 from job_run import SUPERVISOR, Job
+from kept_responses import trained_responses
 from logged_tools import BEFORE_THIRD_CALL
 from lost_groups import lost_groups
 from reference_trainer import Reference, served_steps
@@ -225,6 +226,7 @@ def test_kills_repeat_only_the_promised_calls_and_leave_no_trace(calm, recovery,
         assert versions[0] < versions[-1]
 
     assert job.audit().dropped == {} and lost_groups(job.folder) == {}
+    assert trained_responses(job.folder) == trained_responses(calm.job.folder)
     runs = calm.job.folder.path, job.folder.path
     for step in STEPS:
         assert sample_digests(runs[0], step) == sample_digests(runs[1], step), f"step {step}"

@@ -4,6 +4,7 @@ whole job. They must train on the same tokens and end with the same weights."""
 import pytest
 from gated_job import STEPS, GatedJob
 from job_run import SUPERVISOR
+from kept_responses import trained_responses
 from sample_digests import sample_digests
 from weight_distance import load_weights, share_of_update
 
@@ -63,6 +64,7 @@ def weight_difference(folder, seed, groups, minimum, calm_keys, killed_keys):
         kill_everything(killed, groups, minimum)
         killed.finish()
     assert killed.audit().superseded >= 4, "two steps must be replayed, twice"
+    assert trained_responses(killed.folder) == trained_responses(calm.folder)
     runs = calm.folder.path, killed.folder.path
     for step in range(1, STEPS + 1):
         assert sample_digests(runs[0], step) == sample_digests(runs[1], step), f"step {step}"

@@ -7,6 +7,7 @@ import pytest
 from compat.harness import Workspace
 from compat.releases import THIRD
 from job_run import COMMAND, SUPERVISOR, Job
+from kept_responses import trained_responses
 from sample_digests import DUMPS, sample_digests
 
 from torchtitan_rl_ft.events.log import Kind
@@ -34,13 +35,15 @@ def result(job):
     ]
     weights = [path.read_bytes() for path in sorted(run.glob("export/*.safetensors"))]
     assert weights and list(rows) == list(range(1, STEPS + 1))
-    return figures, job.audit().counts, sample_digests(run, STEPS), weights
+    responses = trained_responses(job.folder)
+    return figures, job.audit().counts, sample_digests(run, STEPS), weights, responses
 
 
 def continue_after(job, *words):
     done = job.command("rollback", *map(str, words))
     assert done.returncode == 0, done.stderr
     assert not job.folder.export.exists()
+    assert len(list(job.folder.responses.glob("*.jsonl"))) == words[2]
     job.spawn(SUPERVISOR, *COMMAND, *shlex.split(done.stdout.splitlines()[-1])[2:])
 
 

@@ -8,6 +8,7 @@ import signal
 import pytest
 from episode_checks import rows
 from episode_hosts import CallingModel, EpisodeJob
+from kept_responses import trained_responses
 from lost_episodes import lose, never
 from support.tool_models import TOOL_CHATML, call_text, reply_ids, save_tool_model
 from waiting import until
@@ -135,8 +136,13 @@ async def lose_at_every_turn(job, what):
 
 async def test_each_reply_is_in_one_row(tmp_path):
     job = agent_job(tmp_path, rl__reward="episode_hosts:count_messages")
-    batch = await job.batch()
+    async with job.running() as host:
+        await host.batch(30)
+        batch = await host.train(publish=False)
     assert_each_reply_trains_once_after_its_input(batch, job.model)
+    kept = [turn for response in trained_responses(RunFolder(tmp_path)) for turn in response[5]]
+    replies = (job.codec.response_text(reply) for _, reply in job.model.seen)
+    assert sorted(text for by_model, text in kept if by_model) == sorted(replies)
     assert batch.arrays["episode_of"].tolist() == sorted([0, 1, 2] * ROWS)
     # The agent pays 1 if asking again gave another reply. One message stands between two replies.
     assert set(batch.arrays["rewards"]) == {1 + 2 * TURNS - 1} and not job.warnings

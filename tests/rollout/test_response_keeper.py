@@ -84,6 +84,19 @@ async def test_a_limit_of_zero_writes_nothing(run):
     assert not run.responses.exists()
 
 
+async def test_rollouts_are_kept_unless_the_folder_has_a_training_run(run):
+    async def roll_out():
+        host = Host(run.path, ScriptedServing(), trainers=False, durable=False)
+        async with Running(host) as task:
+            host.publish()
+            await task
+        return kept_steps(run)
+
+    assert await roll_out() == [1, 2, 3]
+    await train(run, 1)
+    assert await roll_out() == [1] and trained_responses(run)
+
+
 async def test_a_job_that_drops_every_group_keeps_some(run):
     keys = {"reward": lambda prompt, response: 0.1, "limits": {"dynamic_sampling": True}}
     host = Host(run.path, ScriptedServing(), **keys)

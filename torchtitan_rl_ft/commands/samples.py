@@ -34,8 +34,8 @@ def main(folder: RunFolder, args: argparse.Namespace) -> None:
         found = [
             each
             for each in kept
-            if args.row in (None, str(each.row), each.origin)
-            and (pattern is None or pattern.search(each.response))
+            if args.row in (None, str(each.row)) or f"/{each.origin}".endswith(f"/{args.row}")
+            if pattern is None or pattern.search(each.response)
         ]
         if not found:
             continue
@@ -125,16 +125,13 @@ def _read(path: Path) -> list[KeptResponse]:
 
 def _answers(path: Path, step: int) -> list[KeptResponse]:
     try:
-        lines = [
-            {"row": i, "origin": f"answer {i}"}
-            | line
-            | {"step": step}
-            | {"finish_reason": {True: "length", False: "stop"}.get(line.get("truncated"))}
-            for i, line in enumerate(parse(path.read_bytes())["answers"], 1)
-            if "response" in line
-        ]
+        lines = [line for line in parse(path.read_bytes())["answers"] if "response" in line]
+        for i, line in enumerate(lines, 1):
+            origin = line.setdefault("origin", f"answer {i}")  # an earlier release stored none
+            reason = {True: "length", False: "stop"}.get(line.get("truncated"))
+            line.update(step=step, row=responses.row_number(origin, i), finish_reason=reason)
         return msgspec.convert(lines, list[KeptResponse])
-    except (ValueError, KeyError, TypeError, msgspec.ValidationError) as e:
+    except (ValueError, KeyError, TypeError, AttributeError, msgspec.ValidationError) as e:
         say(f"warning: {path} is damaged: {e}")
         return []
 
