@@ -333,6 +333,20 @@ def _eval(args: argparse.Namespace, overrides: list[Override]) -> int:
     return command.main(job, args, typed, lambda own: _check_and_run(own, None, lambda: own))
 
 
+def _samples(args: argparse.Namespace, overrides: list[Override]) -> int:
+    from torchtitan_rl_ft.commands import samples
+
+    folder = _default_run_folder() if args.run is None else RunFolder(args.run)
+    _finish_rollback(folder)
+    try:
+        with ignore_broken_pipe():
+            samples.main(folder, args)
+    except OSError as e:
+        say(f"error: cannot show the responses: {e}")
+        return ExitCode.FAILED
+    return ExitCode.DONE
+
+
 def _export(args: argparse.Namespace, overrides: list[Override]) -> int:
     from torchtitan_rl_ft.export.checkpoint import export_checkpoint
     from torchtitan_rl_ft.export.writer import ExportError
@@ -452,6 +466,7 @@ _COMMANDS = {
     "run": _run,
     "check": _check,
     "report": _report,
+    "samples": _samples,
     "doctor": _doctor,
     "help": _help,
     "init": _init,
@@ -470,6 +485,7 @@ _WITHOUT_KEYS = {
     "init": "edit the job file afterwards",
     "scale": "use --replica-groups and --engines",
     "nodes": "it uses the configuration of RUN",
+    "samples": "name the run folder",
     "export": "it uses the configuration of RUN",
     "rollback": "give them to the `torchtitan run` that continues",
     "download": "give them to the `torchtitan run` that continues",

@@ -6,6 +6,7 @@ import json
 import pytest
 import torch
 from job_run import Job
+from kept_responses import trained_responses
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from torchtitan_rl_ft.events.log import Kind
@@ -72,6 +73,13 @@ def test_the_crash_is_counted_and_named(job):
     for row in (row for row in rows if not row["error_reward/fraction"]):
         parts = row["rewards/closeness/mean"] + 0.5 * row["rewards/digits/mean"]
         assert row["reward/mean"] == pytest.approx(parts)
+
+
+def test_the_responses_are_kept_under_the_lines_of_their_file(job):
+    assert {response[2] for response in trained_responses(job.folder)} == set(range(2, 22))
+    done = job.command("samples", str(job.folder.path), "--row", "3", "--json")
+    found = [(each["prompt"], each["rewards"]["closeness"]) for each in json.loads(done.stdout)]
+    assert found == [("21>", None)] * 4 and "functions  closeness" in job.out()
 
 
 def test_each_evaluation_is_recorded_once(job):

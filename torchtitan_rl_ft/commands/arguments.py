@@ -404,6 +404,31 @@ def _result_commands(commands: Any) -> None:
     score.add_argument("--out", type=_path, metavar="DIR", help=text)
     _add_json(score)
 
+    samples = _command(
+        commands,
+        "samples",
+        "read what the model wrote in training",
+        "Show the best and the worst responses of the newest step in RUN, which may be running. "
+        "--row, --search and --regex go through all kept steps (docs/reference/responses.md).",
+        keys=False,
+    )
+    add = samples.add_argument
+    add("run", nargs="?", metavar="RUN", type=local_path, help="default: ./outputs/rl_ft")
+    add("--step", type=int, metavar="N", help="only this step")
+    add("--row", metavar="N", help='only this row of the data: 13, or "train.jsonl, line 13"')
+    either = samples.add_mutually_exclusive_group().add_argument
+    either("--search", metavar="TEXT", help="only responses that contain TEXT, ignoring case")
+    either("--regex", metavar="PATTERN", help="only responses that match a regular expression")
+    either = samples.add_mutually_exclusive_group().add_argument
+    text = "show a step's N best and N worst (default: 3, or 1 for a row or a search)"
+    either("-n", "--count", type=int, metavar="N", help=text)
+    either("--all", action="store_true", help="show every response, the best first")
+    add("--full", action="store_true", help="do not shorten long texts")
+    either = samples.add_mutually_exclusive_group().add_argument
+    either("--dropped", action="store_true", help="read recent groups that a filter has dropped")
+    either("--eval", action="store_true", help="read the answers of evaluations")
+    add("--json", action="store_true", help="print a JSON list; without -n, of every response")
+
     export = _command(
         commands,
         "export",
