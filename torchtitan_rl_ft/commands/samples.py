@@ -26,6 +26,8 @@ KEY = "observability.responses_mb"
 
 def main(folder: RunFolder, args: argparse.Namespace) -> None:
     """Raises ConfigError, OSError."""
+    if not (folder.resolved_config.exists() or folder.responses.exists()):
+        raise ConfigError(f"{folder.path} is not a run folder: name the job.dump_folder of a job")
     if args.count is not None and args.count < 1:
         raise ConfigError("--count must be at least 1")
     pattern, matches = _pattern(args), 0
@@ -137,8 +139,6 @@ def _answers(path: Path, step: int) -> list[KeptResponse]:
 
 
 def _why_none(folder: RunFolder) -> str:
-    if not folder.resolved_config.exists():
-        return f"{folder.path} is not a run folder: name the job.dump_folder of a job"
     job = Resolved.read(folder.path, only_to_look=True).sections
     if not job.observability.responses_mb:
         why = f"{KEY} is 0"
