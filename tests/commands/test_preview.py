@@ -96,7 +96,7 @@ def test_preview_shows_what_a_job_sends_and_scores(run):
     assert found["prompt_ids"] == byte_tokenizer().encode(found["prompt"]).ids
     assert (found["response_tokens"], found["reward"]) == (4, 1)
     assert "warning: the tokenizer has 266 tokens and the model 16 embeddings" in err
-    assert "warning: rl.reward scores the reference answer no higher" in err
+    assert "no higher" not in err  # a reward need not use the reference
 
 
 @pytest.mark.parametrize("missing", [[], ["model.safetensors"], ["config.json"]])

@@ -36,7 +36,9 @@ async def load(tmp_path, monkeypatch):
         async def load(source, *keys, spec="mine.py:f"):
             (tmp_path / "mine.py").write_text(source)
             job = resolve(["--rl.reward", spec, *keys])
-            rewards = await open_rewards(job, model, load.warnings.append, step=lambda: 9)
+            rewards = await open_rewards(
+                job, model, load.warnings.append, step=lambda: 9, epochs_per_step=0.25
+            )
             stack.push_async_callback(rewards.close)
             return rewards
 
@@ -67,7 +69,7 @@ async def f(solution_str, ground_truth, method="strict"):
 import numpy
 def f(prompts, completions, completion_ids, level, **kwargs):
     assert (prompts, completion_ids, level) == (["1+2"] * 2, [[6, 2]] * 2, [5, 5])
-    assert kwargs["trainer_state"].global_step == 9
+    assert kwargs["trainer_state"].global_step == 9 and kwargs["trainer_state"].epoch == 2.25
     kwargs["log_metric"]("x", 1), kwargs["log_extra"]("y", completions)
     return numpy.array(completions) == "3" """,
     "TRL, async, its own name for the answer": """

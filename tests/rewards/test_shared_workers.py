@@ -135,6 +135,12 @@ async def test_groups_at_once_keep_their_own_results(load, names, each):
     assert calls("imports") == 2 and calls("first") == calls("second") == 30 * each
 
 
+@pytest.mark.parametrize("second", ["chain:second", "./chain.py:second", "more.py:second"])
+async def test_other_ways_to_the_same_file_share_its_globals(load, tmp_path, second):
+    (tmp_path / "more.py").write_text("from chain import second")
+    assert await score(await load(f"first {second}"), 1, 2) == [2, 4]
+
+
 def faults(*names):
     return [pytest.param(n, marks=() if n == "raise" else pytest.mark.extended) for n in names]
 

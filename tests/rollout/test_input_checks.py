@@ -26,8 +26,8 @@ from torchtitan_rl_ft.rollout.reward_probe import reference_warning, with_refere
 def probe(tmp_path):
     codec = Codec.of(save_tokenizer(tmp_path))
 
-    async def warning(reward, *answers, text="Q", timeout_s=30):
-        rewards = WeightedRewards([Term("r", "r", InProcessReward(reward, 30))])
+    async def warning(reward, *answers, text="Q", timeout_s=30, spec="r"):
+        rewards = WeightedRewards([Term("r", spec, InProcessReward(reward, 30))])
         prompts = with_reference([Prompt(text, answer) for answer in answers])
         try:
             return await reference_warning(rewards, codec, prompts, timeout_s)
@@ -56,10 +56,18 @@ async def test_a_reward_may_want_a_format(probe, text, pattern):
     assert "the answer 44.0 of type float" in await probe(reward, 44.0, text=text)
 
 
-@pytest.mark.parametrize("answer", [44.0, 9, "B", ">", "東京", ["a", "b c"], "4*11\n#### 44"])
-async def test_only_comparing_the_answer_passes(probe, answer):
-    assert await probe(exact_match, answer) is None
-    assert "no higher than a wrong one" in await probe(lambda p, r: -len(r.text), answer)
+@pytest.mark.parametrize(
+    "answer", [44.0, 9, "B", ">", "東京", ["a", "b c"], ("a", "b"), "4*11\n#### 44"]
+)
+async def test_correct_rewards_are_not_accused(probe, answer):
+    assert await probe(exact_match, answer, spec="exact_match") is None
+    assert await probe(lambda p, r: -len(r.text), answer) is None
+    assert await probe(lambda p, r: r.text == f"[[{p.answer}]]", answer) is None
+
+
+async def test_a_certain_cause_is_named(probe):
+    assert "cannot read it" in await probe(exact_match, "<think>", spec="exact_match")
+    assert "works with 44:" in await probe(lambda p, r: r.isdigit() and int(r) == p.answer, "44")
 
 
 async def test_no_warning_without_evidence(probe):
@@ -74,22 +82,23 @@ async def test_no_warning_without_evidence(probe):
 
 REWARDS = """
 import os
-def flat(prompt, response): return 0
+def typed(prompt, response): return response.isdigit() and int(response) == prompt.answer
+def early(solution_str, ground_truth): return solution_str.endswith(f"assistant\\n{ground_truth}")
 def exits(prompt, response): os._exit(3)
 class Shared:
     def __init__(self, context): pass
-    def __call__(self, prompt, response): return 0
+    def __call__(self, prompt, response): return typed(prompt, response)
 """
 
 
 @pytest.mark.parametrize(
     ("reward", "data", "warns"),
     [
-        ("checked_rewards:flat", "sums.csv", True),
-        ("checked_rewards.py:flat", "", True),
+        ("checked_rewards:typed", "sums.csv", True),
+        ("checked_rewards.py:early", "", True),
         ("checked_rewards:exits", "sums.csv", False),
         ("checked_rewards:Shared", "sums.csv", False),
-        ("checked_rewards:flat", "", False),
+        ("checked_rewards:typed", "", False),
     ],
 )
 async def test_a_job_checks_once_and_only_in_a_worker(tmp_path, monkeypatch, reward, data, warns):

@@ -196,6 +196,7 @@ class Instance:
                 "responses": [vars(response)],
                 "sample": 0,
                 "step": pool._step(),
+                "epochs_per_step": pool.epochs_per_step,
             }
             try:
                 tries = Call(outages, f"rl.reward = {spec!r}", prompt.index) if outages else None
@@ -292,6 +293,7 @@ class EnvironmentPool:
     ) -> None:
         config, run = resolved.sections.environment, resolved.run_folder
         self._config, self._warn, self._step = config, warn, step
+        self.epochs_per_step = 0.0
         self._reward_timeout_s = resolved.sections.rl.reward_timeout_s
         self._start_timeout_s = max(START_TIMEOUT_S, config.timeout_s)
         self._grace_s = resolved.sections.rollout.cleanup_timeout / 4  # for each stage of `close`

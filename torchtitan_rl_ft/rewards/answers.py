@@ -10,6 +10,7 @@ from decimal import Decimal
 from typing import Any
 
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
+from torchtitan_rl_ft.plugins.typed_json import plain
 
 _BOX = re.compile(r"\\(?:boxed|fbox)\s*\{")
 _BRACE = re.compile(r"\\.|[{}]")
@@ -28,7 +29,7 @@ _ESCAPE = re.compile(r"""\\(?:[\\'"/n]|x[0-9a-f]{2}|u[0-9a-fA-F]{4})""")
 
 def exact_match(prompt: Prompt, response: Response) -> float:
     """1 if the final answer is the same text as a reference answer, otherwise 0."""
-    return float(same_text(prompt.answer, after_thinking(response.text, prompt.text)))
+    return float(same_text(plain(prompt.answer), after_thinking(response.text, prompt.text)))
 
 
 def same_text(answer: Any, response: str) -> bool:

@@ -46,6 +46,9 @@ class RewardCall:
     environments: list[Any] | None = None
     """The instance that played each response, in an environment's worker."""
 
+    epochs_per_step: float = 0.0
+    """0 if the size of the data is unknown."""
+
 
 @dataclass(frozen=True)
 class Convention:
@@ -157,7 +160,7 @@ def _native(function: Function, call: RewardCall) -> Any:
 
 def _verl(function: Function, call: RewardCall) -> Any:
     columns, response = dict(call.prompt.columns), call.responses[0]
-    extra_info = columns.pop("extra_info", None) or {}
+    extra_info = _or_empty(columns.pop("extra_info", None))
     if isinstance(extra_info, dict):
         extra_info = {"num_turns": None, "rollout_reward_scores": {}, **columns, **extra_info}
         if response.messages:  # verl counts the prompt, the replies and what lies between them
@@ -204,6 +207,7 @@ def _read_text_as_messages(error: Exception) -> bool:
 def _call_trl(function: Function, call: RewardCall) -> Any:
     prompt, n = call.prompt, len(call.responses)
     chat = isinstance(prompt.raw, list)
+    epoch = call.step * call.epochs_per_step if call.epochs_per_step else prompt.epoch
     logged: dict[str, Any] = {}
     arguments = {
         **{k: [v] * n for k, v in prompt.columns.items() if k not in ("prompt", "completion")},
@@ -214,7 +218,7 @@ def _call_trl(function: Function, call: RewardCall) -> Any:
         ],
         "completion_ids": [list(r.token_ids) for r in call.responses],
         "trainer_state": SimpleNamespace(
-            global_step=call.step, max_steps=call.args.get("num_rollout"), epoch=prompt.epoch
+            global_step=call.step, max_steps=call.args.get("num_rollout"), epoch=epoch
         ),
         "log_metric": lambda name, value: logged.update({name: value}),
         "log_extra": lambda column, values: None,
@@ -253,7 +257,7 @@ def _slime(function: Function, call: RewardCall) -> Any:
         "prompt": prompt.text,
         "response": response.transcript or response.text,
         "label": prompt.answer,
-        "metadata": prompt.columns.get("metadata") or {},
+        "metadata": _or_empty(prompt.columns.get("metadata")),
         "tokens": [*call.prompt_ids, *response.token_ids],
         "response_length": len(response.token_ids),
         "group_index": prompt.index,
@@ -264,6 +268,10 @@ def _slime(function: Function, call: RewardCall) -> Any:
     }
     args = SimpleNamespace(**call.args | call.options)
     return function(args, SimpleNamespace(**prompt.columns | fields))
+
+
+def _or_empty(value: Any) -> Any:
+    return value if hasattr(value, "shape") else value or {}  # an array has no truth value
 
 
 def _parameters(function: Function) -> Mapping[str, inspect.Parameter]:

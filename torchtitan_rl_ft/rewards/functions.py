@@ -179,6 +179,7 @@ class WorkerSettings:
     """0: DEFAULT_CONCURRENCY, or one call per worker if that is more."""
 
     warn: Callable[[str], None] = logger.warning
+    epochs_per_step: float = 0.0
 
 
 class PluginWorkers:
@@ -295,6 +296,7 @@ async def call_in_order(
         "prompt": prompt.to_json(),
         "prompt_ids": workers.encode(prompt.text),
         "step": workers.settings.step(),
+        "epochs_per_step": workers.settings.epochs_per_step,
     }
     requests: list[dict[str, Any]] = [
         shared | {"spec": f.spec, "sample": p[0], "responses": [vars(responses[i]) for i in p]}

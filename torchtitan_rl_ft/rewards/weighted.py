@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived.plugin_spec import BUILT_IN_REWARDS, PluginSpec, reward_specs
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.plugins import loading
+from torchtitan_rl_ft.plugins import kept_code, loading
 from torchtitan_rl_ft.plugins.guard import CallGuard
 from torchtitan_rl_ft.plugins.outages import Outages
 from torchtitan_rl_ft.plugins.protocols import (
@@ -259,6 +259,7 @@ async def open_rewards(
     limit: FailureLimit | None = None,
     outages: Outages | None = None,
     given: Collection[str] = (),
+    epochs_per_step: float = 0.0,
 ) -> WeightedRewards:
     """Load `rl.reward`, except the specs whose scores are `given` by the environment's workers.
     `warn` gets the failures of calls. Raises ConfigError."""
@@ -270,7 +271,13 @@ async def open_rewards(
     args = _slime_args(resolved, context)
     advise = warn if limit else logger.warning  # `check` takes all that `warn` gets for errors
     settings = WorkerSettings(
-        rl.reward_timeout_s, rl.reward_workers, args, step, rl.reward_concurrency, advise
+        rl.reward_timeout_s,
+        rl.reward_workers,
+        args,
+        step,
+        rl.reward_concurrency,
+        advise,
+        epochs_per_step,
     )
     optional, tries = bool(rl.teacher) and not rl.reward, rl.max_prompt_failures
     rewards = WeightedRewards([], warn, limit, optional=optional, outages=outages, tries=tries)
@@ -320,8 +327,9 @@ def runs_in_process(spec: str) -> bool:
 
 
 def _sharing_code(specs: Sequence[str]) -> list[list[str]]:
-    """Group the functions that can reach the same globals of the user's."""
-    code = {spec: {PluginSpec.parse(spec).location} for spec in specs}
+    """Group the functions of one file, module or script, and those that import the same file."""
+    sources, parsed = kept_code.sources(), {spec: PluginSpec.parse(spec) for spec in specs}
+    code = {spec: {p.location, *sources.imported[sources.add(p)]} for spec, p in parsed.items()}
     groups: list[set[str]] = []
     for spec in specs:
         joined = [group for group in groups if any(code[spec] & code[other] for other in group)]

@@ -34,7 +34,8 @@ class RewardWorker:
         self._args = args
         self._function: Any = loading.find("rl.reward", spec)
         self._options = PluginSpec.parse(spec).keywords
-        if inspect.isclass(self._function):
+        is_partial = isinstance(self._function, functools.partial)
+        if inspect.isclass(self._function.func if is_partial else self._function):
             context = _context(seed, model_path)
             self._function, self._options = loading.load("rl.reward", spec, context), {}
         # As in the rollout process, a `module:name` plug-in may name its parameters freely.

@@ -292,11 +292,12 @@ async def _load_plugins(
     require_context(resolved, context.model_path)
     run_date.load(resolved.run_folder.path, record=True)
     source = plugins.open_source(resolved.sections, context)
+    per_step = plugins.epochs_per_step(source, resolved.sections)
     environment = await stack.enter_async_context(
-        open_environment(resolved, context, codec, warn, step)
+        open_environment(resolved, context, codec, warn, step, epochs_per_step=per_step)
     )
     scorer = await stack.enter_async_context(
-        open_scorer(resolved, context, warn, step, environment)
+        open_scorer(resolved, context, warn, step, environment, per_step)
     )
     note = note_of(resolved.run_folder, Owner.from_environment(), "checked.json")
     await stack.enter_async_context(checking(Inputs(resolved, context, codec, source), note, warn))

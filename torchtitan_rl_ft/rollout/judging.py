@@ -161,6 +161,7 @@ async def open_environment(
     step: Callable[[], int] = lambda: 0,
     *,
     recovers: bool = True,
+    epochs_per_step: float = 0.0,
 ) -> AsyncIterator[JobEnvironment | None]:
     """None if the job has no environment. Without `recovers`, no failure is retried or waited for.
     Raises ConfigError."""
@@ -174,6 +175,7 @@ async def open_environment(
         pool = await _open_after_outage(resolved, warn, step)
     else:
         pool, outages = await EnvironmentPool.open(resolved, warn, step), None
+    pool.epochs_per_step = epochs_per_step
     environment = JobEnvironment(config, codec, chat, pool, outages, warn)
     async with contextlib.aclosing(environment):
         if not (environment.rewards or reward_specs(config.rl.reward) or config.rl.teacher):
@@ -217,6 +219,7 @@ async def open_scorer(
     warn: Callable[[str], None],
     step: Callable[[], int],
     environment: JobEnvironment | None = None,
+    epochs_per_step: float = 0.0,
 ) -> AsyncIterator[Scorer]:
     """Load `rl.reward` and `rl.filter`. A process may have only one scorer open at a time. Raises
     ConfigError, OSError."""
@@ -246,7 +249,15 @@ async def open_scorer(
         given = environment.rewards if environment else ()
         outages = _outages(resolved, warn)
         rewards = await open_rewards(
-            resolved, context, warn, step, guard=guard, limit=limit, outages=outages, given=given
+            resolved,
+            context,
+            warn,
+            step,
+            guard=guard,
+            limit=limit,
+            outages=outages,
+            given=given,
+            epochs_per_step=epochs_per_step,
         )
         stack.push_async_callback(rewards.close)
         opened = stack.pop_all()

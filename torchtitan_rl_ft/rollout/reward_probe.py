@@ -1,21 +1,25 @@
-"""Checks that a job's reward prefers the reference answer to a wrong one, and can be earned."""
+"""Finds rewards that no response can earn. A warning needs proof: a reward may want any format."""
 
 from __future__ import annotations
 
 import asyncio
-import json
 import math
 import re
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
+from torchtitan_rl_ft.config.derived.plugin_spec import BUILT_IN_REWARDS
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.plugins.protocols import Prompt, describe_prompt
+from torchtitan_rl_ft.plugins.typed_json import plain
 from torchtitan_rl_ft.rewards.answers import final_answer, references
+from torchtitan_rl_ft.rewards.conventions import VERL
 from torchtitan_rl_ft.rewards.functions import RewardFailed
 from torchtitan_rl_ft.rewards.weighted import WeightedRewards
 
 PROBED_ROWS = 4
+_END_OF_PROMPT = "Assistant: <|im_start|>assistant\n"  # what rewards for early verl search for
 _FORMATS = (
     "%s",
     "\\boxed{%s}",
@@ -41,28 +45,45 @@ def with_reference(prompts: Sequence[Prompt]) -> list[Prompt]:
 async def reference_warning(
     rewards: WeightedRewards, codec: Codec, prompts: Sequence[Prompt], timeout_s: float
 ) -> str | None:
-    """`prompts` come from `with_reference`. None as soon as one reference wins in one format, and
-    for a reward that fails or is too slow to tell."""
-    example = None
+    """Warn if no reference of `with_reference` beats a wrong answer, and the cause is certain."""
+
+    async def wins(rows: Sequence[Prompt], start: str = "") -> bool:
+        for row in rows:
+            for texts in _pairs(row):
+                right, wrong = [await _reward(rewards, codec, row, start + text) for text in texts]
+                if right > wrong:
+                    return True
+        return False
+
+    is_verl = any(term.function.convention == VERL.name for term in rewards.terms)
     try:
         async with asyncio.timeout(timeout_s):
-            for prompt in prompts:
-                for texts in _pairs(prompt):
-                    right, wrong = [await _reward(rewards, codec, prompt, text) for text in texts]
-                    if right > wrong:
-                        return None
-                    example = example or (
-                        f"{describe_prompt(prompt)} has the answer {prompt.answer!r:.60} of type "
-                        f"{type(prompt.answer).__name__}, and the response {texts[0]!r:.60} gets "
-                        f"{_shown(right)} while {texts[1]!r:.60} gets {_shown(wrong)}"
-                    )
+            if not prompts or await wins(prompts):
+                return None
+            if any(term.spec in BUILT_IN_REWARDS and term.weight > 0 for term in rewards.terms):
+                cause = "The built-in reward cannot read it: check data.answer_key"
+            elif await wins(other := list(_with_other_type(prompts[0]))):
+                cause = f"The reward works with {other[0].answer!r:.60}: convert the answer"
+            elif is_verl and await wins(prompts[:1], _END_OF_PROMPT):
+                cause = "The reward looks for the prompt in solution_str: remove that step"
+            else:
+                return None
     except (RewardFailed, TimeoutError):
         return None
-    return example and (
-        f"rl.reward scores the reference answer no higher than a wrong one in any usual format "
-        f"(rows tried: {len(prompts)}): {example}. If the reward should compare answers, check "
-        "that it handles this type and does not look for the prompt in the response"
+    return (
+        "rl.reward scores the reference answer no higher than a wrong one: "
+        f"{describe_prompt(prompts[0])} has the answer {prompts[0].answer!r:.60} of type "
+        f"{type(prompts[0].answer).__name__}. {cause}"
     )
+
+
+def _with_other_type(prompt: Prompt) -> Iterator[Prompt]:
+    """The row with "44" for 44.0 or ["44"], or with 44 for "44"."""
+    stored, text = plain(prompt.answer), _reference(prompt.answer)
+    answer = int(text) if stored == text and re.fullmatch(r"-?\d{1,18}", text) else text
+    if answer != stored and len(references(stored)) == 1:
+        columns = {k: answer if plain(v) == stored else v for k, v in prompt.columns.items()}
+        yield replace(prompt, answer=answer, columns=columns)
 
 
 def open_tag(prompt: str) -> str:
@@ -135,6 +156,8 @@ def _pairs(prompt: Prompt) -> Iterator[tuple[str, str]]:
     reference = _reference(prompt.answer)
     right = final_answer(reference)
     wrong = _altered(right)
+    while wrong in references(plain(prompt.answer)):
+        wrong += "1"
     # The prompt may ask for tags of its own, or open the thinking block.
     tags = _tags(prompt)
     formats = [*_FORMATS, "\n".join(f"<{tag}>\n%s\n</{tag}>" for tag in tags) or "%s"]
@@ -146,15 +169,14 @@ def _pairs(prompt: Prompt) -> Iterator[tuple[str, str]]:
         yield form.replace("%s", right), form.replace("%s", wrong)
     if reference != right:  # a worked solution
         yield reference, reference.replace(right, wrong)
-    if isinstance(prompt.answer, list):  # the list itself may be the answer
-        for text in (json.dumps(prompt.answer), ", ".join(map(str, prompt.answer))):
-            yield text, _altered(text)
+    if isinstance(plain(prompt.answer), list):  # the list itself may be the answer
+        yield str(prompt.answer), _altered(str(prompt.answer))
 
 
 def _reference(answer: Any) -> str:
     """One accepted answer as a model would write it (44 for 44.0), or else nothing."""
     try:
-        return min(references(answer), key=len, default="").strip()
+        return min(references(plain(answer)), key=len, default="").strip()
     except ValueError:
         return ""
 

@@ -203,7 +203,7 @@ class RLSection:
     repeats gets environment.error_reward. The wait for a judge does not count."""
 
     reward_workers: Annotated[NonNegativeInt, MUTABLE] = 0
-    """Worker processes for each reward. 0: one per core, from 2 to 8."""
+    """Worker processes for each file of rewards. 0: one per core, from 2 to 8."""
 
     reward_concurrency: Annotated[NonNegativeInt, MUTABLE] = 0
     """Maximum number of calls of each reward that run at once. Only calls of an async function can
@@ -211,7 +211,8 @@ class RLSection:
 
     isolate_rewards: Annotated[bool, MUTABLE] = False
     """Run every reward and the filter in worker processes, so that a crash does not restart the
-    rollout role. They then share no state with the data source or each other."""
+    rollout role. They then share no state with the data source, or between the
+    rewards and the filter."""
 
     max_reward_failures: Annotated[NonNegativeInt, MUTABLE] = 8
     """Stop the job when a reward or the filter fails on this many prompts before its first success.

@@ -85,8 +85,8 @@ class EngineGroup:
 
     role: Literal["regular", "prefill", "decode", "frozen"] = "regular"
     """regular: serves the policy. prefill, decode: the two halves of disaggregated serving; a job
-    has one group of each or neither. frozen: serves a fixed model, such as a reference or reward
-    model."""
+    has one group of each or neither. frozen: serves a fixed model, such as a judge or a teacher.
+    It must generate text, so a reward model with a score head cannot be one."""
 
     model: Annotated[str, NODE_FOLDER] = ""
     """Hugging Face folder or hub name of a frozen group's model. Other groups serve the job's
