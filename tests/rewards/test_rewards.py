@@ -94,6 +94,14 @@ async def test_each_form_gets_its_arguments(load, source):
     assert await values(await load(source), "3", "4") == [1, 0], load.warnings
 
 
+async def test_trl_gets_a_row_for_each_response_and_the_same_for_each_function(load):
+    source = """
+def f(completions, metadata): return [each.pop("k") for each in metadata]
+def g(completions, metadata): return list(map(len, metadata))"""
+    rewards = await load(source, spec="mine.py:f,mine.py:g")
+    assert await values(rewards, "a", "b") + await values(rewards, "c") == [4, 4, 4]
+
+
 async def test_trl_gets_messages_for_a_chat_prompt(load):
     rewards = await load(
         "def f(prompts, completions, **_):\n"

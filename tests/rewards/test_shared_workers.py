@@ -4,14 +4,18 @@ import asyncio
 import contextlib
 import math
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from rollout_parts import context
 
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.plugins.outages import Outages
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
+from torchtitan_rl_ft.rewards.filters import InProcessFilter, WorkerFilter
 from torchtitan_rl_ft.rewards.questions import NoJudge, answering
 from torchtitan_rl_ft.rewards.weighted import open_rewards
 
@@ -191,6 +195,17 @@ async def test_without_a_judge_the_other_functions_still_score(load):
 
     async with answering(absent):
         assert await score(await load("first second waits"), "4 second ask inf") == [8]
+
+
+async def test_an_async_filter_is_awaited_or_refused(tmp_path):
+    (tmp_path / "keep.py").write_text("async def f(prompt, rewards): return None")
+    model = replace(context(), model_path=make_tiny_model(tmp_path / "model", 0))
+    async with contextlib.AsyncExitStack() as stack:
+        worker = WorkerFilter(f"{tmp_path}/keep.py:f", model, 30)
+        stack.push_async_callback(worker.close)
+        assert await worker.reason_to_drop(Prompt("1>"), [0, 1]) is None
+    with pytest.raises(ConfigError, match="isolate_rewards"):
+        InProcessFilter(score)
 
 
 async def test_a_reward_on_a_gpu_gets_one_warning(load, tmp_path, caplog):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 import inspect
 import itertools
@@ -10,7 +11,7 @@ import re
 import sys
 import traceback
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from types import SimpleNamespace
 from typing import Any
@@ -48,6 +49,9 @@ class RewardCall:
 
     epochs_per_step: float = 0.0
     """0 if the size of the data is unknown."""
+
+    lists: dict[bool, dict[str, Any]] = field(default_factory=dict)
+    """TRL's arguments, with messages or with text. The functions of a file get the same objects."""
 
 
 @dataclass(frozen=True)
@@ -209,14 +213,19 @@ def _call_trl(function: Function, call: RewardCall) -> Any:
     chat = isinstance(prompt.raw, list)
     epoch = call.step * call.epochs_per_step if call.epochs_per_step else prompt.epoch
     logged: dict[str, Any] = {}
+    if chat not in call.lists:
+        row = {k: v for k, v in prompt.columns.items() if k not in ("prompt", "completion")}
+        row["prompts"] = prompt.raw or prompt.text
+        call.lists[chat] = {
+            **{name: _copied([value] * n) for name, value in row.items()},
+            "completions": [
+                list(r.messages) or ([{"role": "assistant", "content": r.text}] if chat else r.text)
+                for r in call.responses
+            ],
+            "completion_ids": [list(r.token_ids) for r in call.responses],
+        }
     arguments = {
-        **{k: [v] * n for k, v in prompt.columns.items() if k not in ("prompt", "completion")},
-        "prompts": [prompt.raw or prompt.text] * n,
-        "completions": [
-            list(r.messages) or ([{"role": "assistant", "content": r.text}] if chat else r.text)
-            for r in call.responses
-        ],
-        "completion_ids": [list(r.token_ids) for r in call.responses],
+        **call.lists[chat],
         "trainer_state": SimpleNamespace(
             global_step=call.step, max_steps=call.args.get("num_rollout"), epoch=epoch
         ),
@@ -226,7 +235,7 @@ def _call_trl(function: Function, call: RewardCall) -> Any:
     if call.environments is not None:
         arguments["environments"] = call.environments
     aliases = () if prompt.answer is None else ("answer", "ground_truth", "solution")
-    answers = {name: [prompt.answer] * n for name in aliases}
+    answers = dict.fromkeys(aliases, _copied([prompt.answer] * n))
     results = function(**_keywords(function, arguments, on_demand=answers) | call.options)
 
     def checked(values: Any) -> list[Any]:
@@ -238,6 +247,16 @@ def _call_trl(function: Function, call: RewardCall) -> Any:
         return checked(await values)
 
     return awaited(results) if inspect.isawaitable(results) else checked(results)
+
+
+def _copied(value: Any) -> Any:
+    """A function may change one response's value, as with `numbers.remove(n)`. `deepcopy` would
+    keep repeated items identical."""
+    if type(value) is list:
+        return list(map(_copied, value))
+    if type(value) is dict:
+        return {key: _copied(item) for key, item in value.items()}
+    return value if isinstance(value, (str, int, float)) else copy.deepcopy(value)
 
 
 class _Status(str, Enum):  # noqa: UP042 (an environment may run on Python 3.10)

@@ -302,6 +302,7 @@ async def call_in_order(
         shared | {"spec": f.spec, "sample": p[0], "responses": [vars(responses[i]) for i in p]}
         for f, p in calls
     ]
+    requests[0]["lists"] = {}  # the worker passes it on to the following calls
     answers: list[dict[str, Any]] = []
 
     async def attempt(ticket: Ticket | None) -> None:

@@ -148,7 +148,14 @@ def serve(key: str, specs: list[str], args: dict[str, Any], **plugin: Any) -> No
         calls.channel.send({"error": str(e)})
         return
     greeting = {spec: worker.greeting for spec, worker in workers.items()}
-    calls.channel.serve(greeting, lambda request: _answer(workers, calls, request))
+    lists: dict[bool, Any] = {}
+
+    def answer(request: dict[str, Any]) -> dict[str, Any]:
+        nonlocal lists
+        lists = request.setdefault("lists", lists)
+        return _answer(workers, calls, request)
+
+    calls.channel.serve(greeting, answer)
     with contextlib.ExitStack() as stack:
         for worker in workers.values():
             if isinstance(worker, RewardWorker):
