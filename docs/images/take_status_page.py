@@ -28,17 +28,19 @@ from benchmarks.common.live.driver import TimedJob  # also puts tests/support on
 import browser
 
 PICTURE = Path(__file__).with_name("status_page.png")
+REWARDS = "torchtitan_rl_ft.rollout.tasks.sorting:reward,exact_match"
+KEYS = "--rl.reward", REWARDS, "--rl.reward_weights", "1,0"
 KILLS = {12: "trainer-1", 26: "engine-0"}
 SHOWN_STEP = 45
-ROUTES = "api/status", "api/events", "api/evaluation", ""
+ROUTES = "api/status", "api/events", "api/evaluation", "api/responses", ""
 WIDTH = 1180
 LEFT_OUT = ["gap", "norm", "length", "truncated"]
-"""The plots between the first row and the recoveries, which would make the picture too tall."""
+"""The plots between the responses and the recoveries, which would make the picture too tall."""
 
 
 def save_page(run: Path, copy: Path) -> None:
     with TimedJob(run, "rl_ft.toml") as job:
-        job.start()
+        job.start(*KEYS)
         for step, victim in KILLS.items():
             job.wait_step(step, timeout_s=300)
             job.strike(victim)
@@ -55,8 +57,9 @@ def save_page(run: Path, copy: Path) -> None:
 async def screenshot(devtools: str, url: str) -> bytes:
     """The page from its top to the recoveries, as a PNG."""
     async with browser.tab(devtools, url) as tab:
-        await tab.look(WIDTH, 900)
-        await tab.wait("document.getElementById('fresh')?.textContent === 'live'")
+        await tab.look(WIDTH, 1400)
+        await tab.wait("document.querySelectorAll('#responses article').length")
+        await tab.run("for (const list of $('responses').children) list.style.height = '362px'")
         await tab.run(f"for (const id of {LEFT_OUT}) $(id).parentNode.hidden = true")
         bottom = await tab.run("$('timeline').parentNode.getBoundingClientRect().bottom")
         clip = {"x": 0, "y": 0, "width": WIDTH, "height": bottom + 12, "scale": 1.5}

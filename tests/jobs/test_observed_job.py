@@ -1,12 +1,14 @@
 """A whole job with everything that shows it switched on: each role exports, TensorBoard and W&B
 are written, trainer and engine are profiled; and the same with a collector that is not there."""
 
+import json
 from pathlib import Path
 
 import pytest
 from job_run import Job
 from otlp_receiver import OtlpReceiver
 from serving_role import fake_engine_flags
+from shown_responses import saved_data
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from torchtitan_rl_ft.events.log import Kind
@@ -88,6 +90,22 @@ def test_tensorboard_and_wandb_hold_each_step_once(observed):
     assert [v for _, v in rewards] == pytest.approx([v for _, v in expected])
     assert len(list((job.folder.path / "wandb").glob("offline-run-*/run-*.wandb"))) == 1
     assert not [e for e in job.events(Kind.WARN) if "cannot write metrics" in str(e.cause)]
+
+
+def test_wandb_and_the_saved_page_have_the_responses_of_each_step(observed):
+    job, _ = observed
+    run = job.folder.path
+    assert job.command("report", str(run), "--html").returncode == 0
+    data = saved_data(run / "report.html")
+    assert data["api/status"]["outcome"] == "complete"
+    (curve,) = data["api/status"]["reward_curves"].values()
+    assert [y for _, y in curve] == pytest.approx([m["reward/mean"] for m in job.metrics()])
+    assert [each["step"] for each in data["responses"]] == list(range(1, STEPS + 1))
+    for each in data["responses"]:
+        (file,) = run.glob(f"wandb/offline-*/files/media/table/responses_{each['step']}_*")
+        best = each["best"][0]
+        first = json.loads(file.read_text())["data"][0]
+        assert first[:3] == [each["step"], best["row"], best["prompt"]]
 
 
 def test_trainer_and_engine_are_profiled_in_these_steps(observed):

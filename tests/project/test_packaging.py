@@ -71,7 +71,8 @@ def test_wheel_holds_the_package_with_configs_and_schema_and_nothing_else(wheel)
     for name in ("data.jsonl", "reward.py"):
         assert f"torchtitan_rl_ft/configs/destinations/{name}" in names
     assert "torchtitan_rl_ft/py.typed" in names
-    assert "torchtitan_rl_ft/reports/status_page.html" in names
+    for path in ROOT.glob("torchtitan_rl_ft/reports/status_*"):
+        assert f"{path.relative_to(ROOT)}" in names
     assert not any("fake" in name for name in names)
 
 

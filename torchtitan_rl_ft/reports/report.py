@@ -104,19 +104,16 @@ def main_trace(folder: RunFolder, target: str, as_json: bool) -> int:
 
 
 def main_html(folder: RunFolder, target: str, as_json: bool) -> int:
-    """`torchtitan report RUN --html [FILE]`. Raises ConfigError, OSError."""
+    """`torchtitan report RUN --html [FILE]`. Raises ConfigError."""
     path = _output(folder, "--html", target, HTML_FILE)
     follower = follower_of(Resolved.read(folder.path, only_to_look=True))
     follower.poll()
     outcome, step = _outcome(folder, follower.model), follower.model.done
-    content = saved_page(follower, outcome)
     try:
+        content = saved_page(follower, outcome)
         path.write_bytes(content)
     except OSError as e:
-        raise ConfigError(
-            f"the page cannot be written to {path}: {e.strerror or e}. Name another file "
-            "after --html"
-        ) from e
+        raise ConfigError(f"the page cannot be written to {path}: {e}") from e
     found = {"file": str(path), "bytes": len(content), "step": step, "outcome": outcome}
     _print(as_json, found, [f"page: {path}: the run at step {step}, {len(content) / 1e6:.1f} MB"])
     return ExitCode.DONE
