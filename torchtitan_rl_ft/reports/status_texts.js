@@ -58,7 +58,7 @@ function showControls() {
 function response(r, side) {
   const box = make("article", "num"), parts = make("div", "legend");
   const about = [`row ${r.row}`, `${r.tokens} token${r.tokens === 1 ? "" : "s"}`, ...(["stop", "done"].includes(r.finish_reason) ? [] : [`ended by ${r.finish_reason}`])];
-  parts.append(...Object.entries(r.rewards).map(([name, value]) => make("span", "", `${name} ${short(value)}`)));
+  for (const [name, value] of Object.entries(r.rewards)) parts.appendChild(make("span")).append(make("bdi", "soft", name), " " + short(value));
   box.append(
     make("b", "tag " + (side === "best" ? "good" : "bad"), known(r.reward) ? `${side} · ${short(r.reward)}` : "unjudged"),
     Object.assign(make("span", "", " " + about.join(" · ")), { title: r.origin }), parts, make("div", "text prompt", r.prompt),
