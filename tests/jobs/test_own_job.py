@@ -17,15 +17,20 @@ pytestmark = [pytest.mark.extended, pytest.mark.ci, pytest.mark.timeout(300)]
 REWARDS = """
 import os, time
 
+seen = []
+
 def closeness(data_source, solution_str, ground_truth, extra_info):
     if extra_info["Note"] == "crash":
         os._exit(41)
+    seen.append(solution_str)
     return sum(a == b for a, b in zip(solution_str, ground_truth)) / 2
 
 def digits(completions, Note, trainer_state, **_):
     if Note[0] == "eval" and trainer_state.global_step == 2 and not os.path.exists("evaluating"):
         open("evaluating", "w").close()
         time.sleep(600)
+    if seen[-len(completions):] != completions:
+        open("out of order", "w").close()
     return [sum(c.isdigit() for c in text) / 2 for text in completions]
 """
 
@@ -68,7 +73,8 @@ def test_the_crash_is_counted_and_named(job):
     rows = job.metrics()
     assert sum(row["rewards/closeness/failed"] for row in rows) == 4
     assert sum(row["error_reward/fraction"] * row["samples"] for row in rows) == 4
-    assert not any(row["reward/missing"] for row in rows)
+    assert not any(row["reward/missing"] or row["rewards/digits/failed"] for row in rows)
+    assert not (job.folder.path.parent / "out of order").exists()
     assert "mine.py:closeness failed on prompt '21>'" in job.out() and "exit code 41" in job.out()
     for row in (row for row in rows if not row["error_reward/fraction"]):
         parts = row["rewards/closeness/mean"] + 0.5 * row["rewards/digits/mean"]

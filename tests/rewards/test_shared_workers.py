@@ -90,6 +90,13 @@ def member(solution_str):
     meet("member", [solution_str])
     return left.count(int(solution_str.split()[0]))
 
+def notes(prompt, response):
+    time.sleep(0.05)
+    left.append(response.text)
+
+def reads(prompt, response):
+    return response.text in left
+
 async def crowd(solution_str):
     global running
     seen = running = running + 1
@@ -143,6 +150,10 @@ async def test_groups_at_once_keep_their_own_results(load, names, each):
 async def test_other_ways_to_the_same_file_share_its_globals(load, tmp_path, second):
     (tmp_path / "more.py").write_text("from chain import second")
     assert await score(await load(f"first {second}"), 1, 2) == [2, 4]
+
+
+async def test_functions_in_the_rollout_process_keep_their_order(load):
+    assert await score(await load("chain:notes chain:reads"), 1, 2) == [1, 1]
 
 
 def faults(*names):

@@ -85,14 +85,14 @@ class InProcessReward:
         """`timeout_s` limits the calls for one group together, from when they start."""
         self._reward, self._timeout_s, self._start = reward, timeout_s, start
         self._caller = native_caller(reward)
-        self._is_async = is_async(reward)
+        self.is_async = is_async(reward)
         most = concurrency or DEFAULT_CONCURRENCY
-        self._most = most if self._is_async else min(most, THREADS)
+        self._most = most if self.is_async else min(most, THREADS)
         self._threads, self._free = DaemonThreads(), asyncio.Semaphore(self._most)
         self._line = asyncio.Lock()
 
     async def scores(self, prompt: Prompt, responses: Sequence[Response]) -> list[Score]:
-        run = self._on_loop if self._is_async else self._in_thread
+        run = self._on_loop if self.is_async else self._in_thread
         try:
             scores = await with_judges(functools.partial(run, prompt, responses))
         except TimeoutError as e:

@@ -173,6 +173,8 @@ class WeightedRewards:
             return await function.scores(prompt, [responses[i] for i in positions])
 
         async def await_earlier() -> int:
+            for earlier in self._earlier_in_process(term):
+                await asyncio.wait([group.results[earlier]])
             for earlier in (t.name for t in self.terms if t.function in before):
                 scores = await group.results[earlier]
                 shown[:] = [i for i in shown if not scores[i].error]
@@ -209,6 +211,17 @@ class WeightedRewards:
             held_out=group.held_out,
             slow=self.is_waiting,
         )
+
+    def _earlier_in_process(self, term: Term) -> list[str]:
+        """The plain functions of its module that are listed before it, if all run here."""
+        return [
+            other.name
+            for other in self.terms[: self.terms.index(term)]
+            if isinstance(term.function, InProcessReward)
+            and isinstance(other.function, InProcessReward)
+            and not other.function.is_async
+            and PluginSpec.parse(other.spec).location == PluginSpec.parse(term.spec).location
+        ]
 
     def report(self, what: str, prompt: Prompt, error: str, result: str = "") -> None:
         """Log a failure of the user's code, and warn at growing intervals for each `result`."""
