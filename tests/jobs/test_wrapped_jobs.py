@@ -23,6 +23,10 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
         ("olmo2", "witness", ""),
         ("qwen3_5_text", "witness", "--lora.rank=4"),
         ("gemma3_text", "witness", ""),
+        ("glm4", "exact", ""),
+        ("ministral3", "exact", ""),
+        ("seed_oss", "witness", ""),
+        ("smollm3", "witness", "--lora.rank=4"),
     ],
 )
 def test_a_job_survives_a_kill(tmp_path, variant, proof, keys):
@@ -55,6 +59,7 @@ def test_a_compiled_job_survives_a_kill(tmp_path, monkeypatch):
     ("variant", "key"),
     [
         ("qwen3_5", "--rollout.placement=colocated"),
+        ("smollm3", "--rollout.placement=colocated"),
         ("gemma3", "--rl.mode=async --rl.max_policy_age=1"),
     ],
 )

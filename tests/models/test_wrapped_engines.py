@@ -27,6 +27,7 @@ def after_a_save(folder, variant):
 @pytest.mark.parametrize(
     ("variant", "make"),
     [(name, make_wrapped) for name in ("qwen3_5", "gemma3", "qwen3_5_text", "phi3-longrope")]
+    + [(name, make_wrapped) for name in ("glm4", "ministral3", "seed_oss", "smollm3")]
     + [(name, after_a_save) for name in ("gemma3", "ministral")],
 )
 def test_an_engine_equals_transformers_whatever_its_batch(tmp_path, monkeypatch, variant, make):

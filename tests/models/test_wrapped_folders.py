@@ -20,6 +20,7 @@ from torchtitan_rl_ft.preflight import deep_checks
 from torchtitan_rl_ft.weights.carried import carried_tensors
 
 pytestmark = pytest.mark.extended
+YARN = CONFIGS["ministral3"]["rope_parameters"]
 
 
 @pytest.mark.parametrize("variant", CONFIGS)
@@ -50,6 +51,11 @@ def test_a_folder_is_accepted_as_released_and_as_transformers_saves_it(tmp_path,
         ("gemma3_text", {"sliding_window": "5"}, "sliding_window"),
         ("mistral", {"rope_scaling": {"type": "dynamic", "factor": 2}}, "rope_scaling.rope_type"),
         ("mistral", {"rope_scaling": "linear"}, "only an object"),
+        ("mistral", {"attention_bias": True}, "attention_bias"),
+        ("ministral3", {"original_max_position_embeddings": None}, "give both the same value"),
+        ("ministral3", {"rope_parameters": YARN | {"attention_factor": 2}}, "attention_factor"),
+        ("smollm3", {"use_sliding_window": True, "sliding_window": 8}, "use_sliding_window"),
+        ("olmo2", {"model_type": "olmo3"}, "model_type"),
         ("phi3", {"auto_map": {"AutoModelForCausalLM": "own.Model"}}, "auto_map"),
     ],
 )

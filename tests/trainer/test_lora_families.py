@@ -41,6 +41,8 @@ CASES = {
     "qwen3_5": (make_wrapped, TEXT),
     "gemma3": (make_wrapped, TEXT),
     "mistral": (make_wrapped, {}),
+    "glm4": (make_wrapped, {}),
+    "smollm3": (make_wrapped, {}),
     "phi3": (make_wrapped, {}),
 }
 

@@ -71,7 +71,8 @@ class Dimensions:
     """The `model_type` of a model that trainers take from transformers."""
 
     copies_kv_heads: bool = True
-    """Whether an engine can have more ranks than KV heads. OLMo 2 normalizes across its heads."""
+    """Whether an engine can have more ranks than KV heads. OLMo 2 normalizes across its heads,
+    and SGLang only splits the layers of a family that it takes from transformers."""
 
     splits_embedding: bool = True
     """Whether an engine's ranks share the embedding. With Gemma 3, each holds all of it."""
@@ -96,7 +97,7 @@ class Dimensions:
             recurrence=Recurrence.of(arch),
             qk_norm=arch.qk_norm,
             wrapped=family or "",
-            copies_kv_heads=family != "olmo2",
+            copies_kv_heads=family not in ("olmo2", "seed_oss", "smollm3"),
             splits_embedding=family != "gemma3_text",
         )
 

@@ -158,7 +158,8 @@ class Passes:
     def _has_fsdp(self) -> bool:
         """As trainer/rl_trainer.py decides it for a GPU."""
         as_stored = self._stored == self._size and not self._job.get("training.enable_cpu_offload")
-        return not (self._model.adapter and self._ranks == 1 and as_stored)
+        plain = self._job.get("parallelism.spmd_backend") == "spmd_types"
+        return not (self._model.adapter and self._ranks == 1 and as_stored and plain)
 
     # For each token ---------------------------------------------------------------------
 
@@ -197,7 +198,7 @@ class Passes:
             split = model.experts.active * (load * (split + size * model.dim) + 4 * model.dim)
         # The input of each norm. A CPU also keeps the normalized values, and transformers keeps
         # both in float32.
-        norms = 4 if model.wrapped == "gemma3_text" else 2
+        norms = 4 if model.wrapped in ("gemma3_text", "glm4") else 2
         split += norms * model.dim * (8 if model.wrapped else size if self._on_gpu else 2 * size)
         return split // self._tensor + 2 * size * model.dim  # every rank has the norms' outputs
 

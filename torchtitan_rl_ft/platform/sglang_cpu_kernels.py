@@ -222,6 +222,8 @@ def _use_invariant_linear() -> None:
     linear, head = UnquantizedLinearMethod.apply, LogitsProcessor._compute_lm_head
 
     def apply(self: Any, layer: Any, x: torch.Tensor, bias: torch.Tensor | None = None) -> Any:
+        if x.dim() == 3 and len(x) == 1:  # a model that SGLang takes from transformers
+            return apply(self, layer, x[0], bias)[None]
         if _is_plain(x, layer.weight):
             return invariant_linear(x, layer.weight, bias)
         return linear(self, layer, x, bias)

@@ -19,7 +19,7 @@ from torchtitan_rl_ft.models import families
 from torchtitan_rl_ft.models.architecture import expert_index, is_redundant
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 
-FAMILIES = frozenset({*families.FAMILIES, "mistral", "phi3"})
+FAMILIES = frozenset({*families.FAMILIES, "glm4", "ministral3", "mistral", "phi3"})
 VOCABULARY_PADDING = 64
 CPU_WIDTH_PADDING = 32
 VOCABULARY = ("model.embed_tokens.weight", "lm_head.weight")

@@ -39,6 +39,8 @@ MODELS = {
     "smollm2-135m": _llama(49152, 576, 1536, 30, 9, 3, 64, tied=True),
     "llama-3b": _llama(128256, 3072, 8192, 28, 24, 8, 128, tied=True),
     "llama-8b": _llama(128256, 4096, 14336, 32, 32, 8, 128),
+    "smollm3-3b": _decoder("SmolLM3", "smollm3", 128256, (2048, 11008, 36, 16, 4, 128), tied=True),
+    "glm4-9b": _decoder("Glm4", "glm4", 151552, (4096, 13696, 40, 32, 2, 128), tied=False),
     "qwen3-30b-a3b": _decoder(
         "Qwen3Moe",
         "qwen3_moe",

@@ -71,6 +71,9 @@ class Family:
     fixed: HFConfig = field(default_factory=dict)
     """The only values of these fields at which SGLang and transformers agree."""
 
+    serves_bias: bool = False
+    """Whether both libraries apply `attention_bias` alike."""
+
     serves_window: bool = False
     """Whether SGLang applies `sliding_window`."""
 
@@ -101,7 +104,8 @@ class Family:
     def __call__(self, hf: HFConfig) -> WrappedArchitecture:
         """Raises ModelConfigError."""
         text = self.text_fields(hf)
-        for name, value in {"attention_bias": False, **self.fixed}.items():
+        fixed = self.fixed if self.serves_bias else {"attention_bias": False, **self.fixed}
+        for name, value in fixed.items():
             if text.get(name) not in (None, value):
                 raise unsupported(name, text[name], f"only {value!r}")
         # Phi-3's folders name a copy of transformers' code.
@@ -149,6 +153,18 @@ def _check_qwen3_5(text: HFConfig) -> None:
         integer(text, f"linear_{size}")
 
 
+def _check_ministral3(text: HFConfig) -> None:
+    """Queries grow with the position, in steps whose length the libraries read in two places."""
+    name = "rope_scaling" if text.get("rope_scaling") else "rope_parameters"
+    rope = text[name]
+    if rope.get(_ORIGINAL) != integer(text, _ORIGINAL, 16384):
+        hint = f"SGLang also reads an {_ORIGINAL} beside {name}: give both the same value"
+        raise unsupported(f"{name}.{_ORIGINAL}", rope.get(_ORIGINAL), hint)
+    for factor in ("attention_factor", "attn_factor", "extrapolation_factor"):
+        if rope.get(factor) is not None:
+            raise unsupported(f"{name}.{factor}", rope[factor], "only one library applies it")
+
+
 _GEMMA3 = Family(
     "Gemma3ForCausalLM",
     {
@@ -191,7 +207,24 @@ WRAPPED = {
         carried=("vision_tower.vision_model.", "multi_modal_projector."),
     ),
     "gemma3_text": _GEMMA3,
+    "glm4": Family(
+        "Glm4ForCausalLM",
+        {
+            "num_key_value_heads": 2,
+            "head_dim": 128,
+            "max_position_embeddings": 131072,
+            _PARTIAL: 0.5,
+        },
+        serves_bias=True,
+    ),
     "ministral": replace(_MISTRAL, model_class="MinistralForCausalLM", served_as="mistral"),
+    "ministral3": Family(
+        "Ministral3ForCausalLM",
+        {"num_key_value_heads": 8, "head_dim": 128, "max_position_embeddings": 262144},
+        _check_ministral3,
+        rope_types=("yarn",),
+        fixed={_PARTIAL: 1},
+    ),
     "mistral": _MISTRAL,
     "olmo2": Family("Olmo2ForCausalLM", {"max_position_embeddings": 2048}, fixed={_PARTIAL: 1}),
     "phi3": Family(
@@ -208,4 +241,15 @@ WRAPPED = {
         needs=("*processor_config.json",),
     ),
     "qwen3_5_text": _QWEN3_5,
+    "seed_oss": Family(
+        "SeedOssForCausalLM",
+        {"num_key_value_heads": 8, "head_dim": 128, "max_position_embeddings": 524288},
+        fixed={_PARTIAL: 1},
+        serves_bias=True,
+    ),
+    "smollm3": Family(
+        "SmolLM3ForCausalLM",
+        {"num_key_value_heads": 4, "tie_word_embeddings": True},
+        fixed={_PARTIAL: 1, "use_sliding_window": False},
+    ),
 }
