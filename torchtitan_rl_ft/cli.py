@@ -149,11 +149,13 @@ def _checked(resolved: Resolved, role: str | None) -> Start:
     """Run the first checks of a job, or of a role that is started by hand. Raises ConfigError,
     OSError."""
     from torchtitan_rl_ft.job import setup, user_code
+    from torchtitan_rl_ft.plugins import objects
     from torchtitan_rl_ft.preflight import table
     from torchtitan_rl_ft.preflight.start import Command, Start
 
     command = Command.RUN if role is None else Command.ROLE
     start = Start(resolved, command, role, extra_rules=[_chaos_problems])
+    objects.use_those_of(resolved.run_folder)
     start.code = None if role else user_code.read(resolved)
     table.require(start)
     if role is not None:

@@ -1,0 +1,191 @@
+"""Real jobs whose data and functions are objects of a script or a notebook."""
+
+import json
+import shutil
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+from calling_model import make_calling_model
+from job_run import COMMAND, SUPERVISOR, Job
+from jupyter_client import BlockingKernelClient
+from jupyter_client.connect import write_connection_file
+from pretrained import require_smollm2
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
+
+EXAMPLE = Path(__file__).parents[2] / "examples/script/train.py"
+NEW_CODE = "other code than the last one"
+
+SCRIPT = '''
+import dataclasses, functools, sys
+import torchtitan_rl_ft
+import neighbour
+
+KINDS, SEEN = {"a", "b", "c", "d"}, {}
+
+@dataclasses.dataclass
+class State:
+    total: int = 0
+
+NOW = State()
+
+def add(amount: int, factor) -> int:
+    """Adds.
+
+    Args:
+        amount: How much.
+    """
+    NOW.total += amount * factor
+    return amount
+
+class Game:
+    def reset(self, **row):
+        NOW.total = 0
+    def get_reward(self):
+        return NOW.total
+    def state_dict(self):
+        return NOW
+    def load_state_dict(self, state):
+        NOW.total = state.total
+
+def played(environments, **_):
+    return [float(isinstance(each, Game)) for each in environments]
+
+def typed(completions, grid, **_):
+    SEEN["kinds"] = len(KINDS)
+    return [float(each == {"cells": ((1, 2),)}) for each in grid]
+
+def loss(tokens, scale):
+    return scale + 1e-6 * tokens.logprob
+
+rewards = [played, typed, lambda completions, **_: [SEEN["kinds"]] * len(completions)]
+result = torchtitan_rl_ft.run(None, {
+    "job.dump_folder": "run",
+    "model.hf_assets_path": "model",
+    "data.path": [{"prompt": str(n), "grid": {"cells": ((1, 2),)}} for n in range(60)],
+    "environment": {"factory": Game, "tools": [functools.partial(add, factor=100)], "max_turns": 3},
+    "rl.reward": [*rewards, functools.partial(neighbour.flat, value=0.25)],
+    "rl.loss_function": functools.partial(loss, scale=7),
+    "rl.advantage_function": lambda rewards: rewards - rewards.mean(),
+    "rl": {"groups_per_step": 2, "samples_per_prompt": 4, "eval_prompts": 2, "reward_workers": 1},
+    "rollout": {"engines": 1, "max_prompt_tokens": 32, "max_response_tokens": 96},
+    "training": {"steps": int(sys.argv[1]), "mixed_precision_param": "float32"},
+    "fault_tolerance.replica_groups": 1,
+    "checkpoint.mirror": "mirror",
+})
+sys.exit(result.exit_code)
+'''
+NEIGHBOUR = "def flat(completions, value, **_):\n    return [value] * len(completions)\n"
+
+
+def series(job):
+    return len(json.loads((job.folder.path / "eval_series.json").read_text())["digests"])
+
+
+def finish(job, *command):
+    job.spawn(SUPERVISOR, *command)
+    assert job.end(timeout_s=400) == 0, job.story()
+    job.assert_whole()
+    return job.err()
+
+
+@pytest.fixture(scope="module")
+def trained(tmp_path_factory):
+    """Its rollout was killed while the script and its neighbour were gone."""
+    folder = tmp_path_factory.mktemp("script")
+    make_calling_model(folder / "model", end_logit=3)
+    (source := folder / "src").mkdir()
+    (source / "train.py").write_text(SCRIPT)
+    (source / "neighbour.py").write_text(NEIGHBOUR)
+    with Job(folder / "run") as job:
+        job.spawn(SUPERVISOR, sys.executable, "src/train.py", "5")
+        job.wait_step(1)
+        moved = source.rename(folder / "moved")
+        job.strike("rollout")
+        assert job.end() == 0, job.story()
+        job.assert_whole()
+        assert job.attempts("rollout") == 2
+        moved.rename(source)
+        yield job
+
+
+@pytest.mark.ci
+def test_objects_of_every_kind_train_through_a_kill(trained):
+    for row in trained.metrics()[:5]:
+        means = [row[f"rewards/{name}/mean"] for name in ("played", "typed", "lambda", "flat")]
+        assert means == [1, 1, 4, 0.25]
+        assert row["rewards/environment/mean"] > 10
+        assert row["loss"] == pytest.approx(7, rel=0.01)
+
+
+def test_the_script_or_a_command_resumes_the_run(trained):
+    job, run = trained, str(trained.folder.path)
+    script = job.folder.path.parent / "src/train.py"
+    assert NEW_CODE not in finish(job, *COMMAND, "run", "--run-folder", run, "--training.steps=6")
+    assert (job.step(), series(job), job.metrics()[-1]["rewards/typed/mean"]) == (6, 1, 1)
+
+    script.write_text("# Every line moves.\n" + SCRIPT.replace("0.25", "0.5"))
+    [said] = [x for x in finish(job, sys.executable, str(script), "7").split("\n") if NEW_CODE in x]
+    assert said.endswith(": __main__:flat")
+    assert (series(job), job.metrics()[-1]["rewards/flat/mean"]) == (2, 0.5)
+
+    job.spawn("download", *COMMAND, "download", "mirror", "copy")
+    assert job.end("download") == 0, job.story()
+    job.spawn("copy", *COMMAND, "run", "--run-folder", "copy", "--training.steps=9")
+    assert job.end("copy") == 2 and "Run that script again" in job.err("copy"), job.story()
+
+
+def test_the_example_survives_a_kill_and_resumes(tmp_path):
+    require_smollm2()
+    shutil.copy(EXAMPLE, tmp_path)
+    (tmp_path / "outputs").mkdir()
+    command = ("env", "-C", str(tmp_path), sys.executable, "train.py")
+    with Job(tmp_path / "outputs/train") as job:
+        job.spawn(SUPERVISOR, *command)
+        job.wait_step(1, timeout_s=300)
+        job.strike("rollout")
+        job.wait_until_whole()
+        job.interrupt()
+        assert job.end() == -signal.SIGINT and job.attempts("rollout") == 2, job.story()
+        stopped = job.step()
+        said = finish(job, *command)
+        assert f"from step {stopped}" in said and NEW_CODE not in said and stopped < 8
+        assert job.out().endswith(f"completed {job.folder.export}\n")
+        assert job.audit().problems == [] and series(job) == 1
+        rows = job.metrics()
+    assert [row["step"] for row in rows] == list(range(1, 9))
+    assert rows[-1]["rewards/correct/mean"] > rows[0]["rewards/correct/mean"]
+
+
+def test_the_example_runs_in_a_jupyter_kernel(tmp_path):
+    require_smollm2()
+    (tmp_path / "outputs").mkdir()
+    file, _ = write_connection_file(str(tmp_path / "kernel.json"), ip="127.0.0.1", key=b"test")
+    client = BlockingKernelClient(connection_file=file)
+    client.load_connection_file()
+
+    def execute(cell):
+        shown = []
+        reply = client.execute_interactive(cell, timeout=400, output_hook=shown.append)["content"]
+        return "".join(m["content"].get("text", "") for m in shown) + reply.get("evalue", "")
+
+    with Job(tmp_path / "outputs/sums") as job:
+        command = ("env", "-C", str(tmp_path), sys.executable, "-m", "ipykernel", "-f", file)
+        job.spawn("kernel", *command, JPY_SESSION_NAME="sums.ipynb", IPYTHONDIR=str(tmp_path))
+        client.start_channels()
+        try:
+            client.wait_for_ready(timeout=60)
+            cells = EXAMPLE.read_text().replace('steps": 8', 'steps": 2').split("\n\n\n")
+            shown = "".join(map(execute, cells))
+            assert "step 2/2" in shown and f"completed {job.folder.export}" in shown, shown
+            job.assert_whole()
+            assert {"rewards/correct/mean", "rewards/brief/mean"} <= job.metrics()[-1].keys()
+
+            execute("def ranks(rewards):\n    return 1 / 0")
+            keys = '{"rl.advantage_function": ranks, "job.dump_folder": "other"}'
+            shown = execute(f'torchtitan_rl_ft.run("rl_ft_debug.toml", {keys})')
+            assert "division by zero (Cell In[5]:2)" in shown, shown
+        finally:
+            client.stop_channels()
