@@ -73,13 +73,6 @@ def run_job(file: str | None, values: Mapping[str, object]) -> int:
     return _run(args, overrides)
 
 
-def eval_job(target: str | None, values: Mapping[str, object], options: Sequence[str]) -> int:
-    """The same for `torchtitan eval`, with its `options`."""
-    args, _ = parse(["eval", *options])
-    args.target, args.own_process = target, True
-    return _eval(args, [Override(path, value) for path, value in values.items()])
-
-
 # Commands -----------------------------------------------------------------------------------
 
 

@@ -3,6 +3,7 @@
 import json
 import os
 import tempfile
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -12,10 +13,14 @@ from scripted_evaluation import evaluate_sets
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.commands.evaluate import text
+from torchtitan_rl_ft.commands.evaluate.job import _KEPT
+from torchtitan_rl_ft.config import markers
 from torchtitan_rl_ft.config.derived.evaluation import GREEDY, EvalRequest
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.toml_file import shipped
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.export import writer
 from torchtitan_rl_ft.host import gpus
 from torchtitan_rl_ft.planning.job_plan import Host, JobPlan
 from torchtitan_rl_ft.preflight import checks
@@ -81,6 +86,16 @@ def test_it_shares_no_service_with_the_job(started, tmp_path, capsys):
     assert "optimizer.lr = 1.0 (command line) has no effect on an evaluation" in warning
 
 
+def test_every_key_of_the_task_is_kept_unless_only_training_uses_it():
+    flags = markers.SHAPES_SAMPLES, markers.SHAPES_SCORES, markers.SELECTS_PROMPTS
+    keys = {key for flag in flags for key in load_schema().marked(flag)}
+    assert {key for key in keys if not _KEPT.match(key)} == {
+        *("data.shuffle", "rl.filter", "rl.dynamic_sampling", "rl.loss_norm"),
+        *("rl.advantage_norm", "rl.advantage_function", "rl.mask_off_policy_prefix"),
+        *("rl.mask_truncated", "rl.overlong_buffer_tokens", "rl.overlong_penalty"),
+    }
+
+
 def test_it_takes_only_idle_gpus(started, monkeypatch):
     monkeypatch.setattr(gpus, "memory_in_use", lambda: [gpus.GpuUse(CARDS[0], 2 << 30)])
     with gpus.assume_gpus(CARDS):
@@ -114,7 +129,7 @@ def test_prompts_and_sampling(started, tmp_path):
         chosen("--rollout.max_prompt_tokens=1")
 
 
-def test_refusals_and_a_killed_run_of_a_release(started, tmp_path, capsys):
+def test_refusals_and_a_killed_run_of_a_release(started, tmp_path, capsys, monkeypatch):
     run = harness.unpack(tmp_path, FOURTH)
     before = {path: path.is_file() and path.read_bytes() for path in run.rglob("*")}
     for words, problem in {
@@ -125,9 +140,11 @@ def test_refusals_and_a_killed_run_of_a_release(started, tmp_path, capsys):
         (): "no job was given",
     }.items():
         assert started(*words).code == 2
-        (line,) = capsys.readouterr().err.splitlines()
+        _, line = capsys.readouterr().err.split("torchtitan: error: ")
         assert problem in line
     assert started(run).request.step > 0 and not (tmp_path / "new").exists()
+    monkeypatch.setattr(writer, "write_weights", lambda *_: Path("/dev/full").write_text("x"))
+    assert started(run).code == 2 and "--out or TMPDIR" in capsys.readouterr().err
     assert {path: path.is_file() and path.read_bytes() for path in run.rglob("*")} == before
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import errno
 import json
 import os
 import shutil
@@ -70,7 +71,9 @@ def main(
             code = start(scored.job)
             figures = stored_figures(scored.job.run_folder.latest_evaluation)
     except (ExportError, ModelConfigError, OSError) as e:
-        raise ConfigError(str(e)) from None
+        full = any(os.strerror(number) in str(e) for number in (errno.ENOSPC, errno.EDQUOT))
+        remedy = ". The model needs room: name a folder on a larger disk in --out or TMPDIR"
+        raise ConfigError(f"{e}{remedy * full}") from None
     if code != ExitCode.DONE:
         if code == ExitCode.FAILED and not args.out:
             say("to keep the logs, add --out DIR")
@@ -97,6 +100,8 @@ def _prepare(
     else:
         scored = model.named(run, job, args.model)
     if of_run:
+        if inputs := run.run_folder.latest_inputs():
+            say(f"using the run's code and data in {inputs}; give a TOML file for edited ones")
         with contextlib.suppress(FileNotFoundError):
             shutil.copy(run.run_folder.path / run_date.FILE, folder)
     split = args.split or ("" if of_run else "train")

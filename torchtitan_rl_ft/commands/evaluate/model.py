@@ -13,6 +13,7 @@ from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.export.checkpoint import export_checkpoint
 from torchtitan_rl_ft.export.writer import ExportError, read_record, write_export
+from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.models import peft
 from torchtitan_rl_ft.models.conversion import Conversion
 from torchtitan_rl_ft.models.families import read_architecture
@@ -30,7 +31,7 @@ class Scored(NamedTuple):
 
 def checkpoint(run: Resolved, job: Resolved, step: int | None, *, moved: bool) -> Scored:
     """`job` with a checkpoint of `run`, by default the newest. `moved`: the user has said where the
-    initial model is now. Raises ConfigError."""
+    initial model is now. Raises ConfigError, ExportError."""
     folder, out = run.run_folder, job.run_folder.path / FOLDER
     if folder.rollback.exists():
         raise ConfigError(f"a rollback is unfinished: run `torchtitan status {folder.path}` first")
@@ -41,7 +42,9 @@ def checkpoint(run: Resolved, job: Resolved, step: int | None, *, moved: bool) -
         step = export_checkpoint(folder.path, out, step=step, dtype=trained_dtype(run), model=base)
     except ExportError as e:
         problem = str(e).replace("with --model", f"with --{KEY}, and give --step")
-        raise ConfigError(f"{problem}. Or score an export with --model, or --step 0") from None
+        other = ". For an export use --model, and for the initial model --step 0"
+        raise ExportError(problem + other * ("no complete checkpoint" in problem)) from None
+    say(f"wrote step {step} to {out}, until the evaluation ends")
     return Scored(_with_model(job, str(out)), f"step {step} of {folder.path}", step)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -41,7 +42,8 @@ def render(found: dict[str, Any], out: Path | None) -> str:
         rows += [("", ""), ("set", name)] if name else []
         rows += _rows(figures)
     rows.append(("verdict", found["verdict"]))
-    rows.append(("responses", str(out / "eval.json") if out else "add --out DIR to keep them"))
+    command = f"torchtitan samples {shlex.quote(str(out or 'DIR'))}"
+    rows.append(("responses", command if out else f"add --out DIR, then run `{command}`"))
     return "\n".join(f"{label:<11}{value}".rstrip() for label, value in rows)
 
 

@@ -1,0 +1,210 @@
+"""`torchtitan eval` on real engines, compared with the evaluations of the run itself."""
+
+import itertools
+import json
+import statistics
+import sys
+import tempfile
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from job_run import COMMAND, SUPERVISOR, Job
+from support.tool_models import save_tool_model
+
+from torchtitan_rl_ft.events.log import Kind
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
+
+REWARDS = """
+import os, pathlib, time
+
+def digits(prompt, response):
+    gate = pathlib.Path(os.environ.get("GATE", "/no/gate"))
+    while gate.exists():
+        gate.with_suffix(".reached").touch()
+        time.sleep(0.05)
+    return sum(map(str.isdigit, response.text)) / 2
+
+def progress(completions, trainer_state, **_):
+    return [trainer_state.global_step / trainer_state.max_steps] * len(completions)
+"""
+
+
+def start_training(job, *keys):
+    folder = job.folder.path.parent
+    rows = (json.dumps({"prompt": f"{n}>", "answer": "x"}) for n in range(10, 90))
+    (folder / "rows.jsonl").write_text("\n".join(rows))
+    (folder / "scores.py").write_text(REWARDS)
+    job.start(
+        *["--data.path=rows.jsonl", "--data.no-apply_chat_template", "--training.steps=4"],
+        *["--rl.reward=scores.py:digits,scores.py:progress", "--rl.reward_timeout_s=300"],
+        *["--rl.eval_interval=2", "--rl.eval_samples_per_prompt=4", "--rollout.engines=1"],
+        *["--fault_tolerance.replica_groups=1", f"--checkpoint.mirror={folder}/mirror"],
+        f"--observability.on_event=tee -a {folder}/alerts",
+        *keys,
+    )
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory):
+    with Job(tmp_path_factory.mktemp("trained") / "run") as job:
+        start_training(job, "--lora.rank=4", "--optimizer.lr=0.02")
+        assert job.end() == 0, job.story()
+    return job.folder.path
+
+
+@contextmanager
+def evaluating(folder, *words, keep=True, **env):
+    folder.mkdir(exist_ok=True)
+    with Job(folder / "out") as job:
+        out = ["--out", job.folder.path] * keep
+        job.spawn(SUPERVISOR, *COMMAND, "eval", *map(str, [*words, *out]), **env)
+        yield job
+        assert not job.left(within_s=10)
+
+
+def figures_of(job):
+    assert job.end() == 0, job.story()
+    return json.loads(job.out())
+
+
+def answers(file):
+    return [a | {"version": 0} for a in json.loads(file.read_text())["answers"]]
+
+
+def contents(folder):
+    return {path: path.is_file() and path.read_bytes() for path in folder.rglob("*")}
+
+
+@pytest.mark.ci
+def test_a_checkpoint_scores_as_in_its_run_through_kills(run, tmp_path):
+    (run.parent / "rows.jsonl").unlink()
+    (run.parent / "scores.py").write_text(REWARDS.replace("/ 2", "/ 20"))
+    before, gate = contents(run.parent), tmp_path / "gate"
+    gate.touch()
+    words = "--step=2", "--json", "--rollout.max_concurrent_groups=2"
+    with evaluating(tmp_path, run, *words, GATE=str(gate)) as job:
+        job.wait_event(Kind.PHASE)
+        job.wait_for(lambda: job.events(Kind.PHASE)[-1].phase == "evaluation", "the evaluation")
+        job.wait_for(gate.with_suffix(".reached").exists, "a reward call")
+        job.strike("engine-0", "rollout")
+        gate.unlink()
+        found = figures_of(job)
+        assert job.attempts("rollout") == job.attempts("engine-0") == 2
+        assert not job.events(Kind.PARK)
+    assert contents(run.parent) == before
+    own = answers(run / "eval/step-2.json")
+    assert answers(job.folder.latest_evaluation) == own
+    assert not list(job.folder.path.rglob("*.safetensors"))
+
+    groups = [[a["reward"] for a in own[i : i + 4]] for i in range(0, 32, 4)]
+    means, pairs = map(statistics.mean, groups), (itertools.combinations(g, 2) for g in groups)
+    expected = {
+        "step": 2,
+        "prompts": 8,
+        "reward/mean": statistics.mean(itertools.chain(*groups)),
+        "reward_stderr": statistics.stdev(means) / 8**0.5,
+        "rewards/progress/mean": 0.5,
+        "pass@2": statistics.mean(max(pair) >= 1 for pair in itertools.chain(*pairs)),
+        "no_signal": statistics.mean(len(set(group)) == 1 for group in groups),
+    }
+    assert {key: found[key] for key in expected} == pytest.approx(expected)
+
+
+@pytest.mark.parametrize("model", ["export", "export_adapter", ""])
+def test_exports_and_the_initial_model_score_as_in_their_run(run, tmp_path, model):
+    first, last = (answers(run / f"eval/step-{step}.json") for step in (0, 4))
+    assert [a["response"] for a in first] != [a["response"] for a in last]
+    with evaluating(tmp_path, run, f"--model={run / model}" if model else "--step=0") as job:
+        assert job.end() == 0, job.story()
+    assert answers(job.folder.latest_evaluation) == (last if model else first)
+    assert "prompts    8 held-out prompts\n" in job.out()
+
+
+def test_beside_a_live_run_and_interrupted(tmp_path):
+    gate = tmp_path / "gate"
+    with Job(tmp_path / "run") as live, tempfile.TemporaryDirectory() as scratch:
+        live.env["GATE"], run = str(gate), live.folder.path
+        start_training(live, "--training.steps=12", "--rollout.session_id=shared")
+        live.wait_step(3)
+        gate.touch()
+        env = {"XDG_STATE_HOME": str(live.state), "TMPDIR": scratch}
+        with evaluating(tmp_path / "a", run, "--json", keep=False, **env) as job:
+            found = figures_of(job)
+        with evaluating(tmp_path / "b", run, "--step=0", keep=False, GATE=str(gate), **env) as job:
+            job.wait_for(lambda: "evaluating" in job.err(), "the evaluation")
+            job.interrupt()
+            assert job.end() == 130 and not job.out()
+        assert not list(Path(scratch).glob("rl_ft-place-*"))
+        gate.unlink()
+        assert live.end() == 0, live.story()
+        assert not live.events(Kind.RESTART) and not live.events(Kind.FAULT)
+    own = json.loads(live.folder.evaluation(found["step"]).read_text())
+    assert found["reward/mean"] == own["reward/mean"]
+
+
+LARGE_JOB = """
+cluster.launcher = "ray"
+model.hf_assets_path = "model"
+fault_tolerance = {enable = true, ranks_per_group = 8, process_group = "nccl"}
+environment = {factory = "task.py:Game", max_turns = 2, max_reply_tokens = 3}
+rl = {teacher = "big", reward = "task.py:graded", samples_per_prompt = 2, eval_prompts = 0}
+
+[rollout]
+placement = "colocated"
+max_prompt_tokens = 200
+max_response_tokens = 200
+engine_args = ["--tp", "4", "--attention-backend=fa3"]
+groups = [
+    {name = "policy", engines = 4},
+    {name = "big", role = "frozen", model = "/not/here"},
+    {name = "judge", role = "frozen", model = "model", engines = 2},
+]
+"""
+TASK = """
+from torchtitan_rl_ft import Judge
+
+class Game:
+    def reset(self, **_):
+        return "Guess."
+
+    def get_reward(self):
+        return 0.0
+
+def graded(prompt, response):
+    return float(isinstance(Judge("judge").ask("Good?", max_tokens=2), str))
+"""
+
+
+def test_a_job_for_a_cluster_with_an_environment_a_judge_and_a_teacher(tmp_path):
+    save_tool_model(tmp_path / "model")
+    (tmp_path / "job.toml").write_text(LARGE_JOB)
+    (tmp_path / "task.py").write_text(TASK)
+    with evaluating(tmp_path, "job.toml", "--prompts=3", "--json") as job:
+        found = figures_of(job)
+    assert (found["split"], found["samples"], found["failed_samples"]) == ("train", 6, 0)
+    assert found["rewards/graded/mean"] == found["no_signal"] == 1
+    assert not (tmp_path / "outputs").exists()
+
+
+SCRIPT = """
+import torchtitan_rl_ft
+
+def digits(completions, weight, **_):
+    return [w * sum(map(str.isdigit, text)) for text, w in zip(completions, weight)]
+
+keys = {"job.dump_folder": "run", "training.steps": 2, "rollout.engines": 1, "rl.reward": digits}
+rows = [{"prompt": f"{n}>", "weight": n} for n in range(10, 90)]
+keys |= {"data.path": rows, "fault_tolerance.replica_groups": 1, "data.apply_chat_template": False}
+assert torchtitan_rl_ft.run("rl_ft_debug.toml", keys).ok
+"""
+
+
+def test_the_run_of_a_script_with_its_own_objects(tmp_path):
+    with Job(tmp_path / "run") as script:
+        script.spawn(SUPERVISOR, sys.executable, "-c", SCRIPT, XDG_CACHE_HOME=f"{tmp_path}/cache")
+        assert script.end() == 0, script.story()
+    with evaluating(tmp_path / "a", script.folder.path, "--samples=1", "--json") as job:
+        assert figures_of(job)["temperature"] == 0
+    assert answers(job.folder.latest_evaluation) == answers(script.folder.latest_evaluation)
