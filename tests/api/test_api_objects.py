@@ -126,6 +126,26 @@ except ZeroDivisionError:
     print(traceback.format_exc())
 """
 
+MODULE = """
+import time
+LIMIT = 1
+WEIGHTS: dict = {"a": 1}
+KNOWN = []
+START = time.time() + LIMIT
+
+def known(function):
+    KNOWN.append(function)
+    return function
+
+@known
+def score(completions):
+    return LIMIT * len(WEIGHTS)
+
+def configure(limit):
+    global LIMIT
+    LIMIT = limit
+"""
+
 
 @pytest.fixture
 def script(tmp_path, monkeypatch):
@@ -263,14 +283,14 @@ def test_a_source_and_a_filter_share_an_instance(script, send):
 
 
 def test_a_change_to_a_module_is_named_or_sent(script, send, resolved, capsys):
-    Path("api_limits.py").write_text(
-        "import threading, time\nLOCK, START, LIMIT = threading.Lock(), time.time(), 1\n"
-        "print('imported')\ndef score(completions): return LIMIT"
-    )
+    Path("api_limits.py").write_text(MODULE)
     module = importlib.import_module("api_limits")
-    module.LIMIT = 2
     resolved({"rl.reward": module.score})
-    assert "this process's value of api_limits.LIMIT. Set it" in capsys.readouterr().err
+    assert not capsys.readouterr().err
+    module.configure(2)
+    module.WEIGHTS["a"] = 2
+    resolved({"rl.reward": module.score})
+    assert "value of api_limits.LIMIT, api_limits.WEIGHTS. Set it" in capsys.readouterr().err
 
     cloudpickle.register_pickle_by_value(module)
     try:

@@ -131,6 +131,9 @@ def test_the_script_or_a_command_resumes_the_run(trained):
     assert said.endswith(": __main__:flat")
     assert (series(job), job.metrics()[-1]["rewards/flat/mean"]) == (2, 0.5)
 
+    job.spawn("eval", *COMMAND, "eval", run)
+    assert job.end("eval") == 0, job.story()
+
     job.spawn("download", *COMMAND, "download", "mirror", "copy")
     assert job.end("download") == 0, job.story()
     job.spawn("copy", *COMMAND, "run", "--run-folder", "copy", "--training.steps=9")

@@ -2,70 +2,59 @@
 
 from __future__ import annotations
 
-import importlib
-import json
-import os
-import pickle
-import subprocess
+import ast
+import contextlib
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from types import ModuleType
 
-from torchtitan_rl_ft.api.contents import Contents
-from torchtitan_rl_ft.api.job_process import IN_JOB_ENV
 from torchtitan_rl_ft.api.pickling import is_own_module
 
-IMPORT_TIMEOUT_S = 120
+_FUNCTIONS = ast.FunctionDef | ast.AsyncFunctionDef
 
 
-def changed_variables(modules: Iterable[str]) -> list[str]:
-    """As "module.name". Leaves out those that differ at each import, such as a start time."""
-    here = _digests(modules)
-    first = _after_import(here)
-    changed = [name for name in here if first.get(name, here[name]) != here[name]]
-    second = _after_import(here) if changed else {}
-    return sorted(name for name in changed if second.get(name) == first[name])
-
-
-def _digests(modules: Iterable[str]) -> dict[str, str]:
-    """Of the variables in the user's `modules`, and in those that they refer to."""
-    digests, names = {}, sorted(modules)
+def changed_variables(modules: Iterable[str]) -> Iterator[str]:
+    """As "module.name", in the user's `modules` and in those that they have imported."""
+    names = sorted(modules)
     for name in names:  # the list grows
         module = sys.modules.get(name)
-        if not is_own_module(module) or module is sys.modules["__main__"]:
+        if module is None or not is_own_module(module):
             continue
-        for variable in [each for each in vars(module) if not each.startswith("__")]:
-            value = vars(module)[variable]
-            attributes = vars(value) if isinstance(value, type) and value.__module__ == name else {}
-            public = {k: v for k, v in attributes.items() if not k.startswith("_")}
-            try:
-                contents = Contents(variable, (value, public))
-            except pickle.PicklingError:
-                contents = Contents(variable, type(value).__name__)
-            digests[f"{name}.{variable}"] = contents.digest
-            names += sorted(contents.modules - {*names})
-    return digests
+        with contextlib.suppress(OSError, SyntaxError, ValueError):  # it has no readable source
+            tree = ast.parse(Path(str(module.__file__)).read_bytes())
+            for variable, written in _literals(tree):
+                value = vars(module).get(variable, written)
+                if type(value) is not type(written) or value != written:
+                    yield f"{name}.{variable}"
+        imported = {v.__name__ for v in vars(module).values() if isinstance(v, ModuleType)}
+        names += sorted(imported - {*names})
 
 
-def _after_import(variables: Iterable[str]) -> dict[str, str]:
-    """The digests in a new interpreter. Empty if an import fails, which the job reports."""
-    modules = list(dict.fromkeys(name.rpartition(".")[0] for name in variables))
-    if not modules:
-        return {}
-    try:
-        done = subprocess.run(
-            [sys.executable, "-m", __name__],
-            input=json.dumps([sys.path, modules], default=str).encode(),
-            capture_output=True,
-            env=os.environ | {IN_JOB_ENV: "1"},
-            timeout=IMPORT_TIMEOUT_S,
-        )
-        return json.loads(done.stdout)
-    except (subprocess.TimeoutExpired, ValueError):
-        return {}
+def _literals(tree: ast.Module) -> Iterator[tuple[str, object]]:
+    """The variables that are set to a literal, and that the import cannot change afterwards."""
+    uses = _names_at_import(tree)
+    for statement in tree.body:
+        match statement:
+            case ast.Assign([ast.Name(name)], text) | ast.AnnAssign(ast.Name(name), _, text) if (
+                text
+            ):
+                try:
+                    value = ast.literal_eval(text)
+                except (ValueError, TypeError):
+                    continue
+                counts = ast.AST if isinstance(value, list | dict | set) else ast.Store
+                if sum(use.id == name and isinstance(use.ctx, counts) for use in uses) == 1:
+                    yield name, value
 
 
-if __name__ == "__main__":
-    sys.path[:], wanted = json.load(sys.stdin)
-    with open(os.dup(1), "w") as answer:
-        os.dup2(2, 1)  # a module may print
-        json.dump(_digests([importlib.import_module(name).__name__ for name in wanted]), answer)
+def _names_at_import(tree: ast.Module) -> list[ast.Name]:
+    """Those in the top-level code, and in the functions and classes that it mentions."""
+    unused = {s.name: s for s in tree.body if isinstance(s, _FUNCTIONS | ast.ClassDef)}
+    nodes: list[ast.AST] = [s for s in tree.body if s not in unused.values()]
+    nodes += [decorator for s in unused.values() for decorator in s.decorator_list]
+    for node in nodes:  # the list grows
+        nodes += ast.iter_child_nodes(node)
+        if isinstance(node, ast.Name) and node.id in unused:
+            nodes.append(unused.pop(node.id))
+    return [node for node in nodes if isinstance(node, ast.Name)]

@@ -6,12 +6,9 @@ import functools
 import io
 import linecache
 import marshal
-import os
 import re
-import site
 import sys
 from dataclasses import dataclass
-from pathlib import Path
 from types import CellType, CodeType, FunctionType
 from typing import IO, Any
 
@@ -20,6 +17,7 @@ from typing_extensions import override
 
 from torchtitan_rl_ft.config.derived.plugin_spec import SCRIPT
 from torchtitan_rl_ft.plugins import objects
+from torchtitan_rl_ft.plugins.sources import is_users
 
 _CACHED = type(functools.cache(len))
 _PER_PROCESS = ("os", "random", "numpy.random.mtrand", "dataclasses")
@@ -113,15 +111,8 @@ def is_tensor(value: Any) -> bool:
     return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)
 
 
-def is_users(path: str) -> bool:
-    """False for the files of Python, of installed libraries and of this package."""
-    others = [Path(os.__file__).parent, Path(__file__).parents[1]]
-    others += map(Path, [*site.getsitepackages(), site.getusersitepackages()])
-    return not any(Path(path).resolve().is_relative_to(folder.resolve()) for folder in others)
-
-
 def is_own_module(module: Any) -> bool:
-    return bool(getattr(module, "__file__", None)) and is_users(module.__file__)
+    return bool(getattr(module, "__file__", None)) and is_users(module.__file__, module.__name__)
 
 
 def importable(value: Any) -> bool:

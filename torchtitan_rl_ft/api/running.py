@@ -76,7 +76,7 @@ def run(
         raise ConfigError("no job was given: pass a TOML file, or keys as the second argument")
     if lacks_a_file(file, given.values):
         given.values.setdefault("job.dump_folder", f"./outputs/{_script_name()}")
-    if changed := changed_variables(given.objects.modules):
+    if changed := list(changed_variables(given.objects.modules)):
         say(
             "warning: the job imports your modules afresh, and will not see this process's value "
             f"of {', '.join(changed)}. Set it in its file, pass it with functools.partial, or call "

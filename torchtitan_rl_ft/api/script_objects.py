@@ -18,11 +18,12 @@ from typing import Any
 import cloudpickle
 
 from torchtitan_rl_ft.api.contents import Contents
-from torchtitan_rl_ft.api.pickling import Pickler, importable, is_users
+from torchtitan_rl_ft.api.pickling import Pickler, importable
 from torchtitan_rl_ft.config.derived.plugin_spec import SCRIPT
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.schema.value_types import WrongValue
 from torchtitan_rl_ft.plugins.objects import INDEX, REMEDY
+from torchtitan_rl_ft.plugins.sources import is_users
 from torchtitan_rl_ft.rewards.conventions import uses_environments
 
 
