@@ -72,7 +72,7 @@ def _learning(job: CheckedJob) -> Iterator[str]:
             "rl.max_policy_age",
         )
     if job.resolved.get("debug.seed") and not job.resolved.is_set("rl.seed"):
-        yield job.broken("this seeds neither prompts nor sampling; set rl.seed too", "debug.seed")
+        yield job.broken("this seeds neither prompts nor sampling; use rl.seed", "debug.seed")
     if job.resolved.get("metrics.save_for_all_ranks"):
         yield job.broken(
             "TensorBoard and W&B are written once per run, not per rank",
