@@ -183,6 +183,11 @@ async def test_faults_of_functions_that_take_one_response(load):
     assert await score(mixed, 1, "2 member crash inf", 3) == [3, ["member"], 7]
 
 
+async def test_a_failure_at_weight_0_leaves_no_partial_sum(load):
+    rewards = await load("first second paid", weights="1,0,1")
+    assert await score(rewards, "1 second raise inf") == [["second"]]
+
+
 async def test_waiting_calls_overlap_and_are_not_repeated_for_each_other(load):
     rewards = await load("first gathers paid waits", timeout_s=600)
     found = await asyncio.gather(*(score(rewards, f"{i} waits away 1", 1) for i in range(6)))

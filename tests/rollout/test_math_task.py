@@ -74,7 +74,7 @@ async def test_only_the_last_box_after_thinking_counts(tmp_path):
 async def test_workers_end_with_the_reward(tmp_path):
     reward = MathReward(context(tmp_path, workers="1"))
     await scores(reward, ("1", "\\boxed{1}"))
-    (pid,) = [w.id.pid for w in reward._math.pool._idle]
+    (pid,) = [w.id.pid for w in reward._math.workers.pool._idle]
     await reward.close()
     assert not psutil.pid_exists(pid)
 

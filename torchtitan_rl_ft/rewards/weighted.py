@@ -100,6 +100,11 @@ class _Group:
     rounds: dict[PluginWorkers, OrderedCalls]
     results: dict[str, asyncio.Task[list[Score]]] = field(default_factory=dict)
 
+    async def score(self, function: RewardFunction, positions: Sequence[int]) -> list[Score]:
+        if isinstance(function, WorkerReward):
+            return await self.rounds[function.workers].scores(function, positions)
+        return await function.scores(self.prompt, [self.responses[i] for i in positions])
+
 
 class WeightedRewards:
     def __init__(
@@ -161,67 +166,61 @@ class WeightedRewards:
         return Judged([weighted_sum(each, weights) for each in zip(*results, strict=True)], scores)
 
     async def _scores(self, term: Term, group: _Group) -> list[Score]:
-        function, prompt, responses = term.function, group.prompt, group.responses
-        shown, before = list(range(len(responses))), []
-        if isinstance(function, WorkerReward):
-            before = group.rounds[function.workers].before(function)
-
-        async def score(places: Sequence[int]) -> list[Score]:
-            positions = [shown[i] for i in places]
-            if isinstance(function, WorkerReward):
-                return await group.rounds[function.workers].scores(function, positions)
-            return await function.scores(prompt, [responses[i] for i in positions])
-
-        async def await_earlier() -> int:
-            for earlier in self._earlier_in_process(term):
-                await asyncio.wait([group.results[earlier]])
-            for earlier in (t.name for t in self.terms if t.function in before):
-                scores = await group.results[earlier]
-                shown[:] = [i for i in shown if not scores[i].error]
-            return len(shown)
-
-        async def score_shown() -> list[Score]:
-            if self.outages is None:
-                return await score(range(await await_earlier()))
-            which = hash((prompt.index, prompt.text))
-            scoring = GroupScoring(score, self.outages, _label(term.spec), which, self._tries)
-            scoring.announce(1 if function.batched else len(shown))
-            count = await await_earlier()
-            scoring.announce(min(1, count) if function.batched else count)
-            together = function.batched and count > 1
-            return await (scoring.together if together else scoring.each)(count)
-
-        async def call() -> list[Score]:
-            if isinstance(function, GivenReward) and group.given:
-                found = (each.get(term.spec, Score()) for each in group.given)
-                return [replace(s, cause=s.cause or "response") if s.error else s for s in found]
-            scores = iter(await score_shown())
-            return [next(scores) if i in shown else SKIPPED for i in range(len(responses))]
-
+        call = functools.partial(self._call, term, group)
         if self._limit is None:  # as in `preview` and `check`
             try:
                 return await call()
             except NoJudge:
-                return [Score()] * len(responses)
+                return [Score()] * len(group.responses)
         return await self._limit.watch(
             _label(term.spec),
-            prompt,
+            group.prompt,
             call,
             error_of=_group_error,
             held_out=group.held_out,
             slow=self.is_waiting,
         )
 
-    def _earlier_in_process(self, term: Term) -> list[str]:
-        """The plain functions of its module that are listed before it, if all run here."""
-        return [
-            other.name
-            for other in self.terms[: self.terms.index(term)]
-            if isinstance(term.function, InProcessReward)
-            and isinstance(other.function, InProcessReward)
-            and not other.function.is_async
-            and PluginSpec.parse(other.spec).location == PluginSpec.parse(term.spec).location
-        ]
+    async def _call(self, term: Term, group: _Group) -> list[Score]:
+        function, prompt, count = term.function, group.prompt, len(group.responses)
+        if isinstance(function, GivenReward) and group.given:
+            found = (each.get(term.spec, Score()) for each in group.given)
+            return [replace(s, cause=s.cause or "response") if s.error else s for s in found]
+
+        async def score(places: Sequence[int]) -> list[Score]:
+            return await group.score(function, [shown[i] for i in places])
+
+        if self.outages is None:
+            shown = await self._await_turn(term, group)
+            scores = await group.score(function, shown)
+        else:
+            which = hash((prompt.index, prompt.text))
+            scoring = GroupScoring(score, self.outages, _label(term.spec), which, self._tries)
+            calls = 1 if function.batched else count
+            scoring.announce(calls)
+            shown = await self._await_turn(term, group)
+            scoring.announce(min(calls, len(shown)))
+            together = function.batched and len(shown) > 1
+            scores = await (scoring.together if together else scoring.each)(len(shown))
+        scored = dict(zip(shown, scores, strict=True))
+        return [scored.get(i, SKIPPED) for i in range(count)]
+
+    async def _await_turn(self, term: Term, group: _Group) -> list[int]:
+        """Wait for the earlier functions of its file. Returns the responses left to score."""
+        function, earlier = term.function, []
+        if isinstance(function, WorkerReward):
+            before = group.rounds[function.workers].before(function)
+            earlier = [await group.results[t.name] for t in self.terms if t.function in before]
+        elif isinstance(function, InProcessReward):
+            for other in self.terms[: self.terms.index(term)]:
+                same = PluginSpec.parse(other.spec).location == PluginSpec.parse(term.spec).location
+                if (
+                    same
+                    and isinstance(other.function, InProcessReward)
+                    and not other.function.is_async
+                ):
+                    await asyncio.wait([group.results[other.name]])
+        return [i for i in range(len(group.responses)) if not any(s[i].error for s in earlier)]
 
     def report(self, what: str, prompt: Prompt, error: str, result: str = "") -> None:
         """Log a failure of the user's code, and warn at growing intervals for each `result`."""
