@@ -10,7 +10,7 @@ from data_files import jsonl, source, sums, write
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.data import store
 from torchtitan_rl_ft.data.objects import stored_values
-from torchtitan_rl_ft.job.inputs import freeze
+from torchtitan_rl_ft.job.inputs import freeze, remove_earlier_data
 from torchtitan_rl_ft.models.tiny import tiny_tokenizer
 from torchtitan_rl_ft.plugins.protocols import PluginContext
 from torchtitan_rl_ft.rollout.plugins import open_source
@@ -53,6 +53,7 @@ def test_edits_reach_only_the_next_job(tmp_path, monkeypatch, path, kept_as):
     edited = seen(job, as_role=False)  # this replaces the cache's entries
     assert seen(job) == first != edited
     freeze(job)
+    remove_earlier_data(job.run_folder)
     links = [file.stat().st_nlink for file in job.run_folder.inputs.rglob("*.rows")]
     assert links == [2 if kept_as == "link" else 1] * 2
     shutil.rmtree("in")

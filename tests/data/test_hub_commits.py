@@ -13,6 +13,7 @@ from huggingface_hub import constants
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.job.inputs import freeze
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.plugins.protocols import PluginContext
@@ -102,6 +103,15 @@ def test_a_run_outlives_its_commit_if_the_content_is_the_same(hub, tmp_path):
     source = opened(job())
     source.load_state_dict(cursor)
     assert source.state_dict()["commit"] == NEW
+
+
+def test_a_job_needs_neither_the_hub_nor_its_download_again(hub, tmp_path, monkeypatch):
+    freeze(started := job("--data.eval_path=acme/exam"))
+    cursor = opened(started).state_dict()
+    hub.main, hub.requests = NEW, 0
+    shutil.rmtree(tmp_path / "downloads")
+    monkeypatch.setenv(*started.run_folder.inputs_env().popitem())
+    assert opened(started).state_dict() == cursor and hub.requests == 0
 
 
 def test_an_overloaded_hub_is_asked_again_a_few_times(hub):

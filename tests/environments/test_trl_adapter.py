@@ -84,6 +84,13 @@ MESSAGES = [{"role": role, "content": "x"} for role in ("assistant", "tool", "to
 RESPONSE = Response("last", [1], "stop", MESSAGES, "all")
 
 
+async def test_a_row_keeps_its_types(tmp_path):
+    code = "class Echo:\n    def reset(self, cell, **_):\n        return repr(cell)"
+    async with opened(tmp_path, code, factory="@Echo", workers=1) as pool:
+        messages, _ = await (await pool.acquire()).reset(ROW | {"cell": {1: (b"a", {2})}}, 0)
+        assert messages[0]["content"] == "Go.{1: (b'a', {2})}"
+
+
 async def test_a_class_with_tools_options_and_rewards(tmp_path):
     rl = 'reward = "@doubled,@plain,@raises,@hangs"\nreward_timeout_s = 1.0'
     keys = {"factory": "@Counter", "tools": "@TOOLS", "options.start": 10, "workers": 1}

@@ -127,9 +127,7 @@ def _rows(name: str, rows: Any) -> Iterator[Any]:
         for start in range(0, len(rows), BATCH_ROWS):
             yield from rows.slice(start, BATCH_ROWS).to_pylist(maps_as_pydicts="strict")
     elif _is(rows, "datasets", "Dataset"):
-        if rows.format["type"] in ("pandas", "polars", "arrow"):  # a row would be a table
-            rows = rows.with_format(**rows.format | {"type": None})
-        yield from rows
+        yield from _dataset_rows(rows)
     elif hasattr(rows, "__len__") and hasattr(rows, "__getitem__") and len(rows) <= MAX_ROWS:
         by_position = not (
             _is(rows, "torch.utils.data", "IterableDataset") or hasattr(rows, "iloc")
@@ -141,6 +139,14 @@ def _rows(name: str, rows: Any) -> Iterator[Any]:
             "is not. Pass a list of its rows, as in list(itertools.islice(stream, 10_000)), or "
             "generate endless prompts with rl.data_source"
         )
+
+
+def _dataset_rows(data: Any) -> Iterator[Any]:
+    if data.format["type"] not in (None, "pandas", "polars", "arrow"):
+        yield from data  # a transform or an array format may treat a batch differently
+        return
+    for batch in data.with_format(**data.format | {"type": None}).iter(BATCH_ROWS):
+        yield from (dict(zip(batch, row, strict=True)) for row in zip(*batch.values(), strict=True))
 
 
 def _frame_rows(frame: Any) -> Iterator[dict[Any, Any]]:

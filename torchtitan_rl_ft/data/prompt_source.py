@@ -191,8 +191,9 @@ class DatasetSource:
             key = f"evaluation set {own[0]}: its prompt_template" if own else "data.prompt_template"
             for column in shown_answers(data):
                 yield (
-                    f"{key} shows the model the answer '{column}'; write {{{{{column}}}}} for "
-                    f"literal braces, or {{{column}{SHOWN}}} to confirm"
+                    f"{key} shows the model the answer '{column}'; name only columns or fields "
+                    f"without it, or write {{{{{column}}}}} for literal braces, or "
+                    f"{{{column}{SHOWN}}} to confirm"
                 )
         sample = [example for data in self._datasets for example in data.sample]
         columns = Columns("", [example.columns for example in sample])
