@@ -119,7 +119,7 @@ def test_the_same_rows_resume_and_other_types_do_not(opened):
     one, other = rows(set(range(0, 9, 8))), rows(set(range(8, -1, -8)))
     assert repr(one) != repr(other)
     assert stored_values("data.path", one) == stored_values("data.path", other)
-    with pytest.raises(ValueError, match="^data.path: the content has changed"):
+    with pytest.raises(ValueError, match="^data.path: the content has changed.*a seed"):
         opened(rows([0, 8])).load_state_dict(opened(one).state_dict())
 
 

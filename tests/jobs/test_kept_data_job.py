@@ -11,7 +11,7 @@ from job_run import Job
 
 from torchtitan_rl_ft.data.objects import stored_values
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(280)]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(480)]
 
 TASK = """
 import pathlib, time

@@ -155,6 +155,11 @@ class DatasetSource:
         }
         for key, problem in changes.items():
             if state.get(key) != self._identity[key]:
+                if key != "columns" and any(d.located.files[0].kind for d in self._datasets):
+                    problem += (
+                        " (the script must build the same rows in the same order, so give "
+                        "shuffle(), train_test_split() and any random generator a seed)"
+                    )
                 raise ValueError(
                     f"{self._data.name}: {problem}, or start a new run in another job.dump_folder"
                 )

@@ -25,7 +25,6 @@ from importlib import import_module
 from pathlib import PosixPath
 from typing import Any
 from uuid import UUID
-from zoneinfo import ZoneInfo
 
 Tag = list[Any] | None
 
@@ -43,7 +42,9 @@ _BUILDERS: dict[str, Callable[..., Any]] = {
     "timedelta": lambda _, *parts: timedelta(*parts),
     "Timestamp": lambda text: import_module("pandas").Timestamp(text),
     "Timedelta": lambda text: import_module("pandas").Timedelta(text),
-    "zoned": lambda text, kind, zone: _BUILDERS[kind](text).astimezone(ZoneInfo(zone)),
+    "zoned": lambda text, kind, zone: _BUILDERS[kind](text).astimezone(
+        import_module("zoneinfo").ZoneInfo(zone)
+    ),
     "keyed": lambda items, kind, *keys: _BUILDERS[kind](
         dict(zip(join(*keys), items.values(), strict=True))
     ),
@@ -62,8 +63,9 @@ class UnsupportedValue(TypeError):
 
     def __str__(self) -> str:
         return (
-            f"'{'.'.join(self.path)}' has the type {self.kind}, which cannot be stored; remove it, "
-            "or convert it to text, numbers, tuples, lists or dicts and rebuild it in your function"
+            f"'{'.'.join(self.path)}' has the type {self.kind}, which cannot be stored. Delete it "
+            "from the rows, as with remove_columns(), since rewards also get ignored columns; or "
+            "convert it to text, numbers, tuples, lists or dicts, and rebuild it in your function"
         )
 
 
@@ -150,8 +152,9 @@ def _split_other(value: Any, strict: bool) -> tuple[Any, Tag]:
     if library == "pandas" and name in ("NAType", "NaTType"):
         return None, None
     if kind in (date, time, datetime) or (library == "pandas" and name in _BUILDERS):
-        if isinstance(value, datetime) and isinstance(value.tzinfo, ZoneInfo):
-            return value.isoformat(), ["zoned", {}, name, value.tzinfo.key]
+        zone = getattr(value.tzinfo, "key", None) if isinstance(value, datetime) else None
+        if zone:
+            return value.isoformat(), ["zoned", {}, name, zone]
         return value.isoformat(), [name, {}]
     if kind is timedelta:
         return str(value), [name, {}, value.days, value.seconds, value.microseconds]
