@@ -10,7 +10,10 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 @pytest.mark.timeout(360)
 def test_a_job_survives_the_loss_of_a_host(hosts):
     with EndlessJob(hosts) as job:
-        job.start().wait_until_whole()
+        loss = hosts.head.path("/tmp/loss.py")  # which no other host can see
+        loss.write_text("def loss(t): return -t.ratio * t.advantage")
+        job.start("--rl.loss_function", "/tmp/loss.py:loss").wait_until_whole()
+        loss.unlink()
         victim = job.host_of_a_trainer_and_an_engine()
         fault, lost = Fault(job), job.roles_on(victim)
         hosts.kill(victim)
