@@ -110,6 +110,11 @@ def test_a_response_cannot_control_the_terminal_or_pose_as_a_heading(run, sample
     assert all(line.isprintable() and cell_len(line) <= 60 for line in text.split("\n"))
 
 
+def test_ordinary_spaces_and_joiners_stay(run, samples):
+    keep(run, 1, [text := "oui\xa0! 好\u3000👩\u200d🔬"])
+    assert text in samples()
+
+
 def test_nor_can_an_error_that_quotes_it(run, capsys):
     events = EventLog(run.events, run="run", role="supervisor", name="supervisor")
     events.emit(Kind.RUN, phase="start")

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import shutil
-from itertools import pairwise
 
 import numpy as np
 import pytest
@@ -139,10 +138,18 @@ def test_steps_are_thinned_out_evenly_across_restarts(run):
             files = ResponseFiles(run, 16_000 / MB)
         files.write_step(step, [response(step)])
         assert sum(file.stat().st_size for file in run.responses.iterdir()) <= 16_000
-    first, *between, newest = kept_steps(run)
-    gaps = [b - a for a, b in pairwise([0, *between])]
-    assert (first, newest, between[-1], set(gaps)) == (1, 301, 288, {16, 32})
-    assert gaps == sorted(gaps)
+    assert kept_steps(run) == [1, 2, 3, 4, 5, *range(32, 301, 32), 301]
+
+
+@pytest.mark.parametrize(("steps", "kept"), [(20, 30), (1000, 20)])
+def test_a_short_run_keeps_more_of_a_step(run, steps, kept):
+    ResponseFiles(run, 256, steps).write_step(1, [response(1, "x" * 100_000)] * 30)
+    assert len(list(read_responses(step_file(run, 1)))) == kept
+
+
+def test_a_row_has_the_number_that_messages_give_it():
+    origins = "a, line 2.csv, line 13", "b.parquet, row 13", "row 13 of data.path", "", "level 4"
+    assert [responses.row_number(origin, 7) for origin in origins] == [13, 13, 13, 7, 7]
 
 
 @pytest.mark.parametrize("text", ["é\n\x1b", "\u2028\x85", "\ud800"])

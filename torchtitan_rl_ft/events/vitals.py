@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 
 from torchtitan_rl_ft.events.bounded import Curve
+from torchtitan_rl_ft.events.history import FUNCTION_METRIC
 from torchtitan_rl_ft.events.metric_rows import Row
 
 Point = tuple[int, float]
@@ -21,7 +21,6 @@ VITALS = {
 ENGINE_GAP = "logprob_diff/engine/"
 """Followed by an engine's name, it is the key of that engine's log-prob gap."""
 
-FUNCTION_MEAN = re.compile("rewards/([^/]+)/mean")
 
 MAX_SPANS = 128
 
@@ -88,8 +87,8 @@ class Vitals:
             for means in self.rewards.values():
                 means.discard_after(step - 1)
         self._step = step
-        for found in map(FUNCTION_MEAN.fullmatch, row):
-            if found and row[found[0]] is not None:
+        for found in map(FUNCTION_METRIC.fullmatch, row):
+            if found and found[1] and row[found[0]] is not None:
                 self.rewards.setdefault(found[1], Curve()).add(step, row[found[0]])
         for name, key in VITALS.items():
             if (value := row.get(key)) is not None:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 
-def printable(line: str) -> str:
+def printable(line: str, keep: str = "") -> str:
     """With Python's escapes for line breaks, control and direction marks, and lone surrogates."""
     if line.isprintable():
         return line
-    return "".join(c if c.isprintable() else repr(c)[1:-1] for c in line)
+    return "".join(c if c.isprintable() or c in keep else repr(c)[1:-1] for c in line)

@@ -16,6 +16,9 @@ from torchtitan_rl_ft.reports.responses import KeptResponse
 PROMPT_CHARS, RESPONSE_CHARS = 400, 2000
 MARGIN = 13
 
+ORDINARY = "\xa0\u2009\u202f\u3000\u200c\u200d"
+"""The spaces and joiners of French, Chinese, Persian and emoji."""
+
 
 def response_lines(
     kept: KeptResponse, title: str, *, full: bool = False, around: re.Pattern[str] | None = None
@@ -67,5 +70,6 @@ def _lines(text: str) -> Iterator[str]:
     encoding = sys.stdout.encoding or "utf-8"
     width = max(2, shutil.get_terminal_size().columns - MARGIN) if sys.stdout.isatty() else 0
     for line in text.split("\n"):
-        line = printable(line.expandtabs(4)).encode(encoding, "backslashreplace").decode(encoding)
+        line = printable(line.expandtabs(4), ORDINARY)
+        line = line.encode(encoding, "backslashreplace").decode(encoding)
         yield from chop_cells(line, width) if width and line else [line]

@@ -51,7 +51,7 @@ class KeptResponse(msgspec.Struct, kw_only=True):
 
 def row_number(origin: str, index: int) -> int:
     """The number by which messages name a prompt: its line or row in a file, or else its index."""
-    found = re.search(r"(?:, line|, row|^number) (\d+)$", origin)
+    found = re.search(r"(?:, line|, row|^row|^number) (\d+)(?: of .+)?$", origin)
     return int(found[1]) if found else index
 
 

@@ -76,7 +76,7 @@ class GroupPool:
         self._context, self._journal, self._config = context, context.journal, context.config
         self._source, self._rollout, self._batches = source, rollout, batches
         self._transcripts = transcripts
-        self.responses = ResponseKeeper(context)
+        self.responses = ResponseKeeper(context, batches.rules.total_steps)
         self._joining = asyncio.Lock()  # or many groups would take all threads
         teacher = teacher_group(context.config)
         self._teacher = Teacher(context, teacher) if teacher else None

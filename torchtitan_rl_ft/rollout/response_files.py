@@ -5,6 +5,7 @@ from __future__ import annotations
 import bisect
 import re
 from collections.abc import Iterable
+from itertools import islice
 from pathlib import Path
 
 import msgspec
@@ -14,6 +15,10 @@ from torchtitan_rl_ft.reports.responses import KeptResponse, dropped_file, kept_
 from torchtitan_rl_ft.run_folder import RunFolder
 
 MB = 2**20
+EARLY_STEPS = 5
+
+FEWEST_SHARES, MOST_SHARES = 16, 128
+"""A run's steps share the limit equally, within these bounds."""
 
 _LINE_BREAKS = re.compile("\x85|\u2028|\u2029".encode())
 """JSON allows them in a string, but `str.splitlines` would break the line."""
@@ -22,9 +27,10 @@ _LINE_BREAKS = re.compile("\x85|\u2028|\u2029".encode())
 class ResponseFiles:
     """For one thread. The constructor and the methods raise OSError."""
 
-    def __init__(self, folder: RunFolder, limit_mb: float) -> None:
+    def __init__(self, folder: RunFolder, limit_mb: float, total_steps: int = MOST_SHARES) -> None:
         self._folder, self._limit = folder, limit_mb * MB
-        self._step_bytes = max(self._limit / 128, min(self._limit / 4, 2 * MB))
+        shares = min(max(total_steps, FEWEST_SHARES), MOST_SHARES)
+        self._step_bytes = max(self._limit / shares, min(self._limit / 4, 2 * MB))
         self.max_chars = int(min(max(500, self._step_bytes / 8), MB))
         """The longest text that leaves room for several others."""
         self._sizes = {n: step_file(folder, n).stat().st_size for n in kept_steps(folder)}
@@ -48,7 +54,8 @@ class ResponseFiles:
     def _thin_out(self) -> None:
         excess = sum(self._sizes.values()) + self._dropped_bytes - self._limit
         while excess > 0 and len(self._sizes) > 2:
-            ends = next(iter(self._sizes)), next(reversed(self._sizes))
+            early = min(EARLY_STEPS, 1 + len(self._sizes) // 4)
+            ends = *islice(self._sizes, early), next(reversed(self._sizes))
             excess -= self._remove(next(step for step in self._by_worth if step not in ends))
 
     def _remove(self, step: int) -> int:

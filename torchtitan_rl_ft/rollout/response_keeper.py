@@ -34,14 +34,16 @@ from torchtitan_rl_ft.rollout.sealing import group_arrays
 
 logger = logging.getLogger(__name__)
 
-FINISH_S = 5.0
+FINISH_S, INTERRUPT_S = 30.0, 2.0
+"""How long an ending job waits for the thread. One that will resume can catch up then."""
+
 DIGEST_CHARS = 16
 DROPPED_GROUPS, SAMPLES_OF_DROPPED = 4, 4
 
 
 class ResponseKeeper:
-    def __init__(self, context: RolloutContext) -> None:
-        self._context, self._journal = context, context.journal
+    def __init__(self, context: RolloutContext, total_steps: int) -> None:
+        self._context, self._journal, self._total_steps = context, context.journal, total_steps
         self._limit_mb = context.config.observability.responses_mb
         if not context.trains and StoredRun(context.run.journal).was_used():
             self._limit_mb = 0  # the responses in this folder belong to its training run
@@ -63,7 +65,9 @@ class ResponseKeeper:
             yield
         finally:
             self._work.put(None)
-            await asyncio.to_thread(thread.join, FINISH_S)
+            ledger = self._context.ledger
+            resumes = ledger.outcome is None or ledger.exit_asked
+            await asyncio.to_thread(thread.join, INTERRUPT_S if resumes else FINISH_S)
 
     def add_dropped(self, group_id: int, prompt: Prompt, scored: ScoredGroup, reason: str) -> None:
         """A dropped group reaches no batch. The first few of a step replace those of the last."""
@@ -95,7 +99,7 @@ class ResponseKeeper:
 
     @functools.cached_property
     def _files(self) -> ResponseFiles:
-        return ResponseFiles(self._context.run, self._limit_mb)
+        return ResponseFiles(self._context.run, self._limit_mb, self._total_steps)
 
     def _catch_up(self, tip: int) -> None:
         if self._written is None:
