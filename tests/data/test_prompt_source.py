@@ -128,9 +128,8 @@ def test_system_prompt_and_template_arguments(path):
 def test_prompts_that_already_have_the_template(path):
     write(path.with_name("chat_template.jinja"), BOS + "{{ messages[0].content }}")
     write(path, jsonl({"prompt": BOS + "q"}))
-    assert "data.apply_chat_template = false" in source(path).warnings[0]
-    opened = source(path, apply_chat_template=False)
-    assert opened.row(0).text == BOS + "q" and not opened.warnings
+    for opened in (source(path), source(path, apply_chat_template=False)):
+        assert opened.row(0).text == BOS + "q" and not opened.warnings
 
 
 def test_a_row_that_the_template_refuses_does_not_end_the_job(path, caplog):
