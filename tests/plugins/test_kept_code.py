@@ -9,6 +9,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 
 import pytest
+from waiting import wait_for
 
 import torchtitan_rl_ft
 from torchtitan_rl_ft.config.resolve import resolve
@@ -139,6 +140,14 @@ def test_a_traceback_has_the_users_path_and_the_line_that_ran():
     inputs = start()
     write({"task/reward.py": "\nedited = True\n"})
     assert f'"{Path.cwd()}/task/reward.py", line 2, in f\n    return 1 / 0\n' in worker(inputs)
+
+
+def test_the_console_names_an_edit(monkeypatch, capsys):
+    monkeypatch.setattr(user_code, "LOOK_EVERY_S", 0.01)
+    write(PROJECT)
+    with user_code.reporting_edits(start()):
+        write({"task/late.py": "V = 'new'"})
+        wait_for(lambda: "task/late.py has changed" in capsys.readouterr().err, "the line", 30)
 
 
 def test_a_link_keeps_its_target():

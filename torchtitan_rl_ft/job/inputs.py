@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 
 from torchtitan_rl_ft import files
@@ -22,10 +23,10 @@ def freeze(resolved: Resolved, code: Sources | None = None) -> None:
     earlier = run.latest_inputs()
     last = int(earlier.name.removeprefix("job-")) if earlier else 0
     number = max(last + 1, run.next_start_number(SUPERVISOR))
-    run.inputs.mkdir(parents=True, exist_ok=True)
-    run.inputs.chmod(0o700)  # code may hold secrets
+    run.inputs.mkdir(0o700, parents=True, exist_ok=True)  # code may hold secrets
+    with contextlib.suppress(OSError):  # some mounts have no modes
+        run.inputs.chmod(0o700)
     with files.atomic_folder(run.inputs / f"job-{number}") as folder:
-        folder.chmod(0o700)
         if resolved.sections.data.path and JobPlan.of(resolved.sections).generates:
             keep_data(resolved.sections, folder, earlier)
         objects.keep(folder)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import threading
+from collections.abc import Generator
 from pathlib import Path
 
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs, split_library
@@ -14,6 +16,8 @@ from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.plugins import kept_code
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.plugins.sources import Sources
+
+LOOK_EVERY_S = 30.0
 
 
 def plugins(job: Resolved) -> dict[str, list[PluginSpec]]:
@@ -54,6 +58,25 @@ def keep(job: Resolved, code: Sources | None, inputs: Path, earlier: Path | None
         if key.startswith(("rl.reward", "rl.filter", "environment.")) and used & {*changed}:
             # Its fingerprint covers only the files that the keys name.
             (plugins_folder(job.run_folder) / "history.json").unlink(missing_ok=True)
+
+
+@contextlib.contextmanager
+def reporting_edits(inputs: Path | None) -> Generator[None]:
+    """Say once for each file that an edit during the block has no effect."""
+    over, told = threading.Event(), set[str]()
+
+    def watch() -> None:
+        while not over.wait(LOOK_EVERY_S):
+            with contextlib.suppress(OSError):
+                for path in sorted({*changes(inputs, Sources())} - told):
+                    told.add(path)
+                    say(f"{path} has changed, but this job runs the version that it started with")
+
+    threading.Thread(target=watch, name="edits", daemon=True).start()
+    try:
+        yield
+    finally:
+        over.set()
 
 
 def changes(earlier: Path | None, code: Sources) -> list[str]:

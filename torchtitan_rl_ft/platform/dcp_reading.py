@@ -14,6 +14,7 @@ from typing_extensions import override
 
 _INDEX_NAMES = {
     "pathlib": ("PosixPath",),
+    "pathlib._local": ("PosixPath",),
     "torch": ("Size", *(name for name, v in vars(torch).items() if type(v) is torch.dtype)),
     "torch.serialization": ("_get_layout",),
     "torch.distributed.checkpoint.filesystem": ("_StorageInfo",),

@@ -83,7 +83,7 @@ class Sources:
         for path, source in self.files.items():
             copy = copy_of(path, inputs)
             copy.parent.mkdir(parents=True, exist_ok=True)
-            copy.touch(0o600)
+            os.close(os.open(copy, os.O_CREAT | os.O_WRONLY, 0o600))
             copy.write_bytes(source)
         hashes = {path: hashlib.sha256(source).hexdigest() for path, source in self.files.items()}
         (inputs / INDEX).write_text(json.dumps(vars(self) | {"files": hashes}, indent=1))

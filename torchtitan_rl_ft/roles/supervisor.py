@@ -32,6 +32,7 @@ from torchtitan_rl_ft.host.memory import HeldMemory
 from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.job import setup as job
+from torchtitan_rl_ft.job import user_code
 from torchtitan_rl_ft.job.mirror.background import BackgroundMirror
 from torchtitan_rl_ft.job.mirror.restore import restore
 from torchtitan_rl_ft.job.resuming import TRAINS_NOTHING
@@ -125,6 +126,7 @@ def _prepare_and_run(
         if early is not None and start is start_state.JobStart.REATTACH:
             early.close()  # the engines are running
         specs = [replace(s, early=early) if s.name == SERVING else s for s in specs]
+        stack.enter_context(user_code.reporting_edits(folder.latest_inputs()))
         exit_code = run_job(resolved, start, specs, session, warnings, notifier, storage)
         if exit_code == ExitCode.DONE:  # the summary shows the steps of earlier jobs too
             for cause in warnings.starting_with(TRAINS_NOTHING):

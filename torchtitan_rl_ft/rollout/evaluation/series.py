@@ -74,7 +74,7 @@ def series_of(resolved: Resolved, prompts: Sequence[Prompt]) -> int:
     elif digests is None:
         digests = [] if _same_prompts(_read(run.latest_evaluation), prompts) else [UNKNOWN]
     if digest not in digests:
-        if older in digests:  # as release 0.4.0 computed it
+        if older in digests:  # as earlier releases computed it
             digests[digests.index(older)] = digest
         else:
             digests.append(digest)

@@ -242,7 +242,8 @@ class RLCheckpointManager(CheckpointManager):
     def dcp_load(
         self, state_dict: dict[str, Any], checkpoint_id: str, from_hf: bool, from_quantized: bool
     ) -> None:
-        adapter, reader = self.sd_adapter if from_hf else None, Reader(checkpoint_id)
+        adapter = self.sd_adapter if from_hf else None
+        reader = Reader(checkpoint_id) if self._path else None  # no mirror has the initial one
         if adapter is not None:
             state_dict = adapter.to_hf(state_dict)
             reader = adapter.get_hf_storage_reader(checkpoint_id, from_quantized)
