@@ -59,7 +59,7 @@ async def screenshot(devtools: str, url: str) -> bytes:
     async with browser.tab(devtools, url) as tab:
         await tab.look(WIDTH, 1400)
         await tab.wait("document.querySelectorAll('#responses article').length")
-        await tab.run("for (const list of $('responses').children) list.style.height = '362px'")
+        await tab.run("for (const list of $('responses').children) list.style.height = '380px'")
         await tab.run(f"for (const id of {LEFT_OUT}) $(id).parentNode.hidden = true")
         bottom = await tab.run("$('timeline').parentNode.getBoundingClientRect().bottom")
         clip = {"x": 0, "y": 0, "width": WIDTH, "height": bottom + 12, "scale": 1.5}

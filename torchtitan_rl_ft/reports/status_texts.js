@@ -57,7 +57,7 @@ function showControls() {
 }
 function response(r, side) {
   const box = make("article", "num"), parts = make("div", "legend");
-  const about = [`row ${r.row}`, `${r.tokens} token${r.tokens === 1 ? "" : "s"}`, ...(["stop", "done"].includes(r.finish_reason) ? [] : [`ended by ${r.finish_reason}`])];
+  const about = [`row ${r.row}`, `${r.tokens} token${r.tokens === 1 ? "" : "s"}`, ...(["stop", "done", null].includes(r.finish_reason) ? [] : [`ended by ${r.finish_reason}`])];
   for (const [name, value] of Object.entries(r.rewards)) parts.appendChild(make("span")).append(make("bdi", "soft", name), " " + short(value));
   box.append(
     make("b", "tag " + (side === "best" ? "good" : "bad"), known(r.reward) ? `${side} · ${short(r.reward)}` : "unjudged"),
