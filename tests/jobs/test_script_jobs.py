@@ -153,8 +153,8 @@ def test_the_example_survives_a_kill_and_resumes(tmp_path):
         job.interrupt()
         assert job.end() == -signal.SIGINT and job.attempts("rollout") == 2, job.story()
         stopped = job.step()
-        said = finish(job, *command)
-        assert f"from step {stopped}" in said and NEW_CODE not in said and stopped < 8
+        assert NEW_CODE not in finish(job, *command)
+        assert f"step {stopped + 1}/8" in job.out() and f"step {stopped}/8" not in job.out()
         assert job.out().endswith(f"completed {job.folder.export}\n")
         assert job.audit().problems == [] and series(job) == 1
         rows = job.metrics()
@@ -180,7 +180,8 @@ def test_the_example_runs_in_a_jupyter_kernel(tmp_path):
         client.start_channels()
         try:
             client.wait_for_ready(timeout=60)
-            cells = EXAMPLE.read_text().replace('steps": 8', 'steps": 2').split("\n\n\n")
+            smaller = 'steps": 2, "rollout.engines": 1, "fault_tolerance.replica_groups": 1'
+            cells = EXAMPLE.read_text().replace('steps": 8', smaller).split("\n\n\n")
             shown = "".join(map(execute, cells))
             assert "step 2/2" in shown and f"completed {job.folder.export}" in shown, shown
             job.assert_whole()

@@ -48,7 +48,9 @@ def use_those_of(run: RunFolder) -> None:
 def keep(inputs: Path) -> None:
     """Copy the objects, if there are any, into the `inputs` of a new job. Raises OSError."""
     if folder := _folder():
-        shutil.copytree(folder, inputs / FOLDER)
+        (inputs / FOLDER).mkdir()
+        for file in folder.iterdir():  # copytree sets attributes, which some mounts refuse
+            shutil.copyfile(file, inputs / FOLDER / file.name)
         earlier = sorted(inputs.parent.glob(f"job-*/{FOLDER}"), key=lambda p: (len(str(p)), p))
         for old in earlier[:-1]:  # a pickle may hold a whole model
             shutil.rmtree(old, ignore_errors=True)
