@@ -90,6 +90,7 @@ def test_every_key_of_the_task_is_kept_unless_only_training_uses_it():
     flags = markers.SHAPES_SAMPLES, markers.SHAPES_SCORES, markers.SELECTS_PROMPTS
     keys = {key for flag in flags for key in load_schema().marked(flag)}
     assert {key for key in keys if not _KEPT.match(key)} == {
+        "fault_tolerance.sync_steps",
         *("data.shuffle", "rl.filter", "rl.dynamic_sampling", "rl.loss_norm"),
         *("rl.advantage_norm", "rl.advantage_function", "rl.mask_off_policy_prefix"),
         *("rl.mask_truncated", "rl.overlong_buffer_tokens", "rl.overlong_penalty"),

@@ -47,7 +47,7 @@ def read_run(folder: RunFolder, overrides: Sequence[Override]) -> Resolved:
         raise ConfigError("a run folder cannot be combined with a file or --job.dump_folder")
     os.environ.update(folder.inputs_env())
     run = Resolved.read(folder.path)
-    if run.values["data"].get("chat_template"):
+    if run.sections.data.chat_template:
         kept = metadata_folder(run) / "chat_template.jinja"
         run = run.with_choice("data.chat_template", str(kept), "the run's copy")
     return run.with_overrides(overrides)
