@@ -119,8 +119,11 @@ def job(tmp_path, monkeypatch):
 
 
 async def test_an_outage_longer_than_every_limit_only_delays_each_kind_of_reward(job):
-    specs = [f"graded.py:{name}" for name in ("verl", "trl", "slime", "impatient", "threaded")]
-    specs += [f"graded:{name}" for name in ("plain", "impatient", "threaded")]
+    names = ("verl", "trl", "slime", "impatient", "threaded")
+    for name in names:  # so that none waits for its turn
+        (job.folder / f"only_{name}.py").write_text(HEAD + FORMS)
+    specs = [f"only_{name}.py:{name}" for name in names]
+    specs += [f"graded:{name}" for name in ("impatient", "threaded", "plain")]
     limits = "--rl.reward_timeout_s=2", "--rollout.request_timeout_s=3", "--rl.reward_workers=1"
     scoring = asyncio.create_task(
         job.score(job.resolved(FORMS, ",".join(specs), *limits), "#", "###")
@@ -129,6 +132,15 @@ async def test_an_outage_longer_than_every_limit_only_delays_each_kind_of_reward
     found = {name: [s.value for s in each] for name, each in (await scoring).scores.items()}
     assert list(found.values()) == [[1, 3]] * 8, found
     assert len(job.serving.requests) == 16 and not job.warnings
+
+
+@pytest.mark.parametrize("names", ["verl trl slime", "slime impatient threaded"])
+async def test_the_functions_of_one_file_outlast_an_outage(job, names):
+    specs = ",".join(f"graded.py:{name}" for name in names.split())
+    resolved = job.resolved(FORMS, specs, "--rl.reward_timeout_s=2")
+    scoring = asyncio.create_task(job.score(resolved, "#", "###"))
+    await job.serving.stay_away(1, 3, scoring)
+    assert (await scoring).rewards == [3, 9]
 
 
 async def test_rewards_beside_an_environment_wait_too(job):

@@ -80,7 +80,7 @@ async def reference_warning(
 def _with_other_type(prompt: Prompt) -> Iterator[Prompt]:
     """The row with "44" for 44.0 or ["44"], or with 44 for "44"."""
     stored, text = plain(prompt.answer), _reference(prompt.answer)
-    answer = int(text) if stored == text and re.fullmatch(r"-?\d{1,18}", text) else text
+    answer = int(text) if stored == text and re.fullmatch(r"0|-?[1-9]\d{,17}", text) else text
     if answer != stored and len(references(stored)) == 1:
         columns = {k: answer if plain(v) == stored else v for k, v in prompt.columns.items()}
         yield replace(prompt, answer=answer, columns=columns)
