@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import bisect
 import re
+import time
 from collections.abc import Iterable
 from itertools import islice
 from pathlib import Path
@@ -16,6 +17,9 @@ from torchtitan_rl_ft.run_folder import RunFolder
 
 MB = 2**20
 EARLY_STEPS = 5
+
+REST_BYTES, REST_S = 2**15, 0.004
+"""Decoding holds the GIL. Without rests, the event loop waits for it after each system call."""
 
 FEWEST_SHARES, MOST_SHARES = 16, 128
 """A run's steps share the limit equally, within these bounds."""
@@ -73,6 +77,8 @@ class ResponseFiles:
                     if i >= 2 and size + len(line) > limit:
                         break
                     size += file.write(line)
+                    if size % REST_BYTES < len(line):
+                        time.sleep(REST_S)
             partial.replace(path)
         except OSError:
             partial.unlink(missing_ok=True)
