@@ -177,7 +177,7 @@ def test_the_example_runs_in_a_jupyter_kernel(tmp_path):
     with Job(tmp_path / "outputs/sums") as job:
         command = ("env", "-C", str(tmp_path), sys.executable, "-m", "ipykernel", "-f", file)
         job.spawn("kernel", *command, JPY_SESSION_NAME="sums.ipynb", IPYTHONDIR=str(tmp_path))
-        client.start_channels()
+        client.start_channels(hb=False)  # a slow start would count as a death
         try:
             client.wait_for_ready(timeout=60)
             smaller = 'steps": 2, "rollout.engines": 1, "fault_tolerance.replica_groups": 1'
