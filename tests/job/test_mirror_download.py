@@ -31,7 +31,7 @@ def lasting(scene):
     scene.save_step_5()  # before step 4 was uploaded
     scene.export("export", 5)
     scene.upload()
-    expected = content(scene.run, "checkpoint/step-4-*/*")
+    expected = content(scene.run, "checkpoint/step-4-*/*") | {"checkpoint/.downloaded": b""}
     shutil.rmtree(scene.run)
     return expected
 

@@ -11,6 +11,7 @@ from mirror_scene import content, release, scene  # noqa: F401
 
 from torchtitan_rl_ft.job.mirror.manifest import Manifests
 from torchtitan_rl_ft.job.mirror.store import Store
+from torchtitan_rl_ft.journal.checkpoints import DOWNLOADED
 from torchtitan_rl_ft.journal.stored_run import FILE_NAME
 
 CODE = ["inputs/job-1/objects/rewards.pickle", "snapshots/live", "plugins/steps/1", "reward.py"]
@@ -40,6 +41,13 @@ def test_code_and_pickles_travel_in_neither_direction(scene):  # noqa: F811
     assert [name for name in CODE if (new / name).exists()] == []
     assert json.dumps(f"{frame}\nKeyError") in (new / events.name).read_text()
     assert sql(new, "SELECT snapshot FROM turns WHERE sample = 9") == [(None,)]
+
+
+def test_downloaded_checkpoints_stay_marked_in_a_copy(scene, tmp_path):  # noqa: F811
+    scene.upload()
+    scene.command("rollback", scene.start("new"), "--to-step", 4, "--into", tmp_path / "copy")
+    marked = {path.parents[1].name for path in tmp_path.glob(f"*/checkpoint/{DOWNLOADED}")}
+    assert marked == {"new", "copy"}
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is")

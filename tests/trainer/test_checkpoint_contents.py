@@ -9,6 +9,7 @@ import random
 import resource
 import signal
 import threading
+from fractions import Fraction
 
 import numpy as np
 import pytest
@@ -21,6 +22,7 @@ from torchtitan.components.optimizer.optimizer import ParamGroupConfig
 from waiting import wait_for
 
 from torchtitan_rl_ft.journal.checkpoints import (
+    DOWNLOADED,
     MARKER,
     CheckpointDamaged,
     CheckpointUnusable,
@@ -80,6 +82,25 @@ def test_everything_comes_back_also_the_random_numbers(one_rank, tmp_path, async
     assert torch.equal(found.model.weight, weight)
     assert found.schedulers.schedulers[0].state_dict()["last_epoch"] == 1
     assert draws() == expected
+
+
+def test_own_objects_come_back_but_from_a_mirror_only_if_allowed(one_rank, tmp_path):
+    def restored():
+        found = TinyTrainer(tmp_path)
+        found.manager.add_part("own", state := {"value": None})
+        found.manager.restore(saved.path())
+        return state["value"]
+
+    saved = TinyTrainer(tmp_path)
+    saved.manager.add_part("own", {"value": Fraction(1, 3)})
+    saved.train()
+    saved.manager.save(1)
+    assert restored() == Fraction(1, 3)
+    saved.path().with_name(DOWNLOADED).touch()
+    with pytest.raises(CheckpointException, match="add_safe_globals"):
+        restored()
+    with torch.serialization.safe_globals([Fraction]):
+        assert restored() == Fraction(1, 3)
 
 
 def test_a_checkpoint_is_locked_until_it_is_complete(one_rank, tmp_path, monkeypatch):

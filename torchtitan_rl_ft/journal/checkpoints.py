@@ -27,6 +27,8 @@ from torchtitan_rl_ft.storage.pause import patiently
 MARKER = "commit.json"
 FORMAT = 1
 
+DOWNLOADED = ".downloaded"
+"""The checkpoints beside this file may come from a mirror, so their pickles are not trusted."""
 
 NOT_PINNABLE = (
     "checkpoint.async_mode = async_with_pinned_mem copies from an accelerator, and this "

@@ -38,6 +38,7 @@ from torchtitan_rl_ft.export.merging import PREFIX
 from torchtitan_rl_ft.export.writer import ExportError, Weights, write_export
 from torchtitan_rl_ft.files import read_if_exists
 from torchtitan_rl_ft.journal.checkpoints import (
+    DOWNLOADED,
     MARKER,
     NOT_PINNABLE,
     CheckpointDamaged,
@@ -243,11 +244,12 @@ class RLCheckpointManager(CheckpointManager):
         self, state_dict: dict[str, Any], checkpoint_id: str, from_hf: bool, from_quantized: bool
     ) -> None:
         adapter = self.sd_adapter if from_hf else None
-        reader = Reader(checkpoint_id) if self._path else None  # no mirror has the initial one
+        downloaded = (Path(checkpoint_id).parent / DOWNLOADED).exists()
+        reader = Reader(checkpoint_id) if downloaded else None
         if adapter is not None:
             state_dict = adapter.to_hf(state_dict)
             reader = adapter.get_hf_storage_reader(checkpoint_id, from_quantized)
-        planner = storage.LoadPlanner()
+        planner = storage.DataOnlyPlanner() if downloaded else storage.LoadPlanner()
         dcp.load(state_dict, checkpoint_id=checkpoint_id, storage_reader=reader, planner=planner)
         self.states[MODEL].load_state_dict(adapter.from_hf(state_dict) if adapter else state_dict)
 

@@ -78,10 +78,14 @@ class _SyncingFiles(FileSystem):
             raise
 
 
-class LoadPlanner(dcp_reading.Planner, dcp.LoadPlanner):
+class LoadPlanner(dcp.DefaultLoadPlanner, dcp.LoadPlanner):
     @override
     def commit_tensor(self, read_item: dcp.ReadItem, tensor: torch.Tensor) -> None:
         progress.advance()
+
+
+class DataOnlyPlanner(dcp_reading.Planner, LoadPlanner):
+    """Refuses the other objects that a user's own optimizer may store."""
 
 
 def save_progress(folder: Path) -> int:
