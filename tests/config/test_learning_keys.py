@@ -169,6 +169,7 @@ EFFECTS = {
 
 NAMED = [
     ("debug.seed", 1, {}),
+    ("model.init_seed", 1, {"model.hf_assets_path": "org/model"}),
     ("training.global_batch_size", 7, {}),
     ("training.seq_len", 128, {}),
     ("rollout.load_debug_rollout_data_subsample", 0.5, {}),
@@ -212,7 +213,7 @@ NOT_LEARNING = {
         ],
         "*",
     ),
-    "model": "name flavor hf_assets_path revision init_seed",
+    "model": "name flavor hf_assets_path revision",
     "optimizer": "implementation",
     "training": """local_batch_size enable_cpu_offload disable_cuda_graphs mixed_precision_reduce
         gc_freq gc_debug""",

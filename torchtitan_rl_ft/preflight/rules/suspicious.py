@@ -73,6 +73,10 @@ def _learning(job: CheckedJob) -> Iterator[str]:
         )
     if job.resolved.get("debug.seed") and not job.resolved.is_set("rl.seed"):
         yield job.broken("this seeds neither prompts nor sampling; use rl.seed", "debug.seed")
+    seed, model = (job.resolved.origins[f"model.{key}"] for key in ("init_seed", "hf_assets_path"))
+    meant = seed.source in (Source.COMMAND_LINE, model.source)  # or a flag replaced a tiny model
+    if sections.model.hf_assets_path and sections.model.init_seed and meant:
+        yield job.broken("this seeds only the tiny model's weights; use rl.seed", "model.init_seed")
     if job.resolved.get("metrics.save_for_all_ranks"):
         yield job.broken(
             "TensorBoard and W&B are written once per run, not per rank",
