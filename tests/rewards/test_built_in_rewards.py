@@ -77,6 +77,10 @@ from torchtitan_rl_ft.rollout.protocols import Prompt, Response
         ("5e-4", "0.0005", 1, 0),
         ("2e-1", r"\boxed{-1 + 2e}", 1, 0),
         # Tags, and formulas without a box.
+        ("8", "<seed:think>7?</seed:think>8", 1, 1),
+        ("8", "[THINK]7?[/THINK]8", 1, 1),
+        ("8", r"<seed:think>\boxed{8}, or", 0, 0),
+        ("8", r"[THINK]\boxed{8}, or", 0, 0),
         ("8", "<think>7?</think><answer>8</answer>", 1, 1),
         ("8", "In <answer> tags: <answer>\n8\n</answer> after 3 tries", 1, 1),
         ("8", r"<answer>So \boxed{8}.</answer>", 1, 1),

@@ -18,6 +18,7 @@ _HASHES = re.compile(r"####[ \t]*([^#\n]+)\Z")
 _TAGGED = re.compile(
     r"<((?:final[_ -]?)?answer|solution)>((?:(?!<\1>).)*?)</\1>", re.DOTALL | re.IGNORECASE
 )
+_THINKING = ("<think>", "</think>"), ("<seed:think>", "</seed:think>"), ("[THINK]", "[/THINK]")
 _NUMBER = re.compile(r"(-?(?:[1-9]\d{0,2}(?:,\d{3})+|\d+))(?:\.0+|(\.\d+))?(?:[eE]([-+]?\d{1,3}))?")
 
 _QUOTED = r"""(?:"(?:[^"\\\n]|\\.)*"|'(?:[^'\\\n]|\\.)*')"""
@@ -41,9 +42,11 @@ def same_text(answer: Any, response: str) -> bool:
 def after_thinking(response: str, prompt: str = "") -> str:
     """The text after the last `</think>`; empty if the response ends while it is thinking.
     Some chat templates open the `<think>` block in the prompt."""
-    _, closed, rest = response.rpartition("</think>")
-    thinking = "<think>" in rest or (not closed and prompt.rstrip().endswith("<think>"))
-    return "" if thinking else rest
+    for start, end in _THINKING:
+        _, closed, response = response.rpartition(end)
+        if start in response or (not closed and prompt.rstrip().endswith(start)):
+            return ""
+    return response
 
 
 def final_answer(text: str) -> str:
