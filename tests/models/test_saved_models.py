@@ -1,6 +1,7 @@
 """Every family is trained as it was released, however transformers has saved it since."""
 
 import shutil
+from pathlib import Path
 
 import pytest
 import torch
@@ -127,3 +128,24 @@ def test_a_resume_keeps_the_copy_or_restores_it_from_the_same_model(tmp_path, sa
     with pytest.raises(ConfigError, match="differs in: weights"):
         prepared(run, moved)
     assert file.read_bytes() == data
+
+
+@pytest.mark.parametrize("tied", [True, False])
+def test_the_manual_saves_the_text_model_of_ministral_3(tmp_path, monkeypatch, tied):
+    from transformers import Mistral3Config, Mistral3ForConditionalGeneration
+
+    page = (Path(__file__).parents[2] / "docs/reference/models.md").read_text()
+    monkeypatch.chdir(tmp_path)
+    source = make_wrapped(tmp_path / "source", "ministral3")
+    tower = dict(hidden_size=16, intermediate_size=16, num_hidden_layers=1, num_attention_heads=1)
+    config = Mistral3Config(
+        vision_config=tower, text_config=read_hf_config(source), tie_word_embeddings=tied
+    )
+    (whole := Mistral3ForConditionalGeneration(config).eval()).save_pretrained("ministral")
+    exec(page.split("### Ministral 3")[1].split("```")[1].removeprefix("python"), {})
+    saved = tmp_path / "ministral-text"
+    for file in source.glob("tokenizer*"):
+        (saved / file.name).write_bytes(file.read_bytes())
+    assert problems(saved) == []
+    used = model_folder(prepared(tmp_path / "run", saved))
+    torch.testing.assert_close(logits(released_class(used)), logits(whole))

@@ -248,6 +248,8 @@ def test_sglang_resolves_the_options_as_the_estimates_assume():
         (DENSE | {"num_attention_heads": 14, "num_key_value_heads": 2}, [1, 2]),
         (DENSE | {"num_attention_heads": 40, "num_key_value_heads": 10}, [1, 2]),
         (DENSE | {"architectures": ["Olmo2ForCausalLM"], "model_type": "olmo2"}, [1, 2, 4, 8]),
+        (DENSE | {"architectures": ["SeedOssForCausalLM"], "model_type": "seed_oss"}, [1, 2, 4, 8]),
+        (DENSE | {"architectures": ["SmolLM3ForCausalLM"], "model_type": "smollm3"}, [1, 2, 4, 8]),
         (MOE, [1, 2, 4, 8]),
         (RECURRENT | {"linear_num_key_heads": 4}, [1, 2, 4]),
     ],
@@ -264,6 +266,14 @@ def test_tensor_parallel_sizes(model, sizes):
 def test_other_kinds_of_parallelism_allow_more_ranks():
     given = ["--tp-size=64", "--ep-size=8", "--dp-size=2", "--enable-dp-attention"]
     assert not Engine(model=MOE, given=given).problems
+
+
+def test_the_layers_of_ministral_3_count_twice():
+    rope = {"rope_type": "yarn", "factor": 16.0, "original_max_position_embeddings": 16384}
+    names = {"architectures": ["Ministral3ForCausalLM"], "model_type": "ministral3"}
+    found = Engine(model=DENSE | names | {"rope_scaling": rope}).memory.device["weights"]
+    embedding_and_head = 2 * DENSE["vocab_size"] * DENSE["hidden_size"]
+    assert found == 2 * (embedding_and_head + 2 * (4e9 - embedding_and_head))
 
 
 def test_ranks_beyond_the_kv_heads_hold_copies():

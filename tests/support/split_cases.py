@@ -15,6 +15,7 @@ class Case:
 
 
 FAMILIES = ("llama2", "llama3", "qwen2-yarn", "moe", "gemma3", "mistral", "olmo2", "phi3-longrope")
+FAMILIES += ("glm4", "ministral3", "seed_oss", "smollm3")
 TENSOR, EXPERTS = {"tensor_parallel_degree": 2}, {"expert_parallel_degree": 2}
 CASES = {
     2: {

@@ -91,6 +91,8 @@ def assert_same(found, expected):
         ("mistral", "aot_eager", {"checkpointing": SelectiveAC, "lora": True}, 2),
         ("phi3", "aot_eager", {"kind": "gspo"}, 3),
         ("olmo2", "aot_eager", {"entropy_coef": 0.1, "decoupled": True}, 2),
+        *((name, "aot_eager", {}, 2) for name in ("glm4", "ministral3", "seed_oss")),
+        ("smollm3", "aot_eager", {}, 3),
         ("qwen3_5_text", "inductor", {"checkpointing": SelectiveAC}, 5),
     ],
 )

@@ -47,7 +47,10 @@ class Sharding:
     def parameters(self, model: ModelSize) -> int:
         """Those on each GPU."""
         whole = 0 if model.splits_embedding else model.head
-        return whole + (model.published - whole) // self.shards
+        split = model.published - whole
+        if model.wrapped == "ministral3":  # SGLang builds Llama's layers first, then replaces them
+            split += model.parameters - model.outside_layers
+        return whole + split // self.shards
 
     def token_values(self, model: Dimensions) -> int:
         """The keys and values of one token on each GPU. Ranks beyond the KV heads hold copies."""
