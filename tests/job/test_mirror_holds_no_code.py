@@ -11,7 +11,7 @@ from mirror_scene import content, release, scene  # noqa: F401
 
 from torchtitan_rl_ft.job.mirror.manifest import Manifests
 from torchtitan_rl_ft.job.mirror.store import Store
-from torchtitan_rl_ft.journal.checkpoints import DOWNLOADED
+from torchtitan_rl_ft.journal.checkpoints import DOWNLOADED, is_downloaded
 from torchtitan_rl_ft.journal.stored_run import FILE_NAME
 
 CODE = ["inputs/job-1/objects/rewards.pickle", "snapshots/live", "plugins/steps/1", "reward.py"]
@@ -48,6 +48,17 @@ def test_downloaded_checkpoints_stay_marked_in_a_copy(scene, tmp_path):  # noqa:
     scene.command("rollback", scene.start("new"), "--to-step", 4, "--into", tmp_path / "copy")
     marked = {path.parents[1].name for path in tmp_path.glob(f"*/checkpoint/{DOWNLOADED}")}
     assert marked == {"new", "copy"}
+
+
+def test_a_checkpoint_is_marked_under_any_name(scene, tmp_path):  # noqa: F811
+    scene.upload()
+    held = scene.held()
+    held.files = {n.replace("checkpoint/", "saves/"): e for n, e in held.files.items()}
+    Manifests(Store(scene.url)).add(held)
+    scene.change({"checkpoint.folder": "saves"})
+    (path,) = scene.start("new").glob("saves/step-4-*")
+    (link := tmp_path / "link").symlink_to(path)
+    assert all(map(is_downloaded, (path, link, path.parent / "replaced-1" / path.name)))
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is")

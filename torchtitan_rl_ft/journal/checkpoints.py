@@ -25,10 +25,8 @@ from torchtitan_rl_ft.storage.errors import storage_failure
 from torchtitan_rl_ft.storage.pause import patiently
 
 MARKER = "commit.json"
-FORMAT = 1
-
 DOWNLOADED = ".downloaded"
-"""The checkpoints beside this file may come from a mirror, so their pickles are not trusted."""
+FORMAT = 1
 
 NOT_PINNABLE = (
     "checkpoint.async_mode = async_with_pinned_mem copies from an accelerator, and this "
@@ -102,6 +100,17 @@ def write_marker(path: Path, marker: Marker) -> None:
     for folder in (path, path.parent):
         patiently(folder, partial(fsync_dir, folder))
     write_atomic(path / MARKER, json.dumps({"format": FORMAT, **asdict(marker)}).encode())
+
+
+def mark_downloaded(folder: Path) -> None:
+    """The checkpoints below `folder` may come from a mirror, so their pickles are not trusted."""
+    folder.mkdir(parents=True, exist_ok=True)
+    write_atomic(folder / DOWNLOADED, b"")
+
+
+def is_downloaded(checkpoint: Path) -> bool:
+    folders = checkpoint.parent, *checkpoint.resolve().parents[:2]  # it may be set aside
+    return any((folder / DOWNLOADED).exists() for folder in folders)
 
 
 def read_marker(path: Path) -> Marker:

@@ -48,7 +48,7 @@ from torchtitan_rl_ft.job.rollback.copying import logs_of, self_contained
 from torchtitan_rl_ft.job.rollback.later_files import step_files
 from torchtitan_rl_ft.job.rollback.target import spans
 from torchtitan_rl_ft.journal import backup
-from torchtitan_rl_ft.journal.checkpoints import DOWNLOADED, finder
+from torchtitan_rl_ft.journal.checkpoints import finder, mark_downloaded
 from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.protocol import CheckpointRef
 from torchtitan_rl_ft.journal.stored_run import FILE_NAME
@@ -115,15 +115,11 @@ def fetch_checkpoint(store: Store, checkpoint: lasting.Checkpoint, folder: Path)
     new = folder / SCRATCH / CHECKPOINTS / checkpoint.folder
     for path in (*new.rglob("*"), new):
         files.fsync_dir(path)
-    _install_checkpoint(new, folder)
-    shutil.rmtree(folder / SCRATCH)
-
-
-def _install_checkpoint(new: Path, folder: Path) -> None:
-    files.write_atomic(folder / DOWNLOADED, b"")
+    mark_downloaded(folder)
     shutil.rmtree(folder / new.name, ignore_errors=True)  # of the same version
     new.rename(folder / new.name)
     files.fsync_dir(folder)
+    shutil.rmtree(folder / SCRATCH)
 
 
 def staging_folder(run: RunFolder) -> RunFolder:
@@ -235,8 +231,11 @@ class Download:
         self._lineage.write(run)
         for path in arrived:
             path.rename(run.path / path.name)
+        mark_downloaded(self._checkpoints)  # any file of the mirror may have landed there
         for path in list(self._new_checkpoints.glob("step-*")):
-            _install_checkpoint(path, self._checkpoints)
+            shutil.rmtree(self._checkpoints / path.name, ignore_errors=True)  # of the same version
+            path.rename(self._checkpoints / path.name)
+            files.fsync_dir(self._checkpoints)
         files.fsync_dir(run.path)
         new.journal.rename(run.journal)
         files.fsync_dir(run.path)

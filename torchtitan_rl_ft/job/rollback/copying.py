@@ -16,7 +16,7 @@ from torchtitan_rl_ft.data import run_date
 from torchtitan_rl_ft.job.rollback import applying
 from torchtitan_rl_ft.job.rollback.later_files import step_files
 from torchtitan_rl_ft.job.rollback.target import Target
-from torchtitan_rl_ft.journal.checkpoints import DOWNLOADED
+from torchtitan_rl_ft.journal.checkpoints import is_downloaded, mark_downloaded
 from torchtitan_rl_ft.journal.stored_run import FILE_NAME
 from torchtitan_rl_ft.liveness import error_record
 from torchtitan_rl_ft.models.hub import RECORD_FILE
@@ -107,8 +107,8 @@ def copy_into(
         for file in step_files(job, sealed=0):  # a mirror has neither these nor the inputs
             if file.kind == "responses" and file.step <= target.step:
                 wanted[file.path.relative_to(run.path)] = file.path
-        if (mark := run.path / job.get(homes.CHECKPOINTS) / DOWNLOADED).exists():
-            wanted[Path(copy.get(homes.CHECKPOINTS), DOWNLOADED)] = mark
+        if target.base.path and is_downloaded(Path(target.base.path)):
+            mark_downloaded(partial / copy.get(homes.CHECKPOINTS))
         if os.access(run.inputs, os.R_OK):  # not those of another user
             shutil.copytree(run.inputs, RunFolder(partial).inputs)
         for name, source in wanted.items():

@@ -38,7 +38,6 @@ from torchtitan_rl_ft.export.merging import PREFIX
 from torchtitan_rl_ft.export.writer import ExportError, Weights, write_export
 from torchtitan_rl_ft.files import read_if_exists
 from torchtitan_rl_ft.journal.checkpoints import (
-    DOWNLOADED,
     MARKER,
     NOT_PINNABLE,
     CheckpointDamaged,
@@ -48,6 +47,7 @@ from torchtitan_rl_ft.journal.checkpoints import (
     damage,
     file_names,
     folder_name,
+    is_downloaded,
     mark_files,
     read_marker,
     reading,
@@ -244,7 +244,7 @@ class RLCheckpointManager(CheckpointManager):
         self, state_dict: dict[str, Any], checkpoint_id: str, from_hf: bool, from_quantized: bool
     ) -> None:
         adapter = self.sd_adapter if from_hf else None
-        downloaded = (Path(checkpoint_id).parent / DOWNLOADED).exists()
+        downloaded = is_downloaded(Path(checkpoint_id))
         reader = Reader(checkpoint_id) if downloaded else None
         if adapter is not None:
             state_dict = adapter.to_hf(state_dict)

@@ -78,7 +78,7 @@ class _SyncingFiles(FileSystem):
             raise
 
 
-class LoadPlanner(dcp.DefaultLoadPlanner, dcp.LoadPlanner):
+class LoadPlanner(dcp.DefaultLoadPlanner):
     @override
     def commit_tensor(self, read_item: dcp.ReadItem, tensor: torch.Tensor) -> None:
         progress.advance()
