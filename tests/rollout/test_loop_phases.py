@@ -74,6 +74,7 @@ async def test_a_run_passes_each_phase_once_and_reports_it(tmp_path):
             **{"sealed": 1, "sealed_ahead": 1, "policy": {"version": 1, "step": 0}},
             **{"in_flight": 0, "queued": 0, "accepted": 0, "counts": host.journal.counts()},
             **{"draining": None, "trouble": None, "serving_unavailable": None},
+            "responses_cpu_s": 0,  # no step is committed yet
         }
         await host.train(publish=False)
         await sleep(3)
