@@ -129,7 +129,9 @@ class Inputs:
     async def _probe_reward(self, rewards: WeightedRewards, warn: Warn) -> None:
         timeout_s = self.resolved.sections.rl.reward_timeout_s
         for name, prompts in self._probed.items():
-            if warning := await reference_warning(rewards, self.codec, prompts, timeout_s):
+            training = self._probed.get("", []) if name else []
+            warning = await reference_warning(rewards, self.codec, prompts, timeout_s, training)
+            if warning:
                 warn(f"evaluation set {name}: {warning}" if name else warning)
         if prompt := self._with_open_tag:
             for warning in await repeated_tag_warnings(rewards, self.codec, prompt, timeout_s):

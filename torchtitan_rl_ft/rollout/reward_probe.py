@@ -43,9 +43,14 @@ def with_reference(prompts: Sequence[Prompt]) -> list[Prompt]:
 
 
 async def reference_warning(
-    rewards: WeightedRewards, codec: Codec, prompts: Sequence[Prompt], timeout_s: float
+    rewards: WeightedRewards,
+    codec: Codec,
+    prompts: Sequence[Prompt],
+    timeout_s: float,
+    training: Sequence[Prompt] = (),
 ) -> str | None:
-    """Warn if no reference of `with_reference` beats a wrong answer, and the cause is certain."""
+    """Warn if no reference of `with_reference` beats a wrong answer, and a cause can be shown.
+    The prompts of an evaluation set are compared with those of `training`."""
 
     async def wins(rows: Sequence[Prompt], start: str = "") -> bool:
         for row in rows:
@@ -66,6 +71,8 @@ async def reference_warning(
                 cause = f"The reward works with {other[0].answer!r:.60}: convert the answer"
             elif is_verl and await wins(prompts[:1], _END_OF_PROMPT):
                 cause = "The reward looks for the prompt in solution_str: remove that step"
+            elif await wins(training):
+                cause = "It works in training: check this set's answers, and how it scores them"
             else:
                 return None
     except (RewardFailed, TimeoutError):
