@@ -55,6 +55,7 @@ def test_a_checkpoint_is_marked_under_any_name(scene, tmp_path):  # noqa: F811
     held = scene.held()
     held.files = {n.replace("checkpoint/", "saves/"): e for n, e in held.files.items()}
     Manifests(Store(scene.url)).add(held)
+    assert is_downloaded(*scene.start("other").glob("saves/step-4-*"))
     scene.change({"checkpoint.folder": "saves"})
     (path,) = scene.start("new").glob("saves/step-4-*")
     (link := tmp_path / "link").symlink_to(path)

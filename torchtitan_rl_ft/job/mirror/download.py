@@ -226,12 +226,14 @@ class Download:
         run, new = self._run, self._new
         if session := applying.kept_session(self._job):
             session.discard()
+        for index in list(new.path.glob("*/**/*.metadata")):  # a checkpoint under another name
+            mark_downloaded(index.parents[1])
         arrived = [path for path in new.path.iterdir() if path != new.journal]
         self._set_aside([run.path / path.name for path in arrived])
         self._lineage.write(run)
         for path in arrived:
             path.rename(run.path / path.name)
-        mark_downloaded(self._checkpoints)  # any file of the mirror may have landed there
+        mark_downloaded(self._checkpoints)
         for path in list(self._new_checkpoints.glob("step-*")):
             shutil.rmtree(self._checkpoints / path.name, ignore_errors=True)  # of the same version
             path.rename(self._checkpoints / path.name)
