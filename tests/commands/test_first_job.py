@@ -38,8 +38,9 @@ def test_it_is_valid_and_uses_every_gpu(check, gpus):
 def test_a_flavor_is_planned_before_its_files_are_there(check):
     said = check(JOB, *QWEN3_8B, "--nodes=2", "--gpus=8", "--gpu-memory-gb=80")
     assert "layout for 16 GPUs of 80 GiB: 2 replica groups" in said and "16 of 16" in said
-    for machine in (["--gpus=1"], ["--nodes=2", "--gpus=1"]):
-        said = check(JOB, *QWEN3_8B, *machine, "--gpu-memory-gb=80", code=2)
+    assert "barely fits" in check(JOB, *QWEN3_8B, "--nodes=2", "--gpus=1", "--gpu-memory-gb=80")
+    for machine in (["--gpu-memory-gb=80"], ["--nodes=2", "--gpu-memory-gb=64"]):
+        said = check(JOB, *QWEN3_8B, *machine, "--gpus=1", code=2)
         assert said.count("error:") == 1 and "would fit with LoRA" in said
 
 
