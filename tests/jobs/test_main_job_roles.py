@@ -25,10 +25,11 @@ def registered(folder: RunFolder, *names: str) -> bool:
 
 
 def test_by_hand_and_by_torchtitans_entry_point(tmp_path):
+    both = "--fault_tolerance.min_replica_size=2"  # or one may finish while the other imports
     with Job(tmp_path / "run") as job:
         for role in ("lighthouse", "serving", "rollout"):
-            job.start_role(role)
-        job.start_role("trainer", "--fault_tolerance.replica_id", "1", name="trainer-1")
+            job.start_role(role, both)
+        job.start_role("trainer", both, "--fault_tolerance.replica_id", "1", name="trainer-1")
         services = ("lighthouse", "serving", "rollout")
         job.wait_for(lambda: registered(job.folder, *services), "services", 30)
         job.spawn("torchrun", *TORCHRUN, *TITAN, **{RUN_ENV: str(job.folder.path)})

@@ -64,9 +64,10 @@ def test_trainer_says_which_role_is_missing(by_hand, tmp_path):
 @pytest.mark.timeout(240)
 def test_roles_started_by_hand_do_the_job(by_hand, tmp_path):
     folder = RunFolder(tmp_path / "run")
-    services = [by_hand(*role_command(folder.path, role)) for role in ("lighthouse", "serving")]
-    rollout = by_hand(*role_command(folder.path, "rollout"))
-    first = by_hand(*role_command(folder.path, "trainer", "--fault_tolerance.replica_id=0"))
+    both = "--fault_tolerance.min_replica_size=2"  # or one may finish while the other imports
+    services = [by_hand(*role_command(folder.path, r, both)) for r in ("lighthouse", "serving")]
+    rollout = by_hand(*role_command(folder.path, "rollout", both))
+    first = by_hand(*role_command(folder.path, "trainer", both, "--fault_tolerance.replica_id=0"))
     deadline = time.monotonic() + 60
     while len(folder.roles()) < 3 and time.monotonic() < deadline:
         time.sleep(0.2)
