@@ -9,6 +9,7 @@ Layout (`job.dump_folder` is the run folder itself):
     events.jsonl           one line per state change (see events/log.py)
     metrics.jsonl          one object per committed step
     inputs/job-N/          the code and data that each job started with (job/inputs.py)
+    images/                the images of the data, until the run is complete (images/packs.py)
     responses/             the text of each step's responses (reports/responses.py)
     journal/               ledger and sealed batches (SQLite, WAL)
     scratch/               the journal of a debug mode, while it runs
@@ -165,6 +166,10 @@ class RunFolder:
     def inputs_env(self) -> dict[str, str]:
         """Makes a process and its children use the latest inputs."""
         return {INPUTS_ENV: str(self.latest_inputs() or "")}
+
+    @property
+    def images(self) -> Path:
+        return self.path / "images"
 
     @property
     def rollback(self) -> Path:

@@ -1,0 +1,83 @@
+"""How a vision-language model takes images, from the JSON files of its folder."""
+
+from __future__ import annotations
+
+import json
+import math
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from torchtitan_rl_ft.images.marks import Mark
+from torchtitan_rl_ft.images.tokens import MIN_TOKENS, ImageTokens
+from torchtitan_rl_ft.models.hf_config import ModelConfigError, integer, read_hf_config
+
+SEEING = {"qwen3_5": "Qwen3.5", "qwen2_5_vl": "Qwen2.5-VL", "idefics3": "SmolVLM"}
+"""The families that take images, by `model_type`."""
+
+
+@dataclass(frozen=True)
+class Vision:
+    placeholder: str
+    """What the chat template writes for an image. A mark takes its place."""
+
+    before: str
+    after: str
+    """The special tokens around an image's features."""
+
+    unit: int
+    """The side of the square that becomes one token, in pixels."""
+
+    min_pixels: int
+    max_pixels: int
+    square: bool
+    """Every image becomes one tile of the same size."""
+
+    mrope: bool
+
+    def tokens(self, mark: Mark, max_pixels: int) -> ImageTokens:
+        """The grid that the model's processor would choose under this limit."""
+        most = max(min(max_pixels, self.max_pixels), MIN_TOKENS * self.unit**2)
+        if self.square:
+            side = math.isqrt(most) // self.unit
+            return ImageTokens(mark.digest, side, side)
+        least = min(max(self.min_pixels, MIN_TOKENS * self.unit**2), most)
+        sides, area = (mark.height, mark.width), mark.height * mark.width
+        grid = [round(side / self.unit) for side in sides]
+        if math.prod(grid) * self.unit**2 > most:
+            grid = [max(1, math.floor(s / math.sqrt(area / most) / self.unit)) for s in sides]
+        elif math.prod(grid) * self.unit**2 < least:
+            grid = [math.ceil(s * math.sqrt(least / area) / self.unit) for s in sides]
+        longer, short = int(mark.width > mark.height), min(grid)
+        # Rounding may leave too few tokens, or too many for a thin strip.
+        grid[longer] = max(min(max(grid), most // self.unit**2 // short), -(-MIN_TOKENS // short))
+        return ImageTokens(mark.digest, *grid)
+
+
+def vision_of(folder: Path) -> Vision | None:
+    """None if the model cannot take images here. Raises ModelConfigError."""
+    config = read_hf_config(folder)
+    if config.get("model_type") not in SEEING:
+        return None
+    settings = image_settings(folder)
+    if config["model_type"] == "idefics3":
+        patch = integer(config.get("vision_config") or {}, "patch_size", 32)
+        tile = integer(settings.get("max_image_size") or {}, "longest_edge", 364) ** 2
+        unit, around = patch * integer(config, "scale_factor", 2), "<fake_token_around_image>"
+        return Vision("<image>", f"{around}<global-img>", around, unit, tile, tile, True, False)
+    size, before, after = settings.get("size") or {}, "<|vision_start|>", "<|vision_end|>"
+    unit = integer(settings, "patch_size", 14) * integer(settings, "merge_size", 2)
+    least = settings.get("min_pixels") or integer(size, "shortest_edge", 56 * 56)
+    most = settings.get("max_pixels") or integer(size, "longest_edge", 28 * 28 * 1280)
+    return Vision(f"{before}<|image_pad|>{after}", before, after, unit, least, most, False, True)
+
+
+def image_settings(folder: Path) -> dict[str, Any]:
+    """Those of the image processor, from either file of transformers. Raises ModelConfigError."""
+    path = folder / "processor_config.json"
+    try:
+        nested = json.loads(path.read_bytes()).get("image_processor") if path.exists() else None
+        path = folder / "preprocessor_config.json"
+        return dict(nested or json.loads(path.read_bytes()))
+    except (OSError, ValueError, TypeError, AttributeError) as e:
+        raise ModelConfigError(f"{path} cannot be read ({e}); copy it from the base model") from e
