@@ -31,6 +31,7 @@ from torchtitan_rl_ft.data.shuffle import ShuffledVisits
 from torchtitan_rl_ft.data.splits import SplitChoice
 from torchtitan_rl_ft.data.store import open_store
 from torchtitan_rl_ft.data.unseen import label_warnings, shown_answers, unseen_warnings
+from torchtitan_rl_ft.images.packs import ImageLost
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
 
 logger = logging.getLogger(__name__)
@@ -52,6 +53,8 @@ class DatasetSource:
         resume_warnings: The same, about the state that was loaded.
         template_warnings: Those of `warnings` that depend on the model's chat template.
         description: Which columns are the prompt and the answer, in one line.
+        image_count: Number of images in the training and evaluation data.
+        image_bytes: The disk space that they take.
     """
 
     def __init__(
@@ -80,6 +83,7 @@ class DatasetSource:
         except ValueError as e:
             raise ConfigError(str(e).split("\n")) from e
         self.rows = len(self._data)
+        self.image_count = self.image_bytes = 0
         self.description = self._data.layout.describe()
         self.warnings = list(self._input_warnings())
         self.row(0)  # a template that refuses this kind of prompt fails here
@@ -96,6 +100,10 @@ class DatasetSource:
     def row(self, index: int) -> Prompt:
         """The row at `index` in file order. Raises ConfigError if the chat template refuses it."""
         return self._prompt(self._data, index, 0)
+
+    def image(self, digest: str) -> bytes:
+        """The file of an image that a mark in this data names. Raises ImageLost."""
+        raise ImageLost(f"{self._data.name} has no image {digest}")
 
     def next(self, n: int) -> Sequence[Prompt]:
         """Rows that the chat template refuses are logged and passed over."""

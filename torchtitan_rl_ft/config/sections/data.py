@@ -19,6 +19,11 @@ from torchtitan_rl_ft.config.markers import (
 from torchtitan_rl_ft.config.ranges import BELOW_ONE, Range
 
 _ROW_SIZES = Range(lambda x: 0 < x <= 1 << 30, "be from 1 byte to 1 GiB", "[1, 2^30]")
+_IMAGE_AREAS = Range(
+    lambda x: 64**2 <= x <= 4096**2,
+    "be a width times a height, from 4096 (64 x 64) to 16777216 (4096 x 4096)",
+    "[4096, 2^24]",
+)
 
 
 def paths_of(value: str | list[str]) -> list[str]:
@@ -140,7 +145,10 @@ class DataSection:
     """Leave out unusable rows with a warning instead of refusing the data."""
 
     max_row_bytes: Annotated[int, _ROW_SIZES] = 1_048_576
-    """Maximum size of one row in bytes, with all its columns encoded as JSON."""
+    """Maximum size of one row in bytes, with all its columns encoded as JSON. Images do not count."""
+
+    max_image_pixels: Annotated[int, _IMAGE_AREAS, SHAPES_SAMPLES, SHAPES_SCORES] = 1_048_576
+    """Larger images are scaled down to this area (width times height), which saves tokens."""
 
     @property
     def sets(self) -> list[EvalSet]:
