@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import re
+import sys
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,8 +14,11 @@ from tokenizers import Tokenizer
 
 from torchtitan_rl_ft.data.chat_template import ChatTemplate
 from torchtitan_rl_ft.data.stop_strings import StopStrings, opens_thinking
+from torchtitan_rl_ft.images.marks import MARK, marks_in, split
+from torchtitan_rl_ft.images.tokens import ImageTokens
 from torchtitan_rl_ft.models.hf_config import configured_token_ids
 from torchtitan_rl_ft.models.tokenizer import STANDARD_TOKENS, load_tokenizer, named_tokens
+from torchtitan_rl_ft.models.vision import Vision, vision_of
 from torchtitan_rl_ft.plugins.protocols import Response
 
 # Fine-tunes keep the end and padding tokens of their base model without naming them in any file.
@@ -35,6 +40,9 @@ class Codec:
     stop: Sequence[str] = ()
     """The strings that end every reply. Its text keeps them, because rewards look for them."""
 
+    folder: Path | None = None
+    max_image_pixels: int = sys.maxsize
+
     @classmethod
     def of(cls, folder: Path, stop_ids: Sequence[int] = (), stop: Sequence[str] = ()) -> Codec:
         """`stop_ids` end a response besides the model's end tokens. Raises ModelConfigError."""
@@ -55,10 +63,31 @@ class Codec:
         stops = [*ends, *(i for i in stop_ids if i in added and added[i].special)]
         # A response that stops at </answer> keeps that tag.
         hidden.update(i for i in stops if i in added and not _closes_tag(tokenizer, i))
-        return cls(tokenizer, tuple(dict.fromkeys([*turn_end, *ends, *stop_ids])), hidden, stop)
+        end_ids = tuple(dict.fromkeys([*turn_end, *ends, *stop_ids]))
+        return cls(tokenizer, end_ids, hidden, stop, folder)
+
+    @functools.cached_property
+    def vision(self) -> Vision | None:
+        """Read on first use, because text needs no image processor. Raises ModelConfigError."""
+        return vision_of(self.folder) if self.folder else None
 
     def encode(self, text: str) -> list[int]:
         return self.tokenizer.encode(text, add_special_tokens=False).ids
+
+    def images(self, prompt: str) -> list[ImageTokens]:
+        """Empty if the model cannot see, for which a mark is plain text."""
+        marks = marks_in(prompt)
+        return [self.vision.tokens(mark, self.max_image_pixels) for mark in marks if self.vision]
+
+    def encode_prompt(self, text: str) -> list[int]:
+        """Like `encode`, but each mark becomes the ids of its image (images/tokens.py)."""
+        if not ((images := self.images(text)) and self.vision):
+            return self.encode(text)
+        framed = MARK.sub(rf"{self.vision.before}\g<0>{self.vision.after}", text)
+        ids, *rest = (self.encode(part) for part in split(framed) if isinstance(part, str))
+        for image, following in zip(images, rest, strict=True):
+            ids += image.ids() + following
+        return ids
 
     def response_text(self, ids: Sequence[int]) -> str:
         shown = list(itertools.filterfalse(self.hidden_ids.__contains__, ids))

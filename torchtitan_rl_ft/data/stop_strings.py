@@ -58,7 +58,8 @@ def ends_in_thinking(text: str) -> bool:
 
 def opens_thinking(tokenizer: Tokenizer, prompt_ids: Sequence[int]) -> bool:
     """Whether the prompt ends with `<think>`. An earlier tag may be part of an instruction."""
-    return decode(tokenizer, prompt_ids[-_OPENING_TOKENS:]).rstrip().endswith(THINK)
+    text_ids = [i for i in prompt_ids[-_OPENING_TOKENS:] if i >= 0]  # the others are an image
+    return decode(tokenizer, text_ids).rstrip().endswith(THINK)
 
 
 def decode(tokenizer: Tokenizer, ids: Sequence[int]) -> str:

@@ -18,7 +18,9 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections.rl import NUMBERED_ROWS
 from torchtitan_rl_ft.data import run_date
+from torchtitan_rl_ft.data.stop_strings import decode
 from torchtitan_rl_ft.host.terminal import printable
+from torchtitan_rl_ft.images.marks import MARK
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.plugins.protocols import (
@@ -99,7 +101,7 @@ def check_inputs(resolved: Resolved, warn: Warn) -> str:
             if plays
             else _facts(inputs, warn)
         )
-        _require_usable_prompts(resolved, found)
+        _require_usable_prompts(inputs, found)
         plugins.load_filter(resolved.sections.rl.filter, inputs.context)
         inputs.check_advantages(warn)
         if not plays:
@@ -117,15 +119,15 @@ def check_data(resolved: Resolved, warn: Warn) -> None:
     """Refuse bad data before a run downloads weights or starts a role. This calls none of the
     user's code, which is left to the rollout role. Raises ConfigError."""
     with opened(resolved) as inputs:
-        _require_usable_prompts(resolved, _facts(inputs, warn))
+        _require_usable_prompts(inputs, _facts(inputs, warn))
 
 
-def _require_usable_prompts(resolved: Resolved, found: dict[str, Any]) -> None:
+def _require_usable_prompts(inputs: Inputs, found: dict[str, Any]) -> None:
     tokens = found["prompt_tokens"]
     if (found["rows"] or "tools" in found) and tokens["min"] > tokens["limit"]:
         raise ConfigError(
-            f"the prompts are too long ({tokens['min']} to {tokens['max']} tokens): raise "
-            f"{resolved.where('rollout.max_prompt_tokens')}"
+            f"the prompts are too long ({tokens['min']} to {tokens['max']} tokens): "
+            f"{inputs.length_remedy()}"
         )
 
 
@@ -174,10 +176,11 @@ def _facts(inputs: Inputs, warn: Warn) -> dict[str, Any]:
     rl, rollout = inputs.resolved.sections.rl, inputs.resolved.sections.rollout
     data, codec, lengths = inputs.dataset, inputs.codec, inputs.lengths
     (first,) = inputs.prompts(1)
-    text, ids = first.text, codec.encode(first.text)
+    text, ids = first.text, codec.encode_prompt(first.text)
     if start := inputs.start:
         text, ids = "\n\n".join(str(m.get("content")) for m in start.messages), start.prompt_ids
-    unknown, sets = codec.unknown_tokens(text), _set_facts(inputs)
+    sees, sets = bool(codec.images(text)), _set_facts(inputs)
+    unknown = codec.unknown_tokens(MARK.sub("", text) if sees else text)
     return {
         "rows": None if data is None else data.rows,
         "eval_prompts": sum(each["prompts"] for each in sets),
@@ -186,7 +189,7 @@ def _facts(inputs: Inputs, warn: Warn) -> dict[str, Any]:
         "epochs": rl.epochs,
         "source": rl.data_source if data is None else data.description,
         # Decoded, the toy model's prompts would be little but its unknown token.
-        "prompt": text if unknown else codec.tokenizer.decode(ids, skip_special_tokens=False),
+        "prompt": text if unknown or sees else decode(codec.tokenizer, ids),
         "prompt_ids": ids,
         "unknown_tokens": unknown,
         "answer": first.to_json()["answer"],

@@ -103,7 +103,7 @@ class GroupRollout:
         )
 
     def encode(self, prompt: Prompt) -> list[int]:
-        return self._context.codec.encode(prompt.text)
+        return self._context.codec.encode_prompt(prompt.text)
 
     async def run(
         self,

@@ -74,6 +74,10 @@ class Inputs:
     def dataset(self) -> DatasetSource | None:
         return cast("DatasetSource", self.source) if self.resolved.sections.data.path else None
 
+    @property
+    def has_images(self) -> bool:
+        return self.dataset is not None and self.dataset.image_count > 0
+
     def prompts(self, most: int) -> Sequence[Prompt]:
         if (data := self.dataset) is None:
             return self.drawn[:most]
@@ -187,7 +191,7 @@ class Inputs:
         return next((prompt for prompt in prompts if open_tag(prompt.text)), None)
 
     def _length(self, prompt: Prompt) -> int:
-        return len(self.codec.encode(prompt.text)) + self._added_by_reset
+        return len(self.codec.encode_prompt(prompt.text)) + self._added_by_reset
 
     @functools.cached_property
     def _added_by_reset(self) -> int:
@@ -219,8 +223,12 @@ class Inputs:
         if count := sum(length > self.resolved.get(key) for length in lengths):
             yield (
                 f"{count} of {len(lengths)} {what} are too long (up to {max(lengths)} tokens) and "
-                f"would be dropped: raise {self.resolved.where(key)}"
+                f"would be dropped: {self.length_remedy()}"
             )
+
+    def length_remedy(self) -> str:
+        lower = f", or lower {self.resolved.where('data.max_image_pixels')}" * self.has_images
+        return f"raise {self.resolved.where('rollout.max_prompt_tokens')}{lower}"
 
     def _tokenizer_warnings(self) -> Iterator[str]:
         with model_errors(self.resolved):

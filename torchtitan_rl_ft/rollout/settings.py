@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -22,7 +23,8 @@ def load_codec(resolved: Resolved, folder: Path) -> Codec:
     """`folder` holds the job's model. Raises ConfigError."""
     rollout = resolved.sections.rollout
     with model_errors(resolved):
-        return Codec.of(folder, rollout.stop_token_ids, rollout.stop_strings)
+        codec = Codec.of(folder, rollout.stop_token_ids, rollout.stop_strings)
+    return replace(codec, max_image_pixels=resolved.sections.data.max_image_pixels)
 
 
 def model_identity(resolved: Resolved, folder: Path | None = None) -> ModelIdentity:

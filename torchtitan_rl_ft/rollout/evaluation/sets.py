@@ -61,7 +61,7 @@ def evaluation_sets(
     Raises ConfigError."""
     limit, sets = config.rollout.max_prompt_tokens, []
     for each in _requested(source, config, request) if request else held_out_sets(source, config):
-        prompts = [p for p in each.prompts if len(codec.encode(p.text)) <= limit]
+        prompts = [p for p in each.prompts if len(codec.encode_prompt(p.text)) <= limit]
         sets.append(replace(each, prompts=prompts, too_long=len(each.prompts) - len(prompts)))
     if request and not any(each.prompts for each in sets):
         raise ConfigError(f"no prompt fits rollout.max_prompt_tokens = {limit}: raise it")
