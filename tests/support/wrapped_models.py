@@ -133,6 +133,69 @@ CONFIGS = {
         "rope_theta": 1000000,
         "torch_dtype": "bfloat16",
     },
+    "idefics3": {
+        "architectures": ["Idefics3ForConditionalGeneration"],
+        "model_type": "idefics3",
+        "image_token_id": 15,
+        "scale_factor": 2,
+        "text_config": (SIZES | TOKENS)
+        | {
+            "architectures": ["VLlama3ForCausalLM"],
+            "model_type": "llama",
+            "head_dim": 16,
+            "rms_norm_eps": 1e-5,
+            "rope_interleaved": False,
+            "rope_scaling": None,
+            "rope_theta": 100000,
+        },
+        "tie_word_embeddings": False,
+        "torch_dtype": "bfloat16",
+        "vision_config": {
+            "model_type": "idefics3",
+            "hidden_size": 32,
+            "image_size": 32,
+            "intermediate_size": 64,
+            "num_attention_heads": 2,
+            "num_hidden_layers": 1,
+            "patch_size": 4,
+        },
+    },
+    "qwen2_5_vl": SIZES
+    | {
+        "architectures": ["Qwen2_5_VLForConditionalGeneration"],
+        "model_type": "qwen2_5_vl",
+        "bos_token_id": 1,
+        "eos_token_id": 2,
+        "image_token_id": 12,
+        "video_token_id": 13,
+        "vision_start_token_id": 14,
+        "vision_end_token_id": 15,
+        "hidden_act": "silu",
+        "max_window_layers": 70,
+        "rms_norm_eps": 1e-6,
+        "rope_scaling": {"type": "mrope", "mrope_section": [2, 3, 3]},
+        "rope_theta": 1000.0,
+        "sliding_window": 5,
+        "tie_word_embeddings": True,
+        "torch_dtype": "bfloat16",
+        "use_sliding_window": False,
+        "vision_config": {
+            "depth": 2,
+            "fullatt_block_indexes": [1],
+            "hidden_act": "silu",
+            "hidden_size": 32,
+            "in_chans": 3,
+            "intermediate_size": 64,
+            "num_heads": 2,
+            "out_hidden_size": 64,
+            "patch_size": 4,
+            "spatial_merge_size": 2,
+            "spatial_patch_size": 4,
+            "temporal_patch_size": 2,
+            "tokens_per_second": 2,
+            "window_size": 16,
+        },
+    },
     "mistral": (SIZES | TOKENS)
     | {
         "architectures": ["MistralForCausalLM"],
@@ -235,6 +298,26 @@ PROCESSORS = {
         "video_preprocessor_config.json": QWEN_PROCESSOR
         | {"video_processor_type": "Qwen3VLVideoProcessor"},
     },
+    "qwen2_5_vl": {
+        "preprocessor_config.json": QWEN_PROCESSOR
+        | {
+            "image_processor_type": "Qwen2VLImageProcessor",
+            "processor_class": "Qwen2_5_VLProcessor",
+            "min_pixels": 16 * 16,
+            "max_pixels": 64 * 64,
+        },
+    },
+    "idefics3": {
+        "preprocessor_config.json": {
+            "image_processor_type": "Idefics3ImageProcessor",
+            "processor_class": "Idefics3Processor",
+            "do_image_splitting": True,
+            "max_image_size": {"longest_edge": 32},
+            "resample": 1,
+            "size": {"longest_edge": 128},
+        },
+        "processor_config.json": {"processor_class": "Idefics3Processor", "image_seq_len": 16},
+    },
     "gemma3": {
         "preprocessor_config.json": {"image_processor_type": "Gemma3ImageProcessor"},
         "processor_config.json": {"processor_class": "Gemma3Processor", "image_seq_length": 4},
@@ -244,6 +327,10 @@ GEMMA_FILE_NAMES = {
     r"^model\.language_model": "language_model.model",
     r"^model\.vision_tower(\.vision_model)?": "vision_tower.vision_model",
     r"^model\.multi": "multi",
+}
+FILE_NAMES = {
+    "gemma3": GEMMA_FILE_NAMES,
+    "qwen2_5_vl": {r"^model\.language_model": "model", r"^model\.visual": "visual"},
 }
 
 
@@ -255,7 +342,7 @@ def make_wrapped(folder, variant, **changes):
     model = getattr(transformers, fields["architectures"][0])(config)
     tensors = {"mtp.fc.weight": torch.randn(64, 128).bfloat16()} if variant == "qwen3_5" else {}
     for name, initial in model.named_parameters():
-        for pattern, stored in GEMMA_FILE_NAMES.items() if variant == "gemma3" else ():
+        for pattern, stored in FILE_NAMES.get(variant, {}).items():
             name = re.sub(pattern, stored, name)
         noise = 0.1 * torch.randn(initial.shape)
         # A slow decay, so that the recurrent state matters. Qwen stores it in float32.

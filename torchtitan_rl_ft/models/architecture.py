@@ -11,7 +11,7 @@ from torchtitan_rl_ft.models.rope import Rope, read_rope
 
 EMBEDDING, HEAD = "model.embed_tokens.weight", "lm_head.weight"
 _EXPERT = re.compile(r"\.mlp\.experts\.(\d+)\.")
-_WRAPPERS = re.compile(r"^((language_)?model\.)+|(?<=\.)vision_model\.")
+_WRAPPERS = re.compile(r"^((language_|text_)?model\.)+|(?<=tower\.)vision_model\.")
 
 # Fields that change the mathematics and that the trainer or the engines do not implement, with
 # the values (besides null) at which they have no effect.

@@ -83,6 +83,9 @@ class Family:
     text_type: str = ""
     """For a multimodal model, the `model_type` of its `text_config`."""
 
+    nest: Callable[[HFConfig], HFConfig] = dict
+    """Gives a multimodal config.json the `text_config` that transformers would use."""
+
     decoder: str = "model."
     head: str = HEAD
     carried: tuple[str, ...] = ()
@@ -93,6 +96,7 @@ class Family:
         """The config of the text model, with the defaults. Raises ModelConfigError."""
         if not self.text_type:
             return {**self.defaults, **hf}
+        hf = self.nest(hf)
         if not isinstance(text := hf.get("text_config"), dict):
             raise unsupported("text_config", text, "only an object")
         # Both libraries tie by the outer field.
@@ -165,6 +169,28 @@ def _check_ministral3(text: HFConfig) -> None:
             raise unsupported(f"{name}.{factor}", rope[factor], "only one library applies it")
 
 
+def _nest_idefics3(hf: HFConfig) -> HFConfig:
+    text = hf.get("text_config")
+    if isinstance(text, dict) and text.get("model_type", "llama") != "llama":
+        raise unsupported("text_config.model_type", text["model_type"], "only llama")
+    return hf
+
+
+def _nest_qwen2_5_vl(hf: HFConfig) -> HFConfig:
+    """Released files are flat, and name a window that is off. transformers 4 nests the tie."""
+    text = hf.get("text_config") or {k: v for k, v in hf.items() if k != "vision_config"}
+    if not isinstance(text, dict):
+        return hf
+    tied = hf.get("tie_word_embeddings") or text.get("tie_word_embeddings")
+    return {**hf, "text_config": text | {"sliding_window": None}, "tie_word_embeddings": tied}
+
+
+def _check_qwen2_5_vl(text: HFConfig) -> None:
+    name = "rope_scaling" if text.get("rope_scaling") else "rope_parameters"
+    if not (text.get(name) or {}).get("mrope_section"):
+        raise unsupported(f"{name}.mrope_section", None, "SGLang needs it: usually [16, 24, 24]")
+
+
 _GEMMA3 = Family(
     "Gemma3ForCausalLM",
     {
@@ -217,6 +243,17 @@ WRAPPED = {
         },
         serves_bias=True,
     ),
+    "idefics3": Family(
+        "Idefics3ForConditionalGeneration",
+        {"num_attention_heads": 32, "max_position_embeddings": 2048},
+        rope_types=("default", "llama3"),
+        fixed={_PARTIAL: 1},
+        text_type="llama",
+        nest=_nest_idefics3,
+        decoder="model.text_model.",
+        carried=("model.vision_model.", "model.connector."),
+        needs=("*processor_config.json",),
+    ),
     "ministral": replace(_MISTRAL, model_class="MinistralForCausalLM", served_as="mistral"),
     "ministral3": Family(
         "Ministral3ForCausalLM",
@@ -231,6 +268,17 @@ WRAPPED = {
         "Phi3ForCausalLM",
         {"max_position_embeddings": 4096, _ORIGINAL: 4096},
         rope_types=("default", "longrope"),
+    ),
+    "qwen2_5_vl": Family(
+        "Qwen2_5_VLForConditionalGeneration",
+        {"num_key_value_heads": 8},
+        _check_qwen2_5_vl,
+        rope_types=("default", "mrope"),
+        fixed={_PARTIAL: 1, "use_sliding_window": False},
+        text_type="qwen2_5_vl_text",
+        nest=_nest_qwen2_5_vl,
+        carried=("visual.",),
+        needs=("*processor_config.json",),
     ),
     "qwen3_5": replace(
         _QWEN3_5,
