@@ -75,6 +75,9 @@ class Bigram:
     def discard(self):
         self.model.zero_grad()
 
+    def forget_images(self):
+        pass
+
     def abandon_pass(self):
         self.discard()
         self.loss_fn.reset()

@@ -23,7 +23,7 @@ from torchtitan_rl_ft.files import replacing_folder
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.files import ADAPTER_FILE, TOKENIZER_PATTERNS, copy_metadata
 from torchtitan_rl_ft.models.hub import is_hub_name
-from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS, in_text_model, peft_config
+from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS, exported_name, peft_config
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.tensor_files import TensorFile, TensorFileError
@@ -73,10 +73,10 @@ def write_adapter(
     with export_folder(target, dtype, record) as folder:
         if (recorded := LoraRecord.read(job)) is None:
             raise ExportError(f"{metadata_folder(job)} describes no adapter")
-        shapes = read_architecture(metadata_folder(job)).tensor_shapes()
-        config = peft_config(recorded.lora, shapes, base, recorded.text_only)
-        if recorded.text_only:  # all keys change alike, so they keep their order
-            adapter = Weights({in_text_model(k): v for k, v in adapter.specs.items()}, adapter.data)
+        model = read_architecture(metadata_folder(job))
+        config = peft_config(recorded.lora, model, base, recorded.text_only)
+        specs = {exported_name(k, model, recorded.text_only): v for k, v in adapter.specs.items()}
+        adapter = Weights(specs, adapter.data)  # all keys change alike, so they keep their order
         if recorded.own_tokenizer or job.sections.data.chat_template:
             copy_metadata(metadata_folder(job), folder, TOKENIZER_PATTERNS)
         write_json(folder / ADAPTER_FILE, config | {"revision": job.get("model.revision") or None})

@@ -65,6 +65,7 @@ class Architecture:
     experts: Experts | None = None
     """With experts, `hidden_dim` is the width of one of them."""
 
+    has_tower: bool = False
     carried: tuple[str, ...] = ()
     """Prefixes of stored tensors that are published and exported, but not trained."""
 

@@ -17,6 +17,7 @@ Modules = dict[str, tuple[int, int]]
 """The Hugging Face name of a linear layer -> its numbers of outputs and inputs."""
 
 _LAYER = re.compile(r".*\blayers\.\d+\.")
+_TOWER = re.compile(r"vision|visual|merger|connector|modal|(\bqkv|\bproj|fc[12])$")
 _EXPERT_OR_ROUTER = re.compile(r"\.experts\.|\.mlp\.gate\.")
 
 
@@ -71,8 +72,9 @@ def select_modules(shapes: Shapes, targets: Sequence[str] = ()) -> Modules:
     selected: Modules = {}
     for target in targets:
         if not (found := {n: s for n, s in linears.items() if f".{n}".endswith(f".{target}")}):
+            why = " (a vision tower is never trained)" if _TOWER.search(target) else ""
             raise ModelConfigError(
-                f"{target!r} names no layer that can be adapted: choose from "
+                f"{target!r} names no layer that can be adapted{why}: choose from "
                 f"{', '.join(short_names(linears))}"
             )
         selected |= found

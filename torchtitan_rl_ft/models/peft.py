@@ -8,6 +8,7 @@ import re
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.models.architecture import Architecture
 from torchtitan_rl_ft.models.families.wrapped import WRAPPED
 from torchtitan_rl_ft.models.files import ADAPTER_FILE, raw_header, read_header
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_json
@@ -30,7 +31,7 @@ _ALLOWED: dict[str, tuple[Any, ...]] = {
 }
 _MULTIMODAL = r"model\.language_model|language_model\.model"
 # What differs between the writers of a key: the modules around the layers, and the adapter's name.
-_VARYING = re.compile(r"^((base_|language_)?model\.)+|(\.default)?\.weight$")
+_VARYING = re.compile(r"^((base_|language_|text_)?model\.)+|(\.default)?\.weight$")
 _TOWERS = {
     _VARYING.sub("", prefix).partition(".")[0] for f in WRAPPED.values() for prefix in f.carried
 }
@@ -55,12 +56,20 @@ def is_for_text_model(folder: Path, lora: Lora) -> bool:
     )
 
 
-def peft_config(lora: Lora, shapes: Shapes, base: str, text_only: bool = False) -> dict[str, Any]:
-    """The adapter_config.json for the model `base`, which has these `shapes`."""
-    targets = short_names(lora.modules)
-    multimodal = any(re.match(_MULTIMODAL, name) for name in lora.modules)
-    if multimodal or select_modules(shapes, targets) != lora.modules:  # short names select more
-        targets = sorted(map(in_text_model if text_only else _in_memory, lora.modules))
+def exported_name(name: str, model: Architecture, text_only: bool) -> str:
+    """A module or a `peft_key`, as the class that loads the adapter names it."""
+    if text_only:
+        return in_text_model(name)
+    if model.has_tower and model.decoder == "model.":  # Qwen2.5-VL's files lack a level
+        return name.replace("model.layers.", "model.language_model.layers.", 1)
+    return _in_memory(name)
+
+
+def peft_config(lora: Lora, model: Architecture, base: str, text_only: bool) -> dict[str, Any]:
+    """The adapter_config.json for the `model` that is named `base`."""
+    targets, shapes = short_names(lora.modules), model.tensor_shapes()
+    if model.has_tower or select_modules(shapes, targets) != lora.modules:  # they select more
+        targets = sorted(exported_name(name, model, text_only) for name in lora.modules)
     return {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",

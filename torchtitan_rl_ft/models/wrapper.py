@@ -85,7 +85,7 @@ class WrappedDecoder(BaseModel):
             in_features=arch.dim, out_features=arch.vocab_size
         ).build()
         self.inner_attention = config.inner_attention.build()
-        self._constants = _buffer_values(self.model)
+        self._constants = buffer_values(self.model)
         self._recurrent = [x.linear_attn for x in self.model.layers if hasattr(x, "linear_attn")]
         for module in self._recurrent:
             follow_paths(module)
@@ -129,9 +129,19 @@ class WrappedDecoder(BaseModel):
 
     @override
     def forward(
-        self, tokens: torch.Tensor, *, positions: torch.Tensor, attention_masks: PackedRow
+        self,
+        tokens: torch.Tensor,
+        *,
+        positions: torch.Tensor,
+        attention_masks: PackedRow,
+        features: torch.Tensor | None = None,
     ) -> torch.Tensor:
-        output = self.model(tokens, position_ids=positions, use_cache=False, row=attention_masks)
+        """`features` has a vector for each token. Those of negative tokens are their embeddings."""
+        inputs = {"input_ids": tokens}
+        if features is not None:
+            text = self.tok_embeddings(tokens.clamp(min=0))
+            inputs = {"inputs_embeds": features.to(text.dtype).where(tokens[..., None] < 0, text)}
+        output = self.model(**inputs, position_ids=positions, use_cache=False, row=attention_masks)
         return output[0] if self._skip_lm_head else self.lm_head(output[0])
 
 
@@ -154,7 +164,7 @@ def _text_model(arch: WrappedArchitecture) -> Any:
         raise ModelConfigError(f"transformers refuses config.json: {problem}") from e
 
 
-def _buffer_values(model: Any) -> list[tuple[torch.nn.Module, str, torch.Tensor]]:
+def buffer_values(model: Any) -> list[tuple[torch.nn.Module, str, torch.Tensor]]:
     """Rotary frequencies and the like are in no file, and the meta device keeps no values."""
     found = []
     for module in model.modules():

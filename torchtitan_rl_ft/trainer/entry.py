@@ -67,6 +67,9 @@ def main() -> int:
     except (errors.RunNotUp, ModelConfigError, FileNotFoundError) as e:
         print(f"torchtitan: trainer cannot start: {e}", file=sys.stderr)
         return ExitCode.CONFIG if isinstance(e, ModelConfigError) else ExitCode.FAILED
+    except errors.ImageLost as e:
+        print(f"torchtitan: error: {e}", file=sys.stderr, flush=True)
+        os._exit(ExitCode.CONFIG)  # its process groups may be broken
     except errors.CONFIG_ERRORS as e:
         print(f"torchtitan: error: {e}", file=sys.stderr)
         return ExitCode.CONFIG

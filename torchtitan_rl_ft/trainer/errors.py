@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.images.packs import ImageLost
 from torchtitan_rl_ft.journal.checkpoints import CheckpointUnusable
 from torchtitan_rl_ft.journal.client import BatchWaitTimeout
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
@@ -95,6 +96,7 @@ CONFIG_ERRORS = (
     BackendUnavailable,
     CheckpointUnusable,
     FoldersDiffer,
+    ImageLost,
     MinimumMismatch,
     ShardsUnclear,
 )

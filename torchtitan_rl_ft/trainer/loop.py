@@ -135,6 +135,7 @@ class Loop:
         download = lru_cache(maxsize=1)(self.ledger.batch)  # once for all attempts
         while True:
             preemption.check(self.ledger.link)  # while the state is still on its device
+            self.model.forget_images()
             self.phases.enter("waiting_for_batch")
             self.turns.release()
             with self.recovery.group.offering_state():

@@ -190,7 +190,8 @@ def _pieces(batch: SealedBatch, samples: np.ndarray, limit: int) -> SealedBatch:
     """Three samples that fit in one row: a text, and branches from its middle and its start."""
     tokens, offsets = batch.arrays["tokens"], batch.arrays["sample_offsets"]
     first, other = (tokens[offsets[i] : offsets[i + 1]] for i in samples[[0, -1]])
-    first = first[: max(2, limit)]
+    # An image can be neither cut nor predicted. The comparison with the engines covers images.
+    first, other = first[first >= 0][: max(2, limit)], other[other >= 0]
     half = len(first) // 2
     pieces = [first, np.r_[first[:half], other[:half]], np.r_[first[:1], other[-half:]]]
     return batch_of(pieces, [len(piece) - 1 for piece in pieces])

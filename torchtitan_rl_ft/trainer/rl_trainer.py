@@ -46,6 +46,7 @@ from torchtitan_rl_ft.trainer.context_parallel.layout import GroupLayout, with_s
 from torchtitan_rl_ft.trainer.diagnostics import flight_record
 from torchtitan_rl_ft.trainer.diagnostics.step_profiles import StepProfiles
 from torchtitan_rl_ft.trainer.errors import RunStopped
+from torchtitan_rl_ft.trainer.frozen_tower import FrozenTower
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.replicated import frozen_parameters
 from torchtitan_rl_ft.trainer.lora import Adapter
@@ -83,6 +84,7 @@ from torchtitan_rl_ft.trainer.semi_sync.outer_optimizer import outer_optimizer
 from torchtitan_rl_ft.trainer.step.publish import build_transport
 from torchtitan_rl_ft.trainer.throughput import ModelFlops, Throughput
 from torchtitan_rl_ft.trainer.titan import (
+    TORCH_DTYPE_MAP,
     BaseLoss,
     FaultTolerantTrainer,
     ParallelDims,
@@ -155,6 +157,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self.link = GroupLink()
         self._adapter = self._build_adapter()
         self._reference = self._build_reference(config) if config.rl.kl_coef > 0 else None
+        self._towers = self._build_towers()
         with long_work(self.link):
             self.load_frozen()
         if self._lora is not None:
@@ -223,6 +226,17 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         model = build_reference(config, self.model_config, self.parallel_dims, self.device)
         self.turns.state.add_modules([model])
         return ReferencePolicy(model, self.train_context, recorder)
+
+    def _build_towers(self) -> list[FrozenTower]:
+        """The policy's, and then that of a KL reference from another folder."""
+        config, folders = self.config, [self.config.hf_assets_path]
+        if self._reference is not None and config.rl.kl_reference not in ("", *folders):
+            folders.append(config.rl.kl_reference)
+        dtype = TORCH_DTYPE_MAP[config.training.mixed_precision_param]
+        towers = [FrozenTower(Path(f), self.run_folder.images, self.device, dtype) for f in folders]
+        self.turns.state.add_modules(towers)
+        self.turns.state.add_reader(self.forget_images)
+        return towers
 
     def _build_throughput(self) -> Throughput:
         training, processor = self.config.training, self.metrics_processor
@@ -411,6 +425,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
 
     def _row_logprobs(self, row: MicroBatch) -> torch.Tensor:
         row, labels_BAC = self._parallelized(row), to_device(row.labels_BAC, self.device)
+        row = self._towers[0].with_features(row)
         with self.train_context():
             return row_logprobs(self.model_parts[0], row, labels_BAC, self.loss_fn.recorder)
 
@@ -421,7 +436,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
     def _run_row(self, row: MicroBatch, loss_fn: BaseLoss) -> torch.Tensor:
         row, labels_BAC = self._parallelized(row), to_device(row.labels_BAC, self.device)
         if self._reference is not None and loss_fn is self.loss_fn:
-            self._reference.fill(row, labels_BAC)
+            self._reference.fill(self._towers[-1].with_features(row), labels_BAC)
+        row = self._towers[0].with_features(row)
         with self.train_context():
             loss = packed_loss(self.model_parts[0], loss_fn, row, labels_BAC)
             if torch.is_grad_enabled():
@@ -430,9 +446,15 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             self._lora.release()
         return loss
 
+    def forget_images(self) -> None:
+        """Drop their features, so that a repeated computation does not repeat a wrong one."""
+        for tower in self._towers:
+            tower.forget_images()
+
     def abandon_pass(self) -> None:
         """Drop all that an unfinished pass has left in the model and the loss."""
         reset_fsdp(self._models())
+        self.forget_images()
         if self._lora is not None:
             self._lora.release()
         self.discard()
@@ -475,7 +497,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             directory = config.rl.kl_reference or config.hf_assets_path
             load_hf_weights([reference.model], self._adapter, directory)
             loaded.append(reference.model)
-        self.turns.state.frozen_loaded(loaded)
+        for tower in self._towers:
+            tower.unload()  # the next image loads it
+        self.turns.state.frozen_loaded([*loaded, *self._towers])
 
     @override
     def state_dict(self) -> dict[str, Any]:

@@ -127,7 +127,7 @@ class Family:
         if self.check:
             self.check(text)
         sizes = replace(sizes, decoder=self.decoder, head=self.head, carried=self.carried)
-        sizes = replace(sizes, max_positions=limits[limit])
+        sizes = replace(sizes, max_positions=limits[limit], has_tower=bool(self.text_type))
         return WrappedArchitecture(**vars(sizes), text=text, limit=limit)
 
     def _rope_limits(self, text: HFConfig) -> dict[str, int]:

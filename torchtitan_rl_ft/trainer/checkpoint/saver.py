@@ -7,6 +7,7 @@ import os
 from dataclasses import dataclass
 
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
+from torchtitan_rl_ft.images.packs import ImageLost
 from torchtitan_rl_ft.journal.exits import LEFT, REQUEUE
 from torchtitan_rl_ft.run_folder import SAVE_STEPS_ENV
 from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator
@@ -64,10 +65,10 @@ class Saver:
             self.checkpointer.save_for_exit(self._step)
 
     def after_error(self, error: Exception) -> None:
-        """Save the last commit if `error` has left it intact. If any rank has met PassTooLarge,
-        all raise that."""
-        if lacks_memory(error) or alarm.has_sounded():
-            self._after_lack_of_memory(error)
+        """Save the last commit if `error` has left it intact. If any rank has met PassTooLarge
+        or ImageLost, all raise that."""
+        if lacks_memory(error) or isinstance(error, ImageLost) or alarm.has_sounded():
+            self._after_alarm(error)
         elif leaves_state_intact(error):
             self._leave_quorum()
             self._save_without_ledger()
@@ -91,9 +92,10 @@ class Saver:
             wait_s = self.config.batch_wait_timeout_s
             save_after_failure(self.checkpointer, self.coordinator, self.group.replica_id, wait_s)
 
-    def _after_lack_of_memory(self, error: Exception) -> None:
+    def _after_alarm(self, error: Exception) -> None:
         """The same batch may end all groups, so none can count on a heal."""
-        link, errors = self.ledger.link, [error if isinstance(error, PassTooLarge) else None]
+        link = self.ledger.link
+        errors = [error if isinstance(error, (PassTooLarge, ImageLost)) else None]
         intact = self.ledger.phases.phase not in PHASES_THAT_OVERWRITE
         if self.group.config.semi_sync_method and lacks_memory(error) and not errors[0]:
             intact = False  # putting the window's base back takes memory too
@@ -108,7 +110,7 @@ class Saver:
         except Exception:  # it must not hide the cause
             logger.exception("step %d was not saved", self._step)
         if errors := [e for e in errors if e is not None]:
-            raise max(errors, key=lambda e: e.adapted) from None
+            raise max(errors, key=lambda e: isinstance(e, ImageLost) or e.adapted) from None
 
     def _save_for_successor(self) -> None:
         if self._can_save and self.config.save_optimizer:  # or it could not load the checkpoint

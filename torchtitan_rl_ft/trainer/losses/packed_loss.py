@@ -115,11 +115,16 @@ def _hidden_states(model: Any, row: MicroBatch, device: torch.device) -> torch.T
     else:
         ends_S = to_device(row.ends_S, device)
         mask = packed_mask(model.config.first_attention.inner_attention, ends_S)
-    input_BS, positions_BS = map(part_of(model).tokens, (input_BS, positions_BS))
+    own = part_of(model).tokens
+    inputs = {"positions": own(positions_BS)}
+    if row.features_BSD is not None:
+        inputs["features"] = own(row.features_BSD)
+    if row.rope_3S is not None:
+        inputs["positions"] = own(to_device(row.rope_3S, device))[:, None]
     patch(model, "_skip_lm_head", True)
     try:
         with never_unfused():
-            return model(input_BS, positions=positions_BS, attention_masks=mask)
+            return model(own(input_BS), **inputs, attention_masks=mask)
     finally:
         patch(model, "_skip_lm_head", False)
 

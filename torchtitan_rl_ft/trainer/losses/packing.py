@@ -19,6 +19,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
+from torchtitan_rl_ft.images.tokens import find_images, rope_positions
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.views import common_prefix
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch, token_labels
@@ -45,6 +46,8 @@ def plan_rows(
     for sample in samples.tolist():
         inputs = tokens[offsets[sample] : offsets[sample + 1]][:-1]
         shared = common_prefix(previous, inputs)
+        while 0 < shared < len(inputs) and max(inputs[shared - 1], inputs[shared]) < 0:
+            shared -= 1  # different images may begin with the same ids
         own = np.count_nonzero(batch.arrays["loss_mask"][offsets[sample] : offsets[sample + 1]])
         if not rows or used + len(inputs) - shared > capacity or answers + own > most_answers:
             rows.append([])
@@ -72,7 +75,10 @@ def pack(batch: SealedBatch, branches: list[Branch], length: int) -> MicroBatch:
         (answer,) = batch.arrays["loss_mask"][start + 1 : start + 1 + n].nonzero()
         predictors.append(path[answer])
         targets.append(start + 1 + answer)
-    tokens_A = np.concatenate(targets)
+    tokens_A, rope_3S = np.concatenate(targets), None
+    if images := find_images(inputs):
+        parts = [rope_positions(tokens[offsets[i] : offsets[i + 1]])[:, n:-1] for i, n in branches]
+        rope_3S = torch.from_numpy(np.pad(np.hstack(parts), ((0, 0), (0, length - used))))
     return MicroBatch(
         input_BS=torch.from_numpy(inputs[None]),
         # [None] would give a stride of 0, for which compiled layers would be compiled again.
@@ -84,6 +90,8 @@ def pack(batch: SealedBatch, branches: list[Branch], length: int) -> MicroBatch:
         samples=np.array([b.sample for b in branches], np.int64),
         answer_lengths=[len(answer) for answer in targets[1:]],
         n_tokens=used,
+        images=images,
+        rope_3S=rope_3S,
     )
 
 

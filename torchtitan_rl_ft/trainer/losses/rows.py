@@ -1,15 +1,17 @@
 """A micro-batch, which is one packed row (trainer/losses/packing.py), and its labels.
 
-Dimension key: B = 1 row, S positions, A answer tokens, C label channels.
+Dimension key: B = 1 row, S positions, A answer tokens, C label channels, D width.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
 import torch
 
+from torchtitan_rl_ft.images.tokens import ImageTokens
 from torchtitan_rl_ft.journal.records import TEACHER_LOGPROBS, SealedBatch
 from torchtitan_rl_ft.trainer.titan import IGNORE_INDEX
 
@@ -22,7 +24,7 @@ OLD_LOGPROB = 6  # the trainer's own before the batch's first update; NaN in tha
 
 @dataclass(frozen=True)
 class MicroBatch:
-    """All tensors are on the CPU."""
+    """All tensors but the features are on the CPU."""
 
     input_BS: torch.Tensor
     positions_BS: torch.Tensor
@@ -40,6 +42,15 @@ class MicroBatch:
 
     n_tokens: int
     """Positions that are not padding."""
+
+    images: Sequence[tuple[int, ImageTokens]] = ()
+    """Each with the index of its first token."""
+
+    rope_3S: torch.Tensor | None = None
+    """With images, the positions of M-RoPE. Masks still use `positions_BS`."""
+
+    features_BSD: torch.Tensor | None = None
+    """The images' embeddings, which `FrozenTower` adds on the model's device."""
 
     def scatter(self, batch: SealedBatch, values: torch.Tensor, target: np.ndarray) -> None:
         """Write `values`, one per label, to the indices of their tokens in `target` [T]."""

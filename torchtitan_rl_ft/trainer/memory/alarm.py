@@ -1,4 +1,4 @@
-"""Gets all ranks of a group out of a step in which one lacks memory, so that they can save.
+"""Gets all ranks of a group out of a step in which one lacks memory or an image, to save.
 
 The others wait for that rank in a collective. So it sets a key in the group's store, and a thread
 in each rank then breaks the process groups. The ranks meet again in a new gloo group.
@@ -16,6 +16,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from torchtitan_rl_ft.images.packs import ImageLost
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.memory.advice import lacks_memory
 
@@ -58,7 +59,7 @@ def listening(spared: object) -> Generator[None]:
     try:
         yield
     except Exception as e:
-        if lacks_memory(e):
+        if lacks_memory(e) or isinstance(e, ImageLost):
             sound()
         raise
     finally:

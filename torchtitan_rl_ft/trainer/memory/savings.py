@@ -126,6 +126,7 @@ class MemorySaver:
             change = "turning on full activation checkpointing (activation_checkpoint.mode)"
             return PassTooLarge(f"{what}: {change}", adapted=True)
         remedy = advice.remedy(self._job, adapted=True)
+        remedy += "; or lower data.max_image_pixels in a new run" * bool(row.images)
         return PassTooLarge(f"{what} and full activation checkpointing: {remedy}")
 
     def _store(self, more: Savings) -> Savings:

@@ -201,6 +201,7 @@ class WindowAttempt:
         attempt, batch, weight = self._attempt, work.batch, _weight(work.batch, samples)
         attempt.model.seed_step(inner_step)
         attempt.model.discard()
+        attempt.model.forget_images()
         attempt.phases.enter("forward_backward")
         # Weights that sum to 1 give the gradient the same scale as in synchronous training.
         arrays = {**batch.arrays, "weights": batch.arrays["weights"] / weight}

@@ -1,0 +1,61 @@
+"""Computes the features of a row's images. Each rank has a whole vision tower, outside the trained
+model, so it needs no collective, and no heal or checkpoint carries it.
+
+Dimension key: B = 1 row, S positions, T tokens of an image, D width.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from torchtitan_rl_ft.images.packs import read_image
+from torchtitan_rl_ft.images.tokens import ImageTokens
+from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
+
+CACHE_BYTES = 256 << 20
+"""For the features of earlier rows. Those of the last row are always kept."""
+
+
+class FrozenTower(torch.nn.Module):
+    """Empty until the first image."""
+
+    def __init__(self, model: Path, images: Path, device: torch.device, dtype: torch.dtype) -> None:
+        super().__init__()
+        self._model, self._images, self._device, self._dtype = model, images, device, dtype
+        self._features: dict[ImageTokens, torch.Tensor] = {}  # the last used is last
+        self.encoder: Any = None
+
+    def with_features(self, row: MicroBatch) -> MicroBatch:
+        """Raises ImageLost, ModelConfigError."""
+        if not row.images:
+            return row
+        found = {image: self._features_of(image) for _, image in row.images}
+        kept = sum(features.nbytes for features in self._features.values())
+        while kept > CACHE_BYTES and len(self._features) > len(found):
+            kept -= self._features.pop(next(iter(self._features))).nbytes
+        first_TD = next(iter(found.values()))
+        features_BSD = first_TD.new_zeros(*row.input_BS.shape, first_TD.shape[1])
+        for start, image in row.images:
+            features_BSD[0, start : start + image.length] = found[image]
+        rope_3S = row.rope_3S if self.encoder.vision.mrope else None
+        return dataclasses.replace(row, features_BSD=features_BSD, rope_3S=rope_3S)
+
+    def forget_images(self) -> None:
+        self._features.clear()
+
+    def unload(self) -> None:
+        self.encoder, self._features = None, {}
+
+    def _features_of(self, image: ImageTokens) -> torch.Tensor:
+        if self.encoder is None:
+            from torchtitan_rl_ft.trainer.image_encoder import ImageEncoder  # slow to import
+
+            self.encoder = ImageEncoder(self._model, self._device, self._dtype)
+        if (features_TD := self._features.pop(image, None)) is None:
+            features_TD = self.encoder(read_image(self._images, image.digest), image)
+        self._features[image] = features_TD
+        return features_TD
