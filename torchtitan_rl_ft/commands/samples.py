@@ -47,7 +47,7 @@ def main(folder: RunFolder, args: argparse.Namespace) -> None:
             found.sort(key=lambda each: responses.rank(each.reward, each.sample, each.group))
             shown = [(f"#{i}", each) for i, each in enumerate(found, 1)]
         if args.json:
-            lines = (text_of(msgspec.structs.asdict(each)) for _, each in shown)
+            lines = (text_of(each.without_thumbnails()) for _, each in shown)
             print(",\n" if matches else "[\n", ",\n".join(lines), sep="", end="")
         else:
             print("\n" * bool(matches) + f"{title}: {_describe(kept, found, len(shown), filters)}")

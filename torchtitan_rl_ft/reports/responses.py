@@ -42,6 +42,10 @@ class KeptResponse(msgspec.Struct, kw_only=True):
     dropped: str | None = None
     batch_digest: str = ""
     batch_size: int = 0
+    thumbnails: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
+
+    def without_thumbnails(self) -> dict[str, Any]:
+        return {k: v for k, v in msgspec.structs.asdict(self).items() if k != "thumbnails"}
 
     def turns(self) -> list[tuple[bool, str]]:
         """The parts of `response`, each with whether the model wrote it."""

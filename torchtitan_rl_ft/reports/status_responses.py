@@ -45,5 +45,6 @@ def _short(response: responses.KeptResponse) -> dict[str, Any]:
     return {
         **{key: getattr(response, key) for key in keys},
         **{key: shortened(getattr(response, key)) for key in ("origin", "prompt", "answer")},
+        **({"thumbnails": response.thumbnails} if response.thumbnails else {}),
         "turns": [{"by_model": own, "text": shortened(text, chars)} for own, text in turns],
     }

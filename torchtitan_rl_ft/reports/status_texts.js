@@ -55,13 +55,22 @@ function showControls() {
   $("next").disabled = !known(shown.next) && (saved || !(shown.step < stepsDone(last)));
   $("newest").setAttribute("aria-pressed", !known(chosen));
 }
+// A prompt's pictures precede its text, in which their numbers replace their marks.
+function pictured({ prompt, thumbnails }, className) {
+  const box = make("div", "pictures");
+  Object.entries(thumbnails ?? {}).forEach(([mark, jpeg], i) => {
+    box.append(Object.assign(make("img"), { src: "data:image/jpeg;base64," + jpeg, alt: mark, title: `image ${i + 1}: ${mark}` }));
+    prompt = prompt.replaceAll(mark, `[image ${i + 1}]`);
+  });
+  return [...(thumbnails ? [box] : []), className ? make("div", className, prompt) : prompt];
+}
 function response(r, side) {
   const box = make("article", "num"), parts = make("div", "legend");
   const about = [`row ${r.row}`, `${r.tokens} token${r.tokens === 1 ? "" : "s"}`, ...(["stop", "done", null].includes(r.finish_reason) ? [] : [`ended by ${r.finish_reason}`])];
   for (const [name, value] of Object.entries(r.rewards)) parts.appendChild(make("span")).append(make("bdi", "soft", name), " " + short(value));
   box.append(
     make("b", "tag " + (side === "best" ? "good" : "bad"), known(r.reward) ? `${side} · ${short(r.reward)}` : "unjudged"),
-    Object.assign(make("span", "", " " + about.join(" · ")), { title: r.origin }), parts, make("div", "text prompt", r.prompt),
+    Object.assign(make("span", "", " " + about.join(" · ")), { title: r.origin }), parts, ...pictured(r, "text prompt"),
     ...r.turns.map((t) => make("div", t.by_model ? "text reply" : "text", t.text)),
   );
   if (!r.turns.length) box.append(make("div", "legend", "The response is empty."));
@@ -84,7 +93,7 @@ async function showAnswers(s) {
   const found = await ask("api/evaluation");
   set($("answers-at"), known(found.step) ? `step ${found.step}, policy version ${found.policy_version}: ${found.answers.length} of ${found.samples ?? found.prompts}; all are in eval.json` : "");
   rows($("answers"), found.answers, [
-    ["prompt", "long", (a) => a.set ? `[${a.set}] ${a.prompt}` : a.prompt],
+    ["prompt", "long", (a) => ({ nodes: pictured(a.set ? { ...a, prompt: `[${a.set}] ${a.prompt}` } : a) })],
     ["response", "long", (a) => a.response],
     ["reference", "long", (a) => a.answer],
     ["reward", "short num", (a) => known(a.reward) ? short(a.reward) : "unscored"],

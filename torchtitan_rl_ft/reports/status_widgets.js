@@ -66,7 +66,8 @@ function rows(body, items, columns, empty) {
       if (found && found.tag !== undefined) {
         if (!cell.firstElementChild) cell.append(make("span", "tag"));
         tag(cell.firstElementChild, found.tag, found.kind);
-      } else set(cell, known(found) ? found : "");
+      } else if (found?.nodes) cell.replaceChildren(...found.nodes);
+      else set(cell, known(found) ? found : "");
     });
   });
   const more = items.length - shown.length;

@@ -6,7 +6,9 @@ history into it. A restart continues the existing run. Runs are offline unless W
 
 from __future__ import annotations
 
+import base64
 import hashlib
+import io
 import os
 import re
 from collections.abc import Mapping
@@ -126,10 +128,12 @@ def _table_rows(folder: RunFolder, step: int) -> list[dict[str, Any]]:
     found, redact = responses_of(folder, step), Redactor()
     ranked = [*found["best"], *reversed(found["worst"])]
     functions = dict.fromkeys(name for each in ranked for name in each["rewards"])
+    pictured = any("thumbnails" in each for each in ranked)
     return [
         {
             "step": step,
             "row": each["row"],
+            **({"images": _images(each.get("thumbnails", {}))} if pictured else {}),
             "prompt": redact(each["prompt"]),
             "response": redact("".join(turn["text"] for turn in each["turns"])),
             "answer": redact(each["answer"]),
@@ -138,3 +142,11 @@ def _table_rows(folder: RunFolder, step: int) -> list[dict[str, Any]]:
         }
         for each in ranked
     ]
+
+
+def _images(thumbnails: Mapping[str, str]) -> list[Any]:
+    import wandb
+    from PIL import Image
+
+    files = (io.BytesIO(base64.b64decode(text)) for text in thumbnails.values())
+    return [wandb.Image(Image.open(file), file_type="jpg") for file in files]

@@ -69,6 +69,9 @@ class BatchText:
                 **group.fields | self._texts(*self._rows[i], group.has_episodes) | fields,
             )
 
+    def whole_prompt(self, group_id: int) -> str:
+        return self._groups[group_id].whole_prompt
+
     def _texts(self, first_row: int, end_row: int, is_episode: bool) -> dict[str, Any]:
         start, end = self._offsets[first_row], self._offsets[end_row]
         tokens, prompt_len = self._arrays["tokens"][start:end], self._prompt_lens[first_row]
@@ -103,6 +106,7 @@ class _Group:
 
     def __init__(self, group: PromptGroup, first: int, max_chars: int) -> None:
         prompt, self.first = Prompt.from_json(group.prompt), first
+        self.whole_prompt = prompt.text
         self.scores = group.meta.get("scores", {})
         self.finish_reasons = group.meta.get("finish_reasons")
         self.has_episodes = bool(group.meta.get("episodes"))

@@ -99,4 +99,4 @@ def _line(response: KeptResponse) -> bytes:
             return line + b"\n"
     except UnicodeEncodeError:  # a lone surrogate
         pass
-    return text_of(msgspec.structs.asdict(response), compact=True).encode() + b"\n"
+    return text_of(msgspec.to_builtins(response), compact=True).encode() + b"\n"

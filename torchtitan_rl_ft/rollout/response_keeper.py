@@ -14,7 +14,7 @@ import logging
 import queue
 import threading
 import time
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Iterator
 
 import numpy as np
 
@@ -24,7 +24,14 @@ from torchtitan_rl_ft.journal.errors import JournalStateError
 from torchtitan_rl_ft.journal.records import arrays_in_file
 from torchtitan_rl_ft.journal.store import PromptGroup
 from torchtitan_rl_ft.journal.stored_run import StoredRun
-from torchtitan_rl_ft.reports.responses import KeptResponse, kept_steps, read_responses, step_file
+from torchtitan_rl_ft.reports.responses import (
+    EXTREMES,
+    KeptResponse,
+    kept_steps,
+    read_responses,
+    step_file,
+)
+from torchtitan_rl_ft.reports.thumbnails import thumbnails
 from torchtitan_rl_ft.rollout.batch_text import BatchText
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.group_rollout import ScoredGroup
@@ -132,7 +139,19 @@ class ResponseKeeper:
             text = BatchText(
                 arrays_in_file(file), self._journal.group, codec, self._files.max_chars
             )
-            self._files.write_step(step, text.responses(step=step, batch_digest=digest))
+            responses = text.responses(step=step, batch_digest=digest)
+            self._files.write_step(step, self._with_thumbnails(responses, text))
+
+    def _with_thumbnails(
+        self, responses: Iterator[KeptResponse], text: BatchText
+    ) -> Iterator[KeptResponse]:
+        """Those that pages show get them, in up to a third of the step's size."""
+        folder, chars = self._context.run.images, self._files.max_chars // 4
+        for response in itertools.islice(responses, 2 * EXTREMES):
+            if found := thumbnails(folder, text.whole_prompt(response.group), chars):
+                response.thumbnails = found
+            yield response
+        yield from responses
 
     def _write_dropped(
         self, step: int, group_id: int, prompt: Prompt, scored: ScoredGroup, reason: str

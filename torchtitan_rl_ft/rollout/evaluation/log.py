@@ -8,6 +8,7 @@ from typing import Any
 from torchtitan_rl_ft.events import evaluation_file
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.reports.eval_samples import add_thumbnails
 from torchtitan_rl_ft.rollout.evaluation.series import stored_figures
 from torchtitan_rl_ft.run_folder import RunFolder
 
@@ -52,6 +53,7 @@ class EvaluationLog:
             self._unfinished, self._newest = None, {}
 
     def _write(self, record: dict[str, Any]) -> None:
+        add_thumbnails(record, self._folder.images)
         data, file = evaluation_file.encode(record), self._folder.evaluation(record["step"])
         if (stored := stored_figures(file)) and (other := stored.get("series", 0)) != self.series:
             file.replace(file.with_name(f"series-{other}-{file.name}"))
