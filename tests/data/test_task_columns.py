@@ -9,6 +9,7 @@ import pyarrow.parquet as pq
 import pytest
 from data_files import jsonl, source, sums, turn, write
 
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.models.tiny import BOS, EOS
 
 ASKED = {"prompt": "Which is it?", "answer": "x"}
@@ -81,9 +82,13 @@ def test_ordinary_columns_get_no_warning(tmp_path, columns):
     assert not opened(tmp_path, ASKED | columns).warnings
 
 
-@pytest.mark.parametrize(
-    "media", [[{"path": "a.PNG", "bytes": None}], {"bytes": "iVBORw0KGgoA"}, "clips/a b.wav"]
-)
+@pytest.mark.parametrize("image", [[{"path": "a.PNG", "bytes": None}], {"bytes": "iVBORw0KGgoA"}])
+def test_a_broken_image_in_one_late_row_is_refused(tmp_path, image):
+    with pytest.raises(ConfigError, match="line 501: 'figure' cannot be used"):
+        opened(tmp_path, *sums(500), sums(1)[0] | {"figure": image})
+
+
+@pytest.mark.parametrize("media", [["a.PNG"], {"inner": "iVBORw0KGgoA"}, "clips/a b.wav"])
 def test_media_in_one_late_row_is_named(tmp_path, media):
     rows = [row | {"figure": None} for row in sums(600)]
     rows[500]["figure"] = media
@@ -130,7 +135,6 @@ def test_tools_and_arguments_reach_the_template(tmp_path, form):
         ({"system": "s"}, {"system_prompt": "t"}, "data.system_prompt is not used"),
         ({}, {"ignore_columns": ["z"]}, "there is no column 'z'"),
         ({"prompt": "<image>How long?"}, {}, "the placeholder <image>"),
-        ({"prompt": [turn("user", "q") | {"images": ["a.jpg"]}]}, {}, "a message with 'images'"),
         ({"prompt": [turn("system", "s"), turn("user", f"\n{BOS}q")]}, {}, "already applied"),
         ({"prompt": [turn("user", f"user: q{EOS} So")]}, {}, "already applied"),
         ({"prompt": "<s>[INST] q [/INST]"}, {}, "already applied"),

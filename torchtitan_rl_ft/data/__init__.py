@@ -6,6 +6,8 @@
 `prompt_source` applies the chat template with `rendering`, keeps evaluation questions out of
 training with `overlap`, and asks `unseen` for columns that the model would need.
 
+The scan replaces images by marks with `image_columns`, and stores them with `image_files`.
+
 `objects` turns a script's Dataset or frame into a file, and `snapshot` keeps a job's copy of
 the scanned rows.
 

@@ -27,7 +27,7 @@ def new_entry() -> Generator[IO[bytes]]:
     """A file in the cache, which is removed unless the block renames it. Removes unused entries."""
     folder = cache_path("", "").parent
     folder.mkdir(parents=True, exist_ok=True)
-    for path in folder.glob("*.rows"):
+    for path in (*folder.glob("*.rows"), *folder.glob("*.pack")):
         with contextlib.suppress(OSError):
             if time.time() - path.stat().st_mtime > KEEP_UNUSED_S:
                 path.unlink()

@@ -23,10 +23,12 @@ from typing_extensions import override
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.data import run_date
+from torchtitan_rl_ft.images.marks import marks_in, split
 from torchtitan_rl_ft.models.hf_config import optional_json
 from torchtitan_rl_ft.models.tokenizer import named_tokens
 
 _CUT = "<<response continues here>>"
+_TYPED = "<<typed placeholder>>"
 
 
 class ChatTemplate:
@@ -40,6 +42,9 @@ class ChatTemplate:
     ) -> None:
         """`template` may be several by name. `prefix` starts a plain-text prompt. Raises
         ValueError for invalid Jinja."""
+        self._needs_parts = False  # some of SmolVLM's templates drop content that is a string
+        self.placeholder = ""
+        """What the template writes for an image. If it is set, marks are passed as image parts."""
         self._special, self._prefix = special or {}, prefix
         self._named = {"default": template} if isinstance(template, str) else template or {}
         self.definition = (self._named, special)
@@ -52,6 +57,11 @@ class ChatTemplate:
         """From the `.jinja` files, else from `tokenizer_config.json`. Given `tokenizer`, plain
         text starts with the BOS token that it adds, if any. Raises ValueError."""
         template = optional_json(model_path / "tokenizer_config.json").get("chat_template")
+        family = optional_json(model_path / "config.json").get("model_type")
+        if family in ("idefics3", "qwen2_5_vl"):  # only the processor's template may know images
+            template = optional_json(model_path / "chat_template.json").get(
+                "chat_template", template
+            )
         files = {f.stem: f for f in sorted(model_path.glob("additional_chat_templates/*.jinja"))}
         if (file := model_path / "chat_template.jinja").is_file():
             files.setdefault("default", file)
@@ -66,7 +76,11 @@ class ChatTemplate:
             )
         if tokenizer and template is None:
             return cls.plain(tokenizer)
-        return cls(template, named_tokens(model_path))
+        chat = cls(template, named_tokens(model_path))
+        if family == "idefics3":
+            text = chat.try_render([{"role": "user", "content": "\0"}], {})
+            chat._needs_parts = "\0" not in (text or "")
+        return chat
 
     @classmethod
     def plain(cls, tokenizer: Tokenizer) -> ChatTemplate:
@@ -91,11 +105,23 @@ class ChatTemplate:
         if is_open := arguments.get("continue_final_message", continues):
             last = {**last, "content": f"{last['content']}{_CUT} "}
         defaults = {"tools": None, "documents": None, "add_generation_prompt": not is_open}
-        variables = {**defaults, **self._special, **arguments, "messages": [*earlier, last]}
+        messages = [*earlier, last]
+        marks = [x for m in messages for x in marks_in(m["content"])] if self.placeholder else []
+        if marks or self._needs_parts:
+            messages = [m | {"content": self._parts(m["content"])} for m in messages]
+        variables = {**defaults, **self._special, **arguments, "messages": messages}
         try:
             text = _compile(source)[0].render(variables)
         except Exception as e:  # a template is a program and may raise anything
             raise ValueError(f"the model's chat template refuses the prompt: {e}") from e
+        if marks and (places := text.count(self.placeholder)) != len(marks):
+            raise ValueError(
+                f"the chat template writes {self.placeholder} for {places} of {len(marks)} images"
+            )
+        for mark in marks:
+            text = text.replace(self.placeholder, str(mark), 1)
+        if self.placeholder:
+            text = text.replace(_TYPED, self.placeholder)
         return _leave_open(text) if is_open else text
 
     def try_render(
@@ -115,6 +141,14 @@ class ChatTemplate:
             {"chat_template"} if str(arguments.get("chat_template")) in self._named else set()
         )
         return (_compile(source)[1] - {"messages"}) | {"continue_final_message"} | selector
+
+    def _parts(self, content: str) -> str | list[dict[str, str]]:
+        pieces = split(content.replace(self.placeholder, _TYPED)) if self.placeholder else [content]
+        parts = [
+            {"type": "text", "text": piece} if isinstance(piece, str) else {"type": "image"}
+            for piece in pieces or [""]
+        ]
+        return parts if self._needs_parts or {"type": "image"} in parts else parts[0]["text"]
 
     def _source(self, arguments: Mapping[str, Any]) -> str | None:
         """`chat_template` may name one of the model's templates. It is never compiled itself,

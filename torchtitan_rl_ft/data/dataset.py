@@ -45,6 +45,7 @@ class Dataset:
         self.layout, self.columns = summary.layout, summary.columns
         self.fingerprint, self.commits = summary.fingerprint, located.commits
         self.warnings = [*located.warnings, *summary.warnings]
+        self.pack = summary.pack if summary.pack and summary.pack.count else None
         self._notable = summary.notable[:INSPECTED_ROWS]
 
     @cached_property

@@ -8,7 +8,7 @@ from typing import Any
 
 from torchtitan_rl_ft.data.columns import Columns, Row, blank, fold, lookup, required
 from torchtitan_rl_ft.data.escapes import check_backslashes
-from torchtitan_rl_ft.data.messages import Messages, as_prompt, is_chat, last_question
+from torchtitan_rl_ft.data.messages import Messages, as_prompt, is_chat, last_question, with_images
 from torchtitan_rl_ft.data.prompt_template import (
     Field,
     Template,
@@ -18,6 +18,7 @@ from torchtitan_rl_ft.data.prompt_template import (
 )
 from torchtitan_rl_ft.data.records import BadRow, DataError, ReadOptions, excerpt
 from torchtitan_rl_ft.data.template_arguments import ARGUMENT_COLUMNS
+from torchtitan_rl_ft.images.marks import marks_in
 
 # In order of preference.
 PROMPT_COLUMNS = (
@@ -54,6 +55,8 @@ class Layout:
     """An environment completes the prompt, so it may be empty, or have no column."""
 
     optional_answer: bool = False
+    images: tuple[str, ...] | None = None
+    """The columns of images. Empty if only messages hold images, and None if the data has none."""
 
     @property
     def fields(self) -> list[Field]:
@@ -67,7 +70,8 @@ class Layout:
     @property
     def inputs(self) -> list[str]:
         """Every column that goes into the model's text."""
-        return [c for c in (self.system, *self.prompt_columns, *self.arguments.values()) if c]
+        columns = self.system, *(self.images or ()), *self.prompt_columns, *self.arguments.values()
+        return list(dict.fromkeys(filter(None, columns)))
 
     def describe(self) -> str:
         prompt = " + ".join(f"'{column}'" for column in self.inputs)
@@ -95,6 +99,9 @@ class Layout:
             prompt = f"{prompt}\n\n{details}"
         if self.answer_in_last_turn and blank(answer):
             raise BadRow(f"no answer: '{self.prompt}' does not end with an assistant's reply")
+        if self.images is not None:
+            marks = marks_in(str([row.get(column) for column in self.images]))
+            prompt = with_images(prompt, list(map(str, marks)))
         return prompt, answer
 
     def _stored_prompt(self, row: Row) -> str | Messages:

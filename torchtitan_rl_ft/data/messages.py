@@ -13,6 +13,8 @@ from torchtitan_rl_ft.data.values import encode
 
 Messages = list[dict[str, Any]]
 
+IMAGE = "<image>"
+_IMAGE_PLACE = re.compile(rf"{IMAGE}|<\|vision_start\|><\|image_pad\|><\|vision_end\|>")
 _ROLES = {
     **{role: role for role in ("system", "developer", "user", "assistant", "tool", "ipython")},
     **dict.fromkeys(("human", "prompter"), "user"),
@@ -91,6 +93,26 @@ def as_prompt(value: Any, column: str, *, unfinished: bool = False) -> str | Mes
     return [_message(m, f"message {i} of '{column}'", unfinished) for i, m in enumerate(value, 1)]
 
 
+def with_images(prompt: str | Messages, marks: list[str]) -> str | Messages:
+    """Put the marks that `prompt` lacks at its placeholders or else, as TRL does, at the start of
+    its first user message. Raises BadRow."""
+    messages = [last_question(prompt)] if isinstance(prompt, str) else prompt
+    text = "\n".join(message["content"] for message in messages)
+    places = len(_IMAGE_PLACE.findall(text))
+    marks = [mark for mark in marks if places == len(marks) or mark not in text]
+    if not places:
+        first = next(message for message in messages if message["role"] == "user")
+        first["content"] = "".join(marks) + first["content"]
+    elif places != len(marks):
+        raise BadRow(
+            f"the prompt's image parts and {IMAGE} placeholders ({places}) do not match the "
+            f"images to put there ({len(marks)}); write one for each image, or none"
+        )
+    for message in messages:
+        message["content"] = _IMAGE_PLACE.sub(lambda _: marks.pop(0), message["content"])
+    return messages[0]["content"] if isinstance(prompt, str) else messages
+
+
 def _message(stored: dict[str, Any], where: str, unfinished: bool) -> dict[str, Any]:
     # Arrow pads each message with the fields of all others, and templates test for presence.
     rest = {k: v for k, v in stored.items() if v is not None}
@@ -111,6 +133,10 @@ def _message(stored: dict[str, Any], where: str, unfinished: bool) -> dict[str, 
 
 def _text_part(part: Any, where: str) -> str:
     text = part.get("text") if isinstance(part, dict) else part
-    if not isinstance(text, str):
-        raise BadRow(f"{where} has a part that is not text: {excerpt(part)}")
+    padding = text == "" and isinstance(part, dict) and part.get("type") in ("video", "audio")
+    if padding or not isinstance(text, str):
+        raise BadRow(
+            f"{where} has a part that is not text: {excerpt(part)}; video, audio, and images "
+            "with an environment are not supported"
+        )
     return text

@@ -6,6 +6,8 @@ The script's process writes them to the data cache, a row per line, and the key 
 
 from __future__ import annotations
 
+import copy
+import io
 import math
 import os
 import sys
@@ -105,7 +107,12 @@ def _lines(name: str, rows: Any) -> Iterator[bytes]:
                     f"a row must be a dict of columns, not the {type(row).__name__} "
                     f'{excerpt(row)}; pass rows such as [{{"prompt": "1+1=", "answer": 2}}]'
                 )
-            yield encode(split({str(c): cell for c, cell in row.items()}, strict=True)) + b"\n"
+            cells = {str(c): cell for c, cell in row.items()}
+            try:
+                stored = split(cells, strict=True)
+            except UnsupportedValue:
+                stored = split(_with_image_files(cells), strict=True)
+            yield encode(stored) + b"\n"
             number += 1
     except ConfigError:
         raise
@@ -113,6 +120,26 @@ def _lines(name: str, rows: Any) -> Iterator[bytes]:
         raise ConfigError(f"row {number} of {name}: {e}") from None
     except Exception as e:  # the user's transform or __getitem__
         raise ConfigError(f"row {number} of {name} cannot be read: {type(e).__name__}: {e}") from e
+
+
+def _with_image_files(value: Any) -> Any:
+    """`value` with each PIL image in the form in which `datasets` stores one."""
+    if type(value) is dict:
+        return {key: _with_image_files(item) for key, item in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(map(_with_image_files, value))
+    if not _is(value, "PIL.Image", "Image"):
+        return value
+    from torchtitan_rl_ft.images.decoding import FORMATS, as_shown
+
+    # An image that is not loaded yet equals its file. Once loaded, it would stay in memory.
+    if value.format in (*FORMATS, "MPO") and value._im is None and not value.tell():
+        if value.filename:
+            return {"bytes": None, "path": os.path.abspath(os.fsdecode(value.filename))}
+        if isinstance(value.fp, io.BytesIO):
+            return {"bytes": value.fp.getvalue(), "path": None}
+    as_shown(value).save(file := io.BytesIO(), "PNG", compress_level=1)
+    return {"bytes": file.getvalue(), "path": None}
 
 
 def _rows(name: str, rows: Any) -> Iterator[Any]:
@@ -142,11 +169,28 @@ def _rows(name: str, rows: Any) -> Iterator[Any]:
 
 
 def _dataset_rows(data: Any) -> Iterator[Any]:
+    has_media = any(_media_features(data.features))
+    if has_media and data.format["type"] != "custom":  # a transform expects decoded images
+        data = copy.deepcopy(data)  # this shares the table
+        for feature in _media_features(data.info.features):
+            feature.decode = False
     if data.format["type"] not in (None, "pandas", "polars", "arrow"):
         yield from data  # a transform or an array format may treat a batch differently
         return
-    for batch in data.with_format(**data.format | {"type": None}).iter(BATCH_ROWS):
+    for batch in data.with_format(**data.format | {"type": None}).iter(
+        1 if has_media else BATCH_ROWS
+    ):
         yield from (dict(zip(batch, row, strict=True)) for row in zip(*batch.values(), strict=True))
+
+
+def _media_features(feature: Any) -> Iterator[Any]:
+    if type(feature).__name__ in ("Image", "Audio", "Video"):
+        yield feature
+    elif hasattr(feature, "feature"):
+        yield from _media_features(feature.feature)
+    elif isinstance(feature, dict | list):
+        for inner in feature.values() if isinstance(feature, dict) else feature:
+            yield from _media_features(inner)
 
 
 def _frame_rows(frame: Any) -> Iterator[dict[Any, Any]]:

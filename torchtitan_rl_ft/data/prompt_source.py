@@ -30,8 +30,13 @@ from torchtitan_rl_ft.data.rendering import Renderer
 from torchtitan_rl_ft.data.shuffle import ShuffledVisits
 from torchtitan_rl_ft.data.splits import SplitChoice
 from torchtitan_rl_ft.data.store import open_store
-from torchtitan_rl_ft.data.unseen import label_warnings, shown_answers, unseen_warnings
-from torchtitan_rl_ft.images.packs import ImageLost
+from torchtitan_rl_ft.data.unseen import (
+    environment_warnings,
+    label_warnings,
+    shown_answers,
+    unseen_warnings,
+)
+from torchtitan_rl_ft.images.packs import ImageLost, read_image
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
 
 logger = logging.getLogger(__name__)
@@ -80,10 +85,14 @@ class DatasetSource:
             self._data, self._sets = open_datasets(data, tables, whole_rows, state, inputs)
             self._datasets = list(dict.fromkeys([self._data, *self._sets.values()]))
             self._renderer = Renderer(data, context)
+            for each in self._datasets:
+                if each.pack:
+                    self._renderer.show_images(each)
         except ValueError as e:
             raise ConfigError(str(e).split("\n")) from e
         self.rows = len(self._data)
-        self.image_count = self.image_bytes = 0
+        packs = {each.pack.checksum: each.pack for each in self._datasets if each.pack}.values()
+        self.image_count, self.image_bytes = sum(p.count for p in packs), sum(p.size for p in packs)
         self.description = self._data.layout.describe()
         self.warnings = list(self._input_warnings())
         self.row(0)  # a template that refuses this kind of prompt fails here
@@ -103,7 +112,13 @@ class DatasetSource:
 
     def image(self, digest: str) -> bytes:
         """The file of an image that a mark in this data names. Raises ImageLost."""
-        raise ImageLost(f"{self._data.name} has no image {digest}")
+        lost = ImageLost(f"{self._data.name} has no image {digest}")
+        for folder in {data.store.pack.parent for data in self._datasets if data.pack}:
+            try:
+                return read_image(folder, digest)
+            except ImageLost as e:
+                lost = e
+        raise lost
 
     def next(self, n: int) -> Sequence[Prompt]:
         """Rows that the chat template refuses are logged and passed over."""
@@ -190,7 +205,9 @@ class DatasetSource:
             yield from data.warnings
             if config.eval_sets and SET_COLUMN in data.columns:
                 yield f"{data.name}: data.eval_sets replaces the column '{SET_COLUMN}'; rename it"
-            if not self._environment.sets_task:
+            if self._environment.sets_task:
+                yield from environment_warnings(data, config.ignore_columns)
+            else:
                 yield from unseen_warnings(
                     data, config.ignore_columns, bool(self._environment.tools)
                 )

@@ -16,6 +16,7 @@ from torchtitan_rl_ft.data.columns import Columns, Row, blank, lookup, required
 from torchtitan_rl_ft.data.escapes import check_backslashes
 from torchtitan_rl_ft.data.messages import Messages, as_prompt, is_chat, last_question, structure
 from torchtitan_rl_ft.data.records import BadRow, DataError, excerpt
+from torchtitan_rl_ft.images.marks import MARK
 
 LABELLED = ("A", "1", "0")
 STYLES = (*LABELLED, "lines", "commas", "json")
@@ -153,6 +154,8 @@ def _written(value: Any, field: Field) -> str:
     items = choices(value, field.style)
     if not items and not field.optional:
         raise BadRow(f"no value for data.prompt_template: '{field.column}' is empty")
+    if not field.style and all(map(MARK.fullmatch, items.values())):
+        return "".join(items.values())
     labelled = all(re.match(rf"(?i)\(?{re.escape(k)}( ?\)|[.:] )", v) for k, v in items.items())
     if labelled or field.style in ("lines", "commas"):
         return (", " if field.style == "commas" else "\n").join(items.values())

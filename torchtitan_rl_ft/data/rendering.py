@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import re
 from collections.abc import Iterator
@@ -18,6 +19,8 @@ from torchtitan_rl_ft.data.messages import Messages
 from torchtitan_rl_ft.data.prompt_template import possible_columns
 from torchtitan_rl_ft.data.rendered_chats import RenderedChats
 from torchtitan_rl_ft.data.template_arguments import ARGUMENT_COLUMNS, KWARGS, row_arguments
+from torchtitan_rl_ft.images.marks import MARK, Mark, digest_of
+from torchtitan_rl_ft.models.vision import SEEING, vision_of
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
 from torchtitan_rl_ft.plugins.typed_json import plain
 
@@ -30,7 +33,9 @@ _OTHER_MODELS_TURN = re.compile(r"<[|｜][^\s<>]+[|｜]>|(<s>|<bos>)?\s*(\[INST\
 class Renderer:
     def __init__(self, config: DataSection, context: PluginContext) -> None:
         """Raises ValueError."""
-        self._config = config
+        self._config, self._model = config, context.model_path
+        if found := MARK.search(repr(config)):
+            raise ValueError(f"[data] has the text {found[0]}, but only rows can have images")
         self._refusals = Once()
         self.chat = (
             ChatTemplate.of(context.model_path, context.tokenizer)
@@ -40,6 +45,26 @@ class Renderer:
         self._rendered = RenderedChats(self.chat, config.chat_template_kwargs, context.tokenizer)
         added = context.tokenizer.get_added_tokens_decoder().values()
         self._special = tuple(token.content for token in added if token.special)
+
+    def show_images(self, data: Dataset) -> None:
+        """Prepare for data that has images. Raises ValueError if the model would not see them."""
+        if (vision := vision_of(self._model)) is None:
+            columns = [*self._config.ignore_columns, *(data.layout.images or ())]
+            ignore = f"set data.ignore_columns = {json.dumps(columns, ensure_ascii=False)}"
+            raise ValueError(
+                f"{data.name} has images, which this model cannot see; use a vision model "
+                f"({', '.join(SEEING.values())}), or to train without them, "
+                + (ignore if data.layout.images else "remove the image parts of the messages")
+            )
+        self.chat.placeholder = vision.placeholder
+        probe, arguments = f"{Mark(digest_of(b''), 1, 1)}?", self._config.chat_template_kwargs
+        try:
+            self.chat.render(self._with_system(probe, ""), arguments)
+        except ValueError as e:
+            raise ValueError(
+                f"{data.name} has images, but {e}; set data.chat_template to a template that "
+                f"writes {vision.placeholder} for each part of the type 'image'"
+            ) from e
 
     def messages(self, example: Example) -> Messages:
         return self._with_system(example.prompt, example.system_prompt)
@@ -88,6 +113,11 @@ class Renderer:
             for problem in filter(self._refusals.first, self._not_applied(example, text)):
                 logger.warning("%s: %s", example.origin, problem)
             return text
+        if self.chat.placeholder and self._rendered.text_of(MARK.sub("", str(example.prompt))):
+            raise ConfigError(
+                f"{example.origin}: the prompt is already a rendered chat, but has no place for "
+                f"its images; write {self.chat.placeholder} for each"
+            )
         messages = self.messages(example)
         try:
             return self.chat.render(messages, self._arguments(example))

@@ -14,11 +14,14 @@ import xxhash
 
 from torchtitan_rl_ft.data.columns import Row, fold
 from torchtitan_rl_ft.data.formats import read_records
+from torchtitan_rl_ft.data.image_columns import ImageColumns
+from torchtitan_rl_ft.data.image_files import ImageFiles, PackSummary
 from torchtitan_rl_ft.data.layout import Layout, detect_layout
 from torchtitan_rl_ft.data.messages import Messages, has_question, last_question
 from torchtitan_rl_ft.data.records import BadRow, DataError, DataFile, ReadOptions, Record, origin
 from torchtitan_rl_ft.data.template_arguments import row_arguments
-from torchtitan_rl_ft.data.values import decode, encode, row_json
+from torchtitan_rl_ft.data.values import decode, encode
+from torchtitan_rl_ft.images.marks import marks_in
 
 SAMPLE_ROWS = 200
 MAX_REPORTED = 10
@@ -49,30 +52,39 @@ class DataSummary:
     notable: list[int]
     """The rows in which a column or an argument of the chat template first has a value."""
 
+    pack: PackSummary | None = None
 
-def scan(name: str, files: list[DataFile], options: ReadOptions, out: IO[bytes]) -> DataSummary:
-    """Write the rows and then their INDEX to `out`. Raises DataError."""
-    sample = _first_rows(name, files, options)
-    layout = detect_layout(name, sample, options)
-    summary = _Scan(files, options, layout, sample).run(name, out)
-    if (final := detect_layout(name, sample, options)) != layout:  # a column appeared late
+
+def scan(
+    name: str, files: list[DataFile], options: ReadOptions, out: IO[bytes], pack: IO[bytes] | None
+) -> DataSummary:
+    """Write the rows and then their INDEX to `out`, and their images to `pack`. Raises DataError,
+    PackNeeded."""
+    images = ImageColumns(image_files := ImageFiles(pack), options)
+    sample = _first_rows(name, files, options, images)
+    layout = replace(detect_layout(name, sample, options), images=images.found)
+    summary = _Scan(files, options, layout, sample, images).run(name, out)
+    final = replace(detect_layout(name, sample, options), images=images.found)
+    if final != layout:  # a column appeared late
         final = replace(
             final, prompt=layout.prompt or final.prompt, answer=layout.answer or final.answer
         )
         out.seek(0)
         out.truncate()
-        summary = _Scan(files, options, final, sample).run(name, out)
-    return summary
+        summary = _Scan(files, options, final, sample, images).run(name, out)
+    return replace(summary, pack=image_files.finish())
 
 
-def _first_rows(name: str, files: list[DataFile], options: ReadOptions) -> list[Row]:
+def _first_rows(
+    name: str, files: list[DataFile], options: ReadOptions, images: ImageColumns
+) -> list[Row]:
     """The first readable rows. Raises DataError if there are none."""
     sample: list[Row] = []
     problems: list[str] = []
     spellings: dict[str, str] = {}
     for file, record in ((f, r) for f in files for r in _records(f, options, [], spellings)):
         try:
-            sample.append(decode(row_json(record.row, options)))
+            sample.append(decode(images.stored(file, record)[0]))
         except BadRow as e:
             if len(problems) < MAX_REPORTED:
                 problems.append(f"{origin(file, record.unit, record.number)}: {e}")
@@ -108,10 +120,16 @@ def entry_origin(files: list[DataFile], entry: Any) -> str:
 
 class _Scan:
     def __init__(
-        self, files: list[DataFile], options: ReadOptions, layout: Layout, sample: list[Row]
+        self,
+        files: list[DataFile],
+        options: ReadOptions,
+        layout: Layout,
+        sample: list[Row],
+        images: ImageColumns,
     ) -> None:
         """Rows that introduce a column are appended to `sample`."""
         self._files, self._options, self._layout, self._sample = files, options, layout, sample
+        self._images = images
         self._columns: dict[str, None] = {}
         self._warnings: list[str] = []
         self._problems: list[str] = []
@@ -136,6 +154,11 @@ class _Scan:
             "correct it, or name it in data.prompt_template or data.ignore_columns"
             for column, rows in self._unusable.items()
         ]
+        self._warnings += [
+            f"{name}: rewards get None for the ignored column '{column}' where it makes a row "
+            "too large; if they need it, raise data.max_row_bytes"
+            for column in self._images.emptied
+        ]
         columns, notable = list(self._columns), sorted(set(self._first_values.values()))
         return DataSummary(
             self._good, self._layout, columns, digest.hexdigest(), self._warnings, notable
@@ -146,9 +169,11 @@ class _Scan:
         for position, file in enumerate(self._files):
             number = 0
             for record in _records(file, self._options, self._warnings, spellings):
-                number, stored, unit, types = record
+                number, _, unit, _ = record
                 try:
-                    data = row_json(stored, self._options)
+                    data, types = self._images.stored(file, record)
+                    if self._images.found != self._layout.images:
+                        self._layout = replace(self._layout, images=self._images.found)
                     hashes = self._check(row := decode(data))
                     if types:
                         data += TYPES_FOLLOW + encode(types)
@@ -174,7 +199,9 @@ class _Scan:
         system, whole_rows = self._layout.system_prompt(row), self._options.whole_rows
         whole = question = _prompt_hash(system, prompt)
         if (system or not isinstance(prompt, str)) and (not whole_rows or has_question(prompt)):
-            question = _prompt_hash("", [last_question(prompt)])
+            last = last_question(prompt)
+            marks = () if self._layout.images is None else map(str, marks_in(str(prompt)))
+            question = _prompt_hash("".join(m for m in marks if m not in last["content"]), [last])
         if whole_rows:
             values = {column: value for column, value in row.items() if value is not None}
             whole = xxhash.xxh3_64_intdigest(msgspec.json.encode(values, order="sorted"))

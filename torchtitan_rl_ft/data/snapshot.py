@@ -1,7 +1,7 @@
 """A job's own copy of its scanned data, which rollout reads instead of the user's files.
 
 Each data set is a row store and a list of its files in `inputs/job-N/data/`, named by the settings
-that select it. Only the latest job keeps its copy.
+that select it. Its images are a pack in `RUN/images/`. Only the latest job keeps its copy.
 """
 
 from __future__ import annotations
@@ -10,12 +10,18 @@ import contextlib
 import json
 import logging
 import os
+import shutil
+import uuid
 from pathlib import Path
 
 from torchtitan_rl_ft.data.dataset import Dataset
+from torchtitan_rl_ft.data.image_files import PackSummary
 from torchtitan_rl_ft.data.locate import Located
 from torchtitan_rl_ft.data.records import DataFile
 from torchtitan_rl_ft.data.store import read_store
+from torchtitan_rl_ft.files import fsync_dir
+from torchtitan_rl_ft.images.packs import SUFFIX
+from torchtitan_rl_ft.run_folder import RunFolder, job_inputs
 from torchtitan_rl_ft.storage.pause import patiently
 
 logger = logging.getLogger(__name__)
@@ -31,20 +37,50 @@ def save(data: Dataset, inputs: Path, earlier: Path | None) -> None:
     for copy in filter(None, copies):
         with contextlib.suppress(OSError, ValueError):
             os.link(copy, target)
-            if read_store(target).key == store.key:  # another job may have replaced the entry
+            linked = read_store(target)  # another job may have replaced the entry
+            if (linked.key, linked.summary) == (store.key, store.summary):
                 return
         target.unlink(missing_ok=True)
     target.write_bytes(store.data)
+
+
+def save_images(data: Dataset, run: RunFolder) -> None:
+    """Add the images of `data` to the run, or replace a damaged copy. Raises OSError."""
+    if not data.pack or data.pack.is_in(target := _pack_path(run, data.pack)):
+        return
+    run.images.mkdir(exist_ok=True)
+    partial = target.with_suffix(f".{uuid.uuid4().hex}")
+    try:
+        try:
+            os.link(data.store.pack, partial)
+        except OSError:
+            shutil.copyfile(data.store.pack, partial)
+        if not data.pack.is_in(partial):
+            raise OSError(f"the images of {data.name} changed while they were copied; start again")
+        fsync_dir(partial)
+        partial.replace(target)
+    finally:
+        partial.unlink(missing_ok=True)
+
+
+def packs_of(run: RunFolder) -> set[Path]:
+    """Those that the run's kept rows need. Raises OSError, ValueError."""
+    packs = (read_store(path).summary.pack for path in run.inputs.glob("job-*/data/*.rows"))
+    return {_pack_path(run, pack) for pack in packs if pack}
 
 
 def load(inputs: Path, request: str) -> Dataset | None:
     """None if the job has kept no data for these settings. Raises OSError."""
     path = _path(inputs, request)
 
-    def read() -> Dataset:
+    def read() -> Dataset | None:
         name, files, *rest = json.loads(path.with_suffix(".files").read_bytes())
         located = Located(name, [DataFile(Path(file), *more) for file, *more in files], *rest)
-        return Dataset(located, read_store(path), request)
+        store = read_store(path)
+        if pack := store.summary.pack:
+            store = store._replace(pack=_pack_path(RunFolder(inputs.parents[1]), pack))
+        is_usable = job_inputs() or store.has_current_images()  # a new job must not inherit damage
+        return Dataset(located, store, request) if is_usable else None
 
     try:
         return patiently(path, read)
@@ -53,6 +89,10 @@ def load(inputs: Path, request: str) -> Dataset | None:
     except ValueError as e:
         logger.warning("%s is damaged, so the data is read from its source again: %s", path, e)
         return None
+
+
+def _pack_path(run: RunFolder, pack: PackSummary) -> Path:
+    return run.images / f"data-{pack.checksum}{SUFFIX}"
 
 
 def _path(inputs: Path, request: str) -> Path:

@@ -1,16 +1,18 @@
 """Scanned rows in one memory-mapped file, cached so that large data is scanned only once.
 
 The file holds the rows as JSON, their index, the summary, the summary's size, and a hash of
-the input.
+the input. The images are in a pack beside it.
 """
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import json
 import logging
 import mmap
 import os
+import shutil
 import struct
 import tempfile
 from dataclasses import asdict
@@ -22,8 +24,10 @@ import numpy as np
 import xxhash
 
 from torchtitan_rl_ft.data.cache import cache_path, new_entry
+from torchtitan_rl_ft.data.image_files import PackNeeded
 from torchtitan_rl_ft.data.records import DataError, DataFile, ReadOptions
 from torchtitan_rl_ft.data.scan import INDEX, DataSummary, scan
+from torchtitan_rl_ft.images.packs import SUFFIX
 
 logger = logging.getLogger(__name__)
 
@@ -42,19 +46,30 @@ class RowStore(NamedTuple):
     """The hash of the input, or zeros if the store was not cached."""
 
     path: Path | None = None
+    pack: Path = Path()
+    """Where the images are, if the summary counts any."""
+
+    def has_current_images(self) -> bool:
+        return not self.summary.pack or self.summary.pack.is_current(self.pack)
 
 
 def open_store(name: str, files: list[DataFile], options: ReadOptions) -> RowStore:
     """A snapshot of the rows, unaffected by later changes to the files. Raises DataError."""
     try:
-        if sum(file.path.stat().st_size for file in files) >= CACHE_FROM_BYTES:
-            key = _input_hash(files)
-            try:
-                return _cached(name, files, options, key)
-            except OSError as e:
-                logger.warning("cannot cache %s, so every start reads it again: %s", name, e)
-        with tempfile.TemporaryFile() as out:
-            return _finish(out, scan(name, files, options, out), bytes(16))
+        if sum(file.path.stat().st_size for file in files) < CACHE_FROM_BYTES:
+            with contextlib.suppress(PackNeeded):  # a small file may name many images
+                return _uncached(name, files, options, None)
+        key = _input_hash(files)
+        try:
+            return _cached(name, files, options, key)
+        except OSError as e:
+            logger.warning("cannot cache %s, so every start reads it again: %s", name, e)
+        with contextlib.suppress(PackNeeded):
+            return _uncached(name, files, options, None)
+        path = Path(tempfile.mkdtemp(prefix="torchtitan-images-"), f"data{SUFFIX}")
+        atexit.register(shutil.rmtree, path.parent, ignore_errors=True)
+        with open(path, "w+b") as pack:
+            return _uncached(name, files, options, pack)._replace(pack=path)
     except OSError as e:
         raise DataError(f"{name} cannot be loaded: {e}") from e
 
@@ -65,26 +80,41 @@ def read_store(path: Path) -> RowStore:
         return _map(file)._replace(path=path)
 
 
+def _uncached(
+    name: str, files: list[DataFile], options: ReadOptions, pack: IO[bytes] | None
+) -> RowStore:
+    with tempfile.TemporaryFile() as out:
+        return _finish(out, scan(name, files, options, out, pack), bytes(16))
+
+
 def _cached(name: str, files: list[DataFile], options: ReadOptions, key: bytes) -> RowStore:
     path = cache_path((name, [(f.name, f.path.absolute()) for f in files], options), ".rows")
+    # Other settings, such as another prompt template, give the same images.
+    pack = cache_path(([f.path.absolute() for f in files], options.ignore_columns), SUFFIX)
     with contextlib.suppress(OSError, ValueError):
-        store = read_store(path)
-        if store.key == key:
+        store = read_store(path)._replace(pack=pack)
+        if store.key == key and store.has_current_images():
             os.utime(path)
+            if store.summary.pack:
+                os.utime(pack)
             return store
-    with new_entry() as out:
-        store = _finish(out, scan(name, files, options, out), key)
+    with new_entry() as out, new_entry() as images:
+        store = _finish(out, scan(name, files, options, out, images), key)
         os.fsync(out.fileno())
         if _input_hash(files) != key:
             raise DataError(f"{name} changed while it was read; wait until it is complete")
         os.replace(out.name, path)
-        return store._replace(path=path)
+        if store.summary.pack:
+            os.replace(images.name, pack)
+        return store._replace(path=path, pack=pack)
 
 
 def _input_hash(files: list[DataFile]) -> bytes:
     """Covers this package's source too: another version may read the same bytes differently."""
     digest = xxhash.xxh3_128()
-    for path in [*sorted(Path(__file__).parent.rglob("*.py")), *(file.path for file in files)]:
+    here = Path(__file__).parent
+    source = sorted([*here.rglob("*.py"), *here.with_name("images").glob("*.py")])
+    for path in [*source, *(file.path for file in files)]:
         with open(path, "rb") as f:
             while chunk := f.read(1 << 20):
                 digest.update(chunk)
@@ -93,7 +123,8 @@ def _input_hash(files: list[DataFile]) -> bytes:
 
 
 def _finish(out: IO[bytes], summary: DataSummary, key: bytes) -> RowStore:
-    size = out.write(json.dumps(asdict(summary)).encode())
+    fields = asdict(summary, dict_factory=lambda pairs: {k: v for k, v in pairs if v is not None})
+    size = out.write(json.dumps(fields).encode())
     out.write(_FOOTER.pack(size, key))
     out.flush()
     return _map(out)

@@ -14,10 +14,15 @@ from typing import IO, Any
 
 import pyarrow as pa
 
+from torchtitan_rl_ft.data.image_files import EMBEDDED, MAX_EMBEDDED_CHARS
 from torchtitan_rl_ft.data.records import BadRow, DataError, DataFile, ReadOptions
 
 UNDECODABLE = (
     "the text is not valid Unicode; save the file as UTF-8, or name its encoding in data.encoding"
+)
+TOO_MUCH_EMBEDDED = (
+    f"the row's images exceed the limit of {MAX_EMBEDDED_CHARS >> 20} MiB of Base64; store them "
+    "as files"
 )
 _BOMS = (
     ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),  # starts like UTF-16's
@@ -71,10 +76,14 @@ def bounded_lines(text: IO[str], options: ReadOptions) -> Iterator[str | BadRow]
     reading unless bad rows are skipped."""
     limit = options.max_row_bytes + 1
     while line := text.readline(limit):
-        if len(line) < limit or line.endswith("\n"):
+        fits = len(line) < limit or line.endswith("\n")
+        if not fits and EMBEDDED.search(line):
+            line += text.readline(MAX_EMBEDDED_CHARS)
+            fits = len(line) < limit + MAX_EMBEDDED_CHARS
+        if fits:
             yield line.lstrip("\ufeff")  # concatenated files keep their byte order marks
             continue
-        yield options.too_large()
+        yield BadRow(TOO_MUCH_EMBEDDED) if len(line) > limit else options.too_large()
         if not options.skip_bad_rows:
             return
         while line and not line.endswith("\n"):

@@ -56,17 +56,24 @@ def unseen_warnings(data: Dataset, ignored: Sequence[str], has_tools: bool) -> I
     used = (*data.layout.inputs, data.layout.answer, *ignored)
     unseen = _unseen(data.sample, set(map(fold, used)))
     confirm = "or list the names in data.ignore_columns to confirm"
-    unsupported = "images, audio and video are not supported"
     if media := [c for c, cells in unseen.items() if any(_is_media(v) for v, _ in cells)]:
         yield (
-            f"{data.name}: {unsupported}, so the model does not see {_quoted(media)}; remove the "
-            f"rows that need them, {confirm}"
+            f"{data.name}: video, audio and images outside of a column such as 'images' are not "
+            f"supported, so the model does not see {_quoted(media)}; move the images, {confirm}"
         )
-    elif not any(_is_media(lookup(e.columns, c)) for e in data.sample for c in ignored):
+    elif not data.pack and not any(
+        _is_media(lookup(e.columns, c)) for e in data.sample for c in ignored
+    ):
         for example in data.sample:
-            if found := _media_in_prompt(example):
-                yield f"{example.origin}: {unsupported}, but the prompt has {found}"
+            if found := _PLACEHOLDER.search(_seen(example)):
+                yield f"{example.origin}: the placeholder {found[0]} is text, as no row has images"
                 break
+    added = [c for c in data.layout.images or () if c not in data.layout.prompt_columns]
+    if len({fold(column).rstrip("s0123456789") for column in added}) > 1:
+        yield (
+            f"{data.name}: the model sees the images in {_quoted(added)}; list those for the "
+            "reward in data.ignore_columns, or place them in data.prompt_template to confirm"
+        )
     if answers := [path for column in unseen for path in _possible_answers(data, column)]:
         unseen = _unseen(data.sample, set(map(fold, (*used, *media, *answers))))
     texts = {column: cells for column, cells in unseen.items() if column not in media}
@@ -78,6 +85,17 @@ def unseen_warnings(data: Dataset, ignored: Sequence[str], has_tools: bool) -> I
         yield (
             f"{data.name}: the model sees {_quoted(shown)} but not {_quoted(needed)}; add what "
             f'the task needs, as in data.prompt_template = "{template}", {confirm}'
+        )
+
+
+def environment_warnings(data: Dataset, ignored: Sequence[str]) -> Iterator[str]:
+    """For rows that go whole to an environment, which may have its own use for their media."""
+    used = set(map(fold, (*data.layout.inputs, data.layout.answer, *ignored)))
+    cells = (cell for example in data.sample for cell in _fields(example.columns, used))
+    if media := sorted({column for column, value in cells if _is_media(value)}):
+        yield (
+            f"{data.name}: only the environment gets the media in {_quoted(media)}, and it cannot "
+            "show them to the model; list the names in data.ignore_columns to confirm"
         )
 
 
@@ -146,14 +164,6 @@ def _is_media(value: Any) -> bool:
     return any(map(_MEDIA.match, _leaves(value)))
 
 
-def _media_in_prompt(example: Example) -> str:
-    if found := _PLACEHOLDER.search(_seen(example)):
-        return f"the placeholder {found[0]}"
-    messages = [] if isinstance(example.prompt, str) else example.prompt
-    fields = (k for m in messages for k in m.keys() - {"content", "tool_calls"} if _is_media(m[k]))
-    return next((f"a message with '{field}'" for field in fields), "")
-
-
 def _picks(answer: Any, options: Any) -> bool:
     """Whether `answer` is one of `options`, or its label or position."""
     if not isinstance(options, list | dict) or len(items := choices(options)) < 2:
@@ -184,6 +194,8 @@ def label_warnings(data: Dataset, compared: bool) -> Iterator[str]:
     response with the answer as it is stored, while another reward may translate it."""
     has_lists = False
     for field in dict.fromkeys(data.layout.fields):
+        if field.column in (data.layout.images or ()):
+            continue
         stored = [(lookup(e.columns, field.column), e.answer) for e in data.sample]
         stored = [(value, answer) for value, answer in stored if not is_chat(value)]
         rows = [

@@ -53,6 +53,7 @@ def keep_data(sections: Sections, inputs: Path, earlier: Path | None) -> None:
         raise ConfigError(str(e).split("\n")) from e
     for each in {each.request: each for each in (train, *sets.values())}.values():
         snapshot.save(each, inputs, earlier)
+        snapshot.save_images(each, RunFolder(sections.job.dump_folder))
 
 
 def epochs_per_step(source: DataSource, sections: Sections) -> float:

@@ -145,7 +145,7 @@ class DataSection:
     """Leave out unusable rows with a warning instead of refusing the data."""
 
     max_row_bytes: Annotated[int, _ROW_SIZES] = 1_048_576
-    """Maximum size of one row in bytes, with all its columns encoded as JSON. Images do not count."""
+    """Maximum size of one row in bytes, as JSON with all its columns but without images."""
 
     max_image_pixels: Annotated[int, _IMAGE_AREAS, SHAPES_SAMPLES, SHAPES_SCORES] = 1_048_576
     """Larger images are scaled down to this area (width times height), which saves tokens."""

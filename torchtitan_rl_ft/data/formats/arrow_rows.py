@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import mmap
 from collections.abc import Iterator
 from typing import Any
 
@@ -20,13 +21,15 @@ BATCH_BYTES = 32 << 20
 
 def read_arrow(file: DataFile, head: bytes) -> Iterator[Record]:
     numbers = itertools.count(1)
-    for batch in _batches(file, head):
+    with open(file.path, "rb") as opened:
+        mapped = mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ)
+    for batch in _batches(file, pa.BufferReader(mapped), head):
         batch.validate(full=True)  # damaged offsets would crash the interpreter
         yield from (Record(next(numbers), row, "row") for row in _rows(batch))
+        mapped.madvise(mmap.MADV_DONTNEED)  # or the whole file would end up as resident memory
 
 
-def _batches(file: DataFile, head: bytes) -> Iterator[pa.RecordBatch]:
-    source = pa.memory_map(str(file.path))
+def _batches(file: DataFile, source: Any, head: bytes) -> Iterator[pa.RecordBatch]:
     if source.read_at(4, 0) != head[:4]:  # compressed as a whole
         source = open_bytes(file.path)
     with source:

@@ -164,6 +164,8 @@ def _cells(
         last += 1
         if isinstance(line, BadRow):
             raise line
+        if len(line) > options.max_row_bytes:  # it has images
+            csv.field_size_limit(max(csv.field_size_limit(), len(line)))
         return line
 
     reader = csv.reader(map(count, lines), **dialect)

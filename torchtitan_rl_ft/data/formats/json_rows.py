@@ -13,9 +13,10 @@ from typing import IO, Any
 
 import msgspec
 
+from torchtitan_rl_ft.data.image_files import EMBEDDED, MAX_EMBEDDED_CHARS
 from torchtitan_rl_ft.data.layout import is_prompt_column
 from torchtitan_rl_ft.data.records import BadRow, DataError, DataFile, ReadOptions, Record, excerpt
-from torchtitan_rl_ft.data.text import bounded_lines
+from torchtitan_rl_ft.data.text import TOO_MUCH_EMBEDDED, bounded_lines
 
 CHUNK = 1 << 20
 MAX_DOCUMENT = 64 << 20
@@ -149,7 +150,11 @@ class _Document:
     def _extend_value(self, limit: int) -> bool:
         """Read on until the window may hold the whole value. False at the end of the file."""
         extended = False
-        while len(self._window) - self._at <= limit:
+        while (size := len(self._window) - self._at) <= limit or EMBEDDED.search(
+            self._window, self._at, self._at + self._options.max_row_bytes
+        ):
+            if size > limit + MAX_EMBEDDED_CHARS:
+                raise self._error(TOO_MUCH_EMBEDDED)
             if not self._extend():
                 return extended
             if not _is_unfinished(self._window):

@@ -1,0 +1,287 @@
+"""Images reach the prompt from every usual layout, and the job keeps their original bytes."""
+
+import base64
+import io
+import json
+import os
+import random
+import shutil
+from pathlib import Path
+from unittest.mock import Mock
+
+import datasets
+import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+import xxhash
+from data_files import jsonl, turn, write
+from image_data import PLACEHOLDER, mark, picture, saved, write_model
+from PIL import Image
+
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.config.sections.data import DataSection
+from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
+from torchtitan_rl_ft.data.objects import stored_values
+from torchtitan_rl_ft.data.prompt_source import DatasetSource
+from torchtitan_rl_ft.images import decoding
+from torchtitan_rl_ft.images.marks import digest_of, marks_in
+from torchtitan_rl_ft.images.packs import read_image
+from torchtitan_rl_ft.job.inputs import freeze, remove_earlier_data
+from torchtitan_rl_ft.models.tiny import tiny_tokenizer
+from torchtitan_rl_ft.plugins.protocols import PluginContext
+from torchtitan_rl_ft.rollout.plugins import open_source
+
+RED, BLUE = picture("red"), picture("blue", "JPEG")
+NOISE = saved(Image.frombytes("L", (1100, 1000), random.Random(0).randbytes(1_100_000)))
+R, B = mark(RED), mark(BLUE)
+SLOT, Q = {"type": "image"}, {"type": "text", "text": "q"}
+CONTEXT = PluginContext(0, tiny_tokenizer(), Path("model"))
+
+
+@pytest.fixture(autouse=True)
+def in_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.chdir(tmp_path)
+    write_model(tmp_path / "model")
+    write(tmp_path / "in/r.png", RED)
+    write(tmp_path / "in/sub/b b.JPG", BLUE)
+
+
+def b64(data):
+    return base64.b64encode(data).decode()
+
+
+def asked(*parts):
+    return {"prompt": [turn("user", list(parts))]}
+
+
+def stored(*rows, name="a.jsonl"):
+    path, rows = Path("in", name), [{"prompt": "q"} | row for row in rows]
+    if path.suffix == ".parquet":
+        pq.write_table(pa.Table.from_pylist(rows), path)
+    elif path.suffix == ".csv":
+        pd.DataFrame(rows).to_csv(path, index=False)
+    else:
+        write(path, json.dumps(rows, indent=1) if path.suffix == ".json" else jsonl(*rows))
+    return str(path)
+
+
+def opened(data, held_out=0, environment=None, **keys):
+    path = stored_values("data.path", data)["data.path"]
+    return DatasetSource(DataSection(path=path, **keys), CONTEXT, held_out, None, environment)
+
+
+def question(source, row=0):
+    return source.row(row).text.removeprefix("<user>").removesuffix("<assistant>")
+
+
+LAYOUTS = [
+    ({"image": "r.png"}, f"{R}q"),
+    ({"Image Path": " sub\\b b.JPG "}, f"{B}q"),
+    ({"Bild": "r.png"}, f"{R}q"),
+    ({"images": ["r.png", "sub/b b.JPG", "r.png"]}, f"{R}{B}{R}q"),
+    ({"images": "r.png; sub/b b.JPG"}, f"{R}{B}q"),
+    ({"images": "['r.png' 'sub/b b.JPG']"}, f"{R}{B}q"),
+    ({"image_1": "r.png", "image_2": b64(BLUE), "image_3": None}, f"{R}{B}q"),
+    ({"prompt": "a<image>b<image>", "images": [{"image": "r.png"}] * 2}, f"a{R}b{R}"),
+    ({"prompt": [{"from": "human", "value": "<image>\nq"}], "image": "r.png"}, f"{R}\nq"),
+    (asked(SLOT, Q, SLOT) | {"images": [b64(BLUE), "r.png"]}, f"{B}q{R}"),
+    (asked(Q, SLOT | {"image": "r.png"}) | {"image": "r.png"}, f"q{R}"),
+    (asked(SLOT | {"path": "r.png"}, SLOT | {"url": "file://sub/b%20b.JPG"}), R + B),
+    (asked({"type": "image_url", "image_url": {"url": f"data:image/png;base64,{b64(RED)}"}}), R),
+    ({"prompt": [turn("user", "q") | {"images": ["r.png"]}]}, f"{R}q"),
+    ({"prompt": [turn("user", "a"), turn("user", "b")], "image": "r.png"}, f"{R}a<user>b"),
+    ({"prompt": f"<user>q{PLACEHOLDER}<assistant>", "image": "r.png"}, f"q{R}"),
+    ({"image": b64(NOISE)}, f"{mark(NOISE)}q"),
+    ({"image": "python:3.12-slim", "images": None, "answer": "r.png"}, "q"),
+    ({"prompt": "Compare r.png with a.png"}, "Compare r.png with a.png"),
+    ({"prompt": "r.png or a.png"}, "r.png or a.png"),
+]
+
+
+@pytest.mark.parametrize("name", ["a.jsonl", "a.json", "a.csv", "a.parquet"])
+@pytest.mark.parametrize(("row", "text"), LAYOUTS, ids=range(len(LAYOUTS)))
+def test_layouts(row, text, name):
+    source = opened(stored(row, name=name))
+    assert question(source) == text and not source.warnings
+    assert source.image_count == len(set(marks_in(text)))
+    assert all(mark(source.image(each.digest)) == str(each) for each in marks_in(text))
+
+
+@pytest.mark.parametrize("kind", decoding.FORMATS)
+def test_bytes_are_recognized_under_any_name(kind):
+    rows = [{"prompt": "q", "x": (data := picture("black", kind))}]
+    for each in (rows, stored(*rows, name="a.parquet")):
+        assert question(opened(each)) == f"{mark(data)}q"
+
+
+@pytest.mark.parametrize("form", ["object", "numpy", "frame", "parquet", "disk"])
+def test_a_dataset_keeps_its_files(form):
+    features = {"x1": datasets.Image(), "x2": datasets.List(datasets.Image())}
+    data = datasets.Dataset.from_dict(
+        {"prompt": ["q", "p"], "x1": [BLUE, None], "x2": [[os.path.abspath("in/r.png")], []]},
+        datasets.Features(features | {"prompt": datasets.Value("string")}),
+    )
+    data.to_parquet("parquet")
+    data.save_to_disk("disk")
+    objects = {"object": data, "numpy": data.with_format("numpy"), "frame": data.to_pandas()}
+    source = opened(objects.get(form, form))
+    assert [question(source, i) for i in (0, 1)] == [f"{B}{R}q", "p"]
+    assert source.row(0).columns == {"prompt": "q", "x1": B, "x2": [R]}
+    assert data[0]["x1"].size == (8, 6)
+
+
+def test_pil_images_keep_their_file_or_their_edits():
+    with Image.open("in/sub/b b.JPG") as unread, Image.open("in/r.png") as edited:
+        edited.putpixel((0, 0), (1, 2, 3))
+        rows = [{"prompt": "q", "x": [unread, Image.open(io.BytesIO(RED))], "answer": (1, 2)}]
+        for source in map(opened, (rows, pd.DataFrame(rows))):
+            assert (question(source), source.row(0).answer) == (f"{B}{R}q", (1, 2))
+    data = datasets.Dataset.from_dict({"x": [edited.rotate(180)]}).with_transform(
+        lambda batch: {"prompt": ["q"], "x": [batch["x"][0].rotate(180)]}
+    )
+    for source in map(opened, (data, [asked(SLOT | {"image": edited})])):
+        (found,) = marks_in(question(source))
+        assert decoding.decode(source.image(found.digest)).tobytes() == edited.tobytes()
+
+
+def test_an_image_folder_with_a_template():
+    rows = {"file_name": "r.png", "images": [b64(BLUE)] * 2}, {"file_name": "r.png"}
+    stored(*rows, name="metadata.jsonl")
+    source = opened("in", prompt_template="Is {file_name} in {images?}?", apply_chat_template=False)
+    assert source.row(0).text.endswith(f"Is {R} in {B}{B}?") and not source.warnings
+    assert "sees the images in 'file_name'" in opened("in").warnings[0]
+
+
+def test_an_object_that_mentions_an_image_keeps_its_fields():
+    row = {"extra_info": {"image": "r.png", "id": 1}, "file": {"path": "a.mp4", "bytes": 9}}
+    source = opened(stored(row))
+    assert source.row(0).columns == row | {"prompt": "q"}
+    assert "does not see 'extra_info'" in source.warnings[0]
+
+
+def test_images_that_begin_late():
+    rows = [{"prompt": str(i), "x": None} for i in range(300)] + [asked(Q, SLOT) | {"x": "r.png"}]
+    source = opened(stored(*rows))
+    assert (question(source), question(source, 300)) == ("0", f"q{R}")
+    with pytest.raises(ConfigError, match=r"line 1: .*gone.png"):
+        opened(stored({"x": "gone.png"}, *rows))
+
+
+@pytest.mark.parametrize(
+    ("row", "problem"),
+    [
+        ({"image": "gone.png"}, "'in/gone.png': No such file"),
+        ({"image": "pipe.png"}, "not a regular file"),
+        ({"image": "huge.png"}, "limit of 64 MiB"),
+        ({"image": "a.jsonl"}, "no readable image"),
+        ({"image": 7}, "neither an image nor a path"),
+        ({"image": b64(NOISE[:5000])}, "cut off"),
+        ({"image": "https://example.invalid/a"}, "URLs are not fetched"),
+        ({"image": "r.png", "prompt": "<image><image>"}, r"\(2\) do not match .* \(1\)"),
+        (asked(SLOT, Q), r"\(1\) do not match .* \(0\)"),
+        ({"prompt": B}, "an image that this data lacks"),
+        ({"videos": [{"video": "a.mp4"}]}, "video and audio are not supported"),
+        ({"video": ["r.png", "r.png"]}, "video and audio are not supported"),
+        ({"x": {"bytes": None, "path": "a.wav"}}, "video and audio are not supported"),
+        (asked({"type": "video"}, Q), "video, audio.* are not supported"),
+    ],
+)
+def test_a_bad_row_is_named_or_skipped(row, problem):
+    os.mkfifo("in/pipe.png")
+    os.truncate(write(Path("in/huge.png"), RED), 65 << 20)
+    path = stored(row, {"image": "r.png"})
+    with pytest.raises(ConfigError, match=f"a.jsonl, line 1: .*{problem}"):
+        opened(path)
+    assert question(opened(path, skip_bad_rows=True)) == f"{R}q"
+
+
+def test_a_prompt_that_would_lose_its_images_is_refused():
+    with pytest.raises(ConfigError, match="has no place for its images"):
+        opened(stored({"prompt": "<user>q<assistant>", "image": "r.png"}))
+    write(Path("model/chat_template.jinja"), "{{ messages[0].content }}")
+    with pytest.raises(ConfigError, match="for 0 of 1 images"):
+        opened(stored({}, {"image": "r.png"}))
+
+
+def test_a_template_that_takes_only_parts():
+    write_model(Path("model"), "idefics3")
+    loop = "{% for m in messages %}{% for p in m.content %}BODY{% endfor %}|{% endfor %}"
+    body = "{{ '<image>' if p.type == 'image' else p.text }}"
+    write(Path("model/chat_template.jinja"), loop.replace("BODY", body))
+    source = opened(stored({}, {"image": "r.png"}), system_prompt="<image>")
+    assert [source.row(i).text for i in (0, 1)] == ["<image>|q|", f"<image>|{R}q|"]
+
+
+@pytest.mark.parametrize("name", ["a.jsonl", "a.parquet"])
+def test_a_text_model_needs_the_column_ignored(name):
+    write_model(Path("model"), "llama")
+    path = stored(asked(SLOT, Q) | {"image": b64(NOISE)}, name=name)
+    with pytest.raises(ConfigError, match=r'SmolVLM.*data.ignore_columns = \["image"\]'):
+        opened(path)
+    source = opened(path, ignore_columns=["image"])
+    assert source.row(0).raw == [turn("user", "q")] and not source.image_count
+    assert "rewards get None" in source.warnings[0]
+
+
+def test_ignored_images_and_an_environments_keep_the_released_fingerprint():
+    path = stored({"image": {"bytes": RED}}, name="a.parquet")
+    released = xxhash.xxh3_128_hexdigest(
+        b'{"prompt":"q","image":{"bytes":"%s"}}' % b64(RED).encode()
+    )
+    game = opened(path, environment=EnvironmentSection(factory="game.py:Game"))
+    for source in (game, opened(path, ignore_columns=["image"])):
+        assert source.state_dict()["content"] == released and question(source) == "q"
+    assert "only the environment gets the media in 'image'" in game.warnings[0]
+
+
+def test_rows_differ_by_their_images():
+    chat = [turn("user", "Look."), turn("assistant", "Yes."), turn("user", "Colour?")]
+    rows = [{"prompt": chat, "image": b64(picture(i)), "answer": "red"} for i in range(6)]
+    source = opened(stored(*rows), 9, eval_fraction=0.5)
+    assert (len(source.held_out(9)), source.training_rows, source.warnings) == (3, 3, [])
+    source = opened(stored(*rows[:4]), 9, eval_path=stored(*rows[3:], name="b.jsonl"))
+    assert (len(source.held_out(9)), source.training_rows) == (3, 3)
+    assert source.image(digest_of(picture(5))) == picture(5)
+
+
+def test_the_cache_is_used_until_an_image_changes(monkeypatch):
+    monkeypatch.setattr(decoding, "checked_size", checks := Mock(wraps=decoding.checked_size))
+    path = stored({"image": "r.png"}, {"image": "r.png"}, {"image": "late.png"})
+    first, second = (opened(path, skip_bad_rows=True) for _ in range(2))
+    assert (first.rows, second.rows, checks.call_count) == (2, 2, 1)
+    write(Path("in/late.png"), RED)
+    assert (complete := opened(path, skip_bad_rows=True)).rows == 3
+    write(Path("in/r.png"), BLUE)
+    with pytest.raises(ValueError, match="the content has changed"):
+        opened(path, skip_bad_rows=True).load_state_dict(complete.state_dict())
+
+
+@pytest.mark.parametrize("kept_as", ["link", "copy", "object", "uncached"])
+def test_a_start_heals_the_runs_pack_and_removes_stale_ones(monkeypatch, kept_as):
+    path = stored({"image": "r.png"})
+    if kept_as == "object":
+        path = stored_values("data.path", [{"prompt": "q", "image": "in/r.png"}])["data.path"]
+    elif kept_as == "copy":
+        monkeypatch.setattr(os, "link", Mock(side_effect=OSError("another file system")))
+    elif kept_as == "uncached":
+        write(Path("cache"), "not a folder")
+    freeze(job := resolve(["--job.config_file=rl_ft_debug.toml", f"--data.path={path}"]))
+    run = job.run_folder
+    (pack,) = run.images.iterdir()
+    assert pack.stat().st_nlink == (1 if kept_as == "copy" else 2)
+    pack.write_bytes(b"x" + pack.read_bytes()[1:])
+    freeze(job)
+    assert read_image(run.images, digest_of(RED)) == RED
+    write(Path("in/r.png"), BLUE)
+    freeze(job)
+    remove_earlier_data(run)
+    assert not pack.exists()
+    for folder in ("in", "cache"):
+        shutil.rmtree(folder, ignore_errors=True)
+    for name, value in run.inputs_env().items():
+        monkeypatch.setenv(name, value)
+    source = open_source(job.sections, CONTEXT)
+    assert question(source) == f"{B}q" and source.image(digest_of(BLUE)) == BLUE

@@ -1,0 +1,192 @@
+"""Finds the images in a row's columns and messages, and leaves marks in their place.
+
+A column holds images once any of its values is clearly one. Its other values must then be images
+too, or empty. A name alone is not enough, because `image` may also name a container.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from pathlib import Path
+from typing import Any
+
+from torchtitan_rl_ft.data.columns import Row, blank, fold
+from torchtitan_rl_ft.data.image_files import EMBEDDED, URL, ImageFiles, is_embedded
+from torchtitan_rl_ft.data.layout import ANSWER_COLUMNS
+from torchtitan_rl_ft.data.messages import IMAGE, is_chat, structure
+from torchtitan_rl_ft.data.records import BadRow, DataFile, ReadOptions, Record, excerpt
+from torchtitan_rl_ft.data.values import encode, row_json
+from torchtitan_rl_ft.images.marks import marks_in
+from torchtitan_rl_ft.plugins.typed_json import Tag
+
+_DETAIL = r"s?((path|file|name|url|uri|byte|base64|b64|data|list)s?)*\d*"
+_IMAGE_NAME = re.compile(f"(image|img|picture|photo){_DETAIL}")
+_CLIP_NAME = re.compile(f"(video|audio){_DETAIL}")
+_SUFFIX = r"(?i:\.(?:a?png|jpe?g|jfif|mpo|webp|gif|bmp|tiff?|avif|hei[cf]|svg|eps))"
+_IMAGE_PATH = re.compile(rf"""{_SUFFIX}['"\]\s]*$""")
+_LISTED_PATH = re.compile(rf"""[\['"\s]*(.+?{_SUFFIX})(?:['"\],;|\s]+|$)""", re.S)  # a.png; b.png
+_CLIP = re.compile(
+    r"(?i:\.(wav|mp3|m4a|flac|ogg|opus|mp4|avi|mov|mkv|webm))\b|data:(audio|video)/"
+    r'|"(UklGR|SUQz|ZkxhQ|T2dnU|GkXfo|AAAA.GZ0eX)'  # Base64 of RIFF, MP3, FLAC, Ogg, WebM, MP4
+)
+_NO_CLIPS = "video and audio are not supported"
+_FIELDS = ("bytes", "image", "image_url", "base64", "path", "url")
+_PARTS = ("image", "image_url", "input_image")
+
+
+class ImageColumns:
+    def __init__(self, files: ImageFiles, options: ReadOptions) -> None:
+        self._files, self._options = files, options
+        self._fold = functools.lru_cache(1024)(lambda column: fold(str(column)))
+        self._ignored = set(map(fold, options.ignore_columns))
+        self._for_rewards = self._ignored | set(map(fold, (options.answer_key, *ANSWER_COLUMNS)))
+        self.found: tuple[str, ...] | None = None
+        """The value of `Layout.images` for the rows so far."""
+
+        self.emptied: dict[str, None] = {}
+        """The ignored columns whose media did not fit into some row."""
+
+    def stored(self, file: DataFile, record: Record) -> tuple[bytes, Tag]:
+        """The row as JSON, and its types. An environment gets its rows as they are. Raises
+        BadRow, PackNeeded."""
+        row, types = record.row, record.types
+        has_cells = isinstance(row, dict) and not self._options.whole_rows
+        if has_cells and (changes := self._changes(row, file)):
+            row = row | changes
+            tags = types and {c: tag for c, tag in types[1].items() if c not in changes}
+            types = ["dict", tags] if tags else None
+        data = row_json(row, self._options)
+        for mark in marks_in(data.decode()) if b"<image " in data else ():
+            if self._files.marks.get(mark.digest) != str(mark):
+                raise BadRow(
+                    f"the text {mark} stands for an image that this data lacks; write {IMAGE} "
+                    "and add the file in a column 'image', or change the text"
+                )
+        return data, types
+
+    def _changes(self, row: Row, file: DataFile) -> Row:
+        changes = {}
+        for column, value in row.items():
+            if value is None or self._fold(column) in self._for_rewards:
+                continue
+            try:
+                if (marked := self._cell(column, value, row, file)) is not value:
+                    changes[column] = marked
+            except BadRow as e:
+                lift = "" if is_chat(value) else " (data.ignore_columns leaves a column out)"
+                raise BadRow(f"'{column}' cannot be used: {e}{lift}") from None
+        if self._ignored and len(_json(row | changes)) > self._options.max_row_bytes:
+            ignored = {c: _json(row[c]).decode() for c in row if self._fold(c) in self._ignored}
+            media = {c: None for c, v in ignored.items() if EMBEDDED.search(v) or _CLIP.search(v)}
+            self.emptied |= media
+            changes |= media
+        return changes
+
+    def _cell(self, column: str, stored: Any, row: Row, file: DataFile) -> Any:
+        """`stored` itself if it has no images."""
+        known, name, value = column in (self.found or ()), self._fold(column), stored
+        named = known or _IMAGE_NAME.fullmatch(name)
+        if isinstance(value, str):
+            is_path = _IMAGE_PATH.search(value[-16:]) and len(value) < 4096
+            if value.startswith(("[", "{")) and (named or is_path or "image" in value):
+                value = structure(value)
+            elif not (named or is_path or EMBEDDED.match(value) or _CLIP_NAME.fullmatch(name)):
+                return stored
+            paths = _LISTED_PATH.findall(stored) if named and is_path and value is stored else []
+            if paths[1:] and not self._files.exists(stored, _folder(file)):
+                value = paths
+        elif not (known or isinstance(value, list | dict | bytes)):
+            return stored
+        if is_chat(value):
+            messages = [self._message(message, row, file) for message in value]
+            return stored if messages == value else messages
+        items = _items(value)
+        if not known:
+            if not self._is_image(next(filter(None, items), None), name, file):
+                return stored
+            self.found = (*(self.found or ()), column)
+        marks = [self._mark(source, file) for source in map(_source, items) if not blank(source)]
+        return marks if isinstance(value, list) else next(iter(marks), None)
+
+    def _is_image(self, item: Any, name: str, file: DataFile) -> bool:
+        """Raises BadRow for video and audio."""
+        source = _source(item)
+        fields = item if isinstance(item, dict) else {}
+        is_file = isinstance(item, bytes) or isinstance(fields.get("bytes", 0), str | bytes | None)
+        embedded = isinstance(source, str | bytes) and is_embedded(source)
+        path = source if isinstance(source, str) and len(source) < 4096 else ""
+        has_suffix, is_clip = _IMAGE_PATH.search(path), _CLIP_NAME.fullmatch(name)
+        if is_clip or (is_file and not embedded):
+            has_frames = is_clip and (is_file or embedded or has_suffix)
+            if has_frames or _CLIP.search(_json(item).decode()):
+                raise BadRow(_NO_CLIPS)
+        named = _IMAGE_NAME.fullmatch(name) or (
+            name in ("filename", "filenames") and file.path.name.startswith("metadata.")
+        )
+        if not named and fields.keys() - _FIELDS:  # a mark would replace the other fields
+            return False
+        if embedded or (is_file and has_suffix):
+            return True
+        if named and source and (is_file or has_suffix or URL.match(path)):
+            return True
+        return bool(path and (named or has_suffix)) and self._files.exists(path, _folder(file))
+
+    def _message(self, message: Any, row: Row, file: DataFile) -> Any:
+        if not isinstance(message, dict):
+            return message
+        if any(map(message.get, ("video", "videos", "audio", "audios"))):
+            raise BadRow(_NO_CLIPS)
+        parts = message.get("content")
+        if own := message.get("images") or message.get("image"):  # as Ollama has them
+            parts = [
+                *({"image": image} for image in _items(own)),
+                *_items(parts or message.get("value") or []),
+            ]
+            message = {k: v for k, v in message.items() if k not in ("images", "image")}
+        if not isinstance(parts, list):
+            return message
+        return message | {"content": [self._part(part, row, file) for part in parts]}
+
+    def _part(self, part: Any, row: Row, file: DataFile) -> Any:
+        """An image part becomes text: its own image's mark, or a place for one from a column."""
+        if not isinstance(part, dict) or not (part.get("type") in _PARTS or part.get("image")):
+            return part
+        source = _source({field: part.get(field) for field in _FIELDS})
+        if blank(source) and not self.found:
+            ignored = ((self._fold(c), row[c]) for c in row if self._fold(c) in self._ignored)
+            if any(_IMAGE_NAME.fullmatch(c) or b'"bytes":' in _json(v) for c, v in ignored):
+                return {"type": "text", "text": ""}
+        self.found = self.found or ()
+        return {"type": "text", "text": IMAGE if blank(source) else self._mark(source, file)}
+
+    def _mark(self, source: Any, file: DataFile) -> str:
+        if not isinstance(source, str | bytes):
+            raise BadRow(f"{excerpt(source)} is neither an image nor a path")
+        return self._files.add(source, _folder(file))
+
+
+def _items(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else [value]
+
+
+def _source(item: Any) -> Any:
+    """The content or the path within the objects that libraries wrap an image in."""
+    while isinstance(item, dict) and not item.keys().isdisjoint(_FIELDS):
+        empty_file = b"" if item.get("bytes") == "" else None
+        item = next(filter(None, map(item.get, _FIELDS)), empty_file)
+    if isinstance(item, str):  # the readers take bytes for text if they are valid UTF-8
+        return item.encode(errors="replace") if "\0" in item else item.strip()
+    return item
+
+
+def _folder(file: DataFile) -> Path:
+    """A script's paths start at the working directory."""
+    return Path() if file.kind else file.path.parent
+
+
+def _json(value: Any) -> bytes:
+    try:
+        return encode(value)
+    except (TypeError, ValueError, RecursionError):  # `row_json` reports it
+        return b""
