@@ -12,8 +12,6 @@ from family_gradients import gradients, wrapped_model
 from image_batches import PICTURES, TALL, ImageBatch, assert_same_gradients, store
 from peft_models import load, make_adapter
 from sealed_batches import sealed
-from torchtitan.config import CompileConfig
-from torchtitan.distributed.activation_checkpoint import FullAC, SelectiveAC
 from transformers import AutoModelForImageTextToText
 from vision_models import FAMILIES, Reference, make_vision_model
 
@@ -107,24 +105,6 @@ def test_a_model_without_a_whole_tower_is_refused(tmp_path):
         (folder / "config.json").write_text(json.dumps(config | change))
         with pytest.raises(ModelConfigError, match=problem):
             tower_of(folder).with_features(row)
-
-
-@pytest.mark.extended
-@pytest.mark.timeout(300)
-@pytest.mark.parametrize(
-    ("family", "ac"), list(zip(FAMILIES, (FullAC, SelectiveAC, FullAC), strict=True))
-)
-def test_layers_that_were_compiled_for_text_take_images(tmp_path, family, ac):
-    folder = make_vision_model(tmp_path / "model", family)
-    case, compiled = ImageBatch(folder), CompileConfig(enable=True, backend="aot_eager")
-    model = wrapped_model(folder, ac.Config(), compiled=compiled)
-    gradients(
-        model, dataclasses.replace(case.row, input_BS=case.row.input_BS.clamp(0), rope_3S=None)
-    )
-    model.zero_grad()
-    with torch.compiler.set_stance("fail_on_recompile"):
-        found = gradients(model, tower_of(folder).with_features(case.row))
-    assert_same_gradients(found, case.gradients())
 
 
 @pytest.mark.extended

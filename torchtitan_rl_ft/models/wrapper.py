@@ -141,6 +141,8 @@ class WrappedDecoder(BaseModel):
         if features is not None:
             text = self.tok_embeddings(tokens.clamp(min=0))
             inputs = {"inputs_embeds": features.to(text.dtype).where(tokens[..., None] < 0, text)}
+        if self.model.config.model_type == "qwen3_5_text":  # else images would recompile its layers
+            positions = positions.expand(3, -1, -1)
         output = self.model(**inputs, position_ids=positions, use_cache=False, row=attention_masks)
         return output[0] if self._skip_lm_head else self.lm_head(output[0])
 
