@@ -28,6 +28,9 @@ NDJSON = "application/x-ndjson"
 MANY_HELD_TOKENS = 4096
 """Serving acknowledges a packed request with more held tokens as soon as it has read it."""
 
+IMAGE_LOST = 410
+"""The status of a request whose image is missing from the run folder, or damaged."""
+
 FROZEN_VERSION = 0
 """The version of a frozen engine group's weights. Policy versions count from 1."""
 
@@ -212,6 +215,8 @@ class GenerateRequest(Struct, frozen=True, omit_defaults=True):
 
     request_id: str
     input_ids: list[int]
+    """Negative ones name images (images/tokens.py)."""
+
     n: Annotated[int, Meta(ge=1, le=MAX_SAMPLES)]
     sampling: dict[str, Any] = {}
     """SGLang's sampling parameters."""

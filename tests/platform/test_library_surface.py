@@ -73,7 +73,9 @@ ray/_private/worker.py _private print_to_stdstream
 setproctitle/__init__.py setproctitle
 sgl_kernel/__init__.py _load_architecture_specific_ops _preload_cuda_library
 sglang/srt/batch_invariant_ops/__init__.py enable_batch_invariant_mode
-sglang/srt/entrypoints/http_server.py _wait_and_warmup get_serving
+sglang/srt/entrypoints/http_server.py _wait_and_warmup get_serving serve_generate_request
+    _create_error_response _json
+sglang/srt/configs/model_config.py is_multimodal is_image_understandable_model
 sglang/srt/layers/attention/linear/gdn_backend.py forward_decode forward_extend
 sglang/srt/layers/attention/torch_native_backend.py init_forward_metadata _run_sdpa_forward_decode
     _run_sdpa_forward_extend
@@ -84,19 +86,23 @@ sglang/srt/layers/rotary_embedding/base.py forward_native
 sglang/srt/layers/sampler.py multinomial_with_seed
 sglang/srt/managers/detokenizer_manager.py event_loop sock_recv
 sglang/srt/managers/load_snapshot.py shm_path_for
+sglang/srt/managers/mm_utils.py get_embedding_and_mask
 sglang/srt/managers/schedule_batch.py _compute_max_prefix_len
 sglang/srt/managers/schedule_policy.py add_one_req
 sglang/srt/managers/scheduler.py on_idle process_input_requests run_batch run_event_loop
+    init_model_config
 sglang/srt/managers/scheduler_components/weight_updater.py check_weights _export_static_state
     _import_static_state
 sglang/srt/managers/tokenizer_control_mixin.py check_weights
-sglang/srt/managers/tokenizer_manager.py handle_loop
+sglang/srt/managers/tokenizer_manager.py handle_loop init_model_config _tokenize_one_request
+    _send_batch_request
 sglang/srt/models/qwen3_5.py _GDN_FUSED_QKVZBA_RATIOS fused_sigmoid_mul forward
     forward_prepare_fused_gate _apply_qk_norm
 sglang/srt/runtime_context.py get_buffer
 sglang/srt/utils/common.py get_free_cpu_memory
 sglang/srt/utils/torch_memory_saver_adapter.py create
 sglang/srt/utils/weight_checker.py _hash_tensor _compute_checksum _get_model
+starlette/requests.py _body
 nixl_cu13/_api.py create_backend nixlAgent
 torch/_C/_distributed_c10d.pyi _C _timeout _device_types _get_backend
 torch/_dynamo/__init__.py _dynamo

@@ -137,13 +137,14 @@ def fake_engine_program(folder: Path) -> str:
 def start_serving(
     run: Path,
     *,
+    model: Path | None = None,
     weights: dict[str, Any] | None = None,
     recovery: dict[str, Any] | None = None,
     **rollout: Any,
 ) -> ServingRole:
     """A role that is ready; its engines come up meanwhile."""
     folder = RunFolder(run)
-    model = tiny_model(folder.model)
+    model = model or tiny_model(folder.model)
     given = {
         "run": str(run),
         "model": str(model),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import uuid
@@ -13,6 +14,7 @@ import aiohttp
 import msgspec
 
 from torchtitan_rl_ft.concurrency.fairness import turn
+from torchtitan_rl_ft.engines.image_files import UPLOADS, ImageFiles
 from torchtitan_rl_ft.engines.samples import AnswerInvalid
 from torchtitan_rl_ft.engines.streaming import DONE, EventSplitter, decode_event, stream_refusal
 from torchtitan_rl_ft.rpc.json_body import JsonBody
@@ -55,7 +57,7 @@ class EngineRefused(Exception):
 class EngineClient:
     """Sends requests to one engine, each with a timeout and without retries.
 
-    Methods raise EngineUnreachable, EngineRefused and AnswerInvalid.
+    Methods raise EngineUnreachable, EngineRefused and AnswerInvalid, and for images ImageLost.
     """
 
     def __init__(
@@ -75,6 +77,7 @@ class EngineClient:
         self._admin_headers = _bearer(admin_key or api_key)
         self._headers = _bearer(api_key)
         self._fenced = False
+        self._uploads = asyncio.Semaphore(UPLOADS)
         self.released: set[str] = set()
         """Kinds of memory that the engine has freed."""
         self.stream_headers = {"Connection": "close", **self._headers}
@@ -121,12 +124,11 @@ class EngineClient:
         """`generate` for a streaming `body`. The connection is not reused: SGLang closes it two
         seconds after an invalid request, even if another request is using it by then."""
         limit = aiohttp.ClientTimeout(total=timeout_s)
-        payload = await _payload(body)
-        self._check_fence("/generate")
         with self._reaching("/generate", f"not done in {timeout_s:.3g} s"):
-            async with self._http.post(
-                self.url + "/generate",
-                data=payload,
+            async with await self._send(
+                "POST",
+                "/generate",
+                body,
                 headers=self.stream_headers,
                 timeout=limit,
                 read_bufsize=READ_BYTES,
@@ -306,18 +308,23 @@ class EngineClient:
         self, method: str, path: str, body: dict[str, Any] | None, timeout_s: float
     ) -> bytes:
         limit = aiohttp.ClientTimeout(total=timeout_s)
-        payload = None if body is None else await _payload(body)
-        self._check_fence(path)
         headers = self._admin_headers if method == "POST" and path != "/generate" else self._headers
         with self._reaching(path, f"no answer in {timeout_s:.3g} s"):
-            async with self._http.request(
-                method, self.url + path, data=payload, headers=headers, timeout=limit
-            ) as r:
+            async with await self._send(method, path, body, headers=headers, timeout=limit) as r:
                 data = await r.read()
                 self._check_fence(path)
                 if r.status != 200:
                     raise EngineRefused(r.status, await _message(r))
                 return data
+
+    async def _send(
+        self, method: str, path: str, body: dict[str, Any] | None, **options: Any
+    ) -> aiohttp.ClientResponse:
+        """Returns when the response's headers have arrived."""
+        async with self._uploads if body and "image_data" in body else contextlib.nullcontext():
+            payload = None if body is None else await _payload(body)
+            self._check_fence(path)
+            return await self._http.request(method, self.url + path, data=payload, **options)
 
     def _check_fence(self, path: str) -> None:
         if self._fenced:
@@ -327,12 +334,14 @@ class EngineClient:
 async def _payload(body: dict[str, Any]) -> JsonBody:
     rows = body.get("input_ids", ())
     await turn(sum(len(row) for row in rows if not isinstance(row, int)))
+    if isinstance(files := body.get("image_data"), ImageFiles):
+        body = body | {"image_data": msgspec.Raw(await asyncio.to_thread(files.to_json))}
     return JsonBody(_encode(body))
 
 
 def _encode(body: dict[str, Any]) -> bytes:
     """msgspec is faster on tokens, but would turn a parameter that is not finite into null."""
-    raw = {k: msgspec.Raw(json.dumps(v)) for k, v in body.items() if k != "input_ids"}
+    raw = {k: msgspec.Raw(json.dumps(body[k])) for k in body.keys() - {"input_ids", "image_data"}}
     return encode(body | raw)
 
 

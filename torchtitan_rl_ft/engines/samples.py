@@ -75,6 +75,8 @@ class Leg:
         self.ended = False
         """The engine has sent its last message, for a finished or an aborted sample."""
         self.times: LegTimes | None = None
+        self.prompt_tokens = 0
+        """The length of a prompt with images. An engine that counts another has rescaled them."""
 
     @property
     def tokens(self) -> int:
@@ -106,6 +108,10 @@ class Leg:
         finish = meta["finish_reason"]
         reason = None if finish is None else str(finish["type"])
         new, ids, logprobs = self._new_tokens(message, reason == ABORTED)
+        if new and self.prompt_tokens and reason != ABORTED:
+            read, sent = meta["prompt_tokens"], self.prompt_tokens + self._start
+            if read != sent:
+                raise AnswerInvalid(f"{self.engine} has read {sent} input tokens as {read}")
         text, oldest = meta.get("weight_version"), self._newest
         newest = oldest if text == self._newest_text else self._version(text)
         if new and self._scored:

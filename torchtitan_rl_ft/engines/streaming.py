@@ -31,6 +31,7 @@ class EventSplitter:
 
 class _Meta(TypedDict, total=False):
     finish_reason: Any
+    prompt_tokens: Any
     completion_tokens: Any
     output_token_logprobs: list[tuple[Any, Any, Any]] | None
     weight_version: Any

@@ -79,7 +79,9 @@ def _report_damage(engine: Engine, target: Target, shared: Shared, error: Weight
 async def _prove_or_install(engine: Engine, target: Target, shared: Shared) -> None:
     """Raises Retire, WeightsInvalid."""
     numbered, installer = target.numbered, shared.installer(engine.slot)
-    proof = target.proof if engine.same_layout else Proof(target.proof.model_digest, None)
+    proof = target.proof
+    if not engine.same_layout:
+        proof = Proof(proof.model_digest, None, proof.tower)
     if engine.unproved:
         engine.unproved = False
         work = installer.prove(engine.client, numbered, proof)

@@ -42,7 +42,7 @@ from pathlib import Path
 from typing import Any
 
 if __package__:
-    from torchtitan_rl_ft.platform import sglang_nixl
+    from torchtitan_rl_ft.platform import sglang_images, sglang_nixl, sglang_smolvlm
     from torchtitan_rl_ft.platform.patching import patch
     from torchtitan_rl_ft.platform.sglang_server import serve
 else:  # run by path, by an interpreter that may lack this package
@@ -132,6 +132,8 @@ def finish_imports(argv: Sequence[str], *more: str) -> None:
     _prefill_shared_prefixes_once()
     if __package__:
         _offer_gpu_hash()
+        if sglang_images.SMOLVLM in _architectures(argv):
+            more += sglang_smolvlm.MODULES
     for name in (*SERVER_MODULES, *more):
         importlib.import_module(name)
     # On a CPU, SGLang collects garbage whenever it flushes its cache. Scanning the imported

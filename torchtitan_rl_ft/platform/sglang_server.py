@@ -19,12 +19,14 @@ from typing import Any
 if __package__:
     from torchtitan_rl_ft.platform import sglang_keys, sglang_nixl, sglang_pulse, sglang_stages
     from torchtitan_rl_ft.platform.patching import patch
+    from torchtitan_rl_ft.platform.sglang_images import add_images
 else:  # run by path, by an interpreter that may lack this package
     import sglang_keys  # type: ignore[import-not-found]
     import sglang_nixl  # type: ignore[import-not-found]
     import sglang_pulse  # type: ignore[import-not-found]
     import sglang_stages  # type: ignore[import-not-found]
     from patching import patch  # type: ignore[import-not-found]
+    from sglang_images import add_images  # type: ignore[import-not-found]
 
 ADMIN_KEY_ENV = "TORCHTITAN_RL_FT_ENGINE_ADMIN_KEY"
 API_KEY_ENV = "TORCHTITAN_RL_FT_ENGINE_API_KEY"
@@ -60,6 +62,7 @@ def serve(argv: Sequence[str]) -> None:
             sglang_keys.require_key(api_key, admin_key, for_gateway=GATEWAY_ENV in os.environ)
         sglang_stages.collect_from_stages(args.pp_size)  # type: ignore[attr-defined]
         sglang_pulse.add_pulses()
+        add_images()
         run_server(args)
     finally:
         kill_process_tree(os.getpid(), include_parent=False)
@@ -106,4 +109,5 @@ elif __name__ == "__mp_main__":  # a scheduler that SGLang spawned
     release_attention_workspace()
     sglang_nixl.provide_package()
     sglang_stages.report_from_stages()
+    add_images()
     sglang_pulse.add_pulses()

@@ -18,6 +18,7 @@ import msgspec
 from torchtitan_rl_ft.concurrency.fairness import turn
 from torchtitan_rl_ft.concurrency.repeats import doubled
 from torchtitan_rl_ft.config.derived.groups import POLICY
+from torchtitan_rl_ft.images.packs import ImageLost
 from torchtitan_rl_ft.liveness.stall_limit import stall_limit
 from torchtitan_rl_ft.rpc.client import Answer, Request
 from torchtitan_rl_ft.rpc.json_body import JsonBody
@@ -32,6 +33,7 @@ from torchtitan_rl_ft.rpc.serving import (
 )
 from torchtitan_rl_ft.samples import (
     FROZEN_VERSION,
+    IMAGE_LOST,
     MANY_HELD_TOKENS,
     NDJSON,
     Column,
@@ -93,7 +95,7 @@ def ignore_chunks(chunks: Sequence[SampleChunk]) -> None:
 
 
 class ServingClient:
-    """Methods raise ServingUnavailable and GenerationFailed.
+    """Methods raise ServingUnavailable and GenerationFailed, and for prompts ImageLost.
 
     `find_url` is called for each request, because a restarted role has a new port. While serving
     waits for a publish, `on_awaited` is called with its `awaits_publish` text.
@@ -179,6 +181,8 @@ class ServingClient:
                     response = await stack.enter_async_context(await self._send(path, body))
                 if response.content_type == NDJSON:
                     answer = await _read_stream(response, on_chunks)
+                elif response.status == IMAGE_LOST:
+                    answer = {"status": IMAGE_LOST, **await response.json()}
                 elif response.ok:
                     answer = msgspec.json.decode(await response.read())
                 else:
@@ -192,6 +196,8 @@ class ServingClient:
             raise GenerationFailed(f"{path}: invalid response: {e}") from e
         if "error" not in answer:
             return answer
+        if answer["status"] == IMAGE_LOST and isinstance(body, GenerateRequest | Examine):
+            raise ImageLost(answer["error"])
         if answer["status"] == 503:
             raise ServingUnavailable(f"{path}: {answer['error'][:200]}")
         failure = RequestInvalid if answer["status"] == 400 else GenerationFailed

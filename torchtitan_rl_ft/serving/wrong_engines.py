@@ -13,10 +13,13 @@ from aiohttp import web
 from torchtitan_rl_ft.config.derived.groups import POLICY
 from torchtitan_rl_ft.engines.engine import source_of
 from torchtitan_rl_ft.engines.external import NO_ANSWER
+from torchtitan_rl_ft.engines.image_files import ImageFiles
 from torchtitan_rl_ft.engines.pair import Server
 from torchtitan_rl_ft.engines.samples import Draft, Leg
+from torchtitan_rl_ft.images.packs import ImageLost
 from torchtitan_rl_ft.rpc.server import RequestError, read_body
 from torchtitan_rl_ft.rpc.serving import Continuation, Examine, Examined, RetireWrong
+from torchtitan_rl_ft.samples import IMAGE_LOST, RequestRejected
 from torchtitan_rl_ft.serving.service import ServingService
 
 WAIT_S = 5.0
@@ -39,7 +42,17 @@ def routes(service: ServingService, forget_samples: Callable[[], None]) -> list[
             raise RequestError(503, "the engines do not serve these weights yet")
         servers = pool.servers(POLICY)
         prompts = body.prompts[: max(1, body.samples // max(1, len(servers)))]
-        answers = await asyncio.gather(*(_continue(each, prompts, body) for each in servers))
+        try:
+            images = [await service.sampler.images(prompt, POLICY) for prompt in prompts]
+            # Each prompt with images is a request of its own, which bounds the files in memory.
+            parts: list[Any] = [([i], files()) for i, files in enumerate(images) if files]
+            if plain := [i for i, files in enumerate(images) if not files]:
+                parts.append((plain, None))
+            answers = await asyncio.gather(
+                *(_continue(s, body, *p) for s in servers for p in parts)
+            )
+        except (RequestRejected, ImageLost) as e:
+            raise RequestError(IMAGE_LOST if isinstance(e, ImageLost) else 400, str(e)) from e
         found = Examined([each for some in answers for each in some], pool.starting)
         return web.json_response(msgspec.to_builtins(found))
 
@@ -58,8 +71,11 @@ def routes(service: ServingService, forget_samples: Callable[[], None]) -> list[
     return [web.post(Examine.route, examine), web.post(RetireWrong.route, retire)]
 
 
-async def _continue(server: Server, prompts: list[list[int]], asked: Examine) -> list[Continuation]:
+async def _continue(
+    server: Server, asked: Examine, indices: list[int], images: ImageFiles | None
+) -> list[Continuation]:
     """An engine that fails gives no evidence. The health checks deal with it."""
+    prompts = [asked.prompts[i] for i in indices]
     legs = [Leg(Draft(), server.name, server.version or 0) for _ in prompts]
     sampling = {"temperature": asked.temperature, "ignore_eos": True}
     body = {
@@ -69,7 +85,7 @@ async def _continue(server: Server, prompts: list[list[int]], asked: Examine) ->
             for prompt in prompts
         ],
         "return_logprob": True,
-        "stream": False,
+        **({"stream": True, "image_data": images} if images else {"stream": False}),
     }
 
     def take(message: dict[str, Any]) -> None:
@@ -90,6 +106,6 @@ async def _continue(server: Server, prompts: list[list[int]], asked: Examine) ->
     source = source_of(server.engines)
     return [
         Continuation(source, i, leg.draft.output_ids.tolist(), leg.draft.logprobs.tolist())
-        for i, leg in enumerate(legs)
+        for i, leg in zip(indices, legs, strict=True)
         if leg.tokens
     ]

@@ -159,6 +159,9 @@ async def _prove(
     except TimeoutError:
         raise TransportFailed(f"version {number} is still being verified") from None
     history = history or ChecksumHistory()
-    if problem := history.problem(shown) or proof.problem(shown, before, digest_before):
+    if problem := history.problem(shown, proof.tower) or proof.problem(
+        shown, before, digest_before
+    ):
         raise InstallFailed(problem)
     history.digest, history.proved, history.blank = proof.model_digest, shown, ()
+    history.tower = proof.tower

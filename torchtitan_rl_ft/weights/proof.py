@@ -6,7 +6,8 @@ published bytes and every parameter is compared.
 `witness`: otherwise all engines with the same arguments must report the same checksums, and those
 of every rank must change with the load if the content did. This catches a lost, stale or torn
 update of one engine, but not an error that all engines make alike. An engine that has released its
-memory must also have overwritten every matrix of its layers (`ChecksumHistory`).
+memory must also have overwritten every matrix of its layers, and a vision tower must keep its
+checksums for as long as the published one stays the same (`ChecksumHistory`).
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.platform.sglang_images import TOWER
 from torchtitan_rl_ft.weights.dtype_casts import ENGINE_DTYPES, CastUnknown, cast
 from torchtitan_rl_ft.weights.engine_hashes import EngineHash, gpu_hash
 from torchtitan_rl_ft.weights.engine_parameters import (
@@ -67,6 +69,8 @@ device with another hash function."""
 _LOADED = re.compile(r"(?!.*vis(ion|ual)).*((_proj\w*|embed_tokens)\.weight|\.w(13|2)_weight)")
 """The language model's matrices. Other tensors may be zero, or absent from the files."""
 
+_PUBLISHED_TOWER = "visual.", "model.visual.", "model.vision_model.", "model.connector."
+
 
 @dataclass(frozen=True)
 class EngineLayout:
@@ -98,8 +102,9 @@ def plain_layouts(layouts: Iterable[EngineLayout]) -> list[EngineLayout]:
 class Proof:
     """Checks the checksums of the engines that claim to hold one version."""
 
-    def __init__(self, model_digest: str, exact: dict[str, str] | None) -> None:
-        self.model_digest = model_digest
+    def __init__(self, model_digest: str, exact: dict[str, str] | None, tower: str = "") -> None:
+        """`tower` is the digest of the version's vision tower, if it has one."""
+        self.model_digest, self.tower = model_digest, tower
         self.exact = exact
         self._witness: Checksums | None = None
         self._torn: Checksums | None = None
@@ -167,13 +172,25 @@ class ChecksumHistory:
     blank: Checksums = ()
     """Its checksums when its memory came back, if it has passed no proof since."""
 
-    def problem(self, shown: Checksums) -> str | None:
-        """Name a matrix that lost its values with the release, and that no load has written."""
+    tower: str = ""
+    """That of its last proof."""
+
+    def problem(self, shown: Checksums, tower: str = "") -> str | None:
+        """Name a matrix that lost its values with the release, and that no load has written, or a
+        parameter of the tower that should not have changed."""
         for rank, (now, blank, old) in enumerate(zip(shown, self.blank, self.proved, strict=False)):
-            for name in filter(_LOADED.fullmatch, now):
+            for name in (n for n in now if _LOADED.fullmatch(n) or (tower and _in_tower(n))):
                 if now[name] == blank.get(name) != old.get(name):
                     return f"{name} of rank {rank} was not loaded after its memory was released"
+        for rank, (now, old) in enumerate(zip(shown, self.proved, strict=False)):
+            for name in filter(_in_tower, old if tower and tower == self.tower else ()):
+                if now.get(name) != old[name]:
+                    return f"{name} of rank {rank} has changed, but the published tower has not"
         return None
+
+
+def _in_tower(name: str) -> bool:
+    return name.startswith(TOWER) and name.endswith((".weight", ".bias"))
 
 
 class PendingProof(Proof):
@@ -194,13 +211,16 @@ class PendingProof(Proof):
 
 
 def proofs_of(
-    model_digest: str,
+    manifest: Manifest,
     layouts: Sequence[EngineLayout],
     derived: Iterable[dict[str, str] | None],
 ) -> dict[EngineLayout, Proof]:
     """One proof for each distinct layout. `derived` has the checksums of `plain_layouts`."""
     exact = dict(zip(plain_layouts(layouts), derived, strict=True))
-    return {x: Proof(model_digest, exact[x.plain] if x.plain else None) for x in layouts}
+    tensors = {n: t for n, t in manifest.tensors.items() if n.startswith(_PUBLISHED_TOWER)}
+    digest = manifest.model_digest
+    tower = Manifest(manifest.version, tensors).model_digest if tensors else ""
+    return {x: Proof(digest, exact[x.plain] if x.plain else None, tower) for x in layouts}
 
 
 def make_proofs(
@@ -215,7 +235,7 @@ def make_proofs(
     derived = [derive_proof(path, manifest, layout).exact for layout in plain_layouts(layouts)]
     if read_and_verify(path, finite=True) != manifest:
         raise WeightsInvalid(f"{path} was replaced while it was read")
-    return manifest, proofs_of(manifest.model_digest, layouts, derived)
+    return manifest, proofs_of(manifest, layouts, derived)
 
 
 def derive_proof(

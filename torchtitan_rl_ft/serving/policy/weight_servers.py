@@ -325,7 +325,7 @@ class WeightServers:
 
 def _proofs(manifest: Manifest, layouts: Sequence[EngineLayout], answer: Committed) -> list[Proof]:
     """One per entry of `layouts`. Equal layouts share a proof, so their engines must agree."""
-    proofs = proofs_of(manifest.model_digest, layouts, answer.checksums)
+    proofs = proofs_of(manifest, layouts, answer.checksums)
     return [proofs[layout] for layout in layouts]
 
 

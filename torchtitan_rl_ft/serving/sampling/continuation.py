@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.engines.image_files import ImageFiles
 from torchtitan_rl_ft.models.served_model import text_config
 from torchtitan_rl_ft.samples import Column, GenerateRequest, Sample
 from torchtitan_rl_ft.serving.sampling.progress import stream_limits
@@ -76,13 +77,15 @@ def request_body(
     missing: Sequence[int],
     interval: int,
     stop_of: Callable[[int], Sequence[str]] | None = None,
+    images: ImageFiles | None = None,
 ) -> dict[str, Any]:
     """SGLang's /generate body that completes the samples with the indices `missing`, in that order.
 
     Samples with seeds or earlier tokens go as a batch of single requests, because SGLang gives all
     samples of a request one seed. Otherwise the prompt is sent once. The response is streamed only
     if it can be longer than `interval`, the engine's number of tokens per message. `stop_of` gives
-    the stop strings of a sample, in place of the request's.
+    the stop strings of a sample, in place of the request's. A prompt with `images` is always a
+    batch, whose samples share the pixels.
     """
     sampling, rules = request.sampling, request.stop_rules()
     if request.partial_interval_tokens:
@@ -103,7 +106,7 @@ def request_body(
         return own
 
     lengths = [len(samples[i].output_ids) for i in missing]
-    if request.seeds is None and not any(lengths):
+    if request.seeds is None and not any(lengths) and not images:
         ids: Any = request.input_ids
         parameters: Any = {**parameters_of(missing[0]), "n": len(missing)}
     else:
@@ -113,6 +116,7 @@ def request_body(
         "input_ids": ids,
         "sampling_params": parameters,
         "return_logprob": True,
+        **({"image_data": images} if images else {}),
         **({"logprob_start_len": request.score_from - 1} if request.score_from else {}),
         "stream": rules.max_new_tokens - min(lengths) > interval,
     }

@@ -7,10 +7,12 @@ import asyncio
 from aiohttp import web
 
 from torchtitan_rl_ft.concurrency.fairness import turn
+from torchtitan_rl_ft.images.packs import ImageLost
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rpc.server import RequestError
 from torchtitan_rl_ft.samples import (
     FROZEN_VERSION,
+    IMAGE_LOST,
     MANY_HELD_TOKENS,
     NDJSON,
     RequestFailed,
@@ -53,6 +55,8 @@ class Generation:
             return self.task.result()
         except RequestRejected as e:
             raise RequestError(400, str(e)) from e
+        except ImageLost as e:
+            raise RequestError(IMAGE_LOST, str(e)) from e
         except RequestFailed as e:
             raise RequestError(502 if e.tried else 503, str(e)) from e
 

@@ -32,8 +32,8 @@ class GenerateRoute:
     async def handle(self, http_request: web.Request) -> web.StreamResponse:
         """Answer a `GenerateRequest` with `{"samples": [Sample, ...]}`, in the order of its seeds.
 
-        The status is 400 for an invalid request, 502 if it makes engines fail, and 503 if the
-        engines made no progress. `Responder` describes the streamed form of the response.
+        The status is 400 for an invalid request, 410 for a lost image, 502 if it makes engines
+        fail, and 503 if the engines made no progress. `Responder` describes the streamed form.
 
         A repeated request joins the first one, or gets its samples while their version is current.
         When the last caller disconnects, the request is cancelled, in the engine too.

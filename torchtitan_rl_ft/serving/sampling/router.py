@@ -15,6 +15,7 @@ from typing import Any
 from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.engines.client import EngineRefused, EngineTimeout, EngineUnreachable
 from torchtitan_rl_ft.engines.engine import Engine, source_of
+from torchtitan_rl_ft.engines.image_files import ImageFiles
 from torchtitan_rl_ft.engines.pool import EnginePool
 from torchtitan_rl_ft.engines.sample_times import LegTimes
 from torchtitan_rl_ft.engines.samples import AnswerInvalid, Draft, Leg, NotFinite
@@ -73,6 +74,7 @@ class RoutedWork:
     prefixes: Sequence[int]
     arrived_s: float
     stopper: Stopper | None = None
+    images: Callable[[], ImageFiles] | None = None
     failures: int = 0
     aborts: int = 0
     fault: str = "no engine serves, or none has room"
@@ -148,13 +150,14 @@ class Router:
         progress: Progress | None = None,
         prefixes: Sequence[int] = (),
         stopper: Stopper | None = None,
+        images: Callable[[], ImageFiles] | None = None,
     ) -> list[Sample]:
         """Return all samples in the order of the seeds. If an engine does not finish a sample,
         another one resumes it. For `prefixes`, see affinity.py. Raises RequestRejected,
-        RequestFailed."""
+        RequestFailed, ImageLost."""
         prompt = request.group, hash(tuple(request.input_ids))
         work = RoutedWork(
-            request, progress or Progress(request), prompt, prefixes, self._clock(), stopper
+            request, progress or Progress(request), prompt, prefixes, self._clock(), stopper, images
         )
         try:
             await self._complete(work)
@@ -225,10 +228,13 @@ class Router:
             for leg in legs:
                 leg.times = LegTimes(self._clock())
         stop_of = work.stopper.for_engine if work.stopper else None
-        body = request_body(request, work.drafts, indices, self._interval_tokens, stop_of)
+        if images := work.images() if work.images else None:
+            for leg in legs:
+                leg.prompt_tokens = len(request.input_ids)
+        body = request_body(request, work.drafts, indices, self._interval_tokens, stop_of, images)
         # A scoring request has one token, and `decode_event` would skip its input's log-probs.
-        if not scored and (attempt.suspect or attempt.lane.window(self._clock())):
-            body["stream"] = True  # others wait for its first token
+        if not scored and (images or attempt.suspect or attempt.lane.window(self._clock())):
+            body["stream"] = True  # others wait for its first token, or for its upload
         earlier, error = attempt.suspect.failures if attempt.suspect else 0, None
         try:
             await self._ask(work, attempt, body, legs)
@@ -359,7 +365,9 @@ class Router:
                 self._clear_if_past(work, attempt, attempt.suspect)
 
         def advanced_s() -> float:
-            """An install pauses the engine, and has its own limit."""
+            """An install pauses the engine, and has its own limit. So has storage."""
+            if "image_data" in body and not body["image_data"].was_read:
+                return self._clock()
             paused = any(e.state is EngineState.INSTALLING for e in engine.engines)
             return self._clock() if paused else lane.progress_s(attempt)
 

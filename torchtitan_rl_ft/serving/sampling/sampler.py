@@ -5,17 +5,20 @@ from __future__ import annotations
 import asyncio
 import functools
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
 from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.engines.groups import GroupUnknown, chosen
+from torchtitan_rl_ft.engines.image_files import ImageFiles
 from torchtitan_rl_ft.engines.pool import EnginePool
 from torchtitan_rl_ft.engines.shared import Shared
+from torchtitan_rl_ft.images.tokens import find_images
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.served_model import vocabulary_size
 from torchtitan_rl_ft.models.tokenizer import load_tokenizer
+from torchtitan_rl_ft.models.vision import vision_of
 from torchtitan_rl_ft.samples import GenerateRequest, RequestFailed, RequestRejected, Sample
 from torchtitan_rl_ft.serving.gateway.gateway import Gateway
 from torchtitan_rl_ft.serving.sampling.affinity import prefixes_of
@@ -44,6 +47,7 @@ class Sampler:
         self._models = {g.name: launcher.model_path(g) for g in self._groups}
         self._end_ids = {name: stop_tokens(folder) for name, folder in self._models.items()}
         self._tokenizer, self._loading = functools.cache(load_tokenizer), asyncio.Lock()
+        self._shared, self._vision = shared, functools.cache(vision_of)
         self._router = Router(
             pool,
             shared.changes,
@@ -58,7 +62,8 @@ class Sampler:
     async def generate(
         self, request: GenerateRequest, progress: Progress | None = None
     ) -> list[Sample]:
-        """`progress` exposes the samples while they grow. Raises RequestRejected, RequestFailed."""
+        """`progress` exposes the samples while they grow. Raises RequestRejected, RequestFailed,
+        ImageLost."""
         try:
             groups = chosen(self._groups, request.group)
         except GroupUnknown as e:
@@ -66,7 +71,8 @@ class Sampler:
         vocabulary = min(self._vocabularies[g.name] for g in groups)
         if not request.input_ids:
             raise RequestRejected("input_ids is empty")
-        _check_tokens("input_ids", request.input_ids, vocabulary)
+        images = await self.images(request.input_ids, request.group, request.score_from)
+        _check_tokens("input_ids", [max(request.input_ids)], vocabulary)
         if request.held and not can_continue(request.sampling):
             raise RequestRejected("these sampling options do not support resuming partial samples")
         if request.held and not all(takes_versions(g) for g in groups):
@@ -83,7 +89,36 @@ class Sampler:
             seeds = [self._random.randint(0, MAX_SEED) for _ in range(request.n)]
             request = replace(request, seeds=seeds)
         stopper = await self._stopper(request, groups[0].name)
-        return await self._router.generate(request, progress, prefixes, stopper)
+        return await self._router.generate(request, progress, prefixes, stopper, images)
+
+    async def images(
+        self, ids: Sequence[int], group: str, score_from: int = 0
+    ) -> Callable[[], ImageFiles] | None:
+        """None without images. Each call of the result takes the folder of the job that owns the
+        session then. Raises RequestRejected."""
+        if (low := min(ids, default=0)) >= 0:
+            return None
+        groups, rollout = chosen(self._groups, group), self._rollout
+        try:
+            images = [image for _, image in find_images(ids)]
+            vision = await asyncio.to_thread(self._vision, self._models[groups[0].name])
+        except ModelConfigError as e:
+            raise RequestRejected(f"input_ids has an image, but {e}") from e
+        except (ValueError, TypeError) as e:  # TypeError: beyond 64 bits
+            raise RequestRejected(f"input_ids has token {low}, outside the vocabulary: {e}") from e
+        if vision is None:
+            raise RequestRejected("input_ids has an image, but the model takes none")
+        regular = all(takes_versions(g) and g.role not in ("prefill", "decode") for g in groups)
+        if not regular or rollout.external_urls or rollout.router == "smg":
+            raise RequestRejected(
+                "input_ids has an image, which cannot go to frozen, external, prefill or decode "
+                "engines, or through the gateway"
+            )
+        if min(ids[score_from - 1 :]) < 0:
+            raise RequestRejected("the last image needs a token of text after it that is unscored")
+        if vision.square and any(image.rows != image.columns for image in images):
+            raise RequestRejected("input_ids has an image whose grid the model needs to be square")
+        return lambda: ImageFiles(self._shared.folder.images, (image.digest for image in images))
 
     async def _stopper(self, request: GenerateRequest, group: str) -> Stopper | None:
         """None if the engine's own matching is enough. Raises RequestRejected, RequestFailed."""
