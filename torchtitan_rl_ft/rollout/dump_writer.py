@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.config.derived.debug_mode import dump_path
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.history import FUNCTION_METRIC
+from torchtitan_rl_ft.images.packs import read_image
 from torchtitan_rl_ft.journal.dump_files import DumpInvalid, DumpWriteError
 from torchtitan_rl_ft.journal.errors import JournalStateError
 from torchtitan_rl_ft.rollout.context import RolloutContext
@@ -56,7 +57,8 @@ class DumpWriter:
         self._added.set()
 
     async def run(self) -> None:
-        """Run until cancelled. Raises DumpWriteError if a required dump cannot be written."""
+        """Run until cancelled. Raises DumpWriteError if a required dump cannot be written, and
+        ImageLost."""
         events = self._context.events
         while True:
             while not self._steps:
@@ -83,7 +85,10 @@ class DumpWriter:
             )
             payload = self._journal.batch_bytes(ref.batch_id)
             prompts = self._journal.prompts(ref.batch_id)
-            save_dump(path, make_dump(origin, payload, prompts, self._context.codec))
+            codec = self._context.codec
+            used = {image.digest for p in prompts.values() for image in codec.images(p["text"])}
+            images = {digest: read_image(self._context.run.images, digest) for digest in used}
+            save_dump(path, replace(make_dump(origin, payload, prompts, codec), images=images))
         meta, samples, tokens = self._journal.batch_info(ref.batch_id)
         return {
             "path": str(path),

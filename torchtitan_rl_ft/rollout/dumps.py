@@ -1,4 +1,4 @@
-"""Rollout dumps: a sealed batch in a file, with the prompts and answers as text.
+"""Rollout dumps: a sealed batch in a file, with its images, and the prompts and answers as text.
 
 A dump holds exactly the sealed arrays, so a loaded batch has the digest of the original.
 """
@@ -6,9 +6,10 @@ A dump holds exactly the sealed arrays, so a loaded batch has the digest of the 
 from __future__ import annotations
 
 import hashlib
+import io
 import json
-from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,9 @@ import numpy as np
 from tokenizers import Tokenizer
 
 from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.images.marks import digest_of
+from torchtitan_rl_ft.images.packs import PackWriter
 from torchtitan_rl_ft.journal.dump_files import (
     DumpInvalid,
     from_json_array,
@@ -39,6 +43,7 @@ from torchtitan_rl_ft.samples import NOT_SAMPLED
 
 KIND = "rollout"
 _GROUPS, _RESPONSES = "groups_json", "responses_json"
+_IMAGE = "image."  # and the digest
 
 
 @dataclass(frozen=True)
@@ -96,12 +101,14 @@ class DumpedSample:
 
 @dataclass(frozen=True)
 class RolloutDump:
-    """One dumped batch. `prompts` maps each group id to its prompt as JSON."""
+    """One dumped batch. `prompts` maps each group id to its prompt as JSON, and `images` maps the
+    digest of each image in them to its file."""
 
     batch: SealedBatch
     prompts: Mapping[int, dict[str, Any]]
     responses: list[str]
     origin: Origin
+    images: Mapping[str, bytes] = field(default_factory=dict, repr=False)
 
     @property
     def digest(self) -> str:
@@ -180,13 +187,20 @@ def save_dump(path: Path, dump: RolloutDump) -> None:
     }
     if TEACHER_LOGPROBS in dump.batch.arrays:
         head["teacher"] = True
-    write_dump(path, KIND, head, {**dump.batch.arrays, **texts})
+    if dump.images:
+        head["images"] = len(dump.images)
+    images = {_IMAGE + name: np.frombuffer(data, np.uint8) for name, data in dump.images.items()}
+    write_dump(path, KIND, head, {**dump.batch.arrays, **texts, **images})
 
 
 def load_dump(path: Path) -> RolloutDump:
     """Read a file of `rollout.save_debug_rollout_data` as a `RolloutDump`. Raises DumpInvalid, also
     if the batch does not match its digest."""
     head, arrays = read_dump(path, KIND)
+    stored = [name for name in arrays if name.startswith(_IMAGE)]
+    images = {name.removeprefix(_IMAGE): arrays.pop(name).tobytes() for name in stored}
+    if any(digest_of(data) != name for name, data in images.items()):
+        raise DumpInvalid(f"{path} is damaged: an image does not match its digest")
     try:
         groups = from_json_array(arrays.pop(_GROUPS))
         responses = from_json_array(arrays.pop(_RESPONSES))
@@ -194,12 +208,21 @@ def load_dump(path: Path) -> RolloutDump:
             raise DumpInvalid(f"{path} is a dump of another format: it holds {sorted(arrays)}")
         batch = SealedBatch(head["batch_id"], arrays, head["meta"])
         prompts = {int(g["group_id"]): g["prompt"] for g in groups}
-        dump = RolloutDump(batch, prompts, responses, msgspec.convert(head, Origin))
+        dump = RolloutDump(batch, prompts, responses, msgspec.convert(head, Origin), images)
     except (KeyError, TypeError, ValueError) as e:
         raise DumpInvalid(f"{path} is not a complete dump: {type(e).__name__}: {e}") from e
     if digest(batch.to_bytes()) != dump.digest:
         raise DumpInvalid(f"{path} is damaged: its samples do not match their digest")
     return dump
+
+
+def write_pack(path: Path, images: Iterable[bytes]) -> None:
+    """Store image files that fit into memory together. Raises OSError."""
+    writer = PackWriter(out := io.BytesIO())
+    for data in images:
+        writer.add(data)
+    writer.finish()
+    write_atomic(path, out.getvalue())
 
 
 def check_dump(

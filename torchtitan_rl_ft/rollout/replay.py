@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
@@ -10,12 +11,14 @@ from typing import Any, Literal
 from torchtitan_rl_ft.config.derived.debug_mode import dump_path
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.journal.dump_files import DumpInvalid
+from torchtitan_rl_ft.images.packs import SUFFIX
+from torchtitan_rl_ft.journal.dump_files import DumpInvalid, read_head
 from torchtitan_rl_ft.journal.errors import JournalStateError
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.rollout.background import Background
-from torchtitan_rl_ft.rollout.dumps import ModelIdentity, check_dump, load_dump
+from torchtitan_rl_ft.rollout.dumps import KIND, ModelIdentity, check_dump, load_dump, write_pack
 from torchtitan_rl_ft.rollout.subsampling import subsample
+from torchtitan_rl_ft.run_folder import RunFolder
 
 AHEAD = 2
 """The number of batches sealed ahead of the last commit."""
@@ -33,6 +36,7 @@ class DumpSource:
     loss_norm: Literal["token", "sample"]
     seq_len: int
     teacher: bool = False
+    context_parallel: bool = False
 
     def path(self, step: int) -> Path:
         return dump_path(self.template, self.run_folder, step)
@@ -49,6 +53,11 @@ class DumpSource:
                     + (f", or training.steps to {step - 1}" if step > 1 else "")
                 )
             origin = check_dump(self.path(step), step, model, self.seq_len, self.teacher)
+            if self.context_parallel and read_head(self.path(step), KIND).get("images"):
+                raise DumpInvalid(
+                    f"{self.path(step)} has images, which do not work with context parallelism: "
+                    "set parallelism.context_parallel_degree = 1"
+                )
             journals.add(origin.journal)
             if len(journals) > 1:
                 raise DumpInvalid(f"{self.path(step)} is from another run than {self.path(1)}")
@@ -94,9 +103,19 @@ class DumpReplay:
             else:
                 await self._background.wait()
 
+    def _store_images(self, step: int, images: Iterable[bytes]) -> None:
+        """A step's pack stays as long as its batch, which a restarted trainer may train again."""
+        folder = RunFolder(self._source.run_folder).images
+        write_pack(folder / f"dump-{step}{SUFFIX}", images)
+        for path in folder.glob(f"dump-*{SUFFIX}"):
+            if int(path.stem.removeprefix("dump-")) <= self._journal.freed_through:
+                path.unlink(missing_ok=True)
+
     async def _seal(self, step: int) -> None:
         source = self._source
         dump = await asyncio.to_thread(load_dump, source.path(step))
+        if dump.images:
+            await asyncio.to_thread(self._store_images, step, dump.images.values())
         batch = await asyncio.to_thread(
             subsample,
             dump.batch,

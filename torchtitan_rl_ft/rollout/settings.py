@@ -65,4 +65,5 @@ def dump_source(resolved: Resolved) -> DumpSource:
         loss_norm=rl.loss_norm,
         seq_len=int(resolved.get("training.seq_len")),
         teacher=bool(rl.teacher),
+        context_parallel=resolved.get("parallelism.context_parallel_degree") > 1,
     )
