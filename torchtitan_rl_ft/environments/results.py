@@ -5,9 +5,12 @@ from __future__ import annotations
 import json
 import math
 import reprlib
+import sys
 from typing import Any
 
 from torchtitan_rl_ft.environments.protocol import Message
+
+ONLY_TEXT = "text (images and audio are not supported)"
 
 
 class BadResult(Exception):
@@ -48,12 +51,28 @@ def number(reward: Any) -> float | None:
 
 
 def text(content: Any) -> str:
-    """Joins a list of content blocks. Any other value is printed."""
+    """Joins a list of content blocks. Any other value is printed, unless it holds an image."""
+    if _has_image(content):
+        raise BadResult(ONLY_TEXT, content)
     if not (isinstance(content, list) and content and all(map(_is_block, content))):
         return str(content)
     if any(block["type"] != "text" for block in content):
-        raise BadResult("text (images and audio are not supported)", content)
+        raise BadResult(ONLY_TEXT, content)
     return "".join(block["text"] for block in content)
+
+
+def _has_image(value: Any, depth: int = 4) -> bool:
+    """Finds a PIL image, a PNG or JPEG file, and the image blocks of OpenAI and MCP."""
+    if isinstance(value, dict):
+        is_image = str(value.get("type")) in ("image", "image_url", "input_image")
+        if is_image and value.keys() & {"image_url", "data"}:
+            return True
+        value = list(value.values())
+    if isinstance(value, list | tuple):
+        return depth > 0 and any(_has_image(item, depth - 1) for item in value)
+    if isinstance(value, bytes):
+        return value.startswith((b"\x89PNG", b"\xff\xd8\xff"))
+    return isinstance(value, getattr(sys.modules.get("PIL.Image"), "Image", ()))
 
 
 def _is_block(value: Any) -> bool:

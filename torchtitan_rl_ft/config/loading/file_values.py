@@ -7,7 +7,7 @@ from typing import Any
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
 from torchtitan_rl_ft.config.loading.toml_file import TomlFile
 from torchtitan_rl_ft.config.schema.aliases import canonical, given_twice
-from torchtitan_rl_ft.config.schema.keys import Schema, load_schema
+from torchtitan_rl_ft.config.schema.keys import Schema, load_schema, tower_hint
 from torchtitan_rl_ft.config.schema.retired import retired
 from torchtitan_rl_ft.config.schema.value_types import WrongValue
 
@@ -40,10 +40,11 @@ def _section_values(
     if message := retired(section):
         return {}, [f"{place}: {message}"]
     if not isinstance(table, dict):
-        hint = _stray_hint(schema, section)
+        hint = tower_hint(section) or _stray_hint(schema, section)
         return {}, [f"{place}: {section} is outside any [section]{hint}"]
     if section not in schema.sections:
-        return {}, [f"{place}: unknown section [{section}]{near_miss(section, schema.sections)}"]
+        hint = near_miss(section, schema.sections) or tower_hint(str(table))
+        return {}, [f"{place}: unknown section [{section}]{hint}"]
     values: dict[str, Any] = {}
     problems: list[str] = []
     names: dict[str, list[str]] = {}

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import re
 import typing
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -83,6 +84,12 @@ class Section:
     """Those that all its keys have."""
 
 
+def tower_hint(unknown: str) -> str:
+    """For the keys with which other frameworks train or freeze a vision tower."""
+    keys = r"(freeze|train|tune)_(mm_|vi(sion|sual|t\b))|\b(vlm\b|vision_(tower|lr)|vit_lr)"
+    return "; the vision tower is always frozen" * bool(re.search(keys, unknown))
+
+
 @dataclass(frozen=True)
 class Schema:
     sections: dict[str, Section]
@@ -91,11 +98,11 @@ class Schema:
         """The key at `section.key`. Raises ConfigError, which suggests a similar name."""
         section, _, name = path.partition(".")
         if section not in self.sections:
-            hint = near_miss(section, self.sections)
+            hint = tower_hint(path) or near_miss(section, self.sections)
             raise ConfigError(f"unknown section [{section}]{hint}")
         keys = self.sections[section].keys
         if name not in keys:
-            raise ConfigError(f"unknown key {path}{self._hint(section, name)}")
+            raise ConfigError(f"unknown key {path}{tower_hint(path) or self._hint(section, name)}")
         return keys[name]
 
     def _hint(self, section: str, name: str) -> str:

@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 from torchtitan_rl_ft.config.errors import ConfigError, listed
 from torchtitan_rl_ft.environments.adapters.libraries import opening, require
 from torchtitan_rl_ft.environments.protocol import Busy, Message, Tool
+from torchtitan_rl_ft.environments.results import ONLY_TEXT, BadResult
 from torchtitan_rl_ft.plugins.typed_json import plain
 
 CONNECT_S = 30.0
@@ -235,6 +236,8 @@ class OpenEnvSession:
         if not self._is_mcp or self._fields or output is None:
             return {"content": self._render(result)}
         if isinstance(output, dict) and isinstance(output.get("content"), list):
+            if any(part["type"] == "image" for part in output["content"]):
+                raise BadResult(ONLY_TEXT, output["content"])
             output = "\n".join(part.get("text", f"[{part['type']}]") for part in output["content"])
         return {"content": _text(output)}
 
