@@ -223,6 +223,10 @@ class RunFolder:
         """The journal of a debug mode. It is removed when the job ends."""
         return self.path / "scratch" / "journal"
 
+    def remove_images(self) -> None:
+        """For a complete run. A job that extends it gets them from the data again."""
+        shutil.rmtree(self.images, ignore_errors=True)
+
     def remove_scratch(self) -> None:
         shutil.rmtree(self.path / "scratch", ignore_errors=True)
 

@@ -26,6 +26,11 @@ def render(found: dict[str, Any]) -> str:
         "first prompt": found["prompt"],
         "first answer": json.dumps(found["answer"], ensure_ascii=False),
     }
+    if (images := found.get("images")) and images["of_row"]:
+        line = "{size[0]}x{size[1]}, seen as {scaled[0]}x{scaled[1]}: {tokens} tokens"
+        rows["images"] = "\n".join(
+            [f"of {images['row']}:", *map(line.format_map, images["of_row"])]
+        )
     if found["epochs"]:
         rows["run length"] = f"{found['steps']} steps, with rl.epochs = {found['epochs']:g}"
     if found["eval_prompts"]:

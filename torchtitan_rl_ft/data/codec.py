@@ -89,6 +89,14 @@ class Codec:
             ids += image.ids() + following
         return ids
 
+    def decodable(self, ids: list[int]) -> list[int]:
+        """A prompt's ids as the model's processor gives them, with its token for each image id."""
+        if min(ids, default=0) >= 0 or not (vision := self.vision):
+            return ids
+        token = vision.placeholder.removeprefix(vision.before).removesuffix(vision.after)
+        image_id = self.encode(token)[0]
+        return [image_id if i < 0 else i for i in ids]
+
     def response_text(self, ids: Sequence[int]) -> str:
         shown = list(itertools.filterfalse(self.hidden_ids.__contains__, ids))
         return self.tokenizer.decode(shown, skip_special_tokens=False)

@@ -38,6 +38,7 @@ from torchtitan_rl_ft.data.unseen import (
 )
 from torchtitan_rl_ft.images.packs import ImageLost, read_image
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
+from torchtitan_rl_ft.run_folder import RunFolder
 
 logger = logging.getLogger(__name__)
 
@@ -119,6 +120,11 @@ class DatasetSource:
             except ImageLost as e:
                 lost = e
         raise lost
+
+    def save_images(self, run: RunFolder) -> None:
+        """Raises OSError."""
+        for data in self._datasets:
+            snapshot.save_images(data, run)
 
     def next(self, n: int) -> Sequence[Prompt]:
         """Rows that the chat template refuses are logged and passed over."""
@@ -403,10 +409,18 @@ def _open(
     paths = paths_of(data.path)
     request = xxhash.xxh3_64_hexdigest(ascii((paths, split, data.subset, options)).encode())
     kept = snapshot.load(inputs, request) if inputs else None
-    if kept is not None:
+    if kept is not None and (not kept.pack or kept.store.pack.exists()):
         return kept
-    located = locate_all(paths, split, data.subset, commits)
-    return Dataset(located, open_store(located.name, located.files, options), request)
+    try:
+        located = locate_all(paths, split, data.subset, commits if kept is None else kept.commits)
+        found = Dataset(located, open_store(located.name, located.files, options), request)
+        if kept is not None and found.fingerprint != kept.fingerprint:
+            raise DataError(f"{found.name} has changed since the run read it; restore it")
+    except DataError as e:
+        if kept is None:
+            raise
+        raise DataError(f"the run no longer has its images, so it needs its data: {e}") from e
+    return found
 
 
 def _open_set(data: DataSection, table: EvalSet, read: Callable[..., Dataset]) -> Dataset:

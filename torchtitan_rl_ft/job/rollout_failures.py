@@ -8,6 +8,7 @@ import contextlib
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.log_tail import last_lines
+from torchtitan_rl_ft.images.packs import ImageLost
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.rollout.starvation import NothingToLearn, RolloutStalled
@@ -27,11 +28,13 @@ def end_job_if_deterministic(folder: RunFolder, error: Exception, step: int) -> 
     if note is None or storage_failure(error):
         return
     message = (
-        str(error) if isinstance(error, ConfigError | RolloutStalled) else describe_error(error)
+        str(error)
+        if isinstance(error, ConfigError | RolloutStalled | ImageLost)
+        else describe_error(error)
     )
     io_error = isinstance(error, OSError) or isinstance(error.__cause__, OSError)
     repeated = not io_error and note.read() == (step, message)
-    if repeated or isinstance(error, ConfigError | NothingToLearn):
+    if repeated or isinstance(error, ConfigError | NothingToLearn | ImageLost):
         code = ExitCode.CONFIG if isinstance(error, ConfigError) else ExitCode.FAILED
         log = folder.log_file("rollout", start_count())
         trace = last_lines(log) if repeated else []

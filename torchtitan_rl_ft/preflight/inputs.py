@@ -20,7 +20,8 @@ from torchtitan_rl_ft.config.sections.rl import NUMBERED_ROWS
 from torchtitan_rl_ft.data import run_date
 from torchtitan_rl_ft.data.stop_strings import decode
 from torchtitan_rl_ft.host.terminal import printable
-from torchtitan_rl_ft.images.marks import MARK
+from torchtitan_rl_ft.images.marks import MARK, marks_in
+from torchtitan_rl_ft.images.packs import ImageLost
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.plugins.protocols import (
@@ -33,10 +34,10 @@ from torchtitan_rl_ft.preflight import preview_episode
 from torchtitan_rl_ft.preflight.rules.evaluation import require_context
 from torchtitan_rl_ft.rewards.functions import RewardFailed
 from torchtitan_rl_ft.rewards.questions import answering
-from torchtitan_rl_ft.rewards.weighted import describe_prompt, open_rewards
+from torchtitan_rl_ft.rewards.weighted import describe_prompt
 from torchtitan_rl_ft.rollout import plugins
 from torchtitan_rl_ft.rollout.episode import Episode
-from torchtitan_rl_ft.rollout.input_checks import Inputs, Warn
+from torchtitan_rl_ft.rollout.input_checks import MEASURED_ROWS, Inputs, Warn
 from torchtitan_rl_ft.rollout.judges import Judges
 from torchtitan_rl_ft.rollout.judging import Scorer, open_environment
 from torchtitan_rl_ft.rollout.reward_probe import open_tag
@@ -147,7 +148,12 @@ def opened(resolved: Resolved, *, may_be_missing: bool = False) -> Generator[Inp
         run_date.load(resolved.run_folder.path, record=False)
         source = plugins.open_source(resolved.sections, context, continues=continues)
         drawn = () if resolved.sections.data.path else _first_batch(resolved, source)
-        yield Inputs(resolved, context, codec, source, drawn, stand_in)
+        inputs = Inputs(resolved, context, codec, source, drawn, stand_in)
+        inputs.check_images()
+        try:
+            yield inputs
+        except ImageLost as e:
+            raise ConfigError(str(e)) from e
 
 
 async def _episode(
@@ -190,7 +196,7 @@ def _facts(inputs: Inputs, warn: Warn) -> dict[str, Any]:
         "source": rl.data_source if data is None else data.description,
         # Decoded, the toy model's prompts would be little but its unknown token.
         "prompt": text if unknown or sees else decode(codec.tokenizer, ids),
-        "prompt_ids": ids,
+        "prompt_ids": codec.decodable(ids),
         "unknown_tokens": unknown,
         "answer": first.to_json()["answer"],
         "prompt_tokens": {
@@ -202,7 +208,26 @@ def _facts(inputs: Inputs, warn: Warn) -> dict[str, Any]:
             "measured": len(lengths),
         },
         "max_response_tokens": rollout.max_response_tokens,
-    }
+    } | _image_facts(inputs)
+
+
+def _image_facts(inputs: Inputs) -> dict[str, Any]:
+    """Lists the images of the first measured prompt that has any."""
+    data, codec = inputs.dataset, inputs.codec
+    if not (inputs.has_images and data and codec.vision):
+        return {}
+    prompts, unit = inputs.prompts(MEASURED_ROWS), codec.vision.unit
+    prompt = next((p for p in prompts if MARK.search(p.text)), prompts[0])
+    listed = [
+        {
+            "size": [mark.width, mark.height],
+            "scaled": [image.columns * unit, image.rows * unit],
+            "tokens": image.length,
+        }
+        for mark, image in zip(marks_in(prompt.text), codec.images(prompt.text), strict=True)
+    ]
+    totals = {"count": data.image_count, "bytes": data.image_bytes}
+    return {"images": totals | {"row": prompt.origin, "of_row": listed}}
 
 
 def _set_facts(inputs: Inputs) -> list[dict[str, Any]]:
@@ -245,9 +270,7 @@ async def _reward(
     others = [p for s in inputs.held_out if s.name and not episode for p in s.prompts[:1]]
     episode = episode or Episode(0, [], 0, inputs.codec)
     failures: list[str] = []
-    async with contextlib.AsyncExitStack() as stack:
-        rewards = await open_rewards(resolved, inputs.context, failures.append, given=given)
-        stack.push_async_callback(rewards.close)
+    async with inputs.rewards(resolved, failures.append, given) as rewards:
         try:
             scorer = Scorer(rewards, error_reward=resolved.sections.environment.error_reward)
             judged = await scorer.score(prompt, [episode], [response])
@@ -279,6 +302,7 @@ async def _reward(
 def describe_rows(found: dict[str, Any]) -> str:
     source = "numbered rows" if found["source"] == NUMBERED_ROWS else "a plug-in"
     rows = source if found["rows"] is None else f"{found['rows']:,} rows"
+    rows += f" with {found['images']['count']:,} images" if "images" in found else ""
     sets = ", ".join(f"{s['name']} {s['prompts']}" for s in found["eval_sets"] if s["name"])
     return f"{rows}, {found['eval_prompts']} prompts for evaluation" + (sets and f" ({sets})")
 

@@ -12,10 +12,12 @@ import os
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any, Protocol
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.host import open_files
+from torchtitan_rl_ft.images.packs import ImageLost
 from torchtitan_rl_ft.plugins.awaiting import is_async
 from torchtitan_rl_ft.plugins.connections import disconnected
 from torchtitan_rl_ft.plugins.guard import Launch
@@ -180,6 +182,8 @@ class WorkerSettings:
 
     warn: Callable[[str], None] = logger.warning
     epochs_per_step: float = 0.0
+    images: Path | None = None
+    """The folder with the packs, if the data has images."""
 
 
 class PluginWorkers:
@@ -201,6 +205,7 @@ class PluginWorkers:
             "seed": context.seed,
             "model_path": str(context.model_path),
             "args": settings.args,
+            "images": settings.images and str(settings.images),
         }
         cores = len(os.sched_getaffinity(0))
         self.pool = WorkerPool(
@@ -223,7 +228,8 @@ class PluginWorkers:
             raise ConfigError(f"{self._name} cannot be imported: {e}") from e
 
     async def ask(self, questions: Questions) -> list[dict[str, Any]]:
-        """One worker's answers, with "error" if a call failed. None follow a crash or a timeout."""
+        """One worker's answers, with "error" if a call failed. None follow a crash or a timeout.
+        Raises ImageLost."""
         answers: list[dict[str, Any]] = []
         try:
             await self._ask_again_after_death(questions, answers)
@@ -234,6 +240,8 @@ class PluginWorkers:
             cause = "service" if isinstance(e, WorkerRefused) else "response"
             answers.append({"error": str(e), "cause": cause})
         for (spec, _), answer in zip(questions, answers, strict=False):
+            if answer.get("lost"):
+                raise ImageLost(answer["lost"])
             if "traceback" in answer:
                 logger.info("%s = %r:\n%s", self._key, spec, answer["traceback"])
             if answer.get("on_gpu"):

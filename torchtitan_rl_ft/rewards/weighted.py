@@ -11,6 +11,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived.plugin_spec import BUILT_IN_REWARDS, PluginSpec, reward_specs
@@ -272,6 +273,7 @@ async def open_rewards(
     outages: Outages | None = None,
     given: Collection[str] = (),
     epochs_per_step: float = 0.0,
+    images: Path | None = None,
 ) -> WeightedRewards:
     """Load `rl.reward`, except the specs whose scores are `given` by the environment's workers.
     `warn` gets the failures of calls. Raises ConfigError."""
@@ -290,6 +292,7 @@ async def open_rewards(
         rl.reward_concurrency,
         advise,
         epochs_per_step,
+        images,
     )
     optional, tries = bool(rl.teacher) and not rl.reward, rl.max_prompt_failures
     rewards = WeightedRewards([], warn, limit, optional=optional, outages=outages, tries=tries)

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Awaitable
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -25,6 +25,12 @@ from torchtitan_rl_ft.plugins.workers.overlap import OverlappingCalls
 from torchtitan_rl_ft.rewards.conventions import NATIVE, SIGNATURES, TRL, RewardCall, detect
 from torchtitan_rl_ft.rewards.judge import Ticket, holding
 from torchtitan_rl_ft.rewards.scores import Score
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.rewards.lazy_images import RewardImages
+
+_images: RewardImages | None = None
+"""Set if the job's data has images."""
 
 
 class RewardWorker:
@@ -57,6 +63,8 @@ class RewardWorker:
     def start(self, request: dict[str, Any]) -> Any:
         """The answer, or an awaitable of it. A plain function runs outside the event loop."""
         request["prompt"] = Prompt.from_json(request["prompt"])
+        if _images and self.convention is not NATIVE:
+            request["prompt"] = _images.fill(request["prompt"])
         request["responses"] = [Response(**response) for response in request["responses"]]
         call = RewardCall(**request, args=self._args, options=self._options)
         result = self.convention.call(self._function, call)
@@ -130,13 +138,25 @@ async def _finish(answer: Awaitable[dict[str, Any]], ticket: Ticket | None) -> d
         return failure(e) | _used(ticket)
 
 
-def _used(ticket: Ticket | None) -> dict[str, bool]:
-    """Whether the call has asked a judge, and whether this process holds GPU memory."""
+def _used(ticket: Ticket | None) -> dict[str, Any]:
+    """Whether the call has asked a judge, and whether this process holds GPU memory or has failed
+    to read an image."""
     on_gpu = getattr(sys.modules.get("torch.cuda"), "is_initialized", bool)()
-    return {"asked": bool(ticket and ticket.asked), "on_gpu": on_gpu}
+    return {
+        "asked": bool(ticket and ticket.asked),
+        "on_gpu": on_gpu,
+        "lost": _images and _images.lost,
+    }
 
 
-def serve(key: str, specs: list[str], args: dict[str, Any], **plugin: Any) -> None:
+def serve(
+    key: str, specs: list[str], args: dict[str, Any], images: str | None = None, **plugin: Any
+) -> None:
+    global _images
+    if images:
+        from torchtitan_rl_ft.rewards.lazy_images import RewardImages  # imports PIL
+
+        _images = RewardImages(Path(images))
     # The function and its subprocesses must neither read requests nor print into the answers.
     calls = OverlappingCalls(os.dup(0), os.dup(1))
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)

@@ -27,6 +27,7 @@ from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.host.storage import mount_of
+from torchtitan_rl_ft.images.packs import ImageLost
 from torchtitan_rl_ft.job.rollout_failures import (
     end_job_if_deterministic,
     stop_trainers_when_fatal,
@@ -81,7 +82,7 @@ from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.run_folder import RunFolder, is_supervised, start_count
 from torchtitan_rl_ft.session_folder import Owner
 from torchtitan_rl_ft.storage import pause
-from torchtitan_rl_ft.supervisor.exits import exits_of, note_of
+from torchtitan_rl_ft.supervisor.exits import DRAIN_NOTE, exits_of, note_of
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
@@ -110,7 +111,7 @@ def main(resolved: Resolved) -> int:
         return clock.run(_interruptible(resolved, folder, events))
     except DumpInvalid as e:
         raise ConfigError(str(e)) from e
-    except (JournalError, RolloutStalled, DumpWriteError, OSError) as e:
+    except (JournalError, RolloutStalled, DumpWriteError, ImageLost, OSError) as e:
         ev.emit(events, ev.Fault, cause=str(e), subject=NAME)
         print(f"torchtitan: error: {NAME}: {e}", flush=True)
         return ExitCode.FAILED
@@ -206,6 +207,8 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
             ev.emit(events, ev.Warn, cause=cause)
     if debug_mode(sections.rollout) is not DebugMode.NONE and code == ExitCode.DONE:
         folder.remove_scratch()
+    if not is_supervised() and ledger.outcome and ledger.outcome.kind == "done":
+        folder.remove_images()
     return code
 
 
@@ -292,15 +295,20 @@ async def _load_plugins(
     require_context(resolved, context.model_path)
     run_date.load(resolved.run_folder.path, record=True)
     source = plugins.open_source(resolved.sections, context)
+    inputs = Inputs(resolved, context, codec, source)
+    inputs.check_images()
+    images = resolved.run_folder.images if inputs.has_images else None
+    if inputs.dataset and not is_supervised():  # the first role may have lacked the data
+        inputs.dataset.save_images(resolved.run_folder)
     per_step = plugins.epochs_per_step(source, resolved.sections)
     environment = await stack.enter_async_context(
         open_environment(resolved, context, codec, warn, step, epochs_per_step=per_step)
     )
     scorer = await stack.enter_async_context(
-        open_scorer(resolved, context, warn, step, environment, per_step)
+        open_scorer(resolved, context, warn, step, environment, per_step, images)
     )
     note = note_of(resolved.run_folder, Owner.from_environment(), "checked.json")
-    await stack.enter_async_context(checking(Inputs(resolved, context, codec, source), note, warn))
+    await stack.enter_async_context(checking(inputs, note, warn))
     return _Plugins(
         source, scorer, evaluation_sets(source, resolved.sections, codec, EvalRequest.of(resolved))
     )
@@ -346,7 +354,7 @@ def _loop(
     evaluator = Evaluator(
         context, plugged.held_out, rollout, evaluations, guard, exports, EvalRequest.of(resolved)
     )
-    drain_note = note_of(resolved.run_folder, Owner.from_environment(), "drain.json")
+    drain_note = note_of(resolved.run_folder, Owner.from_environment(), DRAIN_NOTE)
     return RolloutLoop(
         context, groups, batches, evaluator, guard, DeadlockGuard(context), drain_note
     )

@@ -131,6 +131,9 @@ def _prepare_and_run(
         if exit_code == ExitCode.DONE:  # the summary shows the steps of earlier jobs too
             for cause in warnings.starting_with(TRAINS_NOTHING):
                 say(f"warning: {cause}")
+            # Not in the rollout role, which evaluates again if it is restarted as it ends.
+            if not exits.was_drained(folder, session.owner):
+                folder.remove_images()
         return exit_code
 
 

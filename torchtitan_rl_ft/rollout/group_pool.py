@@ -18,6 +18,7 @@ from torchtitan_rl_ft.config.derived.groups import teacher_group
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.episodes import EpisodeSums
+from torchtitan_rl_ft.images.packs import ImageLost
 from torchtitan_rl_ft.journal.drop_kinds import CRASHED, GENERATION, TOO_LONG
 from torchtitan_rl_ft.journal.engine_records import ORIGIN
 from torchtitan_rl_ft.journal.errors import JournalError
@@ -30,6 +31,7 @@ from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.episode import GroupDropped
 from torchtitan_rl_ft.rollout.group_rollout import GroupFiltered, GroupRollout, ScoredGroup
+from torchtitan_rl_ft.rollout.image_limits import require_text
 from torchtitan_rl_ft.rollout.partials import PartialGroup, PartialWriter
 from torchtitan_rl_ft.rollout.protocols import DataSource, Prompt
 from torchtitan_rl_ft.rollout.response_keeper import ResponseKeeper
@@ -43,7 +45,7 @@ from torchtitan_rl_ft.rollout.wrong_engines.origins import origin_of
 
 logger = logging.getLogger(__name__)
 
-FATAL_ERRORS = (ConfigError, JournalError, RolloutStalled, OSError)
+FATAL_ERRORS = (ConfigError, ImageLost, JournalError, RolloutStalled, OSError)
 """Errors that no single group causes. An OSError means that events cannot be written."""
 
 COMMIT_DELAY_S = 0.1
@@ -298,6 +300,8 @@ class GroupPool:
         except Exception as e:  # the user's code
             logger.exception("the data source failed")
             raise RolloutStalled(f"the data source failed: {describe_error(e)}") from e
+        if not self._config.data.path:
+            require_text(prompts, self._context.codec)
         self._source_ended = len(prompts) < count
         self._context.background.wake()
         groups = [NewGroup(p.to_json(), f"{p.epoch}:{p.index}") for p in prompts]

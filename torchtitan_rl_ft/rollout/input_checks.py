@@ -8,8 +8,10 @@ import functools
 import inspect
 import logging
 import math
+import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from torchtitan_rl_ft.config.derived.model_folder import model_errors
@@ -17,6 +19,8 @@ from torchtitan_rl_ft.config.derived.plugin_spec import reward_specs
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.data.rendering import Renderer
+from torchtitan_rl_ft.images.marks import marks_in
+from torchtitan_rl_ft.images.packs import SUFFIX
 from torchtitan_rl_ft.journal.exits import ExitNote
 from torchtitan_rl_ft.models.served_model import vocabulary_size
 from torchtitan_rl_ft.plugins import loading
@@ -25,7 +29,9 @@ from torchtitan_rl_ft.rewards.functions import RewardFailed
 from torchtitan_rl_ft.rewards.questions import answering
 from torchtitan_rl_ft.rewards.weighted import WeightedRewards, open_rewards, runs_in_process
 from torchtitan_rl_ft.rollout.advantages import own_advantages
+from torchtitan_rl_ft.rollout.dumps import write_pack
 from torchtitan_rl_ft.rollout.evaluation.sets import EvaluationSet, held_out_sets
+from torchtitan_rl_ft.rollout.image_limits import require_image_support, require_text
 from torchtitan_rl_ft.rollout.reward_probe import (
     open_tag,
     reference_warning,
@@ -41,6 +47,8 @@ if TYPE_CHECKING:
 Warn = Callable[[str], None]
 
 logger = logging.getLogger(__name__)
+
+PIXELS = "data.max_image_pixels"
 
 MEASURED_ROWS = 1000
 """Token lengths are measured on at most this many rows, spread evenly over the data."""
@@ -103,6 +111,11 @@ class Inputs:
             return data.training_rows
         return sum(self._length(prompt) <= limit for prompt in data.training_prompts())
 
+    def check_images(self) -> None:
+        if self.has_images:
+            require_image_support(self.resolved)
+        require_text(self.drawn, self.codec)
+
     def warnings(self) -> Iterator[str]:
         """All that need no call of the reward."""
         if self.dataset is not None:
@@ -119,6 +132,7 @@ class Inputs:
                 f"prompts of {name}" if name else "evaluation prompts", lengths
             )
         yield from self._no_room_for_a_call()
+        yield from self._unused_pixel_limit()
 
     async def check_reward(self, rewards: WeightedRewards, warn: Warn) -> None:
         if not rewards.terms:  # a job with a teacher needs none
@@ -154,11 +168,31 @@ class Inputs:
         if not (self._probed or self._with_open_tag):
             return
         isolated = self.resolved.with_overrides([Override("rl.isolate_rewards", True)])
-        rewards = await open_rewards(isolated, self.context, logger.info)
-        try:
+        async with self.rewards(isolated, logger.info) as rewards:
             await self.check_reward(rewards, warn)
-        finally:
-            await rewards.close()
+
+    @contextlib.asynccontextmanager
+    async def rewards(
+        self, job: Resolved, warn: Warn, given: Sequence[str] = ()
+    ) -> AsyncIterator[WeightedRewards]:
+        """They can read the images of the probed prompts, and of each set's first one."""
+        async with contextlib.AsyncExitStack() as stack:
+            folder = None
+            if self.has_images:  # `preview` and `check` have no run folder
+                folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+                await asyncio.to_thread(
+                    write_pack, folder / f"probed{SUFFIX}", self._probed_images()
+                )
+            rewards = await open_rewards(job, self.context, warn, given=given, images=folder)
+            stack.push_async_callback(rewards.close)
+            yield rewards
+
+    def _probed_images(self) -> Iterator[bytes]:
+        assert self.dataset is not None
+        parts = [self.prompts(1), *(s.prompts[:1] for s in self.held_out), *self._probed.values()]
+        prompts = [self._with_open_tag, *(prompt for part in parts for prompt in part)]
+        marks = {mark for p in prompts if p for mark in marks_in(f"{p.text}{p.columns}")}
+        return map(self.dataset.image, (mark.digest for mark in marks))
 
     def _may_share_state(self, spec: str) -> bool:
         """Such a reward may count on being the only instance, beside its prompt source."""
@@ -218,6 +252,15 @@ class Inputs:
                     f"{self.resolved.where(key)}"
                 )
 
+    def _unused_pixel_limit(self) -> Iterator[str]:
+        if not self.resolved.is_set(PIXELS):
+            return
+        unused = f"{self.resolved.where(PIXELS)} has no effect"
+        if not self.has_images:
+            yield f"{unused}: the data has no images"
+        elif (vision := self.codec.vision) and vision.max_pixels < self.resolved.get(PIXELS):
+            yield f"{unused}: the model takes at most {vision.max_pixels} pixels of an image"
+
     def _too_long(self, what: str, lengths: Sequence[int]) -> Iterator[str]:
         key = "rollout.max_prompt_tokens"
         if count := sum(length > self.resolved.get(key) for length in lengths):
@@ -227,7 +270,7 @@ class Inputs:
             )
 
     def length_remedy(self) -> str:
-        lower = f", or lower {self.resolved.where('data.max_image_pixels')}" * self.has_images
+        lower = f", or lower {self.resolved.where(PIXELS)}" * self.has_images
         return f"raise {self.resolved.where('rollout.max_prompt_tokens')}{lower}"
 
     def _tokenizer_warnings(self) -> Iterator[str]:

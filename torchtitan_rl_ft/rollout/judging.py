@@ -9,6 +9,7 @@ import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.config.derived.plugin_spec import reward_specs
@@ -220,6 +221,7 @@ async def open_scorer(
     step: Callable[[], int],
     environment: JobEnvironment | None = None,
     epochs_per_step: float = 0.0,
+    images: Path | None = None,
 ) -> AsyncIterator[Scorer]:
     """Load `rl.reward` and `rl.filter`. A process may have only one scorer open at a time. Raises
     ConfigError, OSError."""
@@ -258,6 +260,7 @@ async def open_scorer(
             outages=outages,
             given=given,
             epochs_per_step=epochs_per_step,
+            images=images,
         )
         stack.push_async_callback(rewards.close)
         opened = stack.pop_all()

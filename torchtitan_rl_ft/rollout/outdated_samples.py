@@ -38,6 +38,8 @@ class SampledWith(msgspec.Struct):
     teacher: str = ""
     """The model that scored them."""
 
+    max_image_pixels: int = 0
+
     @classmethod
     def of(cls, job: Resolved) -> SampledWith:
         rollout, environment = job.sections.rollout, job.sections.environment
@@ -50,7 +52,8 @@ class SampledWith(msgspec.Struct):
         factory = Path(environment.factory).name if environment.recovery == "resume" else ""
         temperature = logprob_temperature(rollout.temperature, rollout.top_k)
         group = teacher_group(job.sections)
-        return cls(temperature, limits, factory, group.model if group else job.sections.rl.teacher)
+        teacher = group.model if group else job.sections.rl.teacher
+        return cls(temperature, limits, factory, teacher, job.sections.data.max_image_pixels)
 
     def why_not_trained(self, now: SampledWith) -> str:
         """What makes the log-probs of all samples unusable, if anything."""
@@ -65,6 +68,8 @@ class SampledWith(msgspec.Struct):
         for key, limit in now.token_limits.items():
             if limit < self.token_limits.get(key, 0):
                 return f"a higher {key}"
+        if self.max_image_pixels not in (0, now.max_image_pixels):
+            return "another data.max_image_pixels"
         if len({self.snapshots_of, now.snapshots_of} - {""}) > 1:
             return "another environment.factory"
         return ""

@@ -19,6 +19,8 @@ from torchtitan_rl_ft.session_folder import Owner, boot_s
 
 logger = logging.getLogger(__name__)
 
+DRAIN_NOTE = "drain.json"
+
 ASK_TIMEOUT_S = 5.0
 ASK_AGAIN_S = 1.0
 
@@ -148,6 +150,11 @@ def graceful_exit(resolved: Resolved, secret: str) -> GracefulExit | None:
         saving=lambda: anyone_saves(folder.phases),
         training=training,
     )
+
+
+def was_drained(folder: RunFolder, owner: Owner) -> bool:
+    """Such a job exits with 0, although its run is not complete."""
+    return ExitNote(folder.path / DRAIN_NOTE, owner.attempt).read() is not None
 
 
 def note_of(folder: RunFolder, owner: Owner | None, name: str = "exit.json") -> ExitNote | None:

@@ -124,7 +124,7 @@ def _avoid_busy_gpus(run: Resolved) -> None:
 
 @contextlib.contextmanager
 def _folder(out: Path | None) -> Generator[Path]:
-    """A temporary run folder, or `out`, which loses only its copies of models."""
+    """A temporary run folder, or `out`, which loses only its copies of models and images."""
     if out and out.exists() and (not out.is_dir() or os.listdir(out)):
         raise ConfigError(f"--out {out} already exists: remove it, or name a new folder")
     folder = out.resolve() if out else private_folder()
@@ -132,6 +132,6 @@ def _folder(out: Path | None) -> Generator[Path]:
     try:
         yield folder
     finally:
-        models = (model.FOLDER, "model", "model_converted", "frozen_models", "weights")
-        for name in models if out and (folder / "logs").exists() else ("",):
+        copies = (model.FOLDER, "model", "model_converted", "frozen_models", "weights", "images")
+        for name in copies if out and (folder / "logs").exists() else ("",):
             shutil.rmtree(folder / name, ignore_errors=True)

@@ -13,6 +13,7 @@ from torchtitan_rl_ft.config.derived.model_folder import converted_folder, metad
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.data import run_date
+from torchtitan_rl_ft.images.packs import SUFFIX
 from torchtitan_rl_ft.job.rollback import applying
 from torchtitan_rl_ft.job.rollback.later_files import step_files
 from torchtitan_rl_ft.job.rollback.target import Target
@@ -111,6 +112,9 @@ def copy_into(
             mark_downloaded(partial / copy.get(homes.CHECKPOINTS))
         if os.access(run.inputs, os.R_OK):  # not those of another user
             shutil.copytree(run.inputs, RunFolder(partial).inputs)
+            for pack in run.images.glob(f"data-*{SUFFIX}"):  # a script's data may be nowhere else
+                RunFolder(partial).images.mkdir(exist_ok=True)
+                files.link_or_copy(pack, RunFolder(partial).images / pack.name)
         for name, source in wanted.items():
             (partial / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(source, partial / name)

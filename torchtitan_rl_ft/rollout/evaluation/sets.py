@@ -19,6 +19,7 @@ from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.config.sections.data import EvalSet
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.plugins.protocols import DataSource, HeldOutSource, Prompt
+from torchtitan_rl_ft.rollout.image_limits import require_text
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.data.prompt_source import DatasetSource
@@ -61,10 +62,13 @@ def evaluation_sets(
     Raises ConfigError."""
     limit, sets = config.rollout.max_prompt_tokens, []
     for each in _requested(source, config, request) if request else held_out_sets(source, config):
+        if not config.data.path:
+            require_text(each.prompts, codec)
         prompts = [p for p in each.prompts if len(codec.encode_prompt(p.text)) <= limit]
         sets.append(replace(each, prompts=prompts, too_long=len(each.prompts) - len(prompts)))
     if request and not any(each.prompts for each in sets):
-        raise ConfigError(f"no prompt fits rollout.max_prompt_tokens = {limit}: raise it")
+        lower = ", or lower data.max_image_pixels" * bool(getattr(source, "image_count", 0))
+        raise ConfigError(f"no prompt fits rollout.max_prompt_tokens = {limit}: raise it{lower}")
     return sets
 
 

@@ -1,0 +1,241 @@
+"""Prompts with images: their ids, preview, rewards, refusals, dumps, and the run's copy."""
+
+import asyncio
+import json
+import os
+from dataclasses import replace
+from unittest import mock
+
+import pytest
+from config_jobs import job as job_of
+from rollout_parts import Host, ScriptedServing
+from vision_models import FAMILIES, IMAGE_TOKEN, Reference, make_vision_model, picture, png
+
+from torchtitan_rl_ft.commands.preview import render
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.environments import results
+from torchtitan_rl_ft.images.marks import Mark, digest_of
+from torchtitan_rl_ft.images.packs import ImageLost, read_image
+from torchtitan_rl_ft.images.tokens import find_images
+from torchtitan_rl_ft.job.inputs import freeze
+from torchtitan_rl_ft.journal.dump_files import DumpInvalid
+from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.preflight.inputs import check_data, check_inputs, opened, preview
+from torchtitan_rl_ft.rewards.weighted import open_rewards
+from torchtitan_rl_ft.rollout.dump_writer import DumpSettings
+from torchtitan_rl_ft.rollout.dumps import ModelIdentity, load_dump
+from torchtitan_rl_ft.rollout.outdated_samples import SampledWith
+from torchtitan_rl_ft.rollout.replay import DumpReplay, DumpSource
+
+PICTURES = [picture(0, 200, 100), picture(1), picture(2)]
+FILES = {digest_of(png(each)): png(each) for each in PICTURES}
+MARK = str(Mark(next(iter(FILES)), 200, 100))
+REWARDS = """
+import pickle
+import numpy as np
+
+def trl(completions, **kwargs):
+    return [np.asarray(first)[3, 150, 1] for first, _ in kwargs["images"]]
+
+def parts(prompts, completions):
+    first, _, text = prompts[0][-1]["content"]
+    assert text == {"type": "text", "text": "Which?"}
+    return [pickle.loads(pickle.dumps(first["image"])).getpixel((150, 3))[1]]
+
+def verl(solution_str, extra_info):
+    try:
+        return extra_info["images"][0].crop((150, 3, 151, 4)).tobytes()[1]
+    except Exception:
+        return 0
+
+def width(completions, images):
+    return [each[0].width for each in images]
+"""
+
+
+@pytest.fixture(scope="module")
+def models(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("models")
+    return {family: make_vision_model(folder / family, family) for family in FAMILIES}
+
+
+@pytest.fixture
+def job(tmp_path, models, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for i, data in enumerate(FILES.values()):
+        (tmp_path / f"{i}.png").write_bytes(data)
+    ask = {"prompt": [{"role": "user", "content": "Which?"}], "answer": "a"}
+    rows = [ask | {"images": ["0.png", f"{i}.png"]} for i in (1, 2)]
+    (tmp_path / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    (tmp_path / "rewards.py").write_text(REWARDS)
+    text = f"""
+        job.dump_folder = "run"
+        model.hf_assets_path = "{models["qwen2_5_vl"]}"
+        data.path = "rows.jsonl"
+        rl = {{reward = "exact_match", eval_prompts = 0}}
+        rollout = {{max_prompt_tokens = 120, max_response_tokens = 8}}
+    """
+    return lambda *argv: job_of(tmp_path, text, *argv)
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_ids_equal_those_of_the_processor(job, models, family):
+    with opened(job(f"--model.hf_assets_path={models[family]}")) as inputs:
+        codec, text = replace(inputs.codec, max_image_pixels=600), inputs.prompts(1)[0].text
+        ids = codec.encode_prompt(text)
+    expected = Reference(models[family], 600).inputs(*PICTURES[:2], "Which?")["input_ids"]
+    assert codec.decodable(ids) == expected[0].tolist() and IMAGE_TOKEN not in ids
+    assert [image.digest for _, image in find_images(ids)] == list(FILES)[:2]
+    response = codec.as_sampled(f"{MARK}!?", codec.encode_prompt(MARK), ["!"])
+    assert response.text == f"{MARK}!" and min(response.token_ids) >= 0
+
+
+def test_a_mark_is_text_to_a_model_that_cannot_see(tmp_path):
+    codec = Codec.of(make_tiny_model(tmp_path / "model", 0))
+    assert codec.encode_prompt(MARK) == codec.encode(MARK)
+
+
+def test_preview_lists_the_images_and_rewards_get_them(job):
+    specs = ",".join(f"rewards.py:{name}" for name in ("trl", "parts", "verl"))
+    found = preview(job(f"--rl.reward={specs}"), ["a"], pytest.fail)
+    assert found["reward"] == 3 * PICTURES[0].getpixel((150, 3))[1]
+    assert found["prompt_ids"].count(IMAGE_TOKEN) == 70 and not found["unknown_tokens"]
+    for part in ("2 rows with 3 images", "200x100, seen as 88x40: 55 tokens", "24: 15 tok", MARK):
+        assert part in render(found)
+
+
+async def test_only_pixels_are_read_and_their_loss_is_no_score(job, tmp_path):
+    async def score(name):
+        with opened(resolved := job(f"--rl.reward=rewards.py:{name}")) as inputs:
+            rewards = await open_rewards(resolved, inputs.context, pytest.fail, images=tmp_path)
+        try:
+            return await rewards.judge(inputs.prompts(1)[0], [inputs.codec.as_sampled("a")])
+        finally:
+            await rewards.close()
+
+    assert (await score("width")).rewards == [200]
+    with pytest.raises(ImageLost, match="lacks it"):
+        await score("verl")
+
+
+@pytest.mark.parametrize(
+    ("keys", "why"),
+    [([], "the model takes at most 4096"), (["--data.ignore_columns=images"], "the data has no")],
+)
+def test_a_pixel_limit_without_effect_is_named(job, keys, why):
+    check_data(job("--data.max_image_pixels=9000", *keys), (warnings := []).append)
+    assert f"has no effect: {why}" in warnings[-1]
+
+
+def test_a_long_prompt_names_the_pixel_limit(job):
+    with pytest.raises(ConfigError, match="too long .* or lower data.max_image_pixels"):
+        check_data(job("--rollout.max_prompt_tokens=60"), print)
+
+
+def test_no_response_continues_on_an_image_of_another_size(job):
+    before, now = (SampledWith.of(job(f"--data.max_image_pixels={n}")) for n in (5000, 9000))
+    assert before.why_not_continued(now) == "another data.max_image_pixels"
+
+
+@pytest.mark.parametrize(
+    ("key", "error"),
+    [
+        ("environment.tools=rewards.py:width", "with tools, .* remove environment.tools"),
+        ("rl.teacher=big", "with a teacher"),
+        ('rollout.groups=[{"name": "j", "role": "frozen"}]', "with a judge"),
+        ('rollout.groups=[{"name": "p", "role": "prefill"}]', "with prefill and decode"),
+        ("rollout.external_urls=http://engine.invalid", "with external engines"),
+        ("rollout.router=smg", "with the gateway"),
+        ("parallelism.context_parallel_degree=2", "with context parallelism"),
+        ("rollout.engine_args=--model-impl=transformers", "with SGLang's --model-impl"),
+        ("rollout.engine_args=--language-only", "with SGLang's --language-only"),
+        ("model.vlm.freeze_vision_encoder=false", "tower is always frozen"),
+        ("actor_rollout_ref.actor.freeze_vision_tower=false", "tower is always frozen"),
+    ],
+)
+def test_refusals(job, key, error):
+    for check in (check_data, check_inputs, lambda job, warn: preview(job, [], warn)):
+        with pytest.raises(ConfigError, match=error):
+            check(job(f"--{key}"), print)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        repr(MARK),
+        '"?", raw=[{"role": "user", "content": [{"type": "image"}]}]',
+        '"?", columns={"image": Image.new("L", (9, 9))}',
+    ],
+)
+def test_a_plug_in_cannot_give_images(job, tmp_path, fields):
+    (tmp_path / "own.py").write_text(
+        "from PIL import Image\nfrom torchtitan_rl_ft import Prompt\nclass Own:\n"
+        f"    def __init__(self, context): pass\n    def next(self, n): return [Prompt({fields})]"
+    )
+    own = job("--data.path=", "--rl.data_source=own.py:Own", "--rollout.journal=false")
+    with pytest.raises(ConfigError, match="rl.data_source: .* has (an image|the type Image)"):
+        preview(own, [], print)
+
+
+def test_a_tool_cannot_return_images():
+    image = PICTURES[1]
+    for value in (image, png(image), ("ok", {"plot": image}), [{"type": "image", "data": "iV"}]):
+        with pytest.raises(results.BadResult, match="images and audio are not supported"):
+            results.text(value)
+    assert results.text(listed := [{"type": "image", "name": "a.png"}]) == str(listed)
+
+
+def test_the_evaluation_of_a_complete_run_gets_its_images_from_the_data(job, tmp_path):
+    freeze(run := job())
+    run.run_folder.remove_images()
+    with mock.patch.dict(os.environ, run.run_folder.inputs_env()):
+        freeze(job("--job.dump_folder=eval"))
+        assert {name: read_image(tmp_path / "eval/images", name) for name in FILES} == FILES
+        picture(7, 9, 9).save("1.png")
+        with pytest.raises(ConfigError, match="no longer has its images.* has changed"):
+            freeze(job("--job.dump_folder=again"))
+
+
+class Blind(ScriptedServing):
+    async def generate(self, request, on_chunks=None):
+        return await super().generate(mock.Mock(n=request.n, input_ids=[5, 6]))
+
+
+async def test_dumps_carry_their_images(job, tmp_path):
+    freeze(job())
+    template, model = f"{tmp_path}/{{rollout_id}}.dump", ModelIdentity("", 0, "")
+    with opened(only := job("--rollout.debug_mode=rollout_only")) as inputs:
+        keys = {"source": inputs.source, "codec": inputs.codec, "config": only.sections}
+        dumps = DumpSettings(template, tmp_path, model, 0, required=True)
+        host = Host(tmp_path / "run", Blind(), dumps=dumps, **keys)
+        host.publish()
+        await asyncio.wait_for(host.loop.run(), 60)
+    stored = (tmp_path / "1.dump").read_bytes()
+    assert [stored.count(data) for data in FILES.values()] == [1, 1, 1]
+
+    trainer, images = Host(tmp_path / "new", Blind()), tmp_path / "new/images"
+    source = DumpSource(template, tmp_path / "new", 3, 1.0, 0, "token", 128)
+    replay = asyncio.create_task(DumpReplay(trainer.ledger, source, trainer.events).run())
+    for step in (1, 2, 3):
+        found = find_images((await trainer.batch(60)).arrays["tokens"])
+        assert {each.digest: read_image(images, each.digest) for _, each in found} == FILES
+        await trainer.train()
+        trainer.journal.free_through(step)
+    await replay
+    assert (images / "dump-3.pack").exists() and not (images / "dump-1.pack").exists()
+
+    with pytest.raises(DumpInvalid, match="has images, which do not work with context"):
+        replace(source, context_parallel=True).check(model)
+    (tmp_path / "1.dump").write_bytes(stored.replace(b"IDAT", b"IDAX"))
+    with pytest.raises(DumpInvalid, match="an image does not match"):
+        load_dump(tmp_path / "1.dump")
+
+
+async def test_a_lost_image_ends_the_loop_and_drops_no_prompt(tmp_path):
+    host = Host(tmp_path, ScriptedServing(), groups=1)
+    host.serving.fail = lambda request: ImageLost("gone")
+    host.publish()
+    with pytest.raises(ImageLost):
+        await asyncio.wait_for(host.loop.run(), 60)
+    assert len(host.journal.pending()) == host.journal.counts()["issued"]
