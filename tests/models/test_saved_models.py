@@ -31,6 +31,8 @@ pytestmark = [
     pytest.mark.extended,
     pytest.mark.filterwarnings("ignore:torch.distributed is disabled"),
 ]
+# The first is refused, and AutoModelForCausalLM does not load the others.
+LEFT_OUT = {("qwen3_moe", "as_in_memory"), ("idefics3", "causal"), ("qwen2_5_vl", "causal")}
 
 
 def released(folder, family):
@@ -57,7 +59,7 @@ def trainer_weights(policy, folder):
 
 @pytest.mark.parametrize(
     ("family", "way"),
-    [(f, way) for f in SUPPORTED for way in WAYS if (f, way) != ("qwen3_moe", "as_in_memory")],
+    [(f, way) for f in SUPPORTED for way in WAYS if (f, way) not in LEFT_OUT],
 )
 def test_a_saved_model_gets_the_released_layout(tmp_path, family, way):
     source = released(tmp_path / "released", family)

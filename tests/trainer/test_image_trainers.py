@@ -110,10 +110,14 @@ def test_one_of_two_ranks_has_images_and_then_loses_them(run, family):
         assert_same_gradients(found, expected)
         trainer.abandon_pass()
 
-        trainer.committed = lambda _: (run.folder.images / "test.pack").unlink(missing_ok=True)
+        def lose(_):
+            run.read.reset_mock()
+            (run.folder.images / "test.pack").unlink(missing_ok=True)
+
+        trainer.committed = lose
         with pytest.raises(ImageLost, match="start the job again"):
             trainer.train()
-        trainer.link.gather(None)
+        assert sorted(trainer.link.gather(run.read.called)) == [False, True]
 
     assert in_forks(main, ranks=2) == [0, 0]
     assert export_checkpoint(run.folder.path, run.folder.path / "out") == 1

@@ -29,6 +29,7 @@ from torchtitan_rl_ft.models.hf_config import (
 )
 from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS, is_for_text_model
 from torchtitan_rl_ft.models.tokenizer import named_tokens, tokenizer_query
+from torchtitan_rl_ft.models.vision import pixel_settings
 from torchtitan_rl_ft.weights.model_digest import DIGEST_FILE, weights_digest
 
 
@@ -46,6 +47,9 @@ def record_model(resolved: Resolved, *, fresh: bool) -> None:
                 (copy / DIGEST_FILE).write_text(weights_digest(source))
             if (lora := _lora_record(resolved, source_folder(resolved))) is not None:
                 lora.write(copy)
+    elif pixel_settings(target) != pixel_settings(source):  # see `model_differences`
+        (target / "processor_config.json").unlink(missing_ok=True)
+        copy_metadata(source, target, ["*processor_config.json"])
     if query := tokenizer_query(source):
         query.keep_in(target)
     if trains and isinstance(model := read_architecture(source), WrappedArchitecture):
@@ -68,6 +72,8 @@ def model_differences(
         with tempfile.TemporaryDirectory() as scratch:
             now = _metadata(job_conversion(resolved, new).preview(Path(scratch)))
         found = [part for part, value in _metadata(reference).items() if value != now[part]]
+    if "data.max_image_pixels" in earlier.missing:  # that release took no images
+        found = [part for part in found if part != "image processor"]
     if "config.json" not in found:  # another adapter may be why the tokenizer differs
         _require_same_lora(resolved, new)
     if source is not None and not has_weights(source):
@@ -122,6 +128,7 @@ def _metadata(folder: Path) -> dict[str, Any]:
         "config.json": config_digest(read_hf_config(folder), ""),
         "tokenizer": read_json(folder / "tokenizer.json") | {"truncation": None, "padding": None},
         "chat template": template,
+        "image processor": pixel_settings(folder),
         "end tokens": (
             configured_token_ids(folder, "eos_token_id"),
             named_tokens(folder).get("eos_token"),

@@ -72,6 +72,21 @@ def vision_of(folder: Path) -> Vision | None:
     return Vision(f"{before}<|image_pad|>{after}", before, after, unit, least, most, False, True)
 
 
+def pixel_settings(folder: Path) -> list[Any] | None:
+    """All that decides the inputs of the tower, whichever version of transformers saved it. None
+    if the model cannot take images."""
+    try:
+        vision, settings = vision_of(folder), image_settings(folder)
+    except ModelConfigError:
+        return None
+    if vision is None:
+        return None
+    defaults: dict[str, Any] = dict.fromkeys(("do_resize", "do_rescale", "do_normalize"), True)
+    defaults |= {"image_mean": None, "image_std": None, "rescale_factor": 1 / 255}
+    defaults |= {"resample": 1 if vision.square else 3, "temporal_patch_size": 2}
+    return [vision, *(settings.get(name, value) for name, value in defaults.items())]
+
+
 def image_settings(folder: Path) -> dict[str, Any]:
     """Those of the image processor, from either file of transformers. Raises ModelConfigError."""
     path = folder / "processor_config.json"
