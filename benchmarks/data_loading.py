@@ -1,10 +1,10 @@
-"""Time and private memory to open 100,000 and 1,000,000 rows of data.
+"""Time and private memory to open 100,000 and 1,000,000 rows, and 2,000 and 20,000 images.
 
-    python -m benchmarks.data_loading [--quick] [--verify] [--out FILE]
+    python -m benchmarks.data_loading [--quick] [--images] [--verify] [--out FILE]
 
 Each file is opened in a fresh process, first with an empty cache and then again, as after a
 restart. Times are CPU seconds without imports. Memory is the peak of anonymous resident pages,
-sampled every 10 ms.
+sampled every 10 ms. For images, it also counts the pages of mapped files.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import multiprocessing
 import os
+import random
 import sys
 import tempfile
 import time
@@ -23,6 +24,7 @@ import psutil
 import pyarrow.csv
 import pyarrow.json
 import pyarrow.parquet
+from PIL import Image
 
 from benchmarks.report import Aim, finish, options
 
@@ -54,6 +56,21 @@ def write_files(folder: Path, rows: int) -> None:
     pyarrow.parquet.write_table(table, folder / "rows.parquet")
 
 
+def write_images(folder: Path, count: int) -> None:
+    """Different files of 28 kB, beside a JSON Lines file and in one row group of a Parquet file."""
+    (folder / "config.json").write_text('{"model_type": "qwen2_5_vl"}')
+    (folder / "preprocessor_config.json").write_text("{}")
+    rows: list[dict[str, Any]] = [
+        {"question": "What is it?", "image": f"{i}.png"} for i in range(count)
+    ]
+    (folder / "images.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    for i, row in enumerate(rows):
+        noise = Image.frombytes("RGB", (96, 96), random.Random(i).randbytes(3 * 96 * 96))
+        noise.save(path := folder / row["image"], compress_level=0)
+        row["image"] = {"bytes": path.read_bytes()}
+    pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), folder / "images.parquet")
+
+
 def open_source(path: Path) -> tuple[float, int | str]:
     """(CPU seconds until the first prompts, the number of rows or the refusal)."""
     context = PluginContext(0, tiny_tokenizer(), path.parent)
@@ -67,19 +84,19 @@ def open_source(path: Path) -> tuple[float, int | str]:
 
 
 def measure(path: Path) -> tuple[float, float, int | str]:
-    """(CPU seconds, peak private MB, result) of `open_source` in a fresh process."""
+    """(CPU seconds, peak MB, result) of `open_source` in a fresh process."""
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
         worker = psutil.Process(pool.submit(os.getpid).result())
         future, peak = pool.submit(open_source, path), 0
         while wait([future], timeout=0.01).not_done:
             memory = worker.memory_info()
-            peak = max(peak, memory.rss - memory.shared)
+            peak = max(peak, memory.rss - memory.shared * (path.stem != "images"))
         seconds, result = future.result()
     return seconds, peak / 1e6, result
 
 
 def measure_format(path: Path, rows: int) -> dict[str, Any]:
-    first_s, private_mb, found = measure(path)
+    first_s, peak_mb, found = measure(path)
     again_s, _, found_again = measure(path)
     if not found == found_again == rows:
         raise RuntimeError(f"{path}: expected {rows} rows, got {found} and {found_again}")
@@ -89,7 +106,7 @@ def measure_format(path: Path, rows: int) -> dict[str, Any]:
         "file_mb": round(path.stat().st_size / 1e6),
         "first_s": round(first_s, 3),
         "again_s": round(again_s, 3),
-        "private_mb": round(private_mb),
+        "resident_mb" if path.stem == "images" else "private_mb": round(peak_mb),
     }
     print("  ".join(f"{name} {value}" for name, value in result.items()), flush=True)
     return result
@@ -115,8 +132,27 @@ def aims_of(small: list[dict], large: list[dict]) -> dict[str, Aim]:
     }
 
 
+def measure_images(base: int) -> tuple[dict[str, Any], dict[str, Aim]]:
+    results = []
+    for count in (base, 10 * base):
+        with tempfile.TemporaryDirectory(prefix="data-loading-") as name:
+            os.environ["XDG_CACHE_HOME"] = name
+            write_images(Path(name), count)
+            results.append(
+                [measure_format(path, count) for path in sorted(Path(name).glob("images.*"))]
+            )
+    small, large = results
+    growth = max(b["resident_mb"] / a["resident_mb"] for a, b in zip(small, large, strict=True))
+    return {"files": small + large}, {"memory for 10 times the images": Aim(growth, 1.5)}
+
+
 def main() -> int:
-    args = options(__doc__, quick="a tenth of the sizes").parse_args()
+    parser = options(__doc__, quick="a tenth of the sizes")
+    parser.add_argument("--images", action="store_true", help="measure images instead of text")
+    args = parser.parse_args()
+    if args.images:
+        figures, aims = measure_images(200 if args.quick else 2000)
+        return finish("data_loading_images", figures, aims, verify=args.verify, out=args.out)
     base, huge_mb = (10_000, 20) if args.quick else (100_000, 200)
     results = []
     with tempfile.TemporaryDirectory(prefix="data-loading-") as name:

@@ -43,6 +43,7 @@ TEACHER = {"rl.teacher": "teacher"}
 ASYNC = {"rl.mode": "async", "rl.max_policy_age": 1}
 SAMPLED = {"rl.eval_temperature": 0.5}
 SETS = {"data.path": "sets", "data.subset": "a"}
+IMAGES = {"model.hf_assets_path": "./seeing", "data.path": "images.jsonl"}
 TOOLS = {"environment.tools": "game.py:echo"}
 GAME = {"environment.factory": "game.py:Game"}
 STALLS = GAME | {"environment.options": {"stall_s": 60}, "environment.timeout_s": 1}
@@ -153,6 +154,7 @@ EFFECTS = {
     "data.encoding": Effect(samples, "cp1251"),
     "data.skip_bad_rows": Effect(starts, True, inputs={"data.path": "bad.jsonl"}),
     "data.max_row_bytes": Effect(starts, 80),
+    "data.max_image_pixels": Effect(samples, 4096, IMAGES),
     "environment.error_reward": Effect(
         samples, -5.0, inputs={"rl.reward": "key_effects:fragile_reward"}
     ),

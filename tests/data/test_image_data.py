@@ -206,6 +206,21 @@ def test_a_prompt_that_would_lose_its_images_is_refused():
         opened(stored({}, {"image": "r.png"}))
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("family", ["qwen3_5", "qwen2_5_vl", "idefics3"])
+def test_the_text_is_the_processors(family):
+    from transformers import AutoProcessor
+    from vision_models import make_vision_model
+
+    shutil.rmtree("model")
+    processor = AutoProcessor.from_pretrained(make_vision_model(Path("model"), family))
+    for parts in ([SLOT, Q], [Q, SLOT, SLOT], [Q]):
+        chat = [turn("system", [Q]), turn("user", parts)]
+        text = processor.apply_chat_template(chat, add_generation_prompt=True)
+        source = opened(stored({"prompt": chat, "images": ["r.png"] * parts.count(SLOT)}))
+        assert source.row(0).text == text.replace("<image>", R).replace(PLACEHOLDER, R)
+
+
 def test_a_template_that_takes_only_parts():
     write_model(Path("model"), "idefics3")
     loop = "{% for m in messages %}{% for p in m.content %}BODY{% endfor %}|{% endfor %}"

@@ -19,6 +19,7 @@ from safetensors.numpy import save_file
 from support.tool_models import call_text, reply_ids, save_tool_model
 from threaded_groups import Trainer, together
 from torchft.coordination import LighthouseServer
+from vision_models import make_vision_model, picture
 from xxhash import xxh3_64_hexdigest
 
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
@@ -96,6 +97,11 @@ def write_inputs(folder):
         lines = (row if name == "more" else row | {"system": None} for row in rows)
         path.write_text("".join(json.dumps(row, ensure_ascii=False) + "\n" for row in lines))
     (folder / "bad.jsonl").write_text((folder / "rows.jsonl").read_text() + "{\n")
+    limits = make_vision_model(folder / "seeing", "qwen2_5_vl") / "preprocessor_config.json"
+    limits.write_text(json.dumps(json.loads(limits.read_text()) | {"max_pixels": 80 * 80}))
+    picture(0, 80, 80).save(folder / "a.png")
+    rows = (folder / "rows.jsonl").read_text()
+    (folder / "images.jsonl").write_text(rows.replace("{", '{"image": "a.png", '))
     (folder / "adapter").mkdir()
     settings = {"peft_type": "LORA", "r": 1, "lora_alpha": 2, "target_modules": ["q_proj"]}
     (folder / "adapter/adapter_config.json").write_text(json.dumps(settings))

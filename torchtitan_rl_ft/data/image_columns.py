@@ -23,6 +23,7 @@ from torchtitan_rl_ft.plugins.typed_json import Tag
 _DETAIL = r"s?((path|file|name|url|uri|byte|base64|b64|data|list)s?)*\d*"
 _IMAGE_NAME = re.compile(f"(image|img|picture|photo){_DETAIL}")
 _CLIP_NAME = re.compile(f"(video|audio){_DETAIL}")
+_MEDIA_NAME = re.compile(f"{_IMAGE_NAME.pattern}|{_CLIP_NAME.pattern}")
 _SUFFIX = r"(?i:\.(?:a?png|jpe?g|jfif|mpo|webp|gif|bmp|tiff?|avif|hei[cf]|svg|eps))"
 _IMAGE_PATH = re.compile(rf"""{_SUFFIX}['"\]\s]*$""")
 _LISTED_PATH = re.compile(rf"""[\['"\s]*(.+?{_SUFFIX})(?:['"\],;|\s]+|$)""", re.S)  # a.png; b.png
@@ -41,6 +42,7 @@ class ImageColumns:
         self._fold = functools.lru_cache(1024)(lambda column: fold(str(column)))
         self._ignored = set(map(fold, options.ignore_columns))
         self._for_rewards = self._ignored | set(map(fold, (options.answer_key, *ANSWER_COLUMNS)))
+        self._plain: set[str] = set()  # the columns that only an unusual value makes worth a look
         self.found: tuple[str, ...] | None = None
         """The value of `Layout.images` for the rows so far."""
 
@@ -68,7 +70,12 @@ class ImageColumns:
     def _changes(self, row: Row, file: DataFile) -> Row:
         changes = {}
         for column, value in row.items():
-            if value is None or self._fold(column) in self._for_rewards:
+            if column in self._plain and _is_plain(value):
+                continue
+            name = self._fold(column)
+            if column not in (self.found or ()) and not _MEDIA_NAME.fullmatch(name):
+                self._plain.add(column)
+            if value is None or name in self._for_rewards:
                 continue
             try:
                 if (marked := self._cell(column, value, row, file)) is not value:
@@ -91,13 +98,9 @@ class ImageColumns:
             is_path = _IMAGE_PATH.search(value[-16:]) and len(value) < 4096
             if value.startswith(("[", "{")) and (named or is_path or "image" in value):
                 value = structure(value)
-            elif not (named or is_path or EMBEDDED.match(value) or _CLIP_NAME.fullmatch(name)):
-                return stored
             paths = _LISTED_PATH.findall(stored) if named and is_path and value is stored else []
             if paths[1:] and not self._files.exists(stored, _folder(file)):
                 value = paths
-        elif not (known or isinstance(value, list | dict | bytes)):
-            return stored
         if is_chat(value):
             messages = [self._message(message, row, file) for message in value]
             return stored if messages == value else messages
@@ -106,6 +109,7 @@ class ImageColumns:
             if not self._is_image(next(filter(None, items), None), name, file):
                 return stored
             self.found = (*(self.found or ()), column)
+            self._plain.discard(column)
         marks = [self._mark(source, file) for source in map(_source, items) if not blank(source)]
         return marks if isinstance(value, list) else next(iter(marks), None)
 
@@ -164,6 +168,13 @@ class ImageColumns:
         if not isinstance(source, str | bytes):
             raise BadRow(f"{excerpt(source)} is neither an image nor a path")
         return self._files.add(source, _folder(file))
+
+
+def _is_plain(value: Any) -> bool:
+    """A quick test that most cells of text data pass."""
+    if type(value) is not str:
+        return not isinstance(value, (list, dict, bytes))
+    return not (value[:1] in "[{" or _IMAGE_PATH.search(value[-16:]) or EMBEDDED.match(value))
 
 
 def _items(value: Any) -> list[Any]:

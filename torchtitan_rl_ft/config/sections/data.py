@@ -106,8 +106,8 @@ class DataSection:
     ignore_columns: Annotated[list[str], SHAPES_SAMPLES, SHAPES_SCORES] = field(
         default_factory=list
     )
-    """Columns that you leave out of the prompt on purpose, so that they cause no warning. Rewards
-    still get them."""
+    """Columns that you leave out of the prompt on purpose, such as images, so that they cause no
+    warning or error. Rewards still get them."""
 
     system_prompt: Annotated[str, SHAPES_SAMPLES, SHAPES_SCORES] = ""
     """System message for prompts that have none."""
