@@ -3,6 +3,8 @@
 import base64
 import gzip
 import json
+import os
+import signal
 import sys
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -14,8 +16,9 @@ import pytest
 import safetensors.torch
 from policies import write_policy
 from safetensors.numpy import load_file, save_file
-from serving_role import serving_role
+from serving_role import FAKES, serving_role
 from vision_models import FAMILIES, IMAGE_TOKEN, Reference, make_vision_model, picture, png
+from wrapped_models import CONFIGS
 
 from torchtitan_rl_ft.engines.client import EngineClient
 from torchtitan_rl_ft.images.marks import Mark, digest_of
@@ -30,8 +33,6 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 A, B, C, D, E = PICTURES = [picture(0), picture(1, 30, 70), *map(picture, (2, 3, 4))]
 QUESTION = ("Is ", A, " like ", B, "?")
 ARGUMENTS = ["--chunked-prefill-size=16"]  # which splits images
-SETUPS = {family: (family, {}) for family in FAMILIES}
-SETUPS["by_path"] = "idefics3", {"engine_python": sys.executable}
 
 
 class Scene:
@@ -79,13 +80,20 @@ def in_one_file(model):
     return model
 
 
-@pytest.fixture(scope="module", params=SETUPS)
+@pytest.fixture(scope="module", params=[*FAMILIES, "spawned_ranks"])
 def scene(request, tmp_path_factory):
-    run, (family, changes) = tmp_path_factory.mktemp("images"), SETUPS[request.param]
-    keys = {"engines": 1, "engine_args": ARGUMENTS, "placement": "colocated"} | changes
-    with serving_role(
-        run, model=in_one_file(make_vision_model(run / "vlm", family)), **keys
-    ) as role:
+    run, family = tmp_path_factory.mktemp("images"), request.param
+    keys = {"engines": 1, "engine_args": ARGUMENTS, "placement": "colocated"}
+    if family == "spawned_ranks":
+        family, program = "idefics3", run / "python"
+        program.write_text(f'#!/bin/sh\nexec {sys.executable} {FAKES}/spawning_engine.py "$@"\n')
+        program.chmod(0o755)
+        keys |= {"engine_python": str(program), "engine_args": [*ARGUMENTS, "--tp-size=2"]}
+    tower = CONFIGS[family]["vision_config"]
+    if family == "qwen2_5_vl":  # SGLang pads this width, as it does that of the released models
+        tower = tower | {"intermediate_size": 60}
+    model = in_one_file(make_vision_model(run / "vlm", family, vision_config=tower))
+    with serving_role(run, model=model, **keys) as role:
         role.folder.images.mkdir()
         with open(role.folder.images / "all.pack", "wb") as file:
             pack = PackWriter(file)
@@ -127,7 +135,7 @@ def test_the_tower_encodes_an_image_once_for_its_group(scene, tmp_path):
     scene.post("start_profile", output_dir=str(tmp_path), with_stack=False).raise_for_status()
     scene.sample(scene.ids(D, E, D), n=4, tokens=1)
     scene.post("stop_profile").raise_for_status()
-    (trace,) = tmp_path.glob("*.gz")
+    trace = min(tmp_path.glob("*.gz"))
     events = json.loads(gzip.decompress(trace.read_bytes()))["traceEvents"]
     assert sum(event.get("name") == "vision_tower" for event in events) == 2
 
@@ -147,6 +155,17 @@ def test_a_sample_is_the_same_in_any_batch_and_after_any_interruption(scene):
             scene.publish()  # which retracts them
         assert [each.result() for each in running][0] == alone
     assert not role.events("move")
+
+
+def test_another_engine_finishes_the_samples_of_a_killed_one(scene):
+    ids, role = scene.ids(*QUESTION), scene.role
+    undisturbed, drawn = scene.sample(ids, tokens=150), role.status()["drawn_tokens"]
+    with ThreadPoolExecutor() as threads:
+        running = threads.submit(scene.sample, ids, 8, 150, timeout_s=300)
+        role.until(lambda: role.status()["drawn_tokens"] > drawn)
+        os.kill(role.engines()[0]["pid"], signal.SIGKILL)
+        assert running.result() == undisturbed
+    assert role.status()["continued_tokens"]
 
 
 def test_features_do_not_outlive_their_tower(scene):

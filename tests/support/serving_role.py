@@ -93,7 +93,9 @@ class ServingRole:
             "timeout_s": 60.0,
             **fields,
         }
-        return self.client.post("/v1/generate", body, deadline_s=70)["samples"]
+        return self.client.post("/v1/generate", body, deadline_s=max(70, body["timeout_s"] + 10))[
+            "samples"
+        ]
 
     def until(self, predicate: Any, timeout_s: float = 120.0) -> float:
         """Seconds until `predicate()` holds."""

@@ -233,6 +233,17 @@ def test_only_matrices_that_a_release_has_blanked_must_be_loaded():
     assert not problem("model.norm.weight") and not problem("visual.blocks.0.attn.qkv_proj.weight")
 
 
+def test_a_tower_changes_only_with_the_published_one():
+    def ranks(second):
+        return [{"visual.merger.mlp.0.bias": checksum} for checksum in ("first", second)]
+
+    history = ChecksumHistory("digest", ranks("old"), tower="same")
+    assert history.problem(ranks("old"), "same") is history.problem(ranks("new"), "other") is None
+    assert "of rank 1 has changed" in history.problem(ranks("new"), "same")
+    history.blank = ranks("blank")
+    assert "of rank 1 was not loaded" in history.problem(ranks("blank"), "other")
+
+
 def test_a_rank_that_keeps_its_weights_is_no_witness() -> None:
     old, new = [{"a": "1"}, {"a": "2"}], [{"a": "3"}, {"a": "4"}]
     proof, torn = Proof("digest-2", None), [new[0], old[1]]

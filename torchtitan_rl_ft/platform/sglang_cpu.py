@@ -127,7 +127,7 @@ def begin_imports() -> None:
 def finish_imports(argv: Sequence[str], *more: str) -> None:
     """Import the rest, and the modules `more`. Only the model in `argv` matters."""
     _load_only_needed_model(argv)
-    if kernels := _model_kernels(argv):
+    if kernels := _model_kernels(argv, "Qwen2_5_VLFor"):  # whose processor imports Qwen3.5
         kernels.install()
     _prefill_shared_prefixes_once()
     if __package__:
@@ -150,9 +150,10 @@ def _install_kernels() -> None:
     install()
 
 
-def _model_kernels(argv: Sequence[str]) -> types.ModuleType | None:
-    """The module with further kernels that the model needs, if any."""
-    if not any(name.startswith("Qwen3_5For") for name in _architectures(argv)):
+def _model_kernels(argv: Sequence[str], *also: str) -> types.ModuleType | None:
+    """The module with further kernels that the model needs, if any. `also` names the starts of
+    further architectures that count."""
+    if not any(name.startswith(("Qwen3_5For", *also)) for name in _architectures(argv)):
         return None
     if __package__:
         from torchtitan_rl_ft.platform import sglang_cpu_qwen3_5
