@@ -10,6 +10,7 @@ from torchtitan_rl_ft.models.architecture import Architecture, Experts
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.families.wrapped import WrappedArchitecture
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
+from torchtitan_rl_ft.models.tower_size import TowerSize, read_tower
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,8 +78,10 @@ class Dimensions:
     splits_embedding: bool = True
     """Whether an engine's ranks share the embedding. With Gemma 3, each holds all of it."""
 
+    tower: TowerSize | None = None
+
     @classmethod
-    def of(cls, arch: Architecture) -> Dimensions:
+    def of(cls, arch: Architecture, tower: TowerSize | None = None) -> Dimensions:
         text = arch.text if isinstance(arch, WrappedArchitecture) else {}
         family = text.get("model_type")
         return Dimensions(
@@ -99,13 +102,14 @@ class Dimensions:
             wrapped=family or "",
             copies_kv_heads=family not in ("olmo2", "seed_oss", "smollm3"),
             splits_embedding=family != "gemma3_text",
+            tower=tower,
         )
 
 
 def read_dimensions(folder: Path) -> Dimensions | None:
     """None unless the folder holds a model of a known family. SGLang serves more."""
     try:
-        return Dimensions.of(read_architecture(folder))
+        return Dimensions.of(read_architecture(folder), read_tower(folder))
     except (ModelConfigError, OSError):
         return None
 
@@ -116,17 +120,27 @@ class ModelSize(Dimensions):
     """Those of the trainer's model, without an adapter."""
 
     carried: int = 0
-    """Parameters that are published and exported, but that trainers do not compute with."""
+    """Parameters that are published and exported, but not trained. They include the tower."""
 
     adapter: int = 0
     """The parameters of a LoRA adapter, which are then the only trained ones."""
 
+    image_bytes: int | None = None
+    """The size of the images in the job's data. None if that has not been read."""
+
     @classmethod
-    def of(cls, arch: Architecture, *, carried: int = 0, adapter: int = 0) -> ModelSize:
+    def of(
+        cls,
+        arch: Architecture,
+        tower: TowerSize | None = None,
+        *,
+        carried: int = 0,
+        adapter: int = 0,
+    ) -> ModelSize:
         return cls(
-            **vars(Dimensions.of(arch)),
+            **vars(Dimensions.of(arch, tower)),
             parameters=sum(map(math.prod, arch.tensor_shapes().values())),
-            carried=carried,
+            carried=max(carried, tower.parameters if tower else 0),
             adapter=adapter,
         )
 

@@ -17,6 +17,7 @@ from torchtitan_rl_ft.planning.shared_memory import VERSIONS_HELD, published_dty
 
 BATCH_BYTES_PER_TOKEN = 17
 TEXT_BYTES_PER_TOKEN, BYTES_PER_RESPONSE = 4, 300
+THUMBNAIL_BYTES_PER_STEP = 640 << 10
 
 
 @dataclass(frozen=True)
@@ -36,6 +37,8 @@ def disk_uses(job: Resolved, model: ModelSize) -> Iterator[DiskUse]:
     saves = job.get("checkpoint.enable") and not job.get("checkpoint.load_only")
     if saves and plan.trains:
         yield _checkpoints(job, model)
+    if model.image_bytes:
+        yield DiskUse("images", run.images, model.image_bytes)
     if not plan.publishes:
         return
     exported = model.published * ITEM_BYTES[precision.exported] + 4 * model.adapter
@@ -53,7 +56,7 @@ def disk_uses(job: Resolved, model: ModelSize) -> Iterator[DiskUse]:
     if model.adapter:
         yield DiskUse("adapters", run.adapters, (VERSIONS_HELD + 1) * 4 * model.adapter)
     yield DiskUse("batches", run.journal, _batch_bytes(job, saves))
-    yield DiskUse("responses", run.responses, _response_bytes(job))
+    yield DiskUse("responses", run.responses, _response_bytes(job, bool(model.image_bytes)))
 
 
 def _checkpoints(job: Resolved, model: ModelSize) -> DiskUse:
@@ -92,12 +95,14 @@ def _checkpoints(job: Resolved, model: ModelSize) -> DiskUse:
     return DiskUse("checkpoints", folder, most, least)
 
 
-def _response_bytes(job: Resolved) -> int:
+def _response_bytes(job: Resolved, has_images: bool) -> int:
     rl, rollout = job.sections.rl, job.sections.rollout
     groups = job.get("training.steps") * groups_per_batch(rl, job.sections.fault_tolerance)
     text = TEXT_BYTES_PER_TOKEN * (rollout.max_prompt_tokens + rollout.max_response_tokens)
     limit = job.sections.observability.responses_mb * 2**20
-    return int(min(limit, groups * rl.samples_per_prompt * (BYTES_PER_RESPONSE + text)))
+    thumbnails = has_images * job.get("training.steps") * THUMBNAIL_BYTES_PER_STEP
+    texts = groups * rl.samples_per_prompt * (BYTES_PER_RESPONSE + text)
+    return int(min(limit, texts + thumbnails))
 
 
 def _batch_bytes(job: Resolved, saves: bool) -> int:

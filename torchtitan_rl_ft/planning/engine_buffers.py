@@ -20,6 +20,9 @@ ATTENTION_WORKSPACE = 512 * MIB
 GRAPH_WORKSPACE = 10 * MIB
 """FlashInfer's, for each decode graph."""
 
+FEATURE_CACHE = 100 * MIB
+"""For the images that were encoded last."""
+
 SMALL_BUFFERS = 208 * MIB
 LOGIT_COPIES = 4
 """The logits, two temporaries of the sampler, and the logits of the overlapping batch."""
@@ -52,6 +55,8 @@ class EngineBuffers:
         lasting = self.kept + ATTENTION_WORKSPACE + 4 * slots * self.context
         lasting += self._activations(self.graph_batch + chunk * prefill_graphs)
         logits = 4 * max(requests, SCORED_TOKENS) * self.model.vocab_size
+        if tower := self.model.tower:  # it encodes one image at a time; allow for a whole chunk
+            lasting += FEATURE_CACHE + tower.activation_bytes(chunk, self.item_bytes)
         return lasting + LOGIT_COPIES * logits + self._activations(chunk)
 
     @property

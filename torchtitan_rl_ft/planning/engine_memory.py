@@ -16,6 +16,7 @@ from torchtitan_rl_ft.planning.engine_options import (
     peak_load,
 )
 from torchtitan_rl_ft.planning.footprint import GPU_PROCESS, Memory
+from torchtitan_rl_ft.planning.model_sizes import image_tokens
 from torchtitan_rl_ft.platform import sglang_cpu
 
 CPU_ENGINE_PROCESS = 5 * GIB // 4
@@ -78,12 +79,15 @@ def engine(job: Resolved, group: EngineGroup, model: ModelSize, *, on_gpu: bool)
     options = EngineOptions(rollout, group, model, peak_load(job.sections), base)
     ranks = options.sharding.shards * options.sharding.copies
     weights = options.sharding.parameters(model) * options.item_bytes
+    image = {}
+    if model.tower and (tokens := image_tokens(job, model)):
+        image["image"] = model.tower.activation_bytes(tokens, options.item_bytes)
     if not on_gpu:
         cache = options.token_bytes * options.number("--max-total-tokens", 0)
         cache += options.state_bytes * options.number("--max-mamba-cache-size", CPU_STATES)
-        each = {"process": CPU_ENGINE_PROCESS, "weights": weights, "KV cache": int(cache)}
+        each = {"process": CPU_ENGINE_PROCESS, "weights": weights, "KV cache": int(cache)} | image
         return EngineMemory(host={name: ranks * n for name, n in each.items()}, options=options)
-    device = {"weights": weights, "KV cache": options.token_bytes * rollout.longest_sample}
+    device = {"weights": weights, "KV cache": options.token_bytes * rollout.longest_sample} | image
     if options.state_bytes:
         device["recurrent states"] = options.states_per_request * options.state_bytes
     host = {"processes": (1 + ranks) * GPU_PROCESS}

@@ -55,13 +55,17 @@ def trainer_rank(job: Resolved, model: ModelSize, *, on_gpu: bool) -> Memory:
     if CopyUses.of(job).required:
         copies["copy of the state"] = state_copy(job, model)
     passes = Passes(job, model, on_gpu=on_gpu)
+    tower, image = passes.for_images()
     if not on_gpu:
+        state |= tower | image
         return Memory(host={"process": CPU_TRAINER_PROCESS} | state | passes.on_cpu() | copies)
     models = 1 + ("reference model" in state)
     if job.get("training.enable_cpu_offload"):
         copies, state = copies | state, {}
     elif rollout.placement == "colocated":
         copies["offloaded state"] = sum(state.values()) - trained - state_copy(job, model)
+        copies["offloaded state"] += tower.get("vision tower", 0)
+    state |= tower
     peak = _peak(job, model, passes, state.get("gradients", 0))
     rotary = models * model.layers * model.rotary_bytes * job.get("training.seq_len")
     tensors = state | {"buffers": SMALL_BUFFERS + rotary + passes.fsdp_buffers(models)} | peak
@@ -76,7 +80,7 @@ def trainer_rank(job: Resolved, model: ModelSize, *, on_gpu: bool) -> Memory:
 def _peak(job: Resolved, model: ModelSize, passes: Passes, gradients: int) -> dict[str, int]:
     """The temporary tensors on a GPU, at the moment of a step when they are largest."""
     ft = job.sections.fault_tolerance
-    moments = [passes.in_loss(), passes.in_layer()]
+    moments = [passes.in_loss(), passes.in_layer(), passes.for_images()[1]]
     if in_windows(ft) and ft.num_fragments > 1 and _streams(job):
         sent = {"fragment in flight": 3 * gradients // ft.num_fragments}
         moments = [moment | sent for moment in moments]

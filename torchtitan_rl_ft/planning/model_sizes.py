@@ -13,11 +13,15 @@ from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.files import carried_parameters
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.models.tower_size import read_tower
+
+PIXELS = "data.max_image_pixels"
 
 
 def size_of(folder: Path) -> ModelSize | None:
     with contextlib.suppress(ModelConfigError, OSError):  # SGLang serves more families
-        return ModelSize.of(read_architecture(folder), carried=carried_parameters(folder))
+        model, tower = read_architecture(folder), read_tower(folder)
+        return ModelSize.of(model, tower, carried=carried_parameters(folder))
     return None
 
 
@@ -27,3 +31,12 @@ def policy_size(job: Resolved) -> ModelSize | None:
     if size is None or (lora := job_lora(job, folder)) is None:
         return size
     return replace(size, adapter=lora.parameters)
+
+
+def image_tokens(job: Resolved, model: ModelSize) -> int:
+    """Those of the largest image that the job allows, or 0 if it has none. Data that has not been
+    read is taken to have images if the job limits their size."""
+    has_images = job.given(PIXELS) if model.image_bytes is None else model.image_bytes
+    if not (model.tower and has_images):
+        return 0
+    return min(model.tower.tokens(job.get(PIXELS)), job.sections.rollout.max_prompt_tokens)

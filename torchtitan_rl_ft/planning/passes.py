@@ -19,6 +19,7 @@ from torchtitan_rl_ft.config.schema.titan_markers import ROW_MULTIPLE
 from torchtitan_rl_ft.models.head_split import split_heads
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.planning.context_degrees import DEGREE as CONTEXT_DEGREE
+from torchtitan_rl_ft.planning.model_sizes import image_tokens
 from torchtitan_rl_ft.planning.trainer_options import compute_dtype, loss_chunk, stored_dtype
 
 EXPERT_IMBALANCE = 2
@@ -32,6 +33,9 @@ GAPS = "fragmentation"
 
 TIED_GAPS, UNTIED_GAPS = 1.2, 1.7
 """The multiples of that for a trained output layer, which are fitted to traces."""
+
+FEATURE_CACHE = 256 << 20
+"""For the images of a step's earlier rows (trainer/frozen_tower.py)."""
 
 CPU_LOGIT_BYTES, CPU_ENTROPY_BYTES = 21, 8
 """For each logit of a chunk, as benchmarks/loss_memory.py measures it."""
@@ -126,6 +130,19 @@ class Passes:
             "unsharded layers": gathered,
             GAPS: self._tokens * max(largest, self._recurrence() // 12),
         }
+
+    def for_images(self) -> tuple[dict[str, int], dict[str, int]]:
+        """What a rank holds throughout, and its peak while it encodes an image, before a row."""
+        model, keys = self._model, self._job.sections
+        if not (model.tower and (tokens := image_tokens(self._job, model))):
+            return {}, {}
+        towers, token = 1 + bool(keys.rl.kl_coef and keys.rl.kl_reference), self._size * model.dim
+        cache = min(FEATURE_CACHE, keys.rl.groups_per_step * keys.rollout.max_prompt_tokens * token)
+        held = {
+            "vision tower": towers * self._size * model.tower.parameters,
+            "image features": towers * (cache + self._tokens * self._context * token),
+        }
+        return held, {"image": model.tower.activation_bytes(tokens, self._size)}
 
     def fsdp_buffers(self, models: int) -> int:
         """The pools of FSDP's streams, without the gradients. Each of `models` has its own."""

@@ -20,6 +20,7 @@ from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.files import carried_parameters
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.models.tower_size import TowerSize, read_tower
 from torchtitan_rl_ft.planning.job_plan import Host, Nodes
 from torchtitan_rl_ft.planning.layout.choices import (
     default_layout,
@@ -63,6 +64,8 @@ class Chosen:
 class Planner:
     model: Architecture | None
     carried: int = 0
+    tower: TowerSize | None = None
+    image_bytes: int | None = None
 
     @classmethod
     def of(cls, job: Resolved, *, quick: bool = False) -> Self:
@@ -71,7 +74,7 @@ class Planner:
         unknown = (ModelConfigError, ConfigError) if quick else (ModelConfigError,)
         with tempfile.TemporaryDirectory() as scratch, contextlib.suppress(*unknown):
             folder = preview_folder(job, Path(scratch))
-            return cls(read_architecture(folder), carried_parameters(folder))
+            return cls(read_architecture(folder), carried_parameters(folder), read_tower(folder))
         if quick or job.sections.model.flavor in ("tiny", "hf"):
             return cls(None)
         from torchtitan_rl_ft.preflight.deep_checks import flavor_architecture  # imports torch
@@ -102,9 +105,8 @@ class Planner:
             return None
         with model_errors(job):
             lora = job_lora(job, self.model.tensor_shapes())
-        return ModelSize.of(
-            self.model, carried=self.carried, adapter=lora.parameters if lora else 0
-        )
+        size = ModelSize.of(self.model, self.tower, carried=self.carried)
+        return replace(size, adapter=lora.parameters if lora else 0, image_bytes=self.image_bytes)
 
     def _problems(self, job: Resolved) -> Iterator[str]:
         checked = CheckedJob(job, Machine())

@@ -25,6 +25,7 @@ from torchtitan_rl_ft.models.files import carried_parameters
 from torchtitan_rl_ft.models.lora import Lora
 from torchtitan_rl_ft.models.rope import Rope
 from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.models.tower_size import read_tower
 
 
 def run(resolved: Resolved) -> tuple[str, ModelSize]:
@@ -112,12 +113,13 @@ def _size(resolved: Resolved, model_config: Any, folder: Path) -> tuple[ModelSiz
     """Raises ConfigError, ModelConfigError."""
     if (folder / "config.json").exists():
         arch, carried = read_architecture(folder), carried_parameters(folder)
+        tower = read_tower(folder)
     else:
-        arch, carried = _registry_architecture(model_config), 0
+        arch, carried, tower = _registry_architecture(model_config), 0, None
         check_experts(resolved, arch.experts, arch.hidden_dim)
     check_context(resolved, arch)
     lora = job_lora(resolved, arch.tensor_shapes())
-    return ModelSize.of(arch, carried=carried, adapter=lora.parameters if lora else 0), lora
+    return ModelSize.of(arch, tower, carried=carried, adapter=lora.parameters if lora else 0), lora
 
 
 def _registry_architecture(model_config: Any) -> Architecture:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import os
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Flag, auto
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import psutil
 
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.job.start_warnings import StartWarnings
@@ -23,6 +26,8 @@ if TYPE_CHECKING:
     from torchtitan_rl_ft.preflight.auto_layout import Planner
     from torchtitan_rl_ft.preflight.layout import ClusterLayout
     from torchtitan_rl_ft.weights.transports.choice import TransportChoice
+
+T = TypeVar("T", "ModelSize", "Planner")
 
 
 class Command(Flag):
@@ -92,6 +97,20 @@ class Start:
     @property
     def host_bytes(self) -> int | None:
         return psutil.virtual_memory().total if self.this_host else None
+
+    def with_images(self, model: T) -> T:
+        """Add the size of the data's images. Only a model that can see them opens the data."""
+        return replace(model, image_bytes=self._image_bytes) if model.tower else model
+
+    @functools.cached_property
+    def _image_bytes(self) -> int | None:
+        if self.quick or not (self.plan.generates and self.job.sections.data.path):
+            return None
+        from torchtitan_rl_ft.preflight.inputs import opened  # slow to import
+
+        with contextlib.suppress(ConfigError), opened(self.job) as inputs:  # a later check says why
+            return inputs.dataset.image_bytes if inputs.dataset else None
+        return None
 
     def placed(self) -> JobPlan:
         """The roles on their host or nodes. Raises ConfigError if there are too few GPUs."""

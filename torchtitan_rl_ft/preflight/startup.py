@@ -26,7 +26,7 @@ def admit(start: Start, stack: contextlib.ExitStack) -> Resolved:
     table.require(start, Need.FOLDER)
     with setup.model_on_trial(job):
         table.require(start, Need.MODEL)
-    start.size = policy_size(job)
+    start.size = (size := policy_size(job)) and start.with_images(size)
     if on_ray := job.sections.cluster.on_ray:
         stack.enter_context(local_synced_folder(job.run_folder.path))
         stack.enter_context(cluster.request_scope(job))

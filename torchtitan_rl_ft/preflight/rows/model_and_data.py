@@ -11,6 +11,7 @@ from torchtitan_rl_ft.config.derived.converted_model import converted_preview
 from torchtitan_rl_ft.config.derived.model_folder import model_folder, require_own_model
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.job import setup
+from torchtitan_rl_ft.planning.model_sizes import PIXELS, image_tokens
 from torchtitan_rl_ft.preflight.findings import Finding, fact, refusal, warnings_of
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.preflight.rules.model import model_directory
@@ -24,8 +25,16 @@ def build(start: Start) -> Iterator[Finding]:
     """Build TorchTitan's config and the model without weights, as a trainer would."""
     from torchtitan_rl_ft.preflight import deep_checks  # imports torch
 
-    name, start.size = deep_checks.run(start.job)
-    yield fact(f"model {name}: {start.size}")
+    name, size = deep_checks.run(start.job)
+    size = start.size = start.with_images(size)
+    yield fact(f"model {name}: {size}")
+    if size.tower:
+        use = "engines only, because the data has no images"
+        if tokens := image_tokens(start.job, size):
+            use = f"engines and each trainer rank, for images of up to {tokens:,} tokens"
+        elif size.image_bytes is None:
+            use = f"engines; set {PIXELS} to plan for images in data that cannot be read here"
+        yield fact(f"vision tower: {size.tower.parameters:,} frozen parameters in {use}")
 
 
 def files(start: Start) -> Iterator[Finding]:

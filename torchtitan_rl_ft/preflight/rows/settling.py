@@ -39,7 +39,7 @@ def layout(start: Start) -> Iterator[Finding]:
     elif cluster.on_ray and cluster.autoscale:
         yield _default_layout(start, "a cluster that grows to the job's size")
     elif not checks.all_problems(start.for_rules):  # else the check of the keys reports them
-        start.planner = Planner.of(job, quick=start.quick)
+        start.planner = start.with_images(Planner.of(job, quick=start.quick))
         if not cluster.on_ray:
             host = Host("", len(gpus), True, gpus, start.host_bytes)
             yield from _layout_on_host(start, start.planner, host)
