@@ -203,7 +203,7 @@ class Engine(ScriptedServing):
         return [self.reply(request, seed, first) for seed in request.seeds or range(request.n)]
 
     def reply(self, request, seed, first):
-        seen = self.codec.response_text(request.input_ids)
+        seen = self.codec.response_text([i for i in request.input_ids if i >= 0])
         calls = "echo" in seen and "<tool_response>" not in seen
         text = (
             call_text("echo", text="ab"[seed % 2]) * 2

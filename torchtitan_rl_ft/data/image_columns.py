@@ -101,7 +101,7 @@ class ImageColumns:
             paths = _LISTED_PATH.findall(stored) if named and is_path and value is stored else []
             if paths[1:] and not self._files.exists(stored, _folder(file)):
                 value = paths
-        if is_chat(value):
+        if isinstance(value, list) and is_chat(value):
             messages = [self._message(message, row, file) for message in value]
             return stored if messages == value else messages
         items = _items(value)
