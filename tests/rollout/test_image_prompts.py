@@ -22,6 +22,8 @@ from torchtitan_rl_ft.job.inputs import freeze
 from torchtitan_rl_ft.journal.dump_files import DumpInvalid
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.preflight.inputs import check_data, check_inputs, opened, preview
+from torchtitan_rl_ft.preflight.rows import model_and_data
+from torchtitan_rl_ft.preflight.start import Command, Start
 from torchtitan_rl_ft.rewards.weighted import open_rewards
 from torchtitan_rl_ft.rollout.dump_writer import DumpSettings
 from torchtitan_rl_ft.rollout.dumps import ModelIdentity, load_dump
@@ -131,6 +133,12 @@ def test_a_pixel_limit_without_effect_is_named(job, keys, why):
 def test_a_long_prompt_names_the_pixel_limit(job):
     with pytest.raises(ConfigError, match="too long .* or lower data.max_image_pixels"):
         check_data(job("--rollout.max_prompt_tokens=60"), print)
+
+
+def test_a_model_that_is_not_here_is_not_called_blind(job):
+    start = Start(job("--model.hf_assets_path=./absent"), Command.CHECK, this_host=False)
+    (finding,) = model_and_data.data(start)
+    assert finding.ok is None and "not checked: the data's images need the model" in finding.text
 
 
 def test_no_response_continues_on_an_image_of_another_size(job):

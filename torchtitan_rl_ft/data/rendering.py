@@ -30,6 +30,10 @@ SYSTEM_ROLES = ("system", "developer")
 _OTHER_MODELS_TURN = re.compile(r"<[|｜][^\s<>]+[|｜]>|(<s>|<bos>)?\s*(\[INST\]|<start_of_turn>)")
 
 
+class ModelCannotSee(ValueError):
+    """The data has images, and the model takes only text."""
+
+
 class Renderer:
     def __init__(self, config: DataSection, context: PluginContext) -> None:
         """Raises ValueError."""
@@ -51,7 +55,7 @@ class Renderer:
         if (vision := vision_of(self._model)) is None:
             columns = [*self._config.ignore_columns, *(data.layout.images or ())]
             ignore = f"set data.ignore_columns = {json.dumps(columns, ensure_ascii=False)}"
-            raise ValueError(
+            raise ModelCannotSee(
                 f"{data.name} has images, which this model cannot see; use a vision model "
                 f"({', '.join(SEEING.values())}), or to train without them, "
                 + (ignore if data.layout.images else "remove the image parts of the messages")

@@ -18,6 +18,8 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections.rl import NUMBERED_ROWS
 from torchtitan_rl_ft.data import run_date
+from torchtitan_rl_ft.data.records import DataNotFound
+from torchtitan_rl_ft.data.rendering import ModelCannotSee
 from torchtitan_rl_ft.data.stop_strings import decode
 from torchtitan_rl_ft.host.terminal import printable
 from torchtitan_rl_ft.images.marks import MARK, marks_in
@@ -146,7 +148,13 @@ def opened(resolved: Resolved, *, may_be_missing: bool = False) -> Generator[Inp
         context = PluginContext(resolved.sections.rl.seed, codec.tokenizer, folder)
         continues = resolved.sections.recovery.auto_continue_train
         run_date.load(resolved.run_folder.path, record=False)
-        source = plugins.open_source(resolved.sections, context, continues=continues)
+        try:
+            source = plugins.open_source(resolved.sections, context, continues=continues)
+        except ConfigError as e:
+            if stand_in and isinstance(e.__cause__, ModelCannotSee):
+                missing = DataNotFound("the data's images need the model, which is not here")
+                e.problems, e.__context__ = [str(missing)], missing  # callers excuse this error
+            raise
         drawn = () if resolved.sections.data.path else _first_batch(resolved, source)
         inputs = Inputs(resolved, context, codec, source, drawn, stand_in)
         inputs.check_images()
