@@ -58,7 +58,7 @@ class PackSummary:
 class ImageFiles:
     def __init__(self, out: IO[bytes] | None) -> None:
         """`out` is an empty file for the pack."""
-        self._out, self._pack = out, out and PackWriter(out)
+        self._out, self._pack = out, PackWriter(out) if out else None
         self._stamps: dict[str, int] = {}
         self.marks: dict[str, str] = {}
         """By digest."""
