@@ -100,13 +100,13 @@ def test_a_resume_notices_other_pixels(tmp_path, family):
     settings = json.loads(path.read_text()) | {"image_mean": [0.5] * 3, "image_std": [0.5] * 3}
     path.write_text(json.dumps(settings))
     record_model(job, fresh=True)
+    job.write()
     image_processor(folder).save_pretrained(folder)
     assert model_differences(job, job) == []
     for change in ({"resample": 0}, {"max_pixels": 900, "max_image_size": {"longest_edge": 16}}):
         path.write_text(json.dumps(settings | change))
         assert model_differences(job, job) == ["image processor"]
 
-    job.write()
     stored = job.run_folder.resolved_config
 
     def released(table):
@@ -116,4 +116,5 @@ def test_a_resume_notices_other_pixels(tmp_path, family):
     before_images = Resolved.read(stored, only_to_look=True)
     assert model_differences(before_images, job) == []
     record_model(job, fresh=False)
+    job.write()
     assert model_differences(job, job) == []

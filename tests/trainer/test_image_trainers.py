@@ -96,7 +96,7 @@ def test_the_warm_up_compiles_all_that_images_need(run, family, mode):
 
 
 @pytest.mark.parametrize("family", ["qwen2_5_vl", "idefics3"])
-def test_one_of_two_ranks_has_images_and_then_loses_them(run, family):
+def test_one_of_two_ranks_has_no_images_or_loses_them(run, family):
     run.use(family, PROMPTS[::4], fault_tolerance__ranks_per_group=2, checkpoint__enable=True)
     expected = run.case.gradients()
 
@@ -111,13 +111,13 @@ def test_one_of_two_ranks_has_images_and_then_loses_them(run, family):
         trainer.abandon_pass()
 
         def lose(_):
-            run.read.reset_mock()
-            (run.folder.images / "test.pack").unlink(missing_ok=True)
+            if rank == 1:  # the other rank then waits in a collective
+                trainer._towers[0]._images = run.folder.path / "gone"
 
         trainer.committed = lose
         with pytest.raises(ImageLost, match="start the job again"):
             trainer.train()
-        assert sorted(trainer.link.gather(run.read.called)) == [False, True]
+        trainer.link.gather(None)
 
     assert in_forks(main, ranks=2) == [0, 0]
     assert export_checkpoint(run.folder.path, run.folder.path / "out") == 1

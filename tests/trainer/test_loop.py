@@ -94,6 +94,7 @@ def build(monkeypatch, participants=2, max_refusals=3, **answers):
         update={},
         should_continue_training=True,
     )
+    trainer.forget_images = lambda: None
     trainer.around_step = contextlib.nullcontext
     trainer.train_step = lambda data_iterator: loop.step()
     client = script.fake(

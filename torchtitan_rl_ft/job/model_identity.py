@@ -17,7 +17,7 @@ from torchtitan_rl_ft.config.derived.model_folder import (
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.data.chat_template import ChatTemplate
-from torchtitan_rl_ft.files import atomic_folder
+from torchtitan_rl_ft.files import atomic_folder, read_if_exists
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.families.wrapped import WrappedArchitecture
 from torchtitan_rl_ft.models.files import copy_metadata, has_weights
@@ -47,7 +47,7 @@ def record_model(resolved: Resolved, *, fresh: bool) -> None:
                 (copy / DIGEST_FILE).write_text(weights_digest(source))
             if (lora := _lora_record(resolved, source_folder(resolved))) is not None:
                 lora.write(copy)
-    elif pixel_settings(target) != pixel_settings(source):  # see `model_differences`
+    elif pixel_settings(target) != pixel_settings(source):  # see `_predates_images`
         (target / "processor_config.json").unlink(missing_ok=True)
         copy_metadata(source, target, ["*processor_config.json"])
     if query := tokenizer_query(source):
@@ -72,8 +72,8 @@ def model_differences(
         with tempfile.TemporaryDirectory() as scratch:
             now = _metadata(job_conversion(resolved, new).preview(Path(scratch)))
         found = [part for part, value in _metadata(reference).items() if value != now[part]]
-    if "data.max_image_pixels" in earlier.missing:  # that release took no images
-        found = [part for part in found if part != "image processor"]
+    if "image processor" in found and _predates_images(earlier):
+        found.remove("image processor")
     if "config.json" not in found:  # another adapter may be why the tokenizer differs
         _require_same_lora(resolved, new)
     if source is not None and not has_weights(source):
@@ -85,6 +85,12 @@ def model_differences(
     else:
         return found
     return found if digest == weights_digest(new) else ["weights", *found]
+
+
+def _predates_images(job: Resolved) -> bool:
+    """Whether the run's last job came from a release that never used the image processor."""
+    stored = read_if_exists(job.run_folder.resolved_config)
+    return stored is not None and b'"max_image_pixels"' not in stored
 
 
 def _lora_record(resolved: Resolved, source: Path) -> LoraRecord | None:
