@@ -4,8 +4,8 @@
 
 One rank of each job runs two steps at its real size on the null GPU (tests/support/null_gpu), whose
 kernels do nothing. Its samples have 90 to 100 % of the greatest length. The guide's job trains its
-whole batch, and the others two micro-batches for each update. The counts are of the second step.
-tests/cuda/test_traced_recipes.py holds the stored ones.
+whole batch, and the others two micro-batches for each update. The counts are of the second step,
+or with images of a third. tests/cuda/test_traced_recipes.py holds the stored ones.
 
 Aims: `torchtitan check` estimates 0 to 10 % more than the traced peak, every job fits its GPU, and
 the guide's step has under 500 synchronizations.
@@ -22,14 +22,18 @@ from benchmarks.sections.gpu_traces import traces_table
 from null_gpu.trace import GIB, Case, Trace, trace
 
 LORA = "--lora.rank=16 --rollout.max_prompt_tokens=512 --rollout.max_response_tokens=512"
+IMAGES = "qwen2_5_vl_3b_lora_1gpu.toml"
 RECIPES = {
     "qwen3_30b_a3b_math.toml": "qwen3-30b-a3b 8 80",
     "qwen3_8b_math.toml": "qwen3-8b 8 80",
     "qwen3_4b_lora_1gpu.toml": "qwen3-4b 1 24",
     "qwen3_gsm8k_1gpu.toml": "qwen3-0.6b 1 24",
     "qwen3_gsm8k_4gpu.toml": "qwen3-0.6b 4 24",
+    IMAGES: "qwen2.5-vl-3b 1 24",
 }
 CASES = {name: Case(f"{machine} {name}", limited=True) for name, machine in RECIPES.items()} | {
+    # Its first step loads the vision tower, so the second offloads the frozen weights once more.
+    IMAGES: Case(f"{RECIPES[IMAGES]} {IMAGES}", steps=3, limited=True),
     "guide": Case("qwen3-4b 8 80", rows=0, limited=True),
     "guide with Qwen3.5-4B": Case("qwen3.5-4b 8 80", limited=True),
     "Qwen3-4B with LoRA": Case(f"qwen3-4b 1 16 {LORA}", limited=True),

@@ -134,6 +134,11 @@ def qwen3_4b_lora_1gpu() -> RLFaultTolerantTrainer.Config:
     return _shipped("qwen3_4b_lora_1gpu.toml")
 
 
+def qwen2_5_vl_3b_lora_1gpu() -> RLFaultTolerantTrainer.Config:
+    """A trainer of the Qwen2.5-VL-3B LoRA recipe with images, for one GPU."""
+    return _shipped("qwen2_5_vl_3b_lora_1gpu.toml")
+
+
 def qwen3_30b_a3b_math() -> RLFaultTolerantTrainer.Config:
     """A trainer of the Qwen3-30B-A3B math recipe."""
     return _shipped("qwen3_30b_a3b_math.toml")

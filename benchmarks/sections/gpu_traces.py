@@ -47,5 +47,6 @@ def gpu_traces(r: Result) -> list[str]:
         f"""The estimates are {r.value("least_excess"):.1f} to {r.value("most_excess"):.1f} % above
         the traced peaks. Both columns include the same allowance for memory outside the allocator,
         which only a GPU can verify. The counts are of the second step, with its publish and without
-        a checkpoint. They leave out the collectives between replica groups.""",
+        a checkpoint. They leave out the collectives between replica groups. Each prompt of the
+        Qwen2.5-VL job has its own image of 768 tokens, and its counts are of a third step.""",
     ]

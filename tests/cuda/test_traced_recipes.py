@@ -6,7 +6,7 @@ import pytest
 from null_gpu.trace import trace
 
 from benchmarks import ROOT
-from benchmarks.gpu_traces import CASES, COUNTERS, RECIPES, aims_of, figures_of
+from benchmarks.gpu_traces import CASES, COUNTERS, IMAGES, RECIPES, aims_of, figures_of
 
 RESULT = ROOT / "benchmarks/results/gpu_traces.json"
 STORED = json.loads(RESULT.read_text())["figures"]["jobs"]
@@ -34,6 +34,7 @@ def test_a_rank_fits_its_estimate_and_makes_the_stored_calls(names):
         assert found.estimated <= found.case.gpu_bytes and not found.cache_flushes, name
         assert found.contexts.bit_count() == 1, f"{name} touches another rank's GPU"
         assert not [e for e in found.events if e.kind in ("fault", "warn")], name
+        assert bool(found.images) == (name == IMAGES), name
         for key in ("traced_gib", "micro_batches", *COUNTERS):
             noise = 1 << 20 if key in ("to_host", "to_device", "pageable") else 0
             stored = pytest.approx(STORED[name][key], rel=0.03, abs=noise)

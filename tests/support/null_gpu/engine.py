@@ -15,7 +15,6 @@ import math
 import os
 import shutil
 import signal
-import struct
 import subprocess
 import sys
 import tempfile
@@ -28,12 +27,13 @@ import aiohttp
 from chat_models import save_tokenizer
 from engine_commands import prepared
 
-from null_gpu import engine_server, library
+from null_gpu import engine_server, images, library, models
 from null_gpu.trace import Case
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.engines.client import MEMORY, EngineClient, EngineRefused
 from torchtitan_rl_ft.engines.errors import ENGINE_ERRORS
+from torchtitan_rl_ft.engines.image_files import ImageFiles
 from torchtitan_rl_ft.engines.launch import SGLangCommands
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.models.families import read_architecture
@@ -44,7 +44,6 @@ from torchtitan_rl_ft.platform import sglang_server
 from torchtitan_rl_ft.weights.engine_parameters import engine_parameters, known_family
 
 LIMIT_S = 600
-FILES = 12
 ADMIN_KEY = "null-gpu"
 
 
@@ -89,24 +88,6 @@ def trace_engines(texts, workers=1):
         return list(threads.map(_Engine.trace, engines))
 
 
-def write_weights(folder, shapes):
-    """Sparse files of zeros in bfloat16. One file for all may be too large to map."""
-    for part in range(FILES):
-        _write_zeros(folder / f"model-{part}.safetensors", list(shapes.items())[part::FILES])
-
-
-def _write_zeros(path, shapes):
-    header, end = {}, 0
-    for name, shape in shapes:
-        start, end = end, end + 2 * math.prod(shape)
-        header[name] = {"dtype": "BF16", "shape": shape, "data_offsets": [start, end]}
-    text = json.dumps(header).encode()
-    text += b" " * (-len(text) % 8)
-    with path.open("wb") as file:
-        file.write(struct.pack("<Q", len(text)) + text)
-        file.truncate(file.tell() + end)
-
-
 class _Engine:
     def __init__(self, text, folder):
         job, gpu_bytes = Case(text).job(folder), Case(text).gpu_bytes
@@ -114,7 +95,12 @@ class _Engine:
         self.model, self.log = model_folder(job), folder / "engine.log"
         self.colocated = rollout.placement == "colocated"
         shapes = read_architecture(self.model).tensor_shapes()
-        write_weights(save_tokenizer(self.model), shapes)
+        save_tokenizer(self.model)
+        self.images, self.packs = images.store(job, 16), job.run_folder.images
+        if self.images:
+            shapes |= images.tower_shapes(self.model)
+            images.save_tokenizer(self.model)
+        models.write_weights(self.model, shapes)
         config = json.loads((self.model / "config.json").read_text())
         names = engine_parameters(shapes, config) if known_family(config) else ()
         needs = engine_memory.engine(job, engine_groups(rollout)[0], policy_size(job), on_gpu=True)
@@ -193,6 +179,11 @@ class _Engine:
         await self._generate(
             "teacher", prompts, longest, {"max_new_tokens": 1}, logprob_start_len=0
         )
+        if self.images:
+            prompts = [[3, *image.ids(), 4] for image in self.images]
+            files = ImageFiles(self.packs, (image.digest for image in self.images))
+            body = {"input_ids": prompts, "image_data": files}
+            await self._generate("images", len(prompts), 0, {"max_new_tokens": 3}, **body)
 
     async def _generate(self, phase, count, length, sampling, **more):
         """One call, whose prompts share no prefix and reach the scheduler together."""

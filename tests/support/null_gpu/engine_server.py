@@ -3,6 +3,7 @@
 * The kernels that SGLang, FlashInfer and Triton compile on first use are not built. Their Python
   wrappers still run, and allocate the outputs. FlashInfer does not compare a prefill's length with
   the sum that it has read from the GPU.
+* A vision tower keeps its empty windows, because a kernel would count the others.
 * The detokenizer, which uses no GPU, is forked. That saves one import of SGLang.
 * /server_info also reports the scheduler's memory since the last call. From the first call on, the
   scheduler can get only LATER_MIB, as when a trainer has started beside it.
@@ -34,6 +35,7 @@ class _AnyLength(int):
 def _skip_compilers():
     import flashinfer.jit.core
     import sglang.kernels.jit.utils
+    import torch
     import triton.runtime
 
     from torchtitan_rl_ft.platform.patching import patch
@@ -42,6 +44,7 @@ def _skip_compilers():
     patch(flashinfer.jit.core.JitSpec, "build_and_load", lambda self: _Kernels())
     patch(triton.runtime.JITFunction, "run", _nothing)
     patch(triton.runtime.Autotuner, "run", _nothing)
+    patch(torch, "unique_consecutive", lambda ends: ends)
     for layout in ("Paged", "Ragged"):
         wrapper = getattr(flashinfer, f"BatchPrefillWith{layout}KVCacheWrapper")
         wrapper._qo_indptr_last = property(lambda self: _AnyLength(), _nothing)

@@ -1,7 +1,11 @@
 """The dimensions of published models. A trace needs no weights."""
 
 import json
+import math
+import struct
 from pathlib import Path
+
+FILES = 12
 
 
 def _decoder(model_class, model_type, vocabulary, sizes, tied, **more):
@@ -73,14 +77,53 @@ MODELS = {
             "mrope_section": [11, 11, 10],
         },
     ),
+    "qwen2.5-vl-3b": {
+        "architectures": ["Qwen2_5_VLForConditionalGeneration"],
+        "model_type": "qwen2_5_vl",
+        **{"vocab_size": 151936, "hidden_size": 2048, "intermediate_size": 11008},
+        **{"num_hidden_layers": 36, "num_attention_heads": 16, "num_key_value_heads": 2},
+        **{"max_position_embeddings": 128000, "sliding_window": 32768, "use_sliding_window": False},
+        **{"tie_word_embeddings": True, "torch_dtype": "bfloat16", "rms_norm_eps": 1e-6},
+        **{"rope_theta": 1e6, "rope_scaling": {"type": "mrope", "mrope_section": [16, 24, 24]}},
+        # The ids of vision_models.py's tokenizer.
+        **{"vision_start_token_id": 3, "vision_end_token_id": 4},
+        **{"image_token_id": 5, "video_token_id": 6},
+        "vision_config": {"hidden_size": 1280, "out_hidden_size": 2048, "tokens_per_second": 2},
+    },
+}
+PROCESSOR = {
+    "processor_class": "Qwen2_5_VLProcessor",
+    "image_processor_type": "Qwen2VLImageProcessor",
+    "min_pixels": 3136,
+    "max_pixels": 12845056,
 }
 
 
 def write(folder, name, **changes):
-    """Make a model folder with only a config.json. `NAME:N` has N layers."""
+    """Make a model folder without weights or a tokenizer. `NAME:N` has N layers."""
     name, _, layers = name.partition(":")
     config = MODELS[name] | ({"num_hidden_layers": int(layers)} if layers else {}) | changes
     path = Path(folder, name)
     path.mkdir(parents=True, exist_ok=True)
     (path / "config.json").write_text(json.dumps(config))
+    if "vision_config" in config:
+        (path / "preprocessor_config.json").write_text(json.dumps(PROCESSOR))
     return path
+
+
+def write_weights(folder, shapes):
+    """Sparse files of zeros in bfloat16. One file for all may be too large to map."""
+    for part in range(FILES):
+        _write_zeros(folder / f"model-{part}.safetensors", list(shapes.items())[part::FILES])
+
+
+def _write_zeros(path, shapes):
+    header, end = {}, 0
+    for name, shape in shapes:
+        start, end = end, end + 2 * math.prod(shape)
+        header[name] = {"dtype": "BF16", "shape": shape, "data_offsets": [start, end]}
+    text = json.dumps(header).encode()
+    text += b" " * (-len(text) % 8)
+    with path.open("wb") as file:
+        file.write(struct.pack("<Q", len(text)) + text)
+        file.truncate(file.tell() + end)

@@ -18,9 +18,10 @@ from run_host import made_up_batch
 from thread_roles import start_roles
 from torch._dynamo.utils import counters as dynamo_counters
 
-from null_gpu import counters, stand_ins
+from null_gpu import counters, images, models, stand_ins
 from null_gpu.trace import Span, Trace, estimate
 from torchtitan_rl_ft import config_registry
+from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.events.log import read_events
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.store import NewGroup
@@ -67,6 +68,7 @@ class Recorder:
 
         def micro_batch(row):
             found.micro_batches.append(row.input_BS.shape[1])
+            found.images += len(row.images)
             found.lengths.add(row.input_BS.shape[1])
             return forward_backward(row)
 
@@ -100,9 +102,10 @@ def sample_count(job, case):
     return rows * job.get("training.local_batch_size")
 
 
-def batch_of(job, case, step, group_ids):
+def batch_of(job, case, step, group_ids, pictures):
     """Samples with the longest answers and no common prompts, which need the most memory. Those of
-    the first step fill their rows exactly, and the others differ in length."""
+    the first step fill their rows exactly, and the others differ in length. Each prompt has its
+    own one of any `pictures`."""
     rng, count = np.random.default_rng(step), len(group_ids)
     parts = rng.uniform(1 if step == 1 else case.shortest, 1, count)
     parts *= case.scales[(step - 1) % len(case.scales)]
@@ -120,12 +123,16 @@ def batch_of(job, case, step, group_ids):
         "weights": mask / mask.sum(),
         "advantages": np.ones(count),
     }
+    for start, length, image in zip(arrays["sample_offsets"], prompts, pictures, strict=False):
+        arrays["tokens"][start + 1 : start + length - 1][: image.length] = image.ids()
     return SealedBatch(0, {k: v.astype(like.arrays[k].dtype) for k, v in arrays.items()}, like.meta)
 
 
 def start_ledger(job, case):
     """Returns the first group of each batch."""
-    firsts = {}
+    firsts, pictures = {}, images.store(job, sample_count(job, case))
+    if pictures:
+        models.write_weights(model_folder(job), images.tower_shapes(model_folder(job)))
 
     def seal(journal):
         for step in range(1, case.steps + 1):
@@ -133,7 +140,7 @@ def start_ledger(job, case):
             ids = journal.issue(groups, {})
             for group_id in ids:
                 journal.accept(group_id, {"x": np.zeros(1)})
-            journal.seal(batch_of(job, case, step, ids), ids)
+            journal.seal(batch_of(job, case, step, ids, pictures), ids)
             firsts[step] = ids[0]
 
     answer = {"released": [], "dtype": "bfloat16"}
@@ -159,6 +166,7 @@ def run(found, folder):
     stand_ins.engines(folder, start_ledger(job, case))
     stand_ins.host_memory()
     stand_ins.routing()
+    stand_ins.no_cudnn()
     stand_ins.healthy_windows()
     stand_ins.longest_paths()
     if case.compiled:

@@ -109,7 +109,7 @@ def host_memory():
     patch(shard_writer, "_copy", lambda *_: None)
     patch(manifest, "xxh3_128_hexdigest", lambda _: "0" * 32)
     patch(reference, "dcp", SimpleNamespace(load=lambda *_, **__: None))
-    patch(carried, "weight_files", lambda _: [])
+    patch(carried, "weight_files", lambda folder: [f.name for f in folder.glob("*.safetensors")])
 
 
 def longest_paths():
@@ -125,6 +125,16 @@ def longest_paths():
         self._batches[-1] = torch.cat([last_PL, added_PL])
 
     patch(Paths, "__init__", repeated)
+
+
+def no_cudnn():
+    """The null GPU has none. A vision tower's convolution is one product for each patch."""
+
+    def embed(conv, patches):
+        return torch.nn.functional.linear(patches.flatten(1), conv.weight.flatten(1), conv.bias)
+
+    patch(torch.nn.Conv3d, "forward", embed)
+    torch.backends.cuda.enable_cudnn_sdp(False)
 
 
 def healthy_windows():

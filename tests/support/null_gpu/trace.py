@@ -95,6 +95,7 @@ class Trace:
     spans: list[Span] = field(default_factory=list)
     micro_batches: list[int] = field(default_factory=list)  # the lengths in the last step
     lengths: set[int] = field(default_factory=set)  # of the micro-batches of all steps
+    images: int = 0  # in them
     row_synchronizations: int = 0  # in the last step's micro-batches, and between them
     graphs: list[int] = field(default_factory=list)  # compiled by the end of each step, from 0
     kernels: list[int] = field(default_factory=list)  # built or loaded by Triton, likewise
