@@ -58,6 +58,8 @@ def _read_model(process: Any, read: Any, adapt: Any) -> None:
         from torchtitan_rl_ft.platform import sglang_smolvlm
 
         sglang_smolvlm.register(config)
+    # Warm up with text. For an image, SGLang's processor would keep a CUDA context in the server.
+    patch(config, "is_image_understandable_model", False)
     adapt(process)
 
 

@@ -70,6 +70,5 @@ def register(model_config: Any) -> None:
 
     model = Idefics3ForConditionalGeneration
     ModelRegistry.models[model.__name__] = model
-    # SGLang would look for a processor of its own, and warm up with an image of 17 tiles.
+    # SGLang would look for a processor of its own.
     patch(model_config, "is_multimodal", False)
-    patch(model_config, "is_image_understandable_model", False)
