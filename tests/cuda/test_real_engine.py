@@ -26,7 +26,7 @@ def traced(case):
     (found,) = trace_engines([case])
     assert "Capture target decode CUDA graph end" in found.log
     assert found.version == 1 and found.checksums
-    if not case.startswith("qwen3.5"):  # which gets a witness proof
+    if not case.startswith(("qwen3.5", "qwen2.5-vl")):  # which get a witness proof
         assert set(found.checksums) == found.parameters
     assert found.peak <= found.gpu_bytes
     spare_tokens = found.cache_tokens - found.estimate.cache_tokens(found.gpu_bytes)
@@ -72,3 +72,9 @@ def test_an_engine_fills_a_small_gpu_and_survives_its_heaviest_load(case, sample
 )
 def test_other_kinds_of_engine_match_their_estimates(case):
     traced(case)
+
+
+def test_the_engine_of_the_recipe_with_images_encodes_whole_chunks_of_them():
+    found = traced("qwen2.5-vl-3b 1 23.99 configs/qwen2_5_vl_3b_lora_1gpu.toml")
+    assert found.phases["images"].prefilled == found.estimate.options.prefill_chunk(found.gpu_bytes)
+    assert any(name.startswith("visual.") for name in found.checksums)

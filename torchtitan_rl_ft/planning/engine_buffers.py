@@ -39,8 +39,10 @@ class EngineBuffers:
 
     @property
     def with_weights(self) -> int:
-        """What comes out of the cache: the making of rotary tables, and the weights' rounding."""
-        return 3 * self._kinds * self._rotary_table + (32 + 4 * self.model.layers) * MIB
+        """What comes out of the cache: the making of rotary tables, the weights' rounding, and
+        what SGLang sets aside for images."""
+        rest = (32 + 4 * self.model.layers) * MIB + FEATURE_CACHE * bool(self.model.tower)
+        return 3 * self._kinds * self._rotary_table + rest
 
     @property
     def kept(self) -> int:
