@@ -64,7 +64,7 @@ def test_attention_compiles_once_and_allocates_what_its_stand_in_does(case, grap
 @pytest.mark.parametrize(
     ("case", "graphs"),
     [
-        pytest.param(varied(f"qwen3-0.6b:2 {FULL} {COMPILE}", sm=89), 2, marks=pytest.mark.ci),
+        (varied(f"qwen3-0.6b:2 {FULL} {COMPILE}", sm=89), 2),
         (varied(f"qwen3-4b:2 {LORA} {COMPILE} {WITHOUT_GRADIENTS} --rl.loss=gspo"), 4),
         (varied(f"{SHARDED} {LAYERS} --rl.kl_coef=0.01 {SPLIT}"), 2),
         (varied(f"qwen3-30b-a3b:2 1 80 {LAYERS}", sm=80), 1),

@@ -34,7 +34,6 @@ pathlib.Path("result").write_bytes(pickle.dumps(result))
 """
 
 
-@pytest.mark.ci
 @pytest.mark.timeout(400)
 def test_a_script_gets_the_result_of_a_job_with_a_kill(tmp_path):
     (tmp_path / "my_task.py").write_text(REWARD)

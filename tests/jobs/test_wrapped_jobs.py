@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
     ("variant", "proof", "keys"),
     [
         ("qwen3_5", "witness", ""),
-        pytest.param("gemma3", "witness", "--rollout.weight_transport=disk", marks=pytest.mark.ci),
+        ("gemma3", "witness", "--rollout.weight_transport=disk"),
         ("mistral", "exact", "--rl.kl_coef=0.01"),
         ("phi3", "exact", ""),
         ("olmo2", "witness", ""),

@@ -25,7 +25,6 @@ def verdicts(job):
     return [(e.data["verdict"], *e.data["parts"]) for e in found]
 
 
-@pytest.mark.ci
 def test_wrong_groups_are_replaced_or_parked_and_change_no_bit(tmp_path_factory):
     with Job(tmp_path_factory.mktemp("wrong") / "run") as job:
         job.must_recover = False  # trainer-1 ends parked
