@@ -1,10 +1,12 @@
 """The examples run as their READMEs say, and learn."""
 
+import runpy
+import shutil
 from pathlib import Path
 
 import pytest
 from job_run import COMMAND, SUPERVISOR, Job
-from pretrained import require_smollm2
+from pretrained import require_model, require_smollm2
 
 from torchtitan_rl_ft.events.log import Kind
 
@@ -13,11 +15,11 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(700)]
 
 
-def run(name, folder, *overrides):
+def run(name, folder, *overrides, timeout_s=600):
     with Job(folder / "run") as job:
         words = str(EXAMPLES / name / "job.toml"), "--job.dump_folder=run", "--job.use_gpus=false"
         job.spawn(SUPERVISOR, *COMMAND, "run", *words, *overrides)
-        assert job.end(timeout_s=600) == 0, job.story()
+        assert job.end(timeout_s=timeout_s) == 0, job.story()
     assert job.audit().ok
     return job
 
@@ -32,6 +34,17 @@ def test_smollm2_learns(name, tmp_path):
     require_smollm2()
     before, after = (event.data["reward"] for event in run(name, tmp_path).events(Kind.EVAL))
     assert after > before + 0.3
+
+
+@pytest.mark.timeout(2500)
+def test_smolvlm_learns_from_its_pictures(tmp_path):
+    """A constant answer scores 0.25."""
+    require_model("HuggingFaceTB/SmolVLM-256M-Instruct")
+    example = shutil.copytree(EXAMPLES / "images", tmp_path / "images")
+    runpy.run_path(str(example / "draw.py"), run_name="__main__")
+    job = run(example, tmp_path, timeout_s=2400)
+    before, after = (event.data["reward"] for event in job.events(Kind.EVAL))
+    assert after > max(before + 0.2, 0.6)
 
 
 def test_one_step_of_lookup(tmp_path):

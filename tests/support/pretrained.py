@@ -7,7 +7,11 @@ from huggingface_hub.errors import LocalEntryNotFoundError
 
 def require_smollm2():
     """Downloads 270 MB once."""
+    require_model("HuggingFaceTB/SmolLM2-135M-Instruct")
+
+
+def require_model(name):
     try:
-        hf_hub_download("HuggingFaceTB/SmolLM2-135M-Instruct", "model.safetensors")
+        hf_hub_download(name, "model.safetensors")
     except LocalEntryNotFoundError:
-        pytest.skip("SmolLM2 is not cached, and the Hub cannot be reached")
+        pytest.skip(f"{name} is not cached, and the Hub cannot be reached")
