@@ -225,7 +225,15 @@ class RunFolder:
 
     def remove_images(self) -> None:
         """For a complete run. A job that extends it gets them from the data again."""
-        shutil.rmtree(self.images, ignore_errors=True)
+        with contextlib.suppress(OSError):
+            for pack in (packs := self.image_packs()):
+                pack.unlink()
+            if packs:
+                self.images.rmdir()
+
+    def image_packs(self) -> set[Path]:
+        """Also partial ones. In the data's own folder, `images/` has the user's files too."""
+        return {p for kind in ("data", "dump") for p in self.images.glob(f"{kind}-*.pack*")}
 
     def remove_scratch(self) -> None:
         shutil.rmtree(self.path / "scratch", ignore_errors=True)

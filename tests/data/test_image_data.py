@@ -95,7 +95,8 @@ LAYOUTS = [
     ({"prompt": [turn("user", "a"), turn("user", "b")], "image": "r.png"}, f"{R}a<user>b"),
     ({"prompt": f"<user>q{PLACEHOLDER}<assistant>", "image": "r.png"}, f"q{R}"),
     ({"image": b64(NOISE)}, f"{mark(NOISE)}q"),
-    ({"image": "python:3.12-slim", "images": None, "answer": "r.png"}, "q"),
+    (asked(SLOT, Q | {"text": "<image>q"}) | {"image": "r.png"}, f"{R}q"),
+    ({"docker_image": "python:3.12-slim", "images": None, "answer": "r.png"}, "q"),
     ({"prompt": "Compare r.png with a.png"}, "Compare r.png with a.png"),
     ({"prompt": "r.png or a.png"}, "r.png or a.png"),
 ]
@@ -246,10 +247,54 @@ def test_ignored_images_and_an_environments_keep_the_released_fingerprint():
     released = xxhash.xxh3_128_hexdigest(
         b'{"prompt":"q","image":{"bytes":"%s"}}' % b64(RED).encode()
     )
-    game = opened(path, environment=EnvironmentSection(factory="game.py:Game"))
+    environment = EnvironmentSection(factory="game.py:Game")
+    game = opened(path, environment=environment, ignore_columns=["image"])
     for source in (game, opened(path, ignore_columns=["image"])):
         assert source.state_dict()["content"] == released and question(source) == "q"
-    assert "only the environment gets the media in 'image'" in game.warnings[0]
+    with pytest.raises(ConfigError, match="'image' has images, which a model in an environment"):
+        opened(path, environment=environment)
+    game = opened(stored({"attachment": "r.png"}), environment=environment)
+    assert "only the environment gets the media in 'attachment'" in game.warnings[0]
+
+
+@pytest.mark.parametrize("value", ["COCO_train2014_000000000009", "#VALUE!", "python:3.12-slim"])
+def test_a_column_that_gives_no_image_is_named_if_the_model_can_see(value):
+    source = opened(path := stored({"image": value}))
+    assert question(source) == "q" and "the model sees no images" in source.warnings[0]
+    assert not opened(path, ignore_columns=["image"]).warnings
+    write_model(Path("model"), "llama")
+    assert not opened(path).warnings
+
+
+@pytest.mark.parametrize(
+    "note", [{"image": "gone/1.jpg"}, {"image_path": "r.png"}, {"image_url": "s3://a/1.png"}]
+)
+def test_the_origin_of_an_embedded_image_is_no_second_image(note):
+    source = opened(stored(note | {"decoded_image": {"bytes": RED}}, name="a.parquet"))
+    assert question(source) == f"{R}q" and f"does not see '{min(note)}'" in source.warnings[0]
+
+
+def test_a_template_moves_an_image_whose_own_size_is_not_used():
+    path = stored({"prompt": "q<image>", "images": [{"image": "r.png", "max_pixels": 9}]})
+    source = opened(path, prompt_template="{images} {prompt}")
+    assert question(source) == f"{R} q" and "'max_pixels' is not used" in source.warnings[0]
+
+
+def test_a_scripts_edited_prompts_share_their_pack():
+    for text in "ab":
+        assert question(opened([{"prompt": text, "image": RED}])) == R + text
+    assert len(list(Path("cache").rglob("*.pack"))) == 1
+
+
+def test_the_users_own_images_in_the_run_folder_stay():
+    path = stored({"image": "r.png"})
+    freeze(job := resolve(["--job.config_file=rl_ft_debug.toml", f"--data.path={path}"]))
+    run = job.run_folder
+    own = {write(run.images / name, RED) for name in ("a.png", "data-1.png", "mine.pack")}
+    remove_earlier_data(run)
+    assert read_image(run.images, digest_of(RED)) == RED
+    run.remove_images()
+    assert set(run.images.iterdir()) == own
 
 
 def test_rows_differ_by_their_images():

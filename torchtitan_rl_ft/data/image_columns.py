@@ -7,6 +7,7 @@ too, or empty. A name alone is not enough, because `image` may also name a conta
 from __future__ import annotations
 
 import functools
+import operator
 import re
 from pathlib import Path
 from typing import Any
@@ -21,9 +22,9 @@ from torchtitan_rl_ft.images.marks import marks_in
 from torchtitan_rl_ft.plugins.typed_json import Tag
 
 _DETAIL = r"s?((path|file|name|url|uri|byte|base64|b64|data|list)s?)*\d*"
-_IMAGE_NAME = re.compile(f"(image|img|picture|photo){_DETAIL}")
+IMAGE_NAME = re.compile(f"(image|img|picture|photo){_DETAIL}")
 _CLIP_NAME = re.compile(f"(video|audio){_DETAIL}")
-_MEDIA_NAME = re.compile(f"{_IMAGE_NAME.pattern}|{_CLIP_NAME.pattern}")
+_MEDIA_NAME = re.compile(f"{IMAGE_NAME.pattern}|{_CLIP_NAME.pattern}")
 _SUFFIX = r"(?i:\.(?:a?png|jpe?g|jfif|mpo|webp|gif|bmp|tiff?|avif|hei[cf]|svg|eps))"
 _IMAGE_PATH = re.compile(rf"""{_SUFFIX}['"\]\s]*$""")
 _LISTED_PATH = re.compile(rf"""[\['"\s]*(.+?{_SUFFIX})(?:['"\],;|\s]+|$)""", re.S)  # a.png; b.png
@@ -33,6 +34,8 @@ _CLIP = re.compile(
 )
 _NO_CLIPS = "video and audio are not supported"
 _FIELDS = ("bytes", "image", "image_url", "base64", "path", "url")
+_MEDIA_FIELDS = frozenset((*_FIELDS, "images", "video", "videos", "audio", "audios"))
+_SIZES = ("min_pixels", "max_pixels", "resized_height", "resized_width")  # of qwen-vl-utils
 _PARTS = ("image", "image_url", "input_image")
 
 
@@ -46,8 +49,7 @@ class ImageColumns:
         self.found: tuple[str, ...] | None = None
         """The value of `Layout.images` for the rows so far."""
 
-        self.emptied: dict[str, None] = {}
-        """The ignored columns whose media did not fit into some row."""
+        self.warnings: set[str] = set()
 
     def stored(self, file: DataFile, record: Record) -> tuple[bytes, Tag]:
         """The row as JSON, and its types. An environment gets its rows as they are. Raises
@@ -86,14 +88,18 @@ class ImageColumns:
         if self._ignored and len(_json(row | changes)) > self._options.max_row_bytes:
             ignored = {c: _json(row[c]).decode() for c in row if self._fold(c) in self._ignored}
             media = {c: None for c, v in ignored.items() if EMBEDDED.search(v) or _CLIP.search(v)}
-            self.emptied |= media
+            self.warnings.update(
+                f"rewards get None for the ignored column '{column}' where it makes a row too "
+                "large; if they need it, raise data.max_row_bytes"
+                for column in media
+            )
             changes |= media
         return changes
 
     def _cell(self, column: str, stored: Any, row: Row, file: DataFile) -> Any:
         """`stored` itself if it has no images."""
         known, name, value = column in (self.found or ()), self._fold(column), stored
-        named = known or _IMAGE_NAME.fullmatch(name)
+        named = known or IMAGE_NAME.fullmatch(name)
         if isinstance(value, str):
             is_path = _IMAGE_PATH.search(value[-16:]) and len(value) < 4096
             if value.startswith(("[", "{")) and (named or is_path or "image" in value):
@@ -106,11 +112,12 @@ class ImageColumns:
             return stored if messages == value else messages
         items = _items(value)
         if not known:
-            if not self._is_image(next(filter(None, items), None), name, file):
+            first = next(filter(None, items), None)
+            if not self._is_image(first, name, file) or self._is_note(first, name, row, file):
                 return stored
             self.found = (*(self.found or ()), column)
             self._plain.discard(column)
-        marks = [self._mark(source, file) for source in map(_source, items) if not blank(source)]
+        marks = [self._mark(item, file) for item in items if not blank(_source(item))]
         return marks if isinstance(value, list) else next(iter(marks), None)
 
     def _is_image(self, item: Any, name: str, file: DataFile) -> bool:
@@ -125,7 +132,7 @@ class ImageColumns:
             has_frames = is_clip and (is_file or embedded or has_suffix)
             if has_frames or _CLIP.search(_json(item).decode()):
                 raise BadRow(_NO_CLIPS)
-        named = _IMAGE_NAME.fullmatch(name) or (
+        named = IMAGE_NAME.fullmatch(name) or (
             name in ("filename", "filenames") and file.path.name.startswith("metadata.")
         )
         if not named and fields.keys() - _FIELDS:  # a mark would replace the other fields
@@ -135,6 +142,17 @@ class ImageColumns:
         if named and source and (is_file or has_suffix or URL.match(path)):
             return True
         return bool(path and (named or has_suffix)) and self._files.exists(path, _folder(file))
+
+    def _is_note(self, item: Any, name: str, row: Row, file: DataFile) -> bool:
+        """Whether a path only tells where an image came from that the row itself holds."""
+        if not isinstance(item, str) or is_embedded(item) or not IMAGE_NAME.fullmatch(name):
+            return False
+        shown = (value for c, value in row.items() if self._fold(c) not in self._for_rewards)
+        sources = (_source(each) for value in shown for each in _items(value))
+        return any(isinstance(s, str | bytes) and is_embedded(s) for s in sources) and (
+            name.rstrip("s").endswith(("path", "file", "name"))
+            or not self._files.exists(item, _folder(file))
+        )
 
     def _message(self, message: Any, row: Row, file: DataFile) -> Any:
         if not isinstance(message, dict):
@@ -150,7 +168,13 @@ class ImageColumns:
             message = {k: v for k, v in message.items() if k not in ("images", "image")}
         if not isinstance(parts, list):
             return message
-        return message | {"content": [self._part(part, row, file) for part in parts]}
+        marked = [self._part(part, row, file) for part in parts]
+        texts = [i for i, part in enumerate(parts) if part is marked[i] and isinstance(part, dict)]
+        typed = {i: n for i in texts if (n := str(parts[i].get("text")).count(IMAGE))}
+        if sum(typed.values()) == sum(map(operator.is_not, parts, marked)):  # verl's text in parts
+            for i in typed:
+                marked[i] = parts[i] | {"text": str(parts[i]["text"]).replace(IMAGE, "")}
+        return message | {"content": marked}
 
     def _part(self, part: Any, row: Row, file: DataFile) -> Any:
         """An image part becomes text: its own image's mark, or a place for one from a column."""
@@ -159,19 +183,25 @@ class ImageColumns:
         source = _source({field: part.get(field) for field in _FIELDS})
         if blank(source) and not self.found:
             ignored = ((self._fold(c), row[c]) for c in row if self._fold(c) in self._ignored)
-            if any(_IMAGE_NAME.fullmatch(c) or b'"bytes":' in _json(v) for c, v in ignored):
+            if any(IMAGE_NAME.fullmatch(c) or b'"bytes":' in _json(v) for c, v in ignored):
                 return {"type": "text", "text": ""}
         self.found = self.found or ()
-        return {"type": "text", "text": IMAGE if blank(source) else self._mark(source, file)}
+        return {"type": "text", "text": IMAGE if blank(source) else self._mark(part, file)}
 
-    def _mark(self, source: Any, file: DataFile) -> str:
-        if not isinstance(source, str | bytes):
+    def _mark(self, item: Any, file: DataFile) -> str:
+        for key in filter(item.get, _SIZES) if isinstance(item, dict) else ():
+            self.warnings.add(f"an image's own '{key}' is not used; set data.max_image_pixels")
+        if not isinstance(source := _source(item), str | bytes):
             raise BadRow(f"{excerpt(source)} is neither an image nor a path")
         return self._files.add(source, _folder(file))
 
 
 def _is_plain(value: Any) -> bool:
     """A quick test that most cells of text data pass."""
+    if type(value) is list:
+        return all(map(_is_plain, value))
+    if type(value) is dict:
+        return _MEDIA_FIELDS.isdisjoint(value) and type(value.get("content")) is not list
     if type(value) is not str:
         return not isinstance(value, (list, dict, bytes))
     return not (value[:1] in "[{" or _IMAGE_PATH.search(value[-16:]) or EMBEDDED.match(value))

@@ -116,7 +116,8 @@ class ImageFiles:
             with open(path, "rb") as file:
                 return file.read()
         except OSError as e:
-            raise ValueError(e.strerror) from e
+            remedy = "; give its absolute path, or one from the data file's folder"
+            raise ValueError(f"{e.strerror}{remedy * isinstance(e, FileNotFoundError)}") from e
 
 
 def is_embedded(source: str | bytes) -> bool:

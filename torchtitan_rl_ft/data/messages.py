@@ -96,6 +96,8 @@ def as_prompt(value: Any, column: str, *, unfinished: bool = False) -> str | Mes
 def with_images(prompt: str | Messages, marks: list[str]) -> str | Messages:
     """Put the marks that `prompt` lacks at its placeholders or else, as TRL does, at the start of
     its first user message. Raises BadRow."""
+    if marks and isinstance(prompt, str) and all(mark in prompt for mark in marks):
+        return _IMAGE_PLACE.sub("", prompt)  # data.prompt_template has placed them
     messages = [last_question(prompt)] if isinstance(prompt, str) else prompt
     text = "\n".join(message["content"] for message in messages)
     places = len(_IMAGE_PLACE.findall(text))

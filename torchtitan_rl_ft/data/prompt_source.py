@@ -34,9 +34,11 @@ from torchtitan_rl_ft.data.unseen import (
     environment_warnings,
     label_warnings,
     shown_answers,
+    unread_images,
     unseen_warnings,
 )
 from torchtitan_rl_ft.images.packs import ImageLost, read_image
+from torchtitan_rl_ft.models.vision import pixel_settings
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
 from torchtitan_rl_ft.run_folder import RunFolder
 
@@ -95,7 +97,7 @@ class DatasetSource:
         packs = {each.pack.checksum: each.pack for each in self._datasets if each.pack}.values()
         self.image_count, self.image_bytes = sum(p.count for p in packs), sum(p.size for p in packs)
         self.description = self._data.layout.describe()
-        self.warnings = list(self._input_warnings())
+        self.warnings = [*self._input_warnings(), *self._check_unread_images(context.model_path)]
         self.row(0)  # a template that refuses this kind of prompt fails here
         self._seed, self._epochs = context.seed, epochs
         self._other_rows = np.arange(self.rows)
@@ -251,6 +253,24 @@ class DatasetSource:
                 r"data.prompt_template: the model gets \n as two characters; for a line break, use "
                 "double quotes or a multi-line string in TOML, or $'...' in a shell"
             )
+
+    def _check_unread_images(self, model: Path) -> Iterator[str]:
+        """Yields warnings. Raises ConfigError."""
+        confirm = "list the column in data.ignore_columns to train without them"
+        for data in self._datasets:
+            for column, are_files in unread_images(data, self._config.ignore_columns).items():
+                if are_files and self._environment.sets_task:
+                    raise ConfigError(
+                        f"{data.name}: '{column}' has images, which a model in an environment "
+                        f"cannot see; {confirm} (the environment still gets it)"
+                    )
+                if not (are_files or data.pack or self._environment.sets_task) and pixel_settings(
+                    model
+                ):
+                    yield (
+                        f"{data.name}: '{column}' holds neither images nor paths of image files, "
+                        f"so the model sees no images; correct it, or {confirm}"
+                    )
 
     def _hold_out(self, table: EvalSet, limit: int) -> np.ndarray:
         """Returns a set's rows, and removes its prompts from `_other_rows`. It takes those with

@@ -154,11 +154,7 @@ class _Scan:
             "correct it, or name it in data.prompt_template or data.ignore_columns"
             for column, rows in self._unusable.items()
         ]
-        self._warnings += [
-            f"{name}: rewards get None for the ignored column '{column}' where it makes a row "
-            "too large; if they need it, raise data.max_row_bytes"
-            for column in self._images.emptied
-        ]
+        self._warnings += [f"{name}: {warning}" for warning in sorted(self._images.warnings)]
         columns, notable = list(self._columns), sorted(set(self._first_values.values()))
         return DataSummary(
             self._good, self._layout, columns, digest.hexdigest(), self._warnings, notable

@@ -49,7 +49,7 @@ def save_images(data: Dataset, run: RunFolder) -> None:
     if not data.pack or data.pack.is_in(target := _pack_path(run, data.pack)):
         return
     run.images.mkdir(exist_ok=True)
-    partial = target.with_suffix(f".{uuid.uuid4().hex}")
+    partial = target.with_suffix(f"{SUFFIX}-{uuid.uuid4().hex}")
     try:
         try:
             os.link(data.store.pack, partial)

@@ -89,24 +89,29 @@ def _uncached(
 
 def _cached(name: str, files: list[DataFile], options: ReadOptions, key: bytes) -> RowStore:
     path = cache_path((name, [(f.name, f.path.absolute()) for f in files], options), ".rows")
-    # Other settings, such as another prompt template, give the same images.
-    pack = cache_path(([f.path.absolute() for f in files], options.ignore_columns), SUFFIX)
+
+    def with_pack(store: RowStore) -> RowStore:
+        """Other settings, or a script's edited prompts, give the same images."""
+        found, sources = store.summary.pack, [f.path.absolute() for f in files]
+        request = found.checksum if found and files[0].kind else (sources, options.ignore_columns)
+        return store._replace(path=path, pack=cache_path(request, SUFFIX))
+
     with contextlib.suppress(OSError, ValueError):
-        store = read_store(path)._replace(pack=pack)
+        store = with_pack(read_store(path))
         if store.key == key and store.has_current_images():
             os.utime(path)
             if store.summary.pack:
-                os.utime(pack)
+                os.utime(store.pack)
             return store
     with new_entry() as out, new_entry() as images:
-        store = _finish(out, scan(name, files, options, out, images), key)
+        store = with_pack(_finish(out, scan(name, files, options, out, images), key))
         os.fsync(out.fileno())
         if _input_hash(files) != key:
             raise DataError(f"{name} changed while it was read; wait until it is complete")
         os.replace(out.name, path)
         if store.summary.pack:
-            os.replace(images.name, pack)
-        return store._replace(path=path, pack=pack)
+            os.replace(images.name, store.pack)
+        return store
 
 
 def _input_hash(files: list[DataFile]) -> bytes:

@@ -15,6 +15,7 @@ from typing import Any
 from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.data.columns import blank, fold, lookup
 from torchtitan_rl_ft.data.dataset import Dataset, Example
+from torchtitan_rl_ft.data.image_columns import IMAGE_NAME
 from torchtitan_rl_ft.data.layout import ANSWER_COLUMNS
 from torchtitan_rl_ft.data.messages import is_chat, last_question, structure
 from torchtitan_rl_ft.data.prompt_template import LABELLED, choices
@@ -58,8 +59,8 @@ def unseen_warnings(data: Dataset, ignored: Sequence[str], has_tools: bool) -> I
     confirm = "or list the names in data.ignore_columns to confirm"
     if media := [c for c, cells in unseen.items() if any(_is_media(v) for v, _ in cells)]:
         yield (
-            f"{data.name}: video, audio and images outside of a column such as 'images' are not "
-            f"supported, so the model does not see {_quoted(media)}; move the images, {confirm}"
+            f"{data.name}: the model does not see {_quoted(media)}; put the images that it needs "
+            f"into one column 'images' (video and audio are not supported), {confirm}"
         )
     elif not data.pack and not any(
         _is_media(lookup(e.columns, c)) for e in data.sample for c in ignored
@@ -86,6 +87,14 @@ def unseen_warnings(data: Dataset, ignored: Sequence[str], has_tools: bool) -> I
             f"{data.name}: the model sees {_quoted(shown)} but not {_quoted(needed)}; add what "
             f'the task needs, as in data.prompt_template = "{template}", {confirm}'
         )
+
+
+def unread_images(data: Dataset, ignored: Sequence[str]) -> dict[str, bool]:
+    """The columns that are named like images but gave none, and whether each looks like files."""
+    used = set(map(fold, (*data.layout.inputs, data.layout.answer, *ignored)))
+    named = (c for c in data.columns if IMAGE_NAME.fullmatch(fold(c)) and fold(c) not in used)
+    cells = {column: [e.columns[column] for e in data.sample] for column in named}
+    return {c: any(map(_is_media, values)) for c, values in cells.items() if any(values)}
 
 
 def environment_warnings(data: Dataset, ignored: Sequence[str]) -> Iterator[str]:

@@ -38,7 +38,7 @@ def remove_earlier_data(run: RunFolder) -> None:
     for data in run.inputs.glob("job-*/data"):
         if data.parent != run.latest_inputs():
             shutil.rmtree(data, ignore_errors=True)
-    if packs := set(run.images.glob("data-*")):
+    if packs := {pack for pack in run.image_packs() if pack.name.startswith("data-")}:
         from torchtitan_rl_ft.data.snapshot import packs_of  # slow to import
 
         with contextlib.suppress(OSError, ValueError):
