@@ -93,7 +93,7 @@ def test_media_in_one_late_row_is_named(tmp_path, media):
     rows = [row | {"figure": None} for row in sums(600)]
     rows[500]["figure"] = media
     (warning,) = opened(tmp_path, *rows).warnings
-    assert "not supported, so the model does not see 'figure'" in warning
+    assert "does not see 'figure'; put the images that it needs" in warning
 
 
 @pytest.mark.parametrize("form", ["objects", "text", "parquet", "exported"])

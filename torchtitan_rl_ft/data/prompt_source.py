@@ -246,8 +246,6 @@ class DatasetSource:
         first_messages = (self._renderer.messages(example)[0]["content"] for example in sample)
         if config.system_prompt and config.system_prompt not in first_messages:
             yield "data.system_prompt is not used: the inspected rows have their own system message"
-        if config.max_image_pixels != DataSection().max_image_pixels and not self.image_count:
-            yield "data.max_image_pixels has no effect: the data has no images"
         if re.search(r"\\n(?![a-z])", config.prompt_template):
             yield (
                 r"data.prompt_template: the model gets \n as two characters; for a line break, use "
