@@ -131,6 +131,7 @@ torch/lib/libtorch_python.so _swap_data_ptr_ _dump_fr_trace _dump_nccl_trace _fo
     _foreach_mul_
 torch.distributed:ProcessGroupGloo._Options _Options _devices _threads
 torch/utils/_pytree.py _pytree
+PIL/Image.py _im
 torchft/manager.py ManagerServer _client _store _quorum_future
 torchft/process_group.py allreduce _errored _pg
 torchtitan/components/checkpointer/dcp.py _flattened_model_states_sd

@@ -159,6 +159,7 @@ def test_no_response_continues_on_an_image_of_another_size(job):
         ("rollout.engine_args=--model-impl=transformers", "with SGLang's --model-impl"),
         ("rollout.engine_args=--language-only", "with SGLang's --language-only"),
         ("model.vlm.freeze_vision_encoder=false", "tower is always frozen"),
+        ("rollout.engine_args=--cuda-graph-backend-prefill=breakable", "SGLang's --cuda-graph"),
         ("actor_rollout_ref.actor.freeze_vision_tower=false", "tower is always frozen"),
     ],
 )

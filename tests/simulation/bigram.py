@@ -75,6 +75,9 @@ class Bigram:
     def discard(self):
         self.model.zero_grad()
 
+    def tower_changes(self):
+        return []
+
     def forget_images(self):
         pass
 

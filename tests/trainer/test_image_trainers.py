@@ -142,6 +142,21 @@ def test_wrong_features_are_computed_again(run, method):
     assert all(tensor.isfinite().all() for tensor in run.published().values())
 
 
+def test_a_tower_that_changes_in_memory_is_loaded_again(run, caplog):
+    trainer, faults = run.use("qwen2_5_vl").serve().build(), [1e-3]
+    encode = ImageEncoder.forward
+
+    def faulty(encoder, *args):
+        if faults and trainer.train_state.step:
+            encoder.model.visual.merger.ln_q.weight[0] += faults.pop()
+        return encode(encoder, *args)
+
+    with mock.patch.object(ImageEncoder, "forward", faulty):
+        trainer.train()
+    assert "visual.merger.ln_q.weight on rank 0 differs" in caplog.text
+    assert trainer.step == 2 and trainer.tower_changes() == []
+
+
 def test_the_tower_is_offloaded_and_may_run_out_of_memory(run):
     trainer, row = run.use("qwen2_5_vl").serve().build(), run.case.row
     trainer.load_initial()

@@ -92,6 +92,7 @@ class Group:
             weights=lambda: {"weight": self.weight},
             optimizer=lambda: {"moment": self.moment},
             frozen=dict,
+            tower_changes=list,
             rehearse=list,
             one_update=True,
         )

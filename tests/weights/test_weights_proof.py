@@ -237,7 +237,7 @@ def test_a_tower_changes_only_with_the_published_one():
     def ranks(second):
         return [{"visual.merger.mlp.0.bias": checksum} for checksum in ("first", second)]
 
-    history = ChecksumHistory("digest", ranks("old"), tower="same")
+    history = ChecksumHistory("digest", ranks("new"), towers={"same": ranks("old")})
     assert history.problem(ranks("old"), "same") is history.problem(ranks("new"), "other") is None
     assert "of rank 1 has changed" in history.problem(ranks("new"), "same")
     history.blank = ranks("blank")

@@ -15,12 +15,18 @@ if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
 
 _ENGINE_OPTIONS = (
+    "--cuda-graph-config",
     "--encoder-only",
     "--language-model-only",
     "--language-only",
     "--limit-mm-data-per-request",
     "--mm-process-config",
+    "--rl-on-policy-target",
 )
+_ONLY_VALUES = {
+    "--cuda-graph-backend-prefill": ("disabled",),  # a forced graph may drop the features
+    "--model-impl": ("auto", "sglang"),
+}
 
 
 def require_image_support(job: Resolved) -> None:
@@ -52,9 +58,7 @@ def _unsupported(job: Resolved) -> Iterator[tuple[str, str]]:
                 yield what, f"the group {group.name!r} from rollout.groups"
         elif given := SGLangArguments.if_readable([*rollout.engine_args, *group.engine_args]):
             names = [name for name in _ENGINE_OPTIONS if given.value(name) is not None]
-            names += ["--model-impl"] * (
-                given.value("--model-impl") not in (None, "auto", "sglang")
-            )
+            names += [n for n, good in _ONLY_VALUES.items() if given.value(n) not in (None, *good)]
             yield from ((f"SGLang's {name}", "it from engine_args") for name in names)
 
 

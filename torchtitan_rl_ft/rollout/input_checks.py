@@ -133,6 +133,11 @@ class Inputs:
             )
         yield from self._no_room_for_a_call()
         yield from self._unused_pixel_limit()
+        if self.has_images and self.resolved.get(key := "checkpoint.initial_load_path"):
+            yield (
+                f"{self.resolved.where(key)} loads no vision tower; if its tower differs from the "
+                "base model's, name it in model.hf_assets_path instead"
+            )
 
     async def check_reward(self, rewards: WeightedRewards, warn: Warn) -> None:
         if not rewards.terms:  # a job with a teacher needs none

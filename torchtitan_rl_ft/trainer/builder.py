@@ -246,7 +246,7 @@ def _learner(
         return saved or (interval > 0 and step % interval == 0)
 
     if config.recovery.check_replica_state or interval:
-        shared = replicated(live, model.frozen, config.rl.updates_per_batch, window)
+        shared = replicated(live, model, config.rl.updates_per_batch, window)
         state_check = ChecksumCheck(shared, ledger, optimizer_due)
 
     progress, uses = Progress(ledger.state, guards, host_copy, window), rank.copy_uses

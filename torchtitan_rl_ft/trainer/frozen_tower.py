@@ -14,6 +14,7 @@ import torch
 
 from torchtitan_rl_ft.images.packs import read_image
 from torchtitan_rl_ft.images.tokens import ImageTokens
+from torchtitan_rl_ft.trainer.guards.state_hashes import hashes
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
 
 CACHE_BYTES = 256 << 20
@@ -28,6 +29,7 @@ class FrozenTower(torch.nn.Module):
         self._model, self._images, self._device, self._dtype = model, images, device, dtype
         self._features: dict[ImageTokens, torch.Tensor] = {}  # the last used is last
         self.encoder: Any = None
+        self._loaded_hashes: list[int] = []
 
     def with_features(self, row: MicroBatch) -> MicroBatch:
         """Raises ImageLost, ModelConfigError."""
@@ -44,6 +46,14 @@ class FrozenTower(torch.nn.Module):
         rope_3S = row.rope_3S if self.encoder.vision.mrope else None
         return dataclasses.replace(row, features_BSD=features_BSD, rope_3S=rope_3S)
 
+    def changes(self) -> list[str]:
+        """The tensors that differ from what was loaded."""
+        if self.encoder is None:
+            return []
+        tensors = self.encoder.state_dict()
+        found = zip(tensors, hashes(tensors), self._loaded_hashes, strict=True)
+        return [name for name, now, loaded in found if now != loaded]
+
     def forget_images(self) -> None:
         self._features.clear()
 
@@ -55,6 +65,7 @@ class FrozenTower(torch.nn.Module):
             from torchtitan_rl_ft.trainer.image_encoder import ImageEncoder  # slow to import
 
             self.encoder = ImageEncoder(self._model, self._device, self._dtype)
+            self._loaded_hashes = hashes(self.encoder.state_dict())
         if (features_TD := self._features.pop(image, None)) is None:
             features_TD = self.encoder(read_image(self._images, image.digest), image)
         self._features[image] = features_TD

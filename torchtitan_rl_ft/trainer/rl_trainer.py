@@ -451,6 +451,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         for tower in self._towers:
             tower.forget_images()
 
+    def tower_changes(self) -> list[str]:
+        return [name for tower in self._towers for name in tower.changes()]
+
     def abandon_pass(self) -> None:
         """Drop all that an unfinished pass has left in the model and the loss."""
         reset_fsdp(self._models())

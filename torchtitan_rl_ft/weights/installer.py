@@ -164,4 +164,5 @@ async def _prove(
     ):
         raise InstallFailed(problem)
     history.digest, history.proved, history.blank = proof.model_digest, shown, ()
-    history.tower = proof.tower
+    if proof.tower:
+        history.towers[proof.tower] = shown

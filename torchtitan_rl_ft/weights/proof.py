@@ -18,7 +18,7 @@ import json
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -172,8 +172,8 @@ class ChecksumHistory:
     blank: Checksums = ()
     """Its checksums when its memory came back, if it has passed no proof since."""
 
-    tower: str = ""
-    """That of its last proof."""
+    towers: dict[str, Checksums] = field(default_factory=dict)
+    """Its checksums, by the digest of each tower that it has proved. That depends on the dtype."""
 
     def problem(self, shown: Checksums, tower: str = "") -> str | None:
         """Name a matrix that lost its values with the release, and that no load has written, or a
@@ -182,8 +182,8 @@ class ChecksumHistory:
             for name in (n for n in now if _LOADED.fullmatch(n) or (tower and _in_tower(n))):
                 if now[name] == blank.get(name) != old.get(name):
                     return f"{name} of rank {rank} was not loaded after its memory was released"
-        for rank, (now, old) in enumerate(zip(shown, self.proved, strict=False)):
-            for name in filter(_in_tower, old if tower and tower == self.tower else ()):
+        for rank, (now, old) in enumerate(zip(shown, self.towers.get(tower, ()), strict=False)):
+            for name in filter(_in_tower, old):
                 if now.get(name) != old[name]:
                     return f"{name} of rank {rank} has changed, but the published tower has not"
         return None

@@ -9,6 +9,7 @@ import torch
 from torchtitan_rl_ft.trainer.guards.state_check import Replicated, Tensors
 from torchtitan_rl_ft.trainer.guards.update_rehearsal import Expected, rehearse
 from torchtitan_rl_ft.trainer.losses.reference import ReferencePolicy
+from torchtitan_rl_ft.trainer.model import Model
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
 from torchtitan_rl_ft.trainer.replica.shards import local_shard, plain_name
 from torchtitan_rl_ft.trainer.semi_sync.window_state import WindowState
@@ -30,18 +31,19 @@ def frozen_parameters(
 
 
 def replicated(
-    state: LiveState, frozen: Tensors, updates: int, window: WindowState | None
+    state: LiveState, model: Model, updates: int, window: WindowState | None
 ) -> Replicated:
     """In semi-sync, each group has its own inner optimizer state, which is left out."""
 
     def frozen_shards() -> Tensors:
-        return {name: local_shard(parameter) for name, parameter in frozen.items()}
+        return {name: local_shard(parameter) for name, parameter in model.frozen.items()}
 
     if window is None:
         return Replicated(
             weights=state.weights,
             optimizer=state.optimizer_state,
             frozen=frozen_shards,
+            tower_changes=model.tower_changes,
             rehearse=lambda: rehearse(state.optimizers),
             one_update=updates == 1,
         )
@@ -55,6 +57,7 @@ def replicated(
         weights=window.base,
         optimizer=lambda: {f"outer {name}": t for name, t in outer.tensors().items()},
         frozen=frozen_shards,
+        tower_changes=model.tower_changes,
         rehearse=rehearse_outer,
         one_update=False,
     )

@@ -56,6 +56,7 @@ class Replicated:
     weights: Callable[[], Tensors]
     optimizer: Callable[[], Tensors]
     frozen: Callable[[], Tensors]  # LoRA's base and the KL reference, which come from files
+    tower_changes: Callable[[], list[str]]  # a rank loads its vision tower only when it needs it
     rehearse: Callable[[], Expected]  # the next update
     one_update: bool  # all gradients of a step come from the weights of the step before
 
@@ -260,7 +261,7 @@ class ChecksumCheck(StateCheck):
             expected = self._current | self._frozen
             live = self._tensors(with_optimizer=with_optimizer)
             found = _checksums({name: t for name, t in live.items() if name in expected})
-            self._changed = differing([found, expected])
+            self._changed = differing([found, expected]) or self._state.tower_changes()
 
     def _measure(self, *, with_optimizer: bool) -> Checksums:
         optimizer = self._state.optimizer() if with_optimizer else {}
