@@ -1,6 +1,6 @@
 """Time and private memory to open 100,000 and 1,000,000 rows, and 2,000 and 20,000 images.
 
-    python -m benchmarks.data_loading [--quick] [--images] [--verify] [--out FILE]
+    python -m benchmarks.data_loading [--quick] [--verify] [--out FILE]
 
 Each file is opened in a fresh process, first with an empty cache and then again, as after a
 restart. Times are CPU seconds without imports. Memory is the peak of anonymous resident pages,
@@ -143,16 +143,11 @@ def measure_images(base: int) -> tuple[dict[str, Any], dict[str, Aim]]:
             )
     small, large = results
     growth = max(b["resident_mb"] / a["resident_mb"] for a, b in zip(small, large, strict=True))
-    return {"files": small + large}, {"memory for 10 times the images": Aim(growth, 1.5)}
+    return {"images": small + large}, {"memory for 10 times the images": Aim(growth, 1.5)}
 
 
 def main() -> int:
-    parser = options(__doc__, quick="a tenth of the sizes")
-    parser.add_argument("--images", action="store_true", help="measure images instead of text")
-    args = parser.parse_args()
-    if args.images:
-        figures, aims = measure_images(200 if args.quick else 2000)
-        return finish("data_loading_images", figures, aims, verify=args.verify, out=args.out)
+    args = options(__doc__, quick="a tenth of the sizes").parse_args()
     base, huge_mb = (10_000, 20) if args.quick else (100_000, 200)
     results = []
     with tempfile.TemporaryDirectory(prefix="data-loading-") as name:
@@ -163,8 +158,9 @@ def main() -> int:
             results.append([measure_format(folder / f"rows.{f}", rows) for f in FORMATS])
         refusal_s = measure_refusal(folder, huge_mb)
     small, large = results
-    aims = aims_of(small, large)
-    figures = {"files": small + large, "huge_row_mb": huge_mb, "refusal_s": refusal_s}
+    images, image_aims = measure_images(base // 50)
+    aims = aims_of(small, large) | image_aims
+    figures = {"files": small + large, "huge_row_mb": huge_mb, "refusal_s": refusal_s} | images
     return finish("data_loading", figures, aims, verify=args.verify, out=args.out)
 
 

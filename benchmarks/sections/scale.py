@@ -46,11 +46,18 @@ def real_size(r: Result) -> list[str]:
 def data_loading(r: Result) -> list[str]:
     most = max(file["rows"] for file in r.figures["files"])
     files = [file for file in r.figures["files"] if file["rows"] == most]
+    few_paths, few_embedded, paths, embedded = r.figures["images"]
     return [
         f"""A fresh process opens {most:,} rows of JSONL, JSON, CSV or Parquet in
         {span((file["first_s"] for file in files), ".0f")} s of CPU time and at most
         {max(file["private_mb"] for file in files)} MB of private memory. Reopening takes at most
-        {max(file["again_s"] for file in files):.1f} s."""
+        {max(file["again_s"] for file in files):.1f} s.""",
+        f"""With {few_paths["rows"]:,} and {paths["rows"]:,} images of 28 kB each, its resident
+        memory peaks at {few_paths["resident_mb"]} and {paths["resident_mb"]} MB if they are files,
+        and at {few_embedded["resident_mb"]} and {embedded["resident_mb"]} MB if they are in
+        Parquet. Checking and copying the larger set takes
+        {span((paths["first_s"], embedded["first_s"]), ".0f")} s, and reopening it at most
+        {max(paths["again_s"], embedded["again_s"]):.1f} s.""",
     ]
 
 

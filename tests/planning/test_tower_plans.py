@@ -16,6 +16,7 @@ from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.models.hub import HubModel
 from torchtitan_rl_ft.models.tower_size import read_tower
+from torchtitan_rl_ft.planning.context_degrees import higher_degrees
 from torchtitan_rl_ft.planning.memory import trainer_rank
 from torchtitan_rl_ft.planning.model_sizes import policy_size
 from torchtitan_rl_ft.preflight.auto_layout import Planner
@@ -53,6 +54,7 @@ def test_each_rank_holds_the_whole_tower_if_the_data_has_images(model, ranks):
         planned = replace(Planner.of(job), image_bytes=image_bytes).search(job, []).size_of(job)
         assert planned == replace(size, image_bytes=image_bytes)
         assert trainer_rank(job, planned, on_gpu=True).device.get("vision tower", 0) == wanted
+        assert bool(higher_degrees(job, planned)) == (not image_bytes)
 
 
 @pytest.mark.parametrize(("count", "layout"), [(1, "manual"), (1, "auto"), (0, "auto")])
