@@ -84,6 +84,6 @@ def test_damage_the_mirror_a_rollback_and_dumps_change_nothing(tmp_path):
     for picture in tmp_path.glob("*.jpg"):
         picture.unlink()
     keys = f"--rollout.load_debug_rollout_data {dumps} --fault_tolerance.ranks_per_group 2"
-    with ImageJob(tmp_path / "replay", config, f"{keys} --rollout.debug_mode train_only") as job:
+    with ImageJob(tmp_path / "replay", config, keys) as job:
         assert job.begin().end() == 0, job.story()
     assert_saw_the_same_images(job)

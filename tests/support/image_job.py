@@ -11,7 +11,6 @@ from vision_models import make_vision_model
 STEPS = 5
 JOB = f"""
 job.use_gpus = false
-model.hf_assets_path = "model"
 data = {{path = "train.jsonl", eval_path = "test.jsonl", shuffle = false}}
 training.steps = {STEPS}
 optimizer.lr = 1e-3
@@ -44,7 +43,7 @@ def write_job(folder, family):
                 images = [image(f"{split}-{i}.{kind}") for kind in kinds]
                 row = {"prompt": "What is this?" if images else f"Say {i}.", "images": images}
                 print(json.dumps(row), file=rows)
-    (folder / "job.toml").write_text(JOB)
+    (folder / "job.toml").write_text(f'model.hf_assets_path = "{folder}/model"{JOB}')
     return folder / "job.toml"
 
 
