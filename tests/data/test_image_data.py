@@ -82,6 +82,7 @@ LAYOUTS = [
     ({"Image Path": " sub\\b b.JPG "}, f"{B}q"),
     ({"Bild": "r.png"}, f"{R}q"),
     ({"images": ["r.png", "sub/b b.JPG", "r.png"]}, f"{R}{B}{R}q"),
+    ({"image_paths": ["r.png", b64(BLUE)]}, f"{R}{B}q"),
     ({"images": "r.png; sub/b b.JPG"}, f"{R}{B}q"),
     ({"images": "['r.png' 'sub/b b.JPG']"}, f"{R}{B}q"),
     ({"image_1": "r.png", "image_2": b64(BLUE), "image_3": None}, f"{R}{B}q"),
@@ -175,6 +176,8 @@ def test_images_that_begin_late():
     ("row", "problem"),
     [
         ({"image": "gone.png"}, "'in/gone.png': No such file"),
+        ({"image1": b64(RED), "image2": "gone.png"}, "'in/gone.png': No such file"),
+        (asked(SLOT, Q | {"text": "Is <image> red?"}) | {"image": "r.png"}, "do not match"),
         ({"image": "pipe.png"}, "not a regular file"),
         ({"image": "huge.png"}, "limit of 64 MiB"),
         ({"image": "a.jsonl"}, "no readable image"),
@@ -274,10 +277,17 @@ def test_the_origin_of_an_embedded_image_is_no_second_image(note):
     assert question(source) == f"{R}q" and f"does not see '{min(note)}'" in source.warnings[0]
 
 
-def test_a_template_moves_an_image_whose_own_size_is_not_used():
+def test_a_path_counts_only_where_the_row_lacks_the_image():
+    source = opened(stored({"image_path": "r.png"}, {"image_path": "r.png", "image": b64(BLUE)}))
+    assert (question(source, 0), question(source, 1)) == (f"{R}q", f"{B}q")
+
+
+def test_an_image_has_one_place_and_no_size_of_its_own():
     path = stored({"prompt": "q<image>", "images": [{"image": "r.png", "max_pixels": 9}]})
-    source = opened(path, prompt_template="{images} {prompt}")
-    assert question(source) == f"{R} q" and "'max_pixels' is not used" in source.warnings[0]
+    with pytest.raises(ConfigError, match="take their column out of the template"):
+        opened(path, prompt_template="{images} {prompt}")
+    source = opened(path, prompt_template="Look: {prompt}")
+    assert question(source) == f"Look: q{R}" and "'max_pixels' is not used" in source.warnings[0]
 
 
 def test_a_scripts_edited_prompts_share_their_pack():

@@ -1,9 +1,11 @@
 """Real jobs whose prompts have images, through faults."""
 
+import json
 import shutil
 
 import pytest
 from image_job import ImageJob, assert_saw_the_same_images, write_job
+from job_run import COMMAND
 from kept_responses import trained_responses
 
 from torchtitan_rl_ft.chaos import faults
@@ -13,7 +15,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
 
 @pytest.mark.parametrize(
-    "family", [pytest.param("qwen2_5_vl", marks=pytest.mark.ci), "qwen3_5", "idefics3"]
+    "family", [pytest.param("idefics3", marks=pytest.mark.ci), "qwen3_5", "qwen2_5_vl"]
 )
 def test_kills_change_no_bit_of_the_weights(tmp_path, family):
     config = write_job(tmp_path, family)
@@ -46,7 +48,7 @@ def test_colocated_lora_in_bfloat16(tmp_path):
 
 
 def test_async_with_three_groups(tmp_path):
-    keys = """--rl.mode async --rl.max_policy_age 2 --lora.rank 4
+    keys = """--rl.mode async --rl.max_policy_age 2 --lora.rank 4 --rl.samples_per_prompt 3
         --fault_tolerance.replica_groups 3 --fault_tolerance.min_replica_size 3"""
     with ImageJob(tmp_path / "job", write_job(tmp_path, "qwen3_5"), keys) as job:
         job.begin(until_step=3).wait_step(2, timeout_s=300)
@@ -56,11 +58,19 @@ def test_async_with_three_groups(tmp_path):
     assert job.events(Kind.HEAL)
 
 
+def answers(run):
+    found = json.loads((run / "eval.json").read_text())["answers"]
+    return [(each["response"], each["thumbnails"]) for each in found]
+
+
 def test_damage_the_mirror_a_rollback_and_dumps_change_nothing(tmp_path):
     config = write_job(tmp_path, "idefics3")
     dumps = f"{tmp_path}/dumps/{{rollout_id}}.safetensors"
     with ImageJob(tmp_path / "calm", config, f"--rollout.save_debug_rollout_data {dumps}") as calm:
         expected = calm.begin().finish()
+        calm.spawn("eval", *COMMAND, "eval", str(calm.folder.path), "--out", "scored")
+        assert calm.end("eval") == 0, calm.err("eval")
+        assert answers(tmp_path / "calm/scored") == answers(calm.folder.path)
         back = calm.command("rollback", str(calm.folder.path), "--to-step", "3")
         assert back.returncode == 0, back.stderr
         assert calm.begin().finish() == expected

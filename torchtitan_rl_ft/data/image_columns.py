@@ -15,7 +15,7 @@ from typing import Any
 from torchtitan_rl_ft.data.columns import Row, blank, fold
 from torchtitan_rl_ft.data.image_files import EMBEDDED, URL, ImageFiles, is_embedded
 from torchtitan_rl_ft.data.layout import ANSWER_COLUMNS
-from torchtitan_rl_ft.data.messages import IMAGE, is_chat, structure
+from torchtitan_rl_ft.data.messages import IMAGE, is_chat, structure, without_outer_places
 from torchtitan_rl_ft.data.records import BadRow, DataFile, ReadOptions, Record, excerpt
 from torchtitan_rl_ft.data.values import encode, row_json
 from torchtitan_rl_ft.images.marks import marks_in
@@ -111,9 +111,11 @@ class ImageColumns:
             messages = [self._message(message, row, file) for message in value]
             return stored if messages == value else messages
         items = _items(value)
+        first = next(filter(None, items), None)
+        if self._is_note(first, name, row, file):
+            return stored
         if not known:
-            first = next(filter(None, items), None)
-            if not self._is_image(first, name, file) or self._is_note(first, name, row, file):
+            if not self._is_image(first, name, file):
                 return stored
             self.found = (*(self.found or ()), column)
             self._plain.discard(column)
@@ -145,9 +147,10 @@ class ImageColumns:
 
     def _is_note(self, item: Any, name: str, row: Row, file: DataFile) -> bool:
         """Whether a path only tells where an image came from that the row itself holds."""
-        if not isinstance(item, str) or is_embedded(item) or not IMAGE_NAME.fullmatch(name):
+        named = IMAGE_NAME.fullmatch(name) and not name[-1].isdigit()
+        if not (named and isinstance(item, str)) or is_embedded(item):
             return False
-        shown = (value for c, value in row.items() if self._fold(c) not in self._for_rewards)
+        shown = (v for c, v in row.items() if self._fold(c) not in (name, *self._for_rewards))
         sources = (_source(each) for value in shown for each in _items(value))
         return any(isinstance(s, str | bytes) and is_embedded(s) for s in sources) and (
             name.rstrip("s").endswith(("path", "file", "name"))
@@ -173,7 +176,7 @@ class ImageColumns:
         typed = {i: n for i in texts if (n := str(parts[i].get("text")).count(IMAGE))}
         if sum(typed.values()) == sum(map(operator.is_not, parts, marked)):  # verl's text in parts
             for i in typed:
-                marked[i] = parts[i] | {"text": str(parts[i]["text"]).replace(IMAGE, "")}
+                marked[i] = parts[i] | {"text": without_outer_places(str(parts[i]["text"]))}
         return message | {"content": marked}
 
     def _part(self, part: Any, row: Row, file: DataFile) -> Any:

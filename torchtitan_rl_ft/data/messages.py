@@ -93,11 +93,21 @@ def as_prompt(value: Any, column: str, *, unfinished: bool = False) -> str | Mes
     return [_message(m, f"message {i} of '{column}'", unfinished) for i, m in enumerate(value, 1)]
 
 
+def without_outer_places(text: str) -> str:
+    """A placeholder within a sentence is part of its meaning, so it stays."""
+    return re.sub(rf"^\s*({IMAGE}\s*)+|({IMAGE}\s*)+$", "", text)
+
+
 def with_images(prompt: str | Messages, marks: list[str]) -> str | Messages:
     """Put the marks that `prompt` lacks at its placeholders or else, as TRL does, at the start of
     its first user message. Raises BadRow."""
     if marks and isinstance(prompt, str) and all(mark in prompt for mark in marks):
-        return _IMAGE_PLACE.sub("", prompt)  # data.prompt_template has placed them
+        if _IMAGE_PLACE.search(prompt):
+            raise BadRow(
+                f"both data.prompt_template and the text's {IMAGE} place the images; take their "
+                "column out of the template"
+            )
+        return prompt
     messages = [last_question(prompt)] if isinstance(prompt, str) else prompt
     text = "\n".join(message["content"] for message in messages)
     places = len(_IMAGE_PLACE.findall(text))

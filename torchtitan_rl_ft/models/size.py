@@ -79,6 +79,8 @@ class Dimensions:
     """Whether an engine's ranks share the embedding. With Gemma 3, each holds all of it."""
 
     tower: TowerSize | None = None
+    image_bytes: int | None = None
+    """The size of the images in the job's data. None if that has not been read."""
 
     @classmethod
     def of(cls, arch: Architecture, tower: TowerSize | None = None) -> Dimensions:
@@ -124,9 +126,6 @@ class ModelSize(Dimensions):
 
     adapter: int = 0
     """The parameters of a LoRA adapter, which are then the only trained ones."""
-
-    image_bytes: int | None = None
-    """The size of the images in the job's data. None if that has not been read."""
 
     @classmethod
     def of(

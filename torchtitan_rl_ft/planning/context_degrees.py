@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.models.size import Dimensions
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.planning.model_sizes import image_tokens
 
@@ -14,7 +14,7 @@ _TENSOR, _SHARDS = "parallelism.tensor_parallel_degree", "parallelism.data_paral
 _GROUPS, _RANKS = "fault_tolerance.replica_groups", "fault_tolerance.ranks_per_group"
 
 
-def higher_degrees(job: Resolved, model: ModelSize) -> list[int]:
+def higher_degrees(job: Resolved, model: Dimensions) -> list[int]:
     """The degrees above the job's that leave each rank a head, best first. Those that divide the
     key-value heads need no copies or padding."""
     if model.recurrence.layers or image_tokens(job, model):
@@ -23,7 +23,7 @@ def higher_degrees(job: Resolved, model: ModelSize) -> list[int]:
     return sorted(range(job.get(DEGREE) + 1, heads + 1), key=lambda degree: kv_heads % degree > 0)
 
 
-def flags_to_split(job: Resolved, model: ModelSize) -> str | None:
+def flags_to_split(job: Resolved, model: Dimensions) -> str | None:
     """The arguments for a higher degree, on the trainers' present devices if possible. A run and
     its kept session accept them. None if the model allows no higher degree."""
     plan = JobPlan.of(job.sections)

@@ -12,7 +12,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.files import carried_parameters
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
-from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.models.size import Dimensions, ModelSize
 from torchtitan_rl_ft.models.tower_size import read_tower
 
 PIXELS = "data.max_image_pixels"
@@ -33,7 +33,7 @@ def policy_size(job: Resolved) -> ModelSize | None:
     return replace(size, adapter=lora.parameters)
 
 
-def image_tokens(job: Resolved, model: ModelSize) -> int:
+def image_tokens(job: Resolved, model: Dimensions) -> int:
     """Those of the largest image that the job allows, or 0 if it has none. Data that has not been
     read is taken to have images if the job limits their size."""
     has_images = job.given(PIXELS) if model.image_bytes is None else model.image_bytes

@@ -64,8 +64,8 @@ class FrozenTower(torch.nn.Module):
         if self.encoder is None:
             from torchtitan_rl_ft.trainer.image_encoder import ImageEncoder  # slow to import
 
-            self.encoder = ImageEncoder(self._model, self._device, self._dtype)
-            self._loaded_hashes = hashes(self.encoder.state_dict())
+            encoder = ImageEncoder(self._model, self._device, self._dtype)
+            self.encoder, self._loaded_hashes = encoder, hashes(encoder.state_dict())
         if (features_TD := self._features.pop(image, None)) is None:
             features_TD = self.encoder(read_image(self._images, image.digest), image)
         self._features[image] = features_TD

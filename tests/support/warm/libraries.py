@@ -65,7 +65,8 @@ class Imports:
         if shadowed := self.packages & {found.name for found in pkgutil.iter_modules(folders)}:
             return f"its own {', '.join(sorted(shadowed))}"
         option = ["--model-path"] if program.main == ENGINE_FORK_SERVER else []
-        if any("Qwen3_5" in a for a in sglang_cpu._architectures([*option, *program.arguments])):
+        names = sglang_cpu._architectures([*option, *program.arguments])
+        if any(name.startswith(("Qwen3_5", "Qwen2_5_VL")) for name in names):
             return "a model whose kernels precede SGLang's import"
         return None
 
