@@ -19,4 +19,5 @@ def test_a_job_with_images_survives_the_loss_of_a_host(tmp_path):
         gate.write_bytes(bytes((STEPS + 1) * GROUPS))
         assert job.end(timeout_s=300) == 0, job.story()
         assert victim not in (job.host_of("trainer-0"), job.host_of("engine-0"))
+        assert job.audit().problems == [] and job.audit().dropped == {}
         assert_saw_the_same_images(job)

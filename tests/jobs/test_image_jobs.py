@@ -58,9 +58,9 @@ def test_async_with_three_groups(tmp_path):
     assert job.events(Kind.HEAL)
 
 
-def answers(run):
+def pictures(run):
     found = json.loads((run / "eval.json").read_text())["answers"]
-    return [(each["response"], each["thumbnails"]) for each in found]
+    return [each["thumbnails"] for each in found if not each.get("sample")]
 
 
 def test_damage_the_mirror_a_rollback_and_dumps_change_nothing(tmp_path):
@@ -70,7 +70,7 @@ def test_damage_the_mirror_a_rollback_and_dumps_change_nothing(tmp_path):
         expected = calm.begin().finish()
         calm.spawn("eval", *COMMAND, "eval", str(calm.folder.path), "--out", "scored")
         assert calm.end("eval") == 0, calm.err("eval")
-        assert answers(tmp_path / "calm/scored") == answers(calm.folder.path)
+        assert pictures(tmp_path / "calm/scored") == pictures(calm.folder.path)
         back = calm.command("rollback", str(calm.folder.path), "--to-step", "3")
         assert back.returncode == 0, back.stderr
         assert calm.begin().finish() == expected

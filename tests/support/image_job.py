@@ -49,7 +49,6 @@ def write_job(folder, family):
 
 def assert_saw_the_same_images(job, limit=1e-4):
     """A wrong image or position in the engine or the trainer would part their log-probs."""
-    assert job.audit().problems == [] and job.audit().dropped == {}
     assert {row["step"] for row in job.metrics()} == set(range(1, STEPS + 1))
     assert all(row["grad_norm"] > 0 for row in job.metrics())
     fresh = [row["logprob_diff/mean"] for row in job.metrics() if row["policy_age/max"] == 0]
@@ -70,6 +69,7 @@ class ImageJob(GatedJob):
         self.allow_half_of(3 * STEPS)
         assert self.end(timeout_s=300) == 0, self.story()
         self.assert_whole()
+        assert self.audit().problems == [] and self.audit().dropped == {}
         assert not self.folder.images.exists()
         weights = [path.read_bytes() for path in sorted(self.folder.export.glob("*.safetensors"))]
         assert weights
