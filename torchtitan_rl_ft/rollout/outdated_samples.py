@@ -23,6 +23,7 @@ from torchtitan_rl_ft.samples import logprob_temperature
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.config.sections.data import DataSection
 
 
 class SampledWith(msgspec.Struct):
@@ -38,7 +39,8 @@ class SampledWith(msgspec.Struct):
     teacher: str = ""
     """The model that scored them."""
 
-    max_image_pixels: int = 0
+    max_image_pixels: int | msgspec.UnsetType = msgspec.UNSET
+    """The default is not stored."""
 
     @classmethod
     def of(cls, job: Resolved) -> SampledWith:
@@ -53,7 +55,9 @@ class SampledWith(msgspec.Struct):
         temperature = logprob_temperature(rollout.temperature, rollout.top_k)
         group = teacher_group(job.sections)
         teacher = group.model if group else job.sections.rl.teacher
-        return cls(temperature, limits, factory, teacher, job.sections.data.max_image_pixels)
+        pixels = job.sections.data.max_image_pixels
+        stored = msgspec.UNSET if pixels == DataSection().max_image_pixels else pixels
+        return cls(temperature, limits, factory, teacher, stored)
 
     def why_not_trained(self, now: SampledWith) -> str:
         """What makes the log-probs of all samples unusable, if anything."""
@@ -68,7 +72,7 @@ class SampledWith(msgspec.Struct):
         for key, limit in now.token_limits.items():
             if limit < self.token_limits.get(key, 0):
                 return f"a higher {key}"
-        if self.max_image_pixels not in (0, now.max_image_pixels):
+        if self.max_image_pixels != now.max_image_pixels:
             return "another data.max_image_pixels"
         if len({self.snapshots_of, now.snapshots_of} - {""}) > 1:
             return "another environment.factory"
