@@ -177,7 +177,7 @@ def test_images_that_begin_late():
     [
         ({"image": "gone.png"}, "'in/gone.png': No such file"),
         ({"image1": b64(RED), "image2": "gone.png"}, "'in/gone.png': No such file"),
-        (asked(SLOT, Q | {"text": "Is <image> red?"}) | {"image": "r.png"}, "do not match"),
+        (asked(SLOT, Q | {"text": "Is <image> red?"}) | {"image": "r.png"}, "keep one kind"),
         ({"image": "pipe.png"}, "not a regular file"),
         ({"image": "huge.png"}, "limit of 64 MiB"),
         ({"image": "a.jsonl"}, "no readable image"),
@@ -270,7 +270,7 @@ def test_a_column_that_gives_no_image_is_named_if_the_model_can_see(value):
 
 
 @pytest.mark.parametrize(
-    "note", [{"image": "gone/1.jpg"}, {"image_path": "r.png"}, {"image_url": "s3://a/1.png"}]
+    "note", [{"image": "gone/1.jpg"}, {"image_path_1": "r.png"}, {"image_url": "s3://a/1.png"}]
 )
 def test_the_origin_of_an_embedded_image_is_no_second_image(note):
     source = opened(stored(note | {"decoded_image": {"bytes": RED}}, name="a.parquet"))
@@ -280,6 +280,8 @@ def test_the_origin_of_an_embedded_image_is_no_second_image(note):
 def test_a_path_counts_only_where_the_row_lacks_the_image():
     source = opened(stored({"image_path": "r.png"}, {"image_path": "r.png", "image": b64(BLUE)}))
     assert (question(source, 0), question(source, 1)) == (f"{R}q", f"{B}q")
+    with pytest.raises(ConfigError, match="line 2: .*No such file"):
+        opened(stored({"image": "r.png"}, {"image": "gone.png", "diagram": b64(BLUE)}))
 
 
 def test_an_image_has_one_place_and_no_size_of_its_own():

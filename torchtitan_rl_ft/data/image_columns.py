@@ -112,7 +112,7 @@ class ImageColumns:
             return stored if messages == value else messages
         items = _items(value)
         first = next(filter(None, items), None)
-        if self._is_note(first, name, row, file):
+        if self._is_note(first, column, row, file):
             return stored
         if not known:
             if not self._is_image(first, name, file):
@@ -145,16 +145,21 @@ class ImageColumns:
             return True
         return bool(path and (named or has_suffix)) and self._files.exists(path, _folder(file))
 
-    def _is_note(self, item: Any, name: str, row: Row, file: DataFile) -> bool:
+    def _is_note(self, item: Any, column: str, row: Row, file: DataFile) -> bool:
         """Whether a path only tells where an image came from that the row itself holds."""
-        named = IMAGE_NAME.fullmatch(name) and not name[-1].isdigit()
-        if not (named and isinstance(item, str)) or is_embedded(item):
+        name = self._fold(column)
+        is_origin = name.rstrip("s0123456789").endswith(("path", "file", "name"))
+        is_needed = not is_origin and (name[-1:].isdigit() or column in (self.found or ()))
+        if (
+            is_needed
+            or not (IMAGE_NAME.fullmatch(name) and isinstance(item, str))
+            or is_embedded(item)
+        ):
             return False
         shown = (v for c, v in row.items() if self._fold(c) not in (name, *self._for_rewards))
         sources = (_source(each) for value in shown for each in _items(value))
         return any(isinstance(s, str | bytes) and is_embedded(s) for s in sources) and (
-            name.rstrip("s").endswith(("path", "file", "name"))
-            or not self._files.exists(item, _folder(file))
+            is_origin or not self._files.exists(item, _folder(file))
         )
 
     def _message(self, message: Any, row: Row, file: DataFile) -> Any:
@@ -177,6 +182,8 @@ class ImageColumns:
         if sum(typed.values()) == sum(map(operator.is_not, parts, marked)):  # verl's text in parts
             for i in typed:
                 marked[i] = parts[i] | {"text": without_outer_places(str(parts[i]["text"]))}
+                if IMAGE in marked[i]["text"]:
+                    raise BadRow(f"both image parts and {IMAGE} place its images; keep one kind")
         return message | {"content": marked}
 
     def _part(self, part: Any, row: Row, file: DataFile) -> Any:
