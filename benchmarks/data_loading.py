@@ -1,4 +1,4 @@
-"""Time and private memory to open 100,000 and 1,000,000 rows, and 2,000 and 20,000 images.
+"""Time and memory to open up to 1,000,000 rows, and up to 20,000 images.
 
     python -m benchmarks.data_loading [--quick] [--verify] [--out FILE]
 

@@ -41,6 +41,7 @@ models.wrapper:WrappedDecoder train verify_module_protocol init_states forward
 models.wrapper:WrappedAdapter to_hf from_hf
 platform.packed_attention:BlockwiseAttention forward
 reports.prometheus:_One collect
+rewards.lazy_images:LazyImage load
 rpc.json_body:JsonBody decode write
 rpc.limited_runner:LimitedRunner server
 trainer.checkpoint.manager:RLCheckpointManager.Config __post_init__
@@ -53,6 +54,7 @@ platform.dcp_reading:Reader read_metadata
 platform.dcp_reading:Planner load_bytes
 trainer.checkpoint.storage:LoadPlanner commit_tensor
 trainer.context_parallel.layout:GroupLayout get_all_one_dimensional_meshes non_data_parallel_size
+trainer.image_encoder:ImageEncoder forward
 trainer.losses.recorder:RecordingLoss __call__
 trainer.optimizers:RLOptimizers _resolve_optimizer_factory
 trainer.replica.group:ReplicaGroup enabled get_dp_info maybe_set_all_reduce_hook

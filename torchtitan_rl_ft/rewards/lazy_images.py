@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from PIL import Image
+from typing_extensions import override
 
 from torchtitan_rl_ft.images.decoding import decode
 from torchtitan_rl_ft.images.marks import MARK, Mark, marks_in, split
@@ -58,6 +59,7 @@ class LazyImage(Image.Image):
         super().__init__()
         self._mode, self._size, self._unread = "RGB", (mark.width, mark.height), (mark, images)
 
+    @override
     def load(self) -> Any:
         if unread := self._unread:
             mark, images = unread
