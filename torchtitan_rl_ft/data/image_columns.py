@@ -156,7 +156,8 @@ class ImageColumns:
             or is_embedded(item)
         ):
             return False
-        shown = (v for c, v in row.items() if self._fold(c) not in (name, *self._for_rewards))
+        others = (c for c in row if self._fold(c) not in (name, *self._for_rewards))
+        shown = (row[c] for c in others if _number(name) in ("", _number(self._fold(c)) or "1"))
         sources = (_source(each) for value in shown for each in _items(value))
         return any(isinstance(s, str | bytes) and is_embedded(s) for s in sources) and (
             is_origin or not self._files.exists(item, _folder(file))
@@ -215,6 +216,10 @@ def _is_plain(value: Any) -> bool:
     if type(value) is not str:
         return not isinstance(value, (list, dict, bytes))
     return not (value[:1] in "[{" or _IMAGE_PATH.search(value[-16:]) or EMBEDDED.match(value))
+
+
+def _number(name: str) -> str:
+    return name[len(name.rstrip("0123456789")) :]
 
 
 def _items(value: Any) -> list[Any]:
