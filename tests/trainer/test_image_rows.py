@@ -88,7 +88,7 @@ def test_the_tower_loads_at_the_first_image_and_encodes_each_once(tmp_path, monk
     assert torch.equal(tower.with_features(wide).features_BSD, first.features_BSD)
     assert progress.call_count == 2  # the tower's layers
 
-    monkeypatch.setattr(frozen_tower, "CACHE_BYTES", 0)
+    monkeypatch.setattr(frozen_tower, "FEATURE_CACHE", 0)
     read.reset_mock()
     for row in (other, other, wide, wide):
         tower.with_features(row)

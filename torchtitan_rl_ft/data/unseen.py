@@ -54,8 +54,7 @@ _LAST_INDEX = re.compile(r"(\d+|[A-Ja-j])\)?$")
 
 def unseen_warnings(data: Dataset, ignored: Sequence[str], has_tools: bool) -> Iterator[str]:
     """`ignored` is `data.ignore_columns`. A model that `has_tools` is meant to look things up."""
-    used = (*data.layout.inputs, data.layout.answer, *ignored)
-    unseen = _unseen(data.sample, set(map(fold, used)))
+    unseen = _unseen(data.sample, _used(data, ignored))
     confirm = "or list the names in data.ignore_columns to confirm"
     if media := [c for c, cells in unseen.items() if any(_is_media(v) for v, _ in cells)]:
         yield (
@@ -76,7 +75,7 @@ def unseen_warnings(data: Dataset, ignored: Sequence[str], has_tools: bool) -> I
             "reward in data.ignore_columns, or place them in data.prompt_template to confirm"
         )
     if answers := [path for column in unseen for path in _possible_answers(data, column)]:
-        unseen = _unseen(data.sample, set(map(fold, (*used, *media, *answers))))
+        unseen = _unseen(data.sample, _used(data, [*ignored, *media, *answers]))
     texts = {column: cells for column, cells in unseen.items() if column not in media}
     if not has_tools and (needed := _needed(texts, data.sample)):
         shown = data.layout.prompt_columns
@@ -91,7 +90,7 @@ def unseen_warnings(data: Dataset, ignored: Sequence[str], has_tools: bool) -> I
 
 def unread_images(data: Dataset, ignored: Sequence[str]) -> dict[str, bool]:
     """The columns that are named like images but gave none, and whether each looks like files."""
-    used = set(map(fold, (*data.layout.inputs, data.layout.answer, *ignored)))
+    used = _used(data, ignored)
     named = (c for c in data.columns if IMAGE_NAME.fullmatch(fold(c)) and fold(c) not in used)
     cells = {column: [e.columns[column] for e in data.sample] for column in named}
     return {c: any(map(_is_media, values)) for c, values in cells.items() if any(values)}
@@ -99,13 +98,18 @@ def unread_images(data: Dataset, ignored: Sequence[str]) -> dict[str, bool]:
 
 def environment_warnings(data: Dataset, ignored: Sequence[str]) -> Iterator[str]:
     """For rows that go whole to an environment, which may have its own use for their media."""
-    used = set(map(fold, (*data.layout.inputs, data.layout.answer, *ignored)))
+    used = _used(data, ignored)
     cells = (cell for example in data.sample for cell in _fields(example.columns, used))
     if media := sorted({column for column, value in cells if _is_media(value)}):
         yield (
             f"{data.name}: only the environment gets the media in {_quoted(media)}, and it cannot "
             "show them to the model; list the names in data.ignore_columns to confirm"
         )
+
+
+def _used(data: Dataset, others: Sequence[str]) -> set[str]:
+    """The folded names of the prompt's and the answer's columns, and of `others`."""
+    return set(map(fold, (*data.layout.inputs, data.layout.answer, *others)))
 
 
 def _unseen(sample: list[Example], used: set[str]) -> dict[str, Cells]:

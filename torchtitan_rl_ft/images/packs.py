@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import bisect
 import contextlib
+import io
 import os
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable
 from pathlib import Path
 from typing import IO
 
+from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.images.marks import DIGEST_CHARS, digest_of
 from torchtitan_rl_ft.storage.pause import patiently
 
@@ -60,10 +62,6 @@ class Pack:
         if signature != _SIGNATURE or self._index < 0:
             raise ValueError("it is cut off")
 
-    def __iter__(self) -> Iterator[bytes]:
-        """Every image, verified."""
-        return map(self._image, range(self._count))
-
     def get(self, digest: str) -> bytes | None:
         key = digest.encode()
         i = bisect.bisect_left(range(self._count), key, key=lambda i: self._entry(i)[0])
@@ -82,6 +80,15 @@ class Pack:
         if start < 0 or len(data := os.pread(self.file.fileno(), size, start)) != size:
             raise ValueError("it is cut off")
         return data
+
+
+def write_pack(path: Path, images: Iterable[bytes]) -> None:
+    """Store image files that fit into memory together. Raises OSError."""
+    writer = PackWriter(out := io.BytesIO())
+    for data in images:
+        writer.add(data)
+    writer.finish()
+    write_atomic(path, out.getvalue())
 
 
 def read_image(folder: Path, digest: str) -> bytes:

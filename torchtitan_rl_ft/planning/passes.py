@@ -35,7 +35,7 @@ TIED_GAPS, UNTIED_GAPS = 1.2, 1.7
 """The multiples of that for a trained output layer, which are fitted to traces."""
 
 FEATURE_CACHE = 256 << 20
-"""For the images of a step's earlier rows (trainer/frozen_tower.py)."""
+"""For the images of a step's earlier rows. A trainer always keeps those of the last row."""
 
 CPU_LOGIT_BYTES, CPU_ENTROPY_BYTES = 21, 8
 """For each logit of a chunk, as benchmarks/loss_memory.py measures it."""

@@ -6,9 +6,8 @@ A dump holds exactly the sealed arrays, so a loaded batch has the digest of the 
 from __future__ import annotations
 
 import hashlib
-import io
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
@@ -18,9 +17,7 @@ import numpy as np
 from tokenizers import Tokenizer
 
 from torchtitan_rl_ft.data.codec import Codec
-from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.images.marks import digest_of
-from torchtitan_rl_ft.images.packs import PackWriter
 from torchtitan_rl_ft.journal.dump_files import (
     DumpInvalid,
     from_json_array,
@@ -214,15 +211,6 @@ def load_dump(path: Path) -> RolloutDump:
     if digest(batch.to_bytes()) != dump.digest:
         raise DumpInvalid(f"{path} is damaged: its samples do not match their digest")
     return dump
-
-
-def write_pack(path: Path, images: Iterable[bytes]) -> None:
-    """Store image files that fit into memory together. Raises OSError."""
-    writer = PackWriter(out := io.BytesIO())
-    for data in images:
-        writer.add(data)
-    writer.finish()
-    write_atomic(path, out.getvalue())
 
 
 def check_dump(

@@ -20,7 +20,7 @@ from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.data.rendering import Renderer
 from torchtitan_rl_ft.images.marks import marks_in
-from torchtitan_rl_ft.images.packs import SUFFIX
+from torchtitan_rl_ft.images.packs import SUFFIX, write_pack
 from torchtitan_rl_ft.journal.exits import ExitNote
 from torchtitan_rl_ft.models.served_model import vocabulary_size
 from torchtitan_rl_ft.plugins import loading
@@ -29,7 +29,6 @@ from torchtitan_rl_ft.rewards.functions import RewardFailed
 from torchtitan_rl_ft.rewards.questions import answering
 from torchtitan_rl_ft.rewards.weighted import WeightedRewards, open_rewards, runs_in_process
 from torchtitan_rl_ft.rollout.advantages import own_advantages
-from torchtitan_rl_ft.rollout.dumps import write_pack
 from torchtitan_rl_ft.rollout.evaluation.sets import EvaluationSet, held_out_sets
 from torchtitan_rl_ft.rollout.image_limits import require_image_support, require_text
 from torchtitan_rl_ft.rollout.reward_probe import (
@@ -47,6 +46,7 @@ if TYPE_CHECKING:
 Warn = Callable[[str], None]
 
 logger = logging.getLogger(__name__)
+
 
 PIXELS = "data.max_image_pixels"
 

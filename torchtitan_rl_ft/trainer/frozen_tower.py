@@ -14,11 +14,9 @@ import torch
 
 from torchtitan_rl_ft.images.packs import read_image
 from torchtitan_rl_ft.images.tokens import ImageTokens
+from torchtitan_rl_ft.planning.passes import FEATURE_CACHE
 from torchtitan_rl_ft.trainer.guards.state_hashes import hashes
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
-
-CACHE_BYTES = 256 << 20
-"""For the features of earlier rows. Those of the last row are always kept."""
 
 
 class FrozenTower(torch.nn.Module):
@@ -37,7 +35,7 @@ class FrozenTower(torch.nn.Module):
             return row
         found = {image: self._features_of(image) for _, image in row.images}
         kept = sum(features.nbytes for features in self._features.values())
-        while kept > CACHE_BYTES and len(self._features) > len(found):
+        while kept > FEATURE_CACHE and len(self._features) > len(found):
             kept -= self._features.pop(next(iter(self._features))).nbytes
         first_TD = next(iter(found.values()))
         features_BSD = first_TD.new_zeros(*row.input_BS.shape, first_TD.shape[1])
