@@ -16,6 +16,7 @@ NAMES = {OURS: "this project", TRL: "TRL"}
 ANSWERS = {
     "short": "on short answers",
     "long": "on long answers",
+    "lora": "with LoRA in the layout of one GPU",
     "long_small": "on long answers with 16 samples per step",
     "long_tiny": "on long answers with 8 samples per step",
 }

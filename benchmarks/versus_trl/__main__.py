@@ -67,6 +67,7 @@ from torchtitan_rl_ft.events.log import read_events
 
 TIMED = ("long", STOCK, *(load for load in SPEEDUPS if load != "long"))
 PARTS = (*TIMED, *LEARNING)
+PROFILED = {"long": step_parts.ENDS, "short": step_parts.ENDS, "lora": step_parts.COLOCATED_ENDS}
 
 
 def main() -> int:
@@ -96,8 +97,8 @@ def main() -> int:
             for side in args.sides:
                 trace = _kills(arms, side) if part == KILLED else []
                 arm = partial(trainers[side], arguments=arguments, trace=trace, target=args.target)
-                if (part, side) == ("long", OURS):
-                    arm = partial(_profiled, arm, arms.extra)
+                if side == OURS and part in PROFILED:
+                    arm = partial(_profiled, arm, part, arms.extra)
                 arms.measure(f"{part}/{side}", arm)
         if OURS in args.sides and not args.quick:
             job = example_job.resolved(overrides)
@@ -114,9 +115,10 @@ def main() -> int:
     )
 
 
-def _profiled(arm: Callable[[Path], Run], found: dict[str, Any], folder: Path) -> Run:
+def _profiled(arm: Callable[[Path], Run], load: str, found: dict[str, Any], folder: Path) -> Run:
     if not (run := arm(folder)).problems:
-        found["long_parts_s"] = step_parts.seconds(list(read_events(folder / "run/events.jsonl")))
+        events = list(read_events(folder / "run/events.jsonl"))
+        found[f"{load}_parts_s"] = step_parts.seconds(events, PROFILED[load])
     return run
 
 

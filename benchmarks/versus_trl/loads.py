@@ -10,11 +10,13 @@ from benchmarks.common.learning import equal_steps
 from examples.make_destinations import CITIES
 
 CONSTANT = "--optimizer.lr 1e-9 --rl.eval_prompts 0"
+ONE_GPU = "--fault_tolerance.enable false --rollout.placement colocated --rollout.engines 1"
 
 LOADS = {
     "long": f"{CONSTANT} --training.steps 6",
     "long_stock": f"{CONSTANT} --training.steps 4",
     "short": f"{CONSTANT} --training.steps 4",
+    "lora": f"{CONSTANT} --training.steps 6 --lora.rank 16 {ONE_GPU}",
     "long_small": f"{CONSTANT} --training.steps 4 --rl.groups_per_step 2",
     "long_tiny": f"{CONSTANT} --training.steps 5 --rl.groups_per_step 1",
     "learn": "--rl.groups_per_step 4 --optimizer.lr 2e-5 --training.steps 9 --rl.eval_interval 3 "

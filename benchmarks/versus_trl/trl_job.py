@@ -93,12 +93,18 @@ class Progress(TrainerCallback):
 def main(task_file: str, checkpoint: str | None = None) -> None:
     task = json.loads(Path(task_file).read_bytes())
     progress = Progress(task)
+    adapter = None
+    if task["lora"]:
+        from peft import LoraConfig
+
+        adapter = LoraConfig(**task["lora"])
     trainer = GRPOTrainer(
         model=task["model"],
         reward_funcs=progress.reward,
         args=GRPOConfig(**task["config"]),
         train_dataset=Dataset.from_list(task["prompts"]),
         callbacks=[progress],
+        peft_config=adapter,
     )
     progress.trainer = trainer
     trainer.train(resume_from_checkpoint=checkpoint)

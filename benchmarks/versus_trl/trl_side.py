@@ -10,7 +10,7 @@ import socket
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -128,6 +128,21 @@ def grpo_config(job: Resolved, setup: Setup, *, saves: bool) -> dict[str, Any]:
     }
 
 
+def lora_config(job: Resolved) -> dict[str, Any] | None:
+    """The fields of PEFT's LoraConfig for the adapter of `job`. Raises ValueError."""
+    lora = job.sections.lora
+    if lora.adapter_path:
+        raise ValueError("TRL's side starts from a new adapter: leave out lora.adapter_path")
+    if not lora.enabled:
+        return None
+    return {
+        "task_type": "CAUSAL_LM",
+        "r": lora.rank,
+        "lora_alpha": lora.alpha or 2 * lora.rank,
+        "target_modules": lora.targets or "all-linear",
+    }
+
+
 def run(
     setup: Setup,
     folder: Path,
@@ -139,8 +154,10 @@ def run(
     resume at once. Only a run with faults saves checkpoints, and it does so after every step."""
     folder.mkdir(parents=True)
     job = resolved([*arguments, "--job.dump_folder", str(folder / "run")])
+    if not job.get("fault_tolerance.enable"):
+        setup = replace(setup, ranks=1)  # the layout of one GPU
     config = grpo_config(job, setup, saves=bool(trace))
-    task = _task(job) | {"config": config, "target": target}
+    task = _task(job) | {"config": config, "lora": lora_config(job), "target": target}
     return run_task(setup, folder, "benchmarks.versus_trl.trl_job", task, trace)
 
 
@@ -153,6 +170,8 @@ def run_task(
     (folder / "task.json").write_text(json.dumps(task))
     with TimedJob(folder / "run", PRETRAINED) as processes, PeakMemory(MEMORY_INTERVAL_S) as memory:
         processes.import_from(setup.installed)
+        if task.get("lora"):
+            processes.import_from(install.peft_folder())
         processes.import_from(ROOT)
         driver = _Driver(processes, folder, setup.ranks, module)
         problems = driver.drive(trace)
