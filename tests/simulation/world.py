@@ -25,6 +25,7 @@ from simulation.rollout_process import RolloutProcess, read_body
 from simulation.scenario import CHANCES
 from simulation.trainer_process import TrainerProcess, start_heartbeat
 from torchtitan_rl_ft.events.types import Verdict
+from torchtitan_rl_ft.host import syscalls
 from torchtitan_rl_ft.journal import ledger, scoring, service
 from torchtitan_rl_ft.journal.client import LiveBeats
 from torchtitan_rl_ft.journal.exits import REQUEUE
@@ -62,7 +63,7 @@ class World:
     def run(self, outcome="done"):
         """Run it to this outcome. Raises AssertionError, or what the package should not raise."""
         recheck_s = max(0.5, self.scenario.pace_s / 12)  # fewer polls, for speed
-        self.memory = os.memfd_create("snapshots")
+        self.memory = syscalls.memfd_create("snapshots")
         patches = [
             (service, "read_body", read_body),
             (ledger, "RECHECK_S", recheck_s),

@@ -17,7 +17,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 
-from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.host import process, syscalls
 from torchtitan_rl_ft.run_folder import ProcessId
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -42,7 +42,7 @@ class BoundedCommand:
     def __init__(self, argv: Sequence[str], env: Mapping[str, str], timeout_s: float) -> None:
         """Starts the keeper. Raises OSError."""
         self._timeout_s = timeout_s
-        self._input = os.fdopen(os.memfd_create("input"), "wb")
+        self._input = os.fdopen(syscalls.memfd_create("input"), "wb")
         fd = self._input.fileno()
         self._keeper = subprocess.Popen(
             [sys.executable, "-P", "-m", __name__, str(fd), str(timeout_s), *argv],

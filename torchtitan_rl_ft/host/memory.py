@@ -9,6 +9,8 @@ from pathlib import Path
 
 import psutil
 
+from torchtitan_rl_ft.host import syscalls
+
 HELD_MEMORY_ENV = "TORCHTITAN_RL_FT_HELD_MEMORY"
 
 FAILED_ALLOCATION = (
@@ -32,7 +34,7 @@ class HeldMemory:
     """
 
     def __init__(self) -> None:
-        self._fd = os.memfd_create("torchtitan_rl_ft-snapshot")
+        self._fd = syscalls.memfd_create("torchtitan_rl_ft-snapshot")
         path = f"/proc/{os.getpid()}/fd/{self._fd}"
         self.env = {HELD_MEMORY_ENV: f"{path}:{os.fstat(self._fd).st_ino}"}
 

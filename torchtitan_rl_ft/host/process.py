@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import IO, NamedTuple, Protocol
 
 from torchtitan_rl_ft.concurrency.tasks import wait_up_to
-from torchtitan_rl_ft.host import held_start, open_files, parent_bound
+from torchtitan_rl_ft.host import held_start, open_files, parent_bound, syscalls
 from torchtitan_rl_ft.run_folder import TICKS_PER_S, ProcessId
 from torchtitan_rl_ft.storage.polling import read_small
 
@@ -183,7 +183,7 @@ async def wait_gone(target: ProcessId) -> int | None:
     Returns its return code, or None if its parent reaped it first or another user owns it.
     """
     try:
-        fd = os.pidfd_open(target.pid)
+        fd = syscalls.pidfd_open(target.pid)
     except ProcessLookupError:
         return None
     loop = asyncio.get_running_loop()

@@ -50,6 +50,8 @@ else:  # run by path, by an interpreter that may lack this package
     from patching import patch  # type: ignore[import-not-found]
     from sglang_server import serve  # type: ignore[import-not-found]
 
+MADV_FREE = 8  # conda's Python lacks this name
+
 ENVIRONMENT = {
     "SGLANG_USE_CPU_ENGINE": "1",
     "THP_MEM_ALLOC_ENABLE": "1",  # huge pages for the weights, which every token reads
@@ -259,7 +261,7 @@ def _release_weights(*, keep: bool) -> None:
             storage._swap_data_ptr_(torch.UntypedStorage(0))
         if id(model) in memory:
             try:  # the kernel takes the pages if it needs them; the others need no new page fault
-                memory[id(model)].madvise(mmap.MADV_FREE)
+                memory[id(model)].madvise(MADV_FREE)
             except OSError:
                 del memory[id(model)]
         return buffers, sizes

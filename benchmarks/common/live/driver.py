@@ -32,7 +32,7 @@ from torchtitan_rl_ft.chaos.targets import Targets
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host import parent_bound, process
+from torchtitan_rl_ft.host import parent_bound, process, syscalls
 from torchtitan_rl_ft.journal.checkpoints import finder
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.roles import fork_server
@@ -195,7 +195,7 @@ class Exits:
 
     def _watch(self, target: ProcessId, name: str) -> bool:
         try:
-            fd = os.pidfd_open(target.pid)
+            fd = syscalls.pidfd_open(target.pid)
         except ProcessLookupError:
             return False
         self._names[fd] = name

@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torchtitan.distributed.activation_checkpoint import SelectiveAC
 from torchtitan.models.common.attention import FlexAttention
 
+from torchtitan_rl_ft.host import syscalls
 from torchtitan_rl_ft.journal.client import LedgerClient
 from torchtitan_rl_ft.journal.specimens import Origins, Span
 from torchtitan_rl_ft.models.packed_layers import KEPT_ROWS, Paths
@@ -103,7 +104,7 @@ def host_memory():
     patch(os, "posix_fallocate", extend)
     patch(mmap, "MAP_POPULATE", 0)
     patch(mmap, "MAP_PRIVATE", mmap.MAP_PRIVATE | MAP_NORESERVE)
-    patch(memory_snapshot, "open_held_memory", lambda: os.memfd_create("snapshots"))
+    patch(memory_snapshot, "open_held_memory", lambda: syscalls.memfd_create("snapshots"))
     patch(memory_snapshot, "available_bytes", lambda: PLENTY)
     patch(server_memory, "free_bytes", lambda _: PLENTY)
     patch(shard_writer, "_copy", lambda *_: None)

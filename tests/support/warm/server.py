@@ -23,10 +23,12 @@ from torchtitan_rl_ft.host.forking.proc_files import show_as
 from torchtitan_rl_ft.host.forking.safety import fork_hazard
 from torchtitan_rl_ft.host.forking.server import fork_orphan, reseed
 from torchtitan_rl_ft.host.parent_bound import die_with
+from torchtitan_rl_ft.host.syscalls import pidfd_open
 from warm import libraries
 from warm.client import MESSAGE_BYTES, Server, WarmStarts
 from warm.programs import Kind, Program
 
+P_PIDFD = 3  # conda's Python lacks this name
 HIGH_FD = 512
 """Callers choose the numbers of their children's descriptors, so ours lie above this one."""
 
@@ -102,16 +104,16 @@ def _fork_server(fds: list[int]) -> Server:
         die_with(parent)
         _serve(theirs)
     theirs.close()
-    atexit.register(_end_server, _move_up(os.pidfd_open(pid)))
+    atexit.register(_end_server, pid, _move_up(pidfd_open(pid)))
     return Server(socket.socket(fileno=_move_up(ours.detach())), _imports)
 
 
-def _end_server(pidfd: int) -> None:
+def _end_server(pid: int, pidfd: int) -> None:
     """Tests expect that nothing outlives a job, even by a moment."""
     with contextlib.suppress(ChildProcessError):  # the job has ended it, or this is a later fork
-        if not os.waitid(os.P_PIDFD, pidfd, os.WEXITED | os.WNOHANG):
-            signal.pidfd_send_signal(pidfd, signal.SIGKILL)
-            os.waitid(os.P_PIDFD, pidfd, os.WEXITED)
+        if not os.waitid(P_PIDFD, pidfd, os.WEXITED | os.WNOHANG):
+            os.kill(pid, signal.SIGKILL)
+            os.waitid(P_PIDFD, pidfd, os.WEXITED)
 
 
 def _reset_interpreter(program: Program) -> None:
