@@ -16,7 +16,7 @@ from typing import Any
 from benchmarks.common.live.driver import TimedJob
 from benchmarks.silent_faults import cases
 from benchmarks.silent_faults.cases import Case, Ladder
-from benchmarks.soak.combinations.running import LOADING
+from benchmarks.soak.combinations.course import LOADING
 from benchmarks.soak.verdicts import judged
 from benchmarks.soak.watch import Failed, Watch
 

@@ -33,6 +33,7 @@ from benchmarks.soak.summary import GROWTH, PARTS, Parts
 
 from namespace_host import why_impossible
 from torchtitan_rl_ft.files import write_atomic
+from warm.client import WarmStarts
 
 FAULTS, QUICK_FAULTS = 50, 12  # of each job, at least
 STEPS, QUICK_STEPS = 5000, 400
@@ -120,7 +121,11 @@ def main() -> int:
     except (ValueError, OSError) as e:
         parser.error(str(e))
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # end the job's processes too
+    starts = WarmStarts()
+    starts.env["OMP_NUM_THREADS"] = "1"  # as in the jobs
+    starts.install()
     for name in names:
+        starts.enabled = name in plan.NAMES  # the others measure stalls and memory
         result = _run(name, args)
         parts |= load(args.out) | {name: result}
         if args.out:

@@ -25,7 +25,7 @@ VERDICTS = {
 OF_COMBINATIONS = {
     "degraded": "findings of a job below its full strength",
     "spread": "healthy processes that failed",
-    "skipped": "planned faults, promotions and evaluations that never came",
+    "skipped": "planned faults and features that had no effect",
     "export": "wrong exports",
     "twin": "differences from a twin without faults",
 }

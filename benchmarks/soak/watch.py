@@ -82,10 +82,13 @@ class Watch:
 
     def until_complete(self, steps: int) -> None:
         """Raises Failed unless the job commits its last step and exits with code 0."""
-        supervisor = self._job.processes[SUPERVISOR]
         self.until_step(steps)
+        self.until_exit(0)
+
+    def until_exit(self, code: int) -> None:
+        supervisor = self._job.processes[SUPERVISOR]
         self.until(lambda: supervisor.poll() is not None, "the end of the job")
-        if supervisor.returncode:
+        if supervisor.returncode != code:
             raise self._ended(supervisor.returncode)
 
     def _ended(self, code: int) -> Failed:

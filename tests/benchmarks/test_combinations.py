@@ -5,16 +5,16 @@ import itertools
 
 import pytest
 from cluster_job import ON_RAY
-from job_run import CONFIG
 
 from benchmarks.soak import summary
 from benchmarks.soak.__main__ import chosen
-from benchmarks.soak.combinations import outcome, pairwise, plan
-from benchmarks.soak.combinations.running import make_model
+from benchmarks.soak.combinations import inputs, outcome, pairwise, plan
 from torchtitan_rl_ft.chaos import job_faults
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import EventLog, Kind, read_events
 from torchtitan_rl_ft.preflight.checks import check
+from torchtitan_rl_ft.preflight.inputs import check_data
 
 
 def plain_job_with(*levels):
@@ -24,9 +24,14 @@ def plain_job_with(*levels):
 
 
 def problems(job, folder):
-    keys = [*job.keys, *job.fault_keys, *(ON_RAY if job.has("Ray") else ())]
-    keys += [f"--model.hf_assets_path={make_model(job, folder / 'model')}"]
-    resolved = resolve(["--job.config_file", CONFIG, f"--job.dump_folder={folder}/run", *keys])
+    keys = [*inputs.write(job, folder), *job.fault_keys, *(ON_RAY if job.has("Ray") else ())]
+    file = folder / inputs.JOB_FILE
+    resolved = resolve([f"--job.config_file={file}", f"--job.dump_folder={folder}/run", *keys])
+    if job.has("images"):
+        try:
+            check_data(resolved, print)
+        except ConfigError as e:
+            return e.problems
     return check(resolved).problems + job_faults.problems(resolved)
 
 
@@ -41,11 +46,11 @@ def test_the_plan_has_every_allowed_pair_and_no_other(seed):
 
 
 def test_the_seed_fixes_the_plan():
-    assert plan.draw.__wrapped__(1) == plan.draw(1) != plan.draw(0)
+    assert plan.draw.__wrapped__(0) == plan.draw(0) != plan.draw(1)
 
 
 def test_too_few_rows_are_refused(monkeypatch):
-    monkeypatch.setattr(pairwise, "MAX_MOVES", 100)
+    monkeypatch.setattr(pairwise, "ATTEMPTS", 1)
     with pytest.raises(ValueError, match="no 3 rows with every pair"):
         pairwise.cover({"letter": "ab", "digit": "12"}, set(), 3, seed=0)
 
@@ -57,7 +62,8 @@ def test_each_job_is_valid(name, tmp_path):
 
 @pytest.mark.parametrize("pair", sorted(map(sorted, plan.REFUSED)), ids=" + ".join)
 def test_the_pairs_that_are_left_out_are_refused(pair, tmp_path):
-    assert "rollout.placement" in " ".join(problems(plain_job_with(*pair), tmp_path))
+    why = "has images, which" if "images" in pair else "rollout.placement"
+    assert why in " ".join(problems(plain_job_with(*pair), tmp_path))
 
 
 def test_a_quick_run_has_one_job_with_a_twin():
@@ -79,12 +85,12 @@ def test_failures_without_a_kill_and_plans_without_effect_are_named(tmp_path):
             log.emit(Kind.CHAOS, phase="inject", cause=line, fault="kill", subject=line.split()[1])
         for name in ("trainer-0", "serving", "trainer-0"):
             log.emit(Kind.EXIT, phase="fault", subject=name, cause="signal 9")
-        for step in (0, 3, plan.STEPS):
+        for step in (0, 3, job.steps):
             log.emit(Kind.EVAL, step=step)
         for phase in (None, "adopted", None):
             log.emit(Kind.SPAWN, phase=phase, subject="engine-0")
     events = list(read_events(path))
-    assert [*outcome.spread(events), *outcome.skipped(events, job)] == [
+    assert [*outcome.spread(events, job), *outcome.skipped(events, job)] == [
         "trainer-0 failed: signal 9",
         "engine-0 was started 2 times",
         f"not injected: {plan.WRONG_SHARE}",
@@ -92,3 +98,27 @@ def test_failures_without_a_kill_and_plans_without_effect_are_named(tmp_path):
         "no promote event",
         "step 6 was not evaluated",
     ]
+
+
+def test_later_faults_excuse_only_their_victims_and_must_have_an_effect(tmp_path):
+    job, path = plain_job_with("hangs", "out of memory", "empty disk", "mirror"), tmp_path / "log"
+    with contextlib.closing(EventLog(path, run="run", role="chaos", name="chaos")) as log:
+        for line in job.faults:
+            log.emit(Kind.CHAOS, phase="inject", cause=line, fault="stop")
+        for name in ("trainer-0", "rollout"):
+            log.emit(Kind.FAULT, phase="wedged", subject=name, limit_of="learned")
+            log.emit(Kind.EXIT, phase="fault", subject=name, cause="signal 9")
+        log.emit(Kind.EXIT, phase="fault", subject="trainer-0", cause="out of memory")
+        log.emit(Kind.WARN, cause="full activation checkpointing, because they ran out of memory")
+        log.emit(Kind.MIRROR, phase="hold", step=10)
+        log.emit(Kind.RUN, phase="resume")
+        log.emit(Kind.RESTORE, step=10)
+    events = list(read_events(path))
+    assert [*outcome.spread(events, job), *outcome.skipped(events, job)] == [
+        "rollout failed: signal 9",
+        "no learned limit found the hang of engine-0",
+        "step 13 was not uploaded",
+        "job 2 did not turn on activation checkpointing",
+        "the run did not resume from step 11",
+    ]
+    assert len(list(outcome.spread(events, plain_job_with()))) == 3

@@ -1,8 +1,10 @@
 """A task with long answers. The reward of prompt i waits until the file $GATE has over i bytes."""
 
 import asyncio
+import json
 import os
 import random
+import urllib.request
 
 from torchtitan_rl_ft.rollout.protocols import Prompt
 
@@ -45,3 +47,22 @@ class Sums:
         self.lengths.append(len(message["content"]))
         total = sum(self.lengths)
         return [{"role": "user", "content": str(total)}], total % 3, len(self.lengths) == 3
+
+
+def delegate(base_url, api_key, model, seed):
+    """An agent with two rows: it asks a sub-agent between its own two turns."""
+
+    def ask(*texts):
+        roles = ("user", "assistant")
+        messages = [{"role": roles[i % 2], "content": text} for i, text in enumerate(texts)]
+        request = urllib.request.Request(
+            f"{base_url}/chat/completions",
+            json.dumps({"model": model, "messages": messages}).encode(),
+            {"Authorization": f"Bearer {api_key}", "Content-Type": "application/json"},
+        )
+        with urllib.request.urlopen(request) as response:
+            return json.load(response)["choices"][0]["message"]["content"] or ""
+
+    plan = ask(task := str(seed % 1000))
+    result = ask(f"0{len(plan)}")
+    return len(ask(task, plan, str(len(result)))) % 3

@@ -15,6 +15,7 @@ from torchtitan_rl_ft.files import read_if_exists, write_atomic
 
 FILE = "small-device.json"
 LOSS = "small_device:loss"
+INNER_NORMS = ("ffn_norm", "post_attention_layernorm")  # in TorchTitan and in transformers
 
 
 def limit(run: Path, *rules: dict) -> None:
@@ -79,7 +80,7 @@ def _patch(packed_loss) -> None:
             output.register_hook(_run_out)
 
         # Inside a layer, so that the pass leaves gathered weights and half of its gradients.
-        norm = next(m for name, m in model.named_modules() if name.endswith("ffn_norm"))
+        norm = next(m for name, m in model.named_modules() if name.endswith(INNER_NORMS))
         with norm.register_forward_hook(fail):
             return usual(model, row, device)
 

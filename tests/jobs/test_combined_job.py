@@ -10,6 +10,7 @@ pytestmark = pytest.mark.extended
 
 @pytest.mark.timeout(600)
 def test_features_and_faults_in_combination(tmp_path):
-    result = running.run(plan.draw(0)[plan.sample(0)], tmp_path)
+    job = plan.draw(0)[plan.sample(0)]
+    result = running.run(job, tmp_path)
     assert result["problems"] == {verdict: [] for verdict in VERDICTS | OF_COMBINATIONS}
-    assert result["steps"] == plan.STEPS
+    assert result["steps"] == job.steps

@@ -9,19 +9,23 @@ from dataclasses import dataclass
 from benchmarks.soak.combinations import pairwise
 from benchmarks.soak.jobs import MODES, STREAMING
 
-NAMES = tuple(f"combination-{number}" for number in range(1, 14))
-STEPS, STRUCK_AFTER = 7, 3
-"""The faults follow a step that has no checkpoint."""
+NAMES = tuple(f"combination-{number}" for number in range(1, 15))
+STRUCK_AFTER, RECOVERED_AT = 3, 7
+"""The first faults follow a step that has no checkpoint."""
 
-COMMON = f"""
-    --model.flavor hf --training.steps {STEPS} --training.seq_len 64 --training.local_batch_size 1
-    --optimizer.lr 1e-3 --rl.groups_per_step 2 --rollout.engines 1 --rollout.retain_ttl 0
-    --rl.data_source gated_task:Numbers --rl.reward gated_task:reward
+COMMON = """
+    --model.flavor hf --training.seq_len 64 --training.local_batch_size 1
+    --optimizer.lr 1e-3 --rl.groups_per_step 2 --rollout.retain_ttl 0 --rl.reward gated_task:reward
     --rollout.max_response_tokens 6 --rollout.stream_interval_tokens 2
     --recovery.partial_interval_tokens 2 --rollout.cleanup_timeout 60
-    --rl.reward_timeout_s 300 --rollout.request_timeout_s 300 --rollout.health_check_timeout 30
+    --rl.reward_timeout_s 300 --rollout.request_timeout_s 300
     --fault_tolerance.process_group_timeout_ms 10000 --fault_tolerance.heartbeat_timeout_ms 3000
 """
+EPISODES = """
+    --environment.workers 6 --rollout.max_response_tokens 20 --rollout.stop_token_ids [4,5,6,7]
+"""
+"""With more stop tokens, a random model finishes most of its replies."""
+
 FEATURES = {
     "mode": {
         "sync": "",
@@ -49,23 +53,33 @@ FEATURES = {
     "standby": {
         "no standby": "",
         "spares": "--recovery.standby spare --rollout.standby_engines 1",
-        "borrowed engine": "--recovery.standby from_rollout --rollout.engines 2",
+        "borrowed engine": "--recovery.standby from_rollout",
     },
     "trained": {"all weights": "", "LoRA": "--lora.rank 4"},
     "task": {
         "single turn": "",
-        # With more stop tokens, a random model finishes most of its replies.
-        "episodes": """
-            --environment.factory gated_task:Sums --environment.workers 6
-            --rollout.max_response_tokens 20 --rollout.stop_token_ids [4,5,6,7]
-        """,
+        "episodes": f"--environment.factory gated_task:Sums {EPISODES}",
+        "several rows": f"--environment.agent gated_task:delegate {EPISODES}",
     },
+    "prompts": {
+        "text": "--rl.data_source gated_task:Numbers",
+        "images": "--data.shuffle false --rollout.max_prompt_tokens 96 --training.seq_len 192",
+    },
+    "teacher": {"no teacher": "", "teacher": "--rl.teacher teacher"},
     "evaluation": {
         "no evaluation": "--rl.eval_prompts 0",
         "evaluation": f"--rl.eval_prompts 2 --rl.eval_interval {STRUCK_AFTER}",
     },
     "saves": {"blocking saves": "", "async saves": "--checkpoint.async_mode async"},
     "transport": {"memory": "", "disk": "--rollout.weight_transport disk"},
+    "mirror": {"no mirror": "", "mirror": ""},
+    "hangs": {"no hang": "--rollout.health_check_timeout 30", "hangs": ""},
+    "device": {"enough memory": "", "out of memory": "--rl.loss_function small_device:loss"},
+    "preemption": {
+        "no preemption": "",
+        "preempted": "--recovery.exit_signal_handler --recovery.auto_continue_train",
+        "empty disk": "--recovery.exit_signal_handler",
+    },
 }
 STRETCHES = {
     "long steps": {"generate": 0.05, "compute": 2.0},
@@ -83,18 +97,29 @@ FAULTS = {
 WRONG_SHARE = "corrupt trainer-0 gradient with nan once in step 2"
 """Every job on one host has this fault too."""
 
+LATER_FAULTS = ("hangs", "out of memory", "preempted", "empty disk")
+"""They come one at a time (course.py). With the last, a preempted job also loses its run folder."""
+
 FACTORS = {
     factor: list(levels)
     for factor, levels in {**FEATURES, "stretched": STRETCHES, "faults": FAULTS}.items()
 }
 REFUSED = {
-    frozenset(("colocated", other))
-    for other in ("semi_async", "async", "spares", "borrowed engine")
+    frozenset((level, other))
+    for level, others in {
+        "colocated": ("semi_async", "async", "spares", "borrowed engine"),
+        "images": ("episodes", "several rows", "teacher"),
+    }.items()
+    for other in others
 }
 """`torchtitan check` refuses these pairs."""
 
-EXCLUDED = REFUSED | {frozenset(("Ray", "borrowed engine"))}
-"""On Ray, a group borrows only after the loss of a host, which tests/cluster/ covers."""
+EXCLUDED = REFUSED | {
+    frozenset(("Ray", "borrowed engine")),  # only after the loss of a host: see tests/cluster/
+    frozenset(("images", "dense")),  # all models that see images are wrapped
+    frozenset(("images", "expert-parallel MoE")),
+    frozenset(("empty disk", "no mirror")),  # that is a new run
+}
 
 PAIRS = pairwise.all_pairs(FACTORS) - EXCLUDED
 
@@ -113,25 +138,65 @@ class Combination:
         return int(self.levels["groups"].split()[0])
 
     @property
+    def ranks(self) -> int:
+        return self.groups * (2 if self.has("expert-parallel MoE") else 1)
+
+    @property
+    def last_ranks(self) -> list[str]:
+        """That of each group."""
+        return [f"{group}.{self.ranks // self.groups - 1}" for group in range(self.groups)]
+
+    @property
+    def engines(self) -> int:
+        """Of the policy. A colocated rank shares the device of one."""
+        return self.ranks if self.has("colocated") else 1 + self.has("borrowed engine")
+
+    @property
+    def prompts_per_step(self) -> int:
+        return 4 if self.has("streamed semi-sync") else 2
+
+    @property
+    def steps(self) -> int:
+        return RECOVERED_AT + 2 * len(self.later_faults)
+
+    @property
     def keys(self) -> list[str]:
-        """What differs from rl_ft_debug.toml, apart from the faults and the model's folder."""
+        """What differs from rl_ft_debug.toml, apart from the faults and what inputs.py adds."""
         keys = [COMMON, *(FEATURES[factor][self.levels[factor]] for factor in FEATURES)]
-        ranks = self.groups * (2 if self.has("expert-parallel MoE") else 1)
-        keys.append(f"--rl.samples_per_prompt {ranks if ranks > 2 else 4}")
+        keys.append(f"--training.steps {self.steps}")
+        keys.append(f"--rl.samples_per_prompt {self.ranks if self.ranks > 2 else 4}")
         if self.groups > 1:
             keys.append("--recovery.replica_hash_interval 1")
-        if self.has("colocated"):  # every rank shares the device of an engine
-            keys.append(f"--rollout.engines {ranks}")
         return " ".join(keys).split()
 
     @property
-    def faults(self) -> list[str]:
+    def first_faults(self) -> list[str]:
+        deeds = list(FAULTS[self.levels["faults"]])
+        if self.has("teacher") and self.has("engine lost"):
+            deeds.append((f"kill engine-{self.engines}", 0.7))
         lines = (
             f"{deed.format(each=group)} at step {STRUCK_AFTER} plus {delay_s} s"
-            for deed, delay_s in FAULTS[self.levels["faults"]]
+            for deed, delay_s in deeds
             for group in range(self.groups)
         )
         return [*dict.fromkeys(lines), *([] if self.has("Ray") else [WRONG_SHARE])]
+
+    @property
+    def later_faults(self) -> dict[int, str]:
+        """By step. A replacement joins in the step between two of them."""
+        return {RECOVERED_AT + 2 * i: x for i, x in enumerate(filter(self.has, LATER_FAULTS))}
+
+    @property
+    def hung(self) -> list[str]:
+        return [f"trainer-{self.groups - 1}", "engine-0"] if self.has("hangs") else []
+
+    @property
+    def faults(self) -> list[str]:
+        """Those that `[chaos]` injects."""
+        if not self.hung:
+            return self.first_faults
+        trainer, engine = self.hung
+        return [*self.first_faults, f"stop {engine}.scheduler at phase stall of {trainer}"]
 
     @property
     def fault_keys(self) -> list[str]:
@@ -148,6 +213,12 @@ class Combination:
         """Whether docs/internals/reproducibility.md promises the fault-free result."""
         return self.has("sync") and not self.has("streamed semi-sync")
 
+    @property
+    def twin(self) -> Combination:
+        """The job without the costly features that must not change its result."""
+        plain = {factor: FACTORS[factor][0] for factor in ("placement", "standby", "mirror")}
+        return Combination(self.levels | plain)
+
 
 @functools.cache
 def draw(seed: int) -> dict[str, Combination]:
@@ -158,6 +229,6 @@ def draw(seed: int) -> dict[str, Combination]:
 
 
 def sample(seed: int) -> str:
-    """The job of a quick run: one on this host, if possible with a twin and few engines."""
+    """The job of a quick run: one on this host, if possible with a twin and little work."""
     jobs = {name: job for name, job in draw(seed).items() if not job.has("Ray")}
-    return max(jobs, key=lambda name: (jobs[name].has_twin, not jobs[name].has("colocated")))
+    return max(jobs, key=lambda name: (jobs[name].has_twin, -jobs[name].ranks * jobs[name].steps))
