@@ -135,6 +135,22 @@ def test_engines_through_versions_loans_and_the_death_of_serving():
     assert (one.state, made.engines_serving, one.version) == ("unknown", 0, 2)
 
 
+def test_an_engine_stays_lent_until_its_slot_returns():
+    made = state(
+        RUN,
+        about(Kind.SPAWN, "engine-0", name="serving", data={"pid": 9}),
+        about(Kind.LEND, "engine-0", phase="lend"),
+        engine("engine-0", "serving", "draining"),
+        engine("engine-0", "draining", "retired"),
+        about(Kind.EXIT, "engine-0", phase="stop"),
+        about(Kind.EXIT, "serving", phase="fault"),
+    )
+    one = made.processes.engines["engine-0"]
+    assert (one.state, one.pid) == ("lent", None)
+    made.add(about(Kind.LEND, "engine-0", phase="return"))
+    assert one.state == "restarting"
+
+
 def test_a_new_run_segment_keeps_engines_only_if_it_reattaches():
     served = [RUN, engine("engine-0", "installing", "serving", version=3)]
     assert not state(*served, RUN).processes.engines

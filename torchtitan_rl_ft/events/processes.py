@@ -51,13 +51,15 @@ class ProcessRecord:
         return self.state in ("starting", "up")
 
     def enter(self, state: str, event: ev.TypedEvent) -> None:
+        if state == "ended":
+            self.pid, self.nodes = None, ()
+        if self.state == "lent" and state in ("draining", "retired", "ended"):
+            return  # the engine makes way for the borrower
         self.state, self.since_mono_s = state, event.mono_s
         self.serving = state == "serving" or (self.serving and state in UPDATING)
         self.waits_for_node = isinstance(event, ev.Park) and event.waits_for_node
         if self.waits_for_node:
             self.reason = reason_of(event)
-        if state == "ended":
-            self.pid, self.nodes = None, ()
 
 
 class Processes:
@@ -182,7 +184,7 @@ class Processes:
         self._parked = {name: by for name, by in self._parked.items() if by != event.subject}
         if event.subject == "serving":  # its engines live on, and its other children die with it
             for engine in self.engines.values():
-                if engine.state not in ("ended", "restarting"):
+                if engine.state not in ("ended", "restarting", "lent"):
                     engine.enter("unknown", event)
             for role in self.roles.values():
                 if role.parent == "serving":
