@@ -110,9 +110,11 @@ def _combinations(jobs: list[dict[str, Any]]) -> str:
     passed = sum(not any(job["problems"].values()) for job in jobs)
     text = f"""`--only combinations` draws short jobs from a [pairwise
         plan](benchmarks/soak/combinations/plan.py) of {len(jobs[0]["levels"])} factors, such as
-        mode, model, placement, artificially long phases and overlapping faults. {passed} of
-        {count(len(jobs), "job")} ended with every role running, no error in the ledger, no dropped
-        prompt and an export that matches the last checkpoint."""
+        mode, model, placement, teachers, images, episodes with several rows and artificially long
+        phases. The faults are overlapping kills, hangs, injected out-of-memory errors, and
+        preemptions, after which some jobs resume from their mirror on an empty disk. {passed} of
+        {count(len(jobs), "job")} met their faults and ended with every role running, no error in
+        the ledger, no dropped prompt and an export that matches the last checkpoint."""
     if twins := [job["from_twin"] for job in jobs if job.get("from_twin") is not None]:
         how = f"within {max(twins):.2g} of the update from" if any(twins) else "bitwise equal to"
         text += f""" The weights of {count(len(twins), "sync job")} are {how} those of the same jobs
