@@ -14,8 +14,9 @@ cost of c steps, the share kept is 10 / (10 + c). `--only kills` runs the series
 `--only mixed` runs another arm on the series' load, with the time limits and restart budgets of
 `torchtitan init`. Kills, hangs and lack of memory take turns, one in every ten steps, during a
 training pass or a generation. Aim: 90 % of the fault-free throughput, which is measured
-before the first fault and afterwards in a fresh job. Its 60 steps (--steps) take about 17 minutes,
-and its result is ettr_mixed.json. --quick has three faults in a row.
+before the first fault and afterwards in a fresh job. That job is then preempted and resumed. The 60
+steps (--steps) take 20 to 40 minutes, and the result is ettr_mixed.json. --quick has three faults
+in a row.
 
 Separate jobs, the arms, compare the ways to recover, and validate the simulator.
 

@@ -18,10 +18,12 @@ import subprocess
 import sys
 import textwrap
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
 from benchmarks import ROOT
+from benchmarks.sections import fault_table
 from benchmarks.sections.contents import COMMANDS, HEADLINES, IN_README, SECTIONS
 from benchmarks.sections.result import Result
 from benchmarks.sections.text import markdown_table, number, span
@@ -33,7 +35,7 @@ RESULTS = ROOT / "benchmarks" / "results"
 PAGE = ROOT / "BENCHMARKS.md"
 README = ROOT / "README.md"
 PROVENANCE = "provenance.json"
-README_BLOCK = re.compile(r"(?<=<!-- benchmarks\.pages -->\n).*?(?=<!-- end -->)", re.DOTALL)
+README_BLOCK = re.compile(r"(?<=<!-- benchmarks\.pages -->\n)(?>.*?(?=<!-- end -->))", re.DOTALL)
 
 HEAD = """# Benchmarks
 
@@ -86,14 +88,26 @@ def page(results: Path = RESULTS) -> str:
 
 
 def readme(results: Path = RESULTS) -> str:
-    """README.md with the current headline figures."""
-    files, items = _files(results), []
-    for names in IN_README:
-        if paths := [files[name] for name in names if name in files]:
-            title = f"[{HEADLINES[paths[0].stem][0]}]({PAGE.name}#{paths[0].stem})"
-            texts = (f"On {_processor(path)}, {_headline(path)}" for path in paths)
-            items.append(_wrap(f"* {title}. {' '.join(texts)}", "  ") + "\n")
-    return README_BLOCK.sub(lambda _: "".join(items), README.read_text())
+    """README.md with the current costs of faults and headline figures."""
+    files = _files(results)
+    blocks = iter((_fault_table(files), _headline_list(files)))
+    return README_BLOCK.sub(lambda _: next(blocks) + "\n", README.read_text())
+
+
+def _fault_table(files: dict[str, Path]) -> str:
+    rows = [_filled(partial(fault_table.cells, row), files[row.result]) for row in fault_table.ROWS]
+    setting = fault_table.setting(_read(files["ettr_mixed"]), _read(files["lone_group"]))
+    used = " or ".join(sorted({_processor(files[row.result]) for row in fault_table.ROWS}))
+    note = _wrap(f"{setting} All ran on two {used} cores.")
+    return "\n".join([*markdown_table(fault_table.HEAD, rows), "", note])
+
+
+def _headline_list(files: dict[str, Path]) -> str:
+    items = []
+    for name in IN_README:
+        title, path = f"[{HEADLINES[name][0]}]({PAGE.name}#{name})", files[name]
+        items.append(_wrap(f"* {title}. On {_processor(path)}, {_headline(path)}", "  "))
+    return "\n".join(items)
 
 
 def _overview(files: dict[str, Path]) -> str:

@@ -35,9 +35,8 @@ HEADLINES: dict[str, tuple[str, Callable[[Result], str]]] = {
         "Results under faults",
         accuracy_under_faults.accuracy_under_faults_headline,
     ),
-    "ettr_live": ("Throughput under faults", ettr_live.ettr_live_headline),
-    "ettr_kills": ("Throughput under faults", ettr_live.ettr_live_headline),
-    "ettr_mixed": ("Kills, hangs and lack of memory", ettr_live.ettr_mixed_headline),
+    "ettr_live": ("Throughput under kills", ettr_live.ettr_live_headline),
+    "ettr_mixed": ("Throughput under mixed faults", ettr_live.ettr_mixed_headline),
     "replica_loss": ("A killed trainer group", faults.replica_loss_headline),
     "lone_group": ("A kill of the only group", lone_group.lone_group_headline),
     "host_loss": ("A lost host", faults.host_loss_headline),
@@ -45,31 +44,21 @@ HEADLINES: dict[str, tuple[str, Callable[[Result], str]]] = {
     "silent_faults": ("Wrong and slow parts", silent_faults.silent_faults_headline),
     "episodes": ("Episodes with tools", episodes.episodes_headline),
     "versus_trl": ("Speed against TRL without vLLM", versus_trl.versus_trl_headline),
-    "versus_trl_xeon": ("Speed against TRL without vLLM", versus_trl.versus_trl_headline),
     "train_throughput": ("Cost of fault tolerance", training.train_throughput_headline),
     "overhead": ("Cost of the journal and monitoring", overhead.overhead_headline),
-    "semi_sync": ("A slow link between hosts", semi_sync.semi_sync_headline),
-    "semi_sync_8bit": ("A slow link between hosts", semi_sync.semi_sync_headline),
 }
 """By result file: the title and the text of a row in the opening table. The text has no aim or
 verdict, and can follow "On PROCESSOR, "."""
 
-IN_README = (
-    ("accuracy_under_faults",),
-    ("ettr_live",),
-    ("host_loss",),
-    ("versus_trl", "versus_trl_xeon"),
-)
-"""The headlines of each item in the README's list."""
+IN_README = "accuracy_under_faults", "ettr_mixed", "versus_trl"
+"""The headlines of the README's list."""
 
 COMMANDS = {
-    "ettr_kills": "ettr_live --only kills --kills 6",
     "ettr_mixed": "ettr_live --only mixed",
     "lone_group": "fault_cost.lone_group",
     "semi_sync": "semi_sync --pairs 3 --skip-plain",
     "semi_sync_8bit": "semi_sync",
     "train_throughput": "train_throughput --steps 20",
-    "versus_trl_xeon": "versus_trl --parts long",
 }
 """What follows `python -m benchmarks.` for each stored result, if that is not just its name."""
 
@@ -77,7 +66,6 @@ SECTIONS: dict[str, Callable[[Result], list[str]]] = {
     section.__name__: section
     for section in (
         versus_trl.versus_trl,
-        versus_trl.versus_trl_xeon,
         accuracy_under_faults.accuracy_under_faults,
         episodes.episodes,
         sync_vs_async.sync_vs_async,
@@ -93,7 +81,6 @@ SECTIONS: dict[str, Callable[[Result], list[str]]] = {
         faults.engine_recovery,
         faults.detection,
         ettr_live.ettr_live,
-        ettr_live.ettr_kills,
         ettr_live.ettr_mixed,
         faults.soak,
         silent_faults.silent_faults,

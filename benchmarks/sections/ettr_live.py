@@ -76,14 +76,6 @@ def _cells(row: live.Row) -> tuple[str, ...]:
     )
 
 
-def ettr_kills(r: Result) -> list[str]:
-    return [
-        """This is the series of kills of [ettr_live](#ettr_live), with the same method, on another
-        processor. The commit differs too, so the two sections do not show the effect of either.""",
-        *_series(r),
-    ]
-
-
 def ettr_mixed_headline(r: Result) -> str:
     kept = mixed.aims(r.figures, timed=True)["throughput_kept_percent"]
     return f"""a job on SmolLM2-135M with the default time limits keeps
@@ -113,6 +105,12 @@ def ettr_mixed(r: Result) -> list[str]:
         reference is the mean step before the first fault and in a fresh job afterwards:
         {" and ".join(mean_of(job, ".1f") for job in f["calm_s"])} s. So a lasting slowdown counts
         as a loss, and a change in the machine's speed in between shifts the result.""",
+        *(
+            f"""The fresh job then gets SIGTERM during a generation. It saves and exits in
+            {w["exit_s"]:.0f} s, and the same command resumes it at once, with new engines. That
+            costs {mixed.lost_s(f, w):.0f} s in all, which the throughput above leaves out."""
+            for w in f.get("preemptions", ())
+        ),
     ]
 
 

@@ -25,7 +25,6 @@ def fault_cost(r: Result) -> list[str]:
         (k["subject"], k["phase"], *(f"{k[key]:.2f}" for key in ("steps", "floor", "start")))
         for k in kills
     ]
-    parts = ", ".join(f"{name} {fmean(values):.1f} %" for name, values in f["profile"].items())
     return [
         f"""SmolLM2-135M trains in sync mode with two groups and two engines, at {f["step_s"]:.1f} s
         per step. Against a job without faults on the same samples, a killed trainer group costs
@@ -41,7 +40,6 @@ def fault_cost(r: Result) -> list[str]:
         much, because the step waits for its slowest engine. The rows add up to
         {sum(k["steps"] for k in f["kills"]):.1f} steps, and the job's [own
         estimate](docs/internals/ettr.md#throughput) is {f["reported_steps"]:.1f}.""",
-        f"""An undisturbed step consists of: {parts}. Publishing, loading and verifying the weights,
-        and summing the gradients, together take {r.value("fixed_costs_percent"):.1f} %
-        ({r.verdict("fixed_costs_percent", " %")}).""",
+        """[step_profile](#step_profile) divides an undisturbed step of this job into its parts, and
+        explains `fixed_costs_percent`.""",
     ]

@@ -13,20 +13,6 @@ NOISE = """A ratio above 1 is noise: the time to generate and train varies more 
     the slow link adds."""
 
 
-def _percent(r: Result, aim: str) -> str:
-    interval = r.aims[aim].get("interval")
-    spread = f" ± {50 * (interval[1] - interval[0]):.0f}" if interval else ""
-    return f"{100 * r.value(aim):.0f}{spread} %"
-
-
-def semi_sync_headline(r: Result) -> str:
-    f = r.figures
-    return f"""at {f["mbit_per_s"]} Mbit/s, {f.get("bits", 8)}-bit semi-sync training of
-        {f["model"]} keeps {_percent(r, "kept")} of its throughput on an unlimited link, or
-        {_percent(r, "kept_at_equal_compute")} if computing is counted as equally fast on both
-        links."""
-
-
 def semi_sync(r: Result) -> list[str]:
     return [
         *_jobs(r),

@@ -35,12 +35,6 @@ def parts_table(runs: Mapping[str, Parts], sums: Mapping[str, tuple[str, ...]] =
     return "\n".join(markdown_table(("part of a step", *columns), rows))
 
 
-def _other_run(parts: Parts) -> str:
-    return f"""In a run of an earlier commit on the same machine, these parts take
-        {mean_of(total(percents(parts), FIXED), ".1f")} % of steps of
-        {mean_of(total(parts, ENDS), ".1f")} s."""
-
-
 def _hand_over(r: Result) -> list[str]:
     runs = r.figures["colocated_seconds"]
     text = f"""A second job trains SmolLM2-360M with LoRA on 32 short answers a step, in one group
@@ -50,7 +44,7 @@ def _hand_over(r: Result) -> list[str]:
         text += f""" That is {r.value("hand_over_ratio"):.2f} of its time at commit ca606e66
             ({r.verdict("hand_over_ratio")}). The interval leaves out changes in the machine's
             speed between the two runs, which can reach 30 %."""
-    return [text, parts_table(runs, COLOCATED_ROWS)]
+    return [text, parts_table({"time": runs["now"]}, COLOCATED_ROWS)]
 
 
 def step_profile(r: Result) -> list[str]:
@@ -61,7 +55,6 @@ def step_profile(r: Result) -> list[str]:
         {mean_of(steps_s, ".1f")} s, publishing, loading, the weight proof and the gradient sum take
         {r.value("fixed_costs_percent"):.1f} % ({r.verdict("fixed_costs_percent", " %")}).""",
         parts_table({"time": runs["now"]}),
-        *([_other_run(runs["before"])] if "before" in runs else []),
         """The weight proof verifies that an engine has loaded the right weights. Each engine and
         the weight server [hash all weights](docs/internals/weights.md#the-checksum). By `perf`,
         most of the gradient sum is gloo's TCP over loopback. Of the CPU time of publishing, loading

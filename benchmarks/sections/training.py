@@ -34,7 +34,7 @@ def train_throughput(r: Result) -> list[str]:
         "\n".join(markdown_table((*head, "lighthouse, CPU", "added, %"), rows)),
         """The cost includes clipping, which TorchTitan does too. It omits what runs inside the
         passes' timer: one norm of the gradients for the numeric guard, and the heartbeat threads.
-        A single group exchanges no gradients; [fault_cost](#fault_cost) times that exchange.""",
+        A single group exchanges no gradients; [step_profile](#step_profile) times their sum.""",
     ]
 
 

@@ -7,7 +7,7 @@ from statistics import fmean
 
 from benchmarks.common.learning.record import Run, stored_runs
 from benchmarks.sections.result import Result
-from benchmarks.sections.step_profile import parts_table
+from benchmarks.sections.step_profile import COLOCATED_ROWS, ROWS, parts_table
 from benchmarks.sections.text import count, markdown_table, mean_of, with_error
 from benchmarks.versus_trl import figures
 from benchmarks.versus_trl.figures import LEARNING, OURS, SIDES, SPEEDUPS, STOCK, TRL
@@ -20,6 +20,7 @@ ANSWERS = {
     "long_small": "on long answers with 16 samples per step",
     "long_tiny": "on long answers with 8 samples per step",
 }
+MAIN_LOADS = "long", "short", "lora"
 SETTING = "on a CPU, against TRL without vLLM"
 
 
@@ -61,19 +62,19 @@ def _time(run: Run, target: float) -> tuple[str, str, str]:
 def versus_trl_headline(r: Result) -> str:
     runs = stored_runs(r.figures)
     both = figures.pairs(runs)
-    if not both:
+    if both.keys().isdisjoint(MAIN_LOADS):
         return "not measured."
-    load, stock = next(iter(both)), figures.stock_speedup(runs)
-    ratio = figures.speedup(*both[load])
-    text = f"""SmolLM2-135M trains {with_error(ratio.value, ratio.error, ".2f")} times
-        as fast {ANSWERS[load]}"""
-    if stock:
-        text += f", or {with_error(stock.value, stock.error, '.2f')} times without our CPU kernels"
-    sides = list(zip(*both.values(), strict=True))
-    start = [fmean(map(figures.start_s, side)) for side in sides]
-    memory = [fmean(run.peak_gb for run in side) for side in sides]
-    return f"""{text}. A job starts in {start[0]:.0f} s and needs
-        {memory[0]:.0f} GB; TRL takes {start[1]:.0f} s and {memory[1]:.0f} GB."""
+    ratios = {ANSWERS[load]: figures.speedup(*both[load]) for load in MAIN_LOADS if load in both}
+    if stock := figures.stock_speedup(runs):
+        ratios["without our CPU kernels, on long answers"] = stock
+    text = "SmolLM2-135M trains " + "; ".join(
+        f"{with_error(ratio.value, ratio.error, '.2f')} times {'' if i else 'as fast'} {where}"
+        for i, (where, ratio) in enumerate(ratios.items())
+    )
+    ours, trl = both[load := next(iter(both))]
+    return f"""{text}. {ANSWERS[load][0].upper()}{ANSWERS[load][1:]}, a job starts in
+        {figures.start_s(ours):.0f} s and needs {ours.peak_gb:.0f} GB; TRL takes
+        {figures.start_s(trl):.0f} s and {trl.peak_gb:.0f} GB."""
 
 
 def _ratio_table(r: Result, runs: Mapping[str, Run]) -> str:
@@ -91,7 +92,7 @@ def _ratio_table(r: Result, runs: Mapping[str, Run]) -> str:
 
 
 def _profiles(r: Result, runs: Mapping[str, Run]) -> list[str]:
-    """Of the start and of the long step, if the result has them."""
+    """Of the start and of our steps, if the result has them."""
     blocks, starts_s = [], [figures.start_s(ours) for ours, _ in figures.pairs(runs).values()]
     if starts_s and (imports_s := r.figures.get("import_s")):
         blocks.append(
@@ -100,22 +101,10 @@ def _profiles(r: Result, runs: Mapping[str, Run]) -> list[str]:
             import shares the cores with the start checks and the other roles. The engines then load
             the model and verify its weights."""
         )
-    if parts := r.figures.get("long_parts_s"):
-        blocks.append(parts_table({"long": parts}))
+    for loads, rows in ((("long", "short"), ROWS), (("lora",), COLOCATED_ROWS)):
+        if parts := {load: p for load in loads if (p := r.figures.get(f"{load}_parts_s"))}:
+            blocks.append(parts_table(parts, rows))
     return blocks
-
-
-def versus_trl_xeon(r: Result) -> list[str]:
-    runs = stored_runs(r.figures)
-    options = " ".join(["--parts", *figures.pairs(runs), *r.figures["overrides"]])
-    return [
-        f"""This is [versus_trl](#versus_trl) with `{options}`, on an older Xeon without SHA
-        instructions. The two sections differ in processor and commit, so their ratios do not show
-        the effect of either.""",
-        _ratio_table(r, runs),
-        speed_table(runs),
-        *_profiles(r, runs),
-    ]
 
 
 def versus_trl(r: Result) -> list[str]:

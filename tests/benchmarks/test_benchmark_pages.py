@@ -9,7 +9,7 @@ from benchmarks import pages
 from benchmarks.common.catalog import summaries
 from benchmarks.overhead import __main__ as overhead
 from benchmarks.report import Aim, finish, transport_of
-from benchmarks.sections.contents import SECTIONS
+from benchmarks.sections.contents import HEADLINES, SECTIONS
 from benchmarks.sections.text import markdown_table
 from torchtitan_rl_ft.events.log import Event, Kind
 
@@ -37,7 +37,13 @@ def test_the_pages_are_up_to_date():
     assert pages.PAGE.read_text() == pages.page(), "python -m benchmarks.pages"
     assert pages.README.read_text() == pages.readme(), "python -m benchmarks.pages"
     assert "not recorded" not in pages.page() and "(unknown)" not in pages.page()
-    assert pages.README_BLOCK.search(pages.readme())[0].count("* [") == 4
+    faults, headlines = pages.README_BLOCK.findall(pages.readme())
+    assert faults.count("|\n") == 2 + 7 and headlines.count("* [") == 3
+
+
+def test_the_opening_table_has_each_figure_once():
+    titles = [title for title, _ in HEADLINES.values()]
+    assert len(set(titles)) == len(titles)
 
 
 def test_figures_and_verdicts_follow_the_results(results):
@@ -63,7 +69,8 @@ def test_only_a_changed_result_gets_the_new_commit(results):
 
 
 def test_each_row_of_the_table_names_the_processor_of_its_own_result(results):
-    shutil.copy(pages.RESULTS / "host_loss.json", results)
+    shutil.copytree(pages.RESULTS, results, dirs_exist_ok=True)
+    (results / pages.PROVENANCE).unlink()
     pages.record_provenance(results, "old", "2 AMD EPYC cores")
     rerun_overhead(results, 1.5)
     assert "| an unknown processor | [overhead](#overhead) |" in pages.page(results)
@@ -71,11 +78,12 @@ def test_each_row_of_the_table_names_the_processor_of_its_own_result(results):
     pages.record_provenance(results, "new", "2 Intel(R) Xeon(R) Processor @ 2.00GHz cores")
     assert "| Intel Xeon 2.00 GHz | [overhead](#overhead) |" in pages.page(results)
     assert "| AMD EPYC | [host_loss](#host_loss) |" in pages.page(results)
-    assert "#host_loss). On AMD EPYC, training" in words(pages.readme(results))
+    readme = words(pages.readme(results))
+    assert "#ettr_mixed). On AMD EPYC, a job" in readme and "on two AMD EPYC cores" in readme
 
 
 def test_headline_figures_have_no_aims():
-    for text in (pages.README_BLOCK.search(pages.readme())[0], pages.page().partition("##")[0]):
+    for text in (*pages.README_BLOCK.findall(pages.readme()), pages.page().partition("##")[0]):
         assert not re.search(r"\b(aim|met|missed|undecided)\b", text)
 
 

@@ -6,6 +6,8 @@ from benchmarks import detection, pages
 from benchmarks.common.live import mixed, turns
 from benchmarks.detection import Trial
 from benchmarks.report import finish
+from benchmarks.sections import fault_table
+from benchmarks.sections.result import Result
 
 COST = "hangs/max_cost_above_a_step_s"
 
@@ -36,6 +38,21 @@ def test_the_page_shows_the_mixed_arm(tmp_path):
     finish("ettr_mixed", found, mixed.aims(found, timed=True), out=tmp_path / "ettr_mixed.json")
     page = " ".join(pages.page(tmp_path).split())
     assert "keeps 80.0 %" in page and "| trainer-0 blocks | - | 10 | 25.0 | 12.5 |" in page
+
+
+def test_each_row_of_the_readme_has_the_cost_of_its_own_fault():
+    found = figures()
+    for i, (subject, act) in enumerate(mixed.FAULTS, 1):
+        found["windows"].append({"subject": subject, "act": act, "steps_s": [10 + i, 10]})
+    found["preemptions"] = [{"subject": "job", "act": mixed.PREEMPTED, "steps_s": [60, 10]}]
+    rows = [row for row in fault_table.ROWS if row.result == "ettr_mixed"]
+    assert {row.fault: row.costs_s(Result(found)) for row in rows} == {
+        "A trainer crashes": [1],
+        "An engine crashes": [4],
+        "A trainer or engine hangs": [2, 5],
+        "A trainer runs out of memory": [3, 6],
+        "The job is preempted": [50],
+    }
 
 
 @pytest.mark.parametrize(

@@ -127,6 +127,8 @@ def test_trl_gets_the_batch_and_the_optimizer_of_the_job(tmp_path, load, quick):
     assert batch == job.get("rl.groups_per_step") * config["num_generations"]
     assert config["learning_rate"] == job.get("optimizer.lr")
     assert ("generation_kwargs" in config) == (load != "learn")
+    adapter = {"task_type": "CAUSAL_LM", "r": 16, "lora_alpha": 32, "target_modules": "all-linear"}
+    assert trl_side.lora_config(job) == (adapter if load == "lora" else None)
     file, name = job.get("rl.reward").rsplit(":", 1)
     assert runpy.run_path(file)[name]("", "Oslo", "Oslo", {})["score"] > 0
 

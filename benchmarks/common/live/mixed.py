@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import itertools
+import os
 import time
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 from benchmarks.common.live import turns
+from benchmarks.common.live.driver import SUPERVISOR
 from benchmarks.common.live.trace import WINDOW_STEPS
 from benchmarks.common.live.turns import KILLED, NO_MEMORY, Turns
 from benchmarks.report import Aim
+from benchmarks.soak.watch import Failed
 
 FAULTS = (
     ("trainer-0", KILLED),
@@ -21,15 +24,18 @@ FAULTS = (
     ("trainer-1", "blocks"),
     ("trainer-0", NO_MEMORY),
 )
+PREEMPTED = "is preempted"
 KEPT_PERCENT = 90.0
 CALM_STEPS = 8
 
 
 def run(folder: Path, faults: int, *, quick: bool) -> dict[str, Any]:
     """The job under faults, then a fresh one. Both begin with fault-free steps, the reference.
-    Later steps would not do, because a smaller micro-batch slows them for good."""
+    Later steps would not do, because a smaller micro-batch slows them for good. The fresh job is
+    then preempted, which does not count towards the throughput."""
     calm_s: list[list[float]] = []
     windows: list[dict[str, Any]] = []
+    preemptions: list[dict[str, Any]] = []
 
     def calm(job: Turns) -> None:
         before = job.watch.step
@@ -43,11 +49,13 @@ def run(folder: Path, faults: int, *, quick: bool) -> dict[str, Any]:
             windows.append(_window(job, subject, act, 0 if quick else WINDOW_STEPS))
             print(f"{subject} {act}: steps of {windows[-1]['steps_s']} s", flush=True)
 
-    problems = turns.run(folder / "faults", disturbed)
-    if not (quick or problems):
-        problems = turns.run(folder / "reference", calm)
+    def fresh(job: Turns) -> None:
+        calm(job)
+        preemptions.append(_preemption(job))
+
+    problems = turns.run(folder / "faults", disturbed) or turns.run(folder / "reference", fresh)
     problems += [loss for window in windows for loss in window["bystanders"]]
-    return {"calm_s": calm_s, "windows": windows, "problems": problems}
+    return {"calm_s": calm_s, "windows": windows, "preemptions": preemptions, "problems": problems}
 
 
 def _window(job: Turns, subject: str, act: str, steps: int) -> dict[str, Any]:
@@ -68,6 +76,20 @@ def _window(job: Turns, subject: str, act: str, steps: int) -> dict[str, Any]:
         "steps_s": job.steps_s(before),
         "bystanders": [f"{loss.subject} was healthy: {loss.cause}" for loss in losses.values()],
     }
+
+
+def _preemption(job: Turns) -> dict[str, Any]:
+    """SIGTERM during a generation, and the same command as soon as the job has exited."""
+    before = job.watch.step
+    time.sleep(max(0.0, _middle_of_work_s(job, "engine-0") - time.monotonic()))
+    struck_s = time.monotonic()
+    job.job.processes[SUPERVISOR].terminate()
+    if (code := job.until_ended()) != os.EX_TEMPFAIL:
+        raise Failed("ended", f"the preempted job exited with {code}")
+    exit_s = round(time.monotonic() - struck_s, 2)
+    job.start()
+    job.train(1)
+    return {"subject": "job", "act": PREEMPTED, "exit_s": exit_s, "steps_s": job.steps_s(before)}
 
 
 def _middle_of_work_s(job: Turns, subject: str) -> float:

@@ -50,17 +50,16 @@ def run(folder: Path, drive: Callable[[Turns], None], arguments: Sequence[str] =
     with TimedJob(folder / "run", str(folder / JOB_FILE)) as job:
         job.import_from(Path(__file__).with_name("site"))
         job.env["PASS_ORDERS"] = str(folder)
-        turns = Turns(job, folder)
+        turns = Turns(job, folder, [*ARGUMENTS, *arguments])
 
         def whole_run() -> None:
-            job.start(*ARGUMENTS, *arguments)
-            turns.until_whole()
+            turns.start()
             turns.train(WARM_UP_STEPS)
             drive(turns)
             if lacking := strength.degraded(job.events()):
                 raise Failed("hung", "; ".join(lacking))
             job.interrupt()
-            turns.watch.until(lambda: job.processes[SUPERVISOR].poll() is not None, "the job's end")
+            turns.until_ended()
 
         problems = [text for found in judged(job, whole_run)["problems"].values() for text in found]
         if problems:
@@ -71,12 +70,23 @@ def run(folder: Path, drive: Callable[[Turns], None], arguments: Sequence[str] =
 class Turns:
     """Strikes the parts of a running job. Every wait raises Failed if it is in vain."""
 
-    def __init__(self, job: Job, orders: Path) -> None:
+    def __init__(self, job: Job, orders: Path, arguments: Sequence[str]) -> None:
+        self._arguments = arguments
         self.job, self._orders, self.watch = job, orders, Watch(job)
         self.watch.listeners.append(self._see)
         self.entered_s: dict[tuple[str, str], float] = {}  # the last time, by group and phase
         self._pids: dict[str, int] = {}
         self._losses: list[Loss] = []
+
+    def start(self) -> None:
+        """Start or resume the job, and wait until it is whole."""
+        self.job.start(*self._arguments)
+        self.until_whole()
+
+    def until_ended(self) -> int:
+        supervisor = self.job.processes[SUPERVISOR]
+        self.watch.until(lambda: supervisor.poll() is not None, "the job's end")
+        return supervisor.returncode
 
     def worker(self, subject: str) -> ProcessId:
         """A group's rank, an engine's scheduler, or another role's process."""
