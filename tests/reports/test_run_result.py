@@ -132,7 +132,7 @@ def test_a_drain_and_a_signal_to_all_processes_are_no_faults(run):
 
 @pytest.mark.parametrize(
     ("stopped", "faults", "lost"),
-    [(True, "none", None), (False, "1 survived (supervisor 1)", "about 40 s, 44.4% of the run")],
+    [(True, "none", None), (False, "1 survived (supervisor 1)", "about 10 s, 16.7% of the run")],
 )
 def test_a_run_that_resumes_on_another_clock(run, stopped, faults, lost):
     run.evaluate(0.25, 0.25)
@@ -147,6 +147,20 @@ def test_a_run_that_resumes_on_another_clock(run, stopped, faults, lost):
     run.events[first:] = [replace(e, mono_s=e.mono_s - 900) for e in run.events[first:]]
     assert run.row("accuracy").startswith("25.0% before training -> 50.0% after step 8")
     assert (run.row("faults"), run.row("time lost")) == (faults, lost)
+    assert run.row("idle") == "30 s between jobs"
+
+
+def test_days_between_jobs_have_their_own_line(run):
+    run.steps(4)
+    for _ in range(2):
+        run.now_s += 90_000.0
+        run.start(phase="resume")
+        run.steps(4)
+    assert run.row("time lost") == "about 20 s, 22.2% of the run"
+    assert run.row("idle") == "2 d 2 h between jobs"
+    assert "killed: 25 h 0 min (detect 25 h 0 min" in "".join(run.lines(render))
+    status = status_of(run)
+    assert (status["time_lost"]["delay_s"], status["between_jobs_s"]) == (180_020, 180_000)
 
 
 def status_of(run):
@@ -260,7 +274,8 @@ def test_a_start_with_a_typo_is_no_fault(run):
     refuse_and_start_again(run)
     assert (run.row("faults"), run.row("time lost")) == ("none", None)
     status = status_of(run)
-    assert (status["faults"], status["time_lost"]) == (0, {"delay_s": 0, "share": 0})
+    none = {"delay_s": 0, "share": 0, "in_jobs_s": 0, "in_jobs_share": 0}
+    assert (status["faults"], status["time_lost"]) == (0, none)
     assert (len(status["measured"]["samples"]), len(status["measured"]["curve"])) == (1, 30)
 
 

@@ -20,7 +20,7 @@ from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.events.metric_rows import read_row
 from torchtitan_rl_ft.events.model import Measured, RunModel
 from torchtitan_rl_ft.events.nodes import on_nodes
-from torchtitan_rl_ft.host.terminal import printable
+from torchtitan_rl_ft.host.terminal import duration, printable
 from torchtitan_rl_ft.job.session import SERVING, client_of
 from torchtitan_rl_ft.reports.following import follower_of
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR, host_on_cluster, is_running, other_head
@@ -288,7 +288,7 @@ def _session_lines(found: dict[str, Any]) -> list[str]:
             _line("admission", admission if admission == "open" else f"closed: {admission}")
         )
     if found["ttl_left_s"] is not None:
-        lines.append(_line("ends in", f"{max(0.0, found['ttl_left_s']):.0f} s"))
+        lines.append(_line("ends in", duration(max(0.0, found["ttl_left_s"]))))
     if (gateway := found["gateway"]) is not None:
         state = f"process {gateway['pid']}" if gateway["pid"] is not None else "down"
         lines.append(_line("gateway", f"{state}, engines listed {len(gateway['listed'])}"))

@@ -20,6 +20,7 @@ from torchtitan_rl_ft.events.outage import Outage
 from torchtitan_rl_ft.events.outages import Outages
 from torchtitan_rl_ft.events.processes import role_of
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host.terminal import duration
 
 SIGNAL_S = 5.0
 """A scheduler may signal every process this long before the job reports that it stops."""
@@ -51,7 +52,9 @@ class FaultRecord:
         if self.role == "node":
             return f"{self.cause} ({', '.join(self.parts)})"
         who = ev.name_parts(self.parts, self.verdict) + on_nodes(self.nodes)
-        return f"{who}: {self.cause}" + (f"; cost {self.lost_s:.0f} s" if self.lost_s >= 1 else "")
+        return f"{who}: {self.cause}" + (
+            f"; cost {duration(self.lost_s)}" if self.lost_s >= 1 else ""
+        )
 
     def to_json(self) -> dict[str, Any]:
         keys = ("role", "parts", "cause", "wall_s", "step", "symptom", "verdict", "lost_s")

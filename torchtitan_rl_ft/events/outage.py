@@ -8,6 +8,7 @@ from typing import Any
 from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.events.nodes import on_nodes
 from torchtitan_rl_ft.events.tracks import Interval
+from torchtitan_rl_ft.host.terminal import duration, part
 
 PHASES = ("detect", "restart", "reconnect", "redo")
 
@@ -68,12 +69,12 @@ class Outage:
         return found
 
     def line(self) -> str:
-        phases = ", ".join(f"{p} {s:.2f}" for p, s in self.phase_s.items() if s >= 0.005)
+        phases = ", ".join(f"{p} {part(s, 2)}" for p, s in self.phase_s.items() if s >= 0.005)
         end = ", then failed again" if self.overtaken else "" if self.closed else ", not recovered"
         if self.restored_from:
             end += f"; from {self.restored_from}"
         name = self.name + on_nodes(self.nodes)
-        return f"{name}: {first_line(self.cause)}: {self.total_s:.2f} s ({phases}){end}"
+        return f"{name}: {first_line(self.cause)}: {duration(self.total_s, 2)} ({phases}){end}"
 
     def to_json(self) -> dict[str, Any]:
         found = {**vars(self), "phase_s": self.phase_s}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+
 from msgspec.structs import replace
 
 from torchtitan_rl_ft.events import types as ev
@@ -21,13 +23,22 @@ class WholeRun:
         self._commit_s: float | None = None
         self.starts = 0
         self.duration_s = 0.0  # without the pauses after a stop
+        self.between_jobs_s, self._skips_pauses = 0.0, False
+        self.only_jobs: WholeRun | None = None
+        """The same run with no time between its jobs. None until that changes the delay."""
 
     def add(self, event: ev.TypedEvent) -> None:
         if starts_segment(event):
-            pause_s = max(0.0, event.wall_s - self._last_wall_s)
+            pause_s = 0.0 if self._skips_pauses else max(0.0, event.wall_s - self._last_wall_s)
+            if pause_s and not (self._delay.stopped or self.only_jobs):
+                self.only_jobs = copy.deepcopy(self)
+                self.only_jobs._skips_pauses = True
+            self.between_jobs_s += pause_s
             self._shift_s = self._last_s + pause_s - event.mono_s
             self.duration_s -= pause_s * self._delay.stopped
             self.starts += 1
+        if self.only_jobs:
+            self.only_jobs.add(event)
         event = replace(event, mono_s=event.mono_s + self._shift_s)
         if event.mono_s >= self._last_s:
             self.duration_s += event.mono_s - self._last_s
@@ -36,6 +47,9 @@ class WholeRun:
             self._commit_s = event.mono_s
         self._outages.add(event)
         self._delay.add(event)
+
+    def share(self, delay_s: float) -> float:
+        return delay_s / max(delay_s, self.duration_s) if delay_s else 0.0
 
     def delay_s(self) -> float | None:
         """None if no step was undisturbed."""

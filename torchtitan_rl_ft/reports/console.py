@@ -16,6 +16,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.follower import RunFollower
 from torchtitan_rl_ft.events.metric_rows import Row
 from torchtitan_rl_ft.events.model import RunModel
+from torchtitan_rl_ft.host.terminal import duration
 from torchtitan_rl_ft.host.writable import MOST_CHARS, writable
 from torchtitan_rl_ft.reports.health import activity
 from torchtitan_rl_ft.reports.notices import Notices
@@ -43,7 +44,7 @@ def step_line(model: RunModel) -> str:
     if model.engines:
         parts.append(f"engines {model.engines_serving}/{model.engines}")
     if (step_s := row.get("time/step_s")) is not None:
-        parts.append(f"{step_s:.2f} s")
+        parts.append(duration(step_s, 2))
     if model.processes.parked:
         parts.append("degraded")
     return "  ".join(parts)
@@ -119,7 +120,7 @@ class ProgressConsole:
         if text != self._activity:
             self._activity, self._activity_since_s = text, now_s
         elif now_s - self._activity_shown_s >= REPEAT_ACTIVITY_S:
-            text += f" {now_s - self._activity_since_s:.0f} s"
+            text += f" {duration(now_s - self._activity_since_s)}"
         else:
             return
         self._activity_shown_s = now_s
@@ -133,9 +134,9 @@ class ProgressConsole:
         head.add_row(
             Text(f"{unit} {done}/{model.job.total_steps}", style="bold"),
             ProgressBar(total=max(1, model.job.total_steps), completed=done, width=40),
-            f"{model.elapsed_s(now_s):.0f} s",
+            duration(model.elapsed_s(now_s)),
         )
-        state = f"{self._activity} {now_s - self._activity_since_s:.0f} s"
+        state = f"{self._activity} {duration(now_s - self._activity_since_s)}"
         if not model.job.total_steps:  # `torchtitan eval`
             return Group(Text(state))
         if model.commits > 0 and not model.stalls:

@@ -7,6 +7,7 @@ from typing import Any
 
 from torchtitan_rl_ft.events.episodes import OUTCOMES, EpisodeSums
 from torchtitan_rl_ft.events.jsonl import JsonlTail
+from torchtitan_rl_ft.host.terminal import duration
 from torchtitan_rl_ft.reports.eval_samples import shortened
 from torchtitan_rl_ft.run_folder import RunFolder
 
@@ -20,12 +21,13 @@ def episode_lines(sums: EpisodeSums) -> list[str]:
     calls = f"calls {sums['calls']:.0f}, " if sums["calls"] else ""  # a text game has none
     lines = [
         f"{n:.0f} finished ({outcomes}), {sums['turns'] / n:.1f} turns each",
-        f"{calls}errors {sums['call_errors']:.0f}, {sums['tool_s']:.1f} s in the environment",
+        f"{calls}errors {sums['call_errors']:.0f}, "
+        f"{duration(sums['tool_s'], 1)} in the environment",
     ]
     if sums["recoveries"] or sums["recovery_s"]:
         lines.append(
             f"recoveries {sums['recoveries']:.0f}, restarts {sums['restarts']:.0f}, "
-            f"{sums['recovery_s']:.1f} s in lost calls and replays"
+            f"{duration(sums['recovery_s'], 1)} in lost calls and replays"
         )
     return lines
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from torchtitan_rl_ft.events.accounts import Ettr, Figure
 from torchtitan_rl_ft.events.outage import Outage
+from torchtitan_rl_ft.host.terminal import duration
 
 MAX_OUTAGES = 5
 MIN_SHOWN_S = 0.05
@@ -19,7 +20,11 @@ def labeled(label: str, lines: Sequence[str]) -> list[tuple[str, str]]:
 def ettr_rows(ettr: Ettr | None) -> list[tuple[str, str]]:
     if ettr is None:
         return [("ETTR", "none: no step was committed")]
-    step = "no undisturbed step" if ettr.step_s is None else f"undisturbed step {ettr.step_s:.2f} s"
+    step = (
+        "no undisturbed step"
+        if ettr.step_s is None
+        else f"undisturbed step {duration(ettr.step_s, 2)}"
+    )
     return [
         ("throughput", _throughput_text(ettr)),
         ("ETTR", f"strict {_figure_text(ettr.strict)}; {step}"),

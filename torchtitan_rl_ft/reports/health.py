@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.events.model import RunModel
+from torchtitan_rl_ft.host.terminal import duration
 from torchtitan_rl_ft.storage import pause
 
 NOT_UP = frozenset({"starting", "retired", "ended", "restarting", "parked", "lent"})
@@ -88,10 +89,10 @@ def health(model: RunModel, now_mono_s: float, limits: HealthLimits) -> JobHealt
         return JobHealth(True, "ok", activity(model))
     if model.progress_mono_s is None:
         idle_s, limit_s = model.elapsed_s(now_mono_s), limits.start_s
-        reason = f"no progress in the {idle_s:.0f} s since the start: {activity(model)}"
+        reason = f"no progress in the {duration(idle_s)} since the start: {activity(model)}"
     else:
         idle_s, limit_s = now_mono_s - model.progress_mono_s, limits.stall_s
-        reason = f"no progress for {idle_s:.0f} s, at step {model.step}"
+        reason = f"no progress for {duration(idle_s)}, at step {model.step}"
     if min(idle_s, pause.since_s()) > limit_s:
         return JobHealth(False, "stalled", "; ".join([reason, *_missing(model)]))
     if model.stalls:  # the job will mend it, so a liveness probe must not end the job

@@ -10,6 +10,7 @@ from torchtitan_rl_ft.events.bounded import Durations
 from torchtitan_rl_ft.events.faults import FaultRecord
 from torchtitan_rl_ft.events.model import RunModel
 from torchtitan_rl_ft.events.processes import role_of
+from torchtitan_rl_ft.host.terminal import duration
 
 
 def optimum_interval_s(save_cost_s: float, mtbf_s: float) -> float:
@@ -64,14 +65,14 @@ class SaveAdvice:
 
     def lines(self) -> list[str]:
         if self.mtbf_s is None:
-            return [f"no fault in {self.wall_s:.0f} s"]
+            return [f"no fault in {duration(self.wall_s)}"]
         roles = ", ".join(f"{role} {n}" for role, n in sorted(self.faults.items()))
-        lines = [f"{self.mtbf_s:.0f} s between faults ({roles} in {self.wall_s:.0f} s)"]
+        lines = [f"{duration(self.mtbf_s)} between faults ({roles} in {duration(self.wall_s)})"]
         if (interval_s := self.interval_s) is not None:
             steps = self.step_s and max(1, round(interval_s / self.step_s))
             lines.append(
-                f"a checkpoint costs {self.save_cost_s:.2f} s and faults go back to one every "
-                f"{self.state_mtbf_s:.0f} s: save every {interval_s:.0f} s"
+                f"a checkpoint costs {duration(self.save_cost_s, 2)} and faults go back to one "
+                f"every {duration(self.state_mtbf_s)}: save every {duration(interval_s)}"
                 + (f" (checkpoint.interval = {steps})" if steps else "")
             )
         elif not self.state_faults:

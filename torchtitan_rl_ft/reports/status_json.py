@@ -95,6 +95,7 @@ def status_json(
             for r in model.faults.records[-MAX_OUTAGES:]
         ],
         "time_lost": asdict(lost) if (lost := TimeLost.of(model)) else None,
+        "between_jobs_s": model.whole.between_jobs_s if model.whole else 0.0,
         "starts": model.whole.starts if model.whole else 0,
         "restarts": dict(processes.restarts),
         "refused_commits": model.totals[Kind.REFUSE],

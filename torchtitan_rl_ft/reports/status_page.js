@@ -18,7 +18,7 @@ function show(s) {
   const unknown = !s.groups.total ? "this job does not train" : ettr ? "after the first undisturbed step" : "after the first commit";
   tiles([
     ["Throughput kept", percent(kept), known(kept) ? "of the fault-free rate" + (s.starts > 1 ? ", after the last start-up" : ", after start-up") : unknown],
-    ["Time lost to faults", duration(delay?.delay_s), delay ? `${percent(delay.share)} of the run` + (s.starts > 1 ? `, over ${s.starts} starts` : "") : unknown],
+    ["Time lost to faults", duration(delay?.in_jobs_s), delay ? `${percent(delay.in_jobs_share)} of the run` + (s.starts > 1 ? `, over ${s.starts} starts; idle for ${duration(s.between_jobs_s)} between jobs` : "") : unknown],
     ["Faults, whole run", s.faults, restarts.length ? "restarts: " + restarts.map(([k, n]) => `${k} ${n}`).join(", ") : "no restarts"],
     [unit === "step" ? "Step" : "Rollouts", `${done} / ${s.total_steps}`, known(m["time/step_s"]) ? `last step ${duration(m["time/step_s"])}` : ""],
     ["Reward", short(m["reward/mean"]), known(m["policy_age/mean"]) ? `policy age ${short(m["policy_age/mean"])}` : ""],

@@ -5,6 +5,7 @@ from __future__ import annotations
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.events.model import Measured, RunModel
 from torchtitan_rl_ft.events.processes import ProcessRecord
+from torchtitan_rl_ft.host.terminal import duration
 from torchtitan_rl_ft.reports.episodes import episode_lines
 from torchtitan_rl_ft.reports.ettr_text import labeled
 from torchtitan_rl_ft.reports.health import activity
@@ -48,7 +49,7 @@ def process_text(process: ProcessRecord, now_mono_s: float) -> str:
     text = process.phase.replace("_", " ") if process.phase else process.state
     if process.phase and process.step is not None:
         text += f" (step {process.step})"
-    text += f" for {max(0.0, now_mono_s - process.since_mono_s):.1f} s"
+    text += f" for {duration(max(0.0, now_mono_s - process.since_mono_s), 1)}"
     if process.restarts:
         text += f", restarts {process.restarts}"
     return f"{text}: {process.reason}" if process.reason else text
@@ -57,7 +58,7 @@ def process_text(process: ProcessRecord, now_mono_s: float) -> str:
 def _progress(model: RunModel, now_mono_s: float) -> str:
     unit, done = ("step", model.step) if model.groups else ("rollout", len(model.dumped))
     parts = [activity(model), f"{unit} {done} of {model.job.total_steps}"]
-    parts.append(f"{model.elapsed_s(now_mono_s):.0f} s")
+    parts.append(duration(model.elapsed_s(now_mono_s)))
     if model.groups:
         parts.append(f"groups {model.groups_up}/{model.groups}")
     if model.engines:
@@ -68,14 +69,7 @@ def _progress(model: RunModel, now_mono_s: float) -> str:
 
 
 def _time_left(seconds: float | None) -> str:
-    if not seconds:
-        return ""
-    if seconds < 100:
-        return f"about {seconds:.0f} s"
-    hours, minutes = divmod(round(seconds / 60), 60)
-    if hours >= 48:
-        return f"about {hours // 24} d {hours % 24} h"
-    return f"about {hours} h {minutes} min" if hours else f"about {minutes} min"
+    return f"about {duration(seconds, long_s=100)}" if seconds else ""
 
 
 def _versions(model: RunModel) -> str:
@@ -101,7 +95,7 @@ def _ettr(measured: Measured, window_s: float) -> str:
             text += f", without faults {figure.fault_free:.3f}"
         parts.append(text)
     if ettr.step_s is not None:
-        parts.append(f"undisturbed step {ettr.step_s:.2f} s")
+        parts.append(f"undisturbed step {duration(ettr.step_s, 2)}")
     return "; ".join(parts)
 
 

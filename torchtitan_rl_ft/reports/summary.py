@@ -15,7 +15,7 @@ from torchtitan_rl_ft.events.history import FunctionRewards, RecoveryRecord, Seg
 from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.events.model import RunModel
 from torchtitan_rl_ft.events.outage import Outage
-from torchtitan_rl_ft.host.terminal import printable
+from torchtitan_rl_ft.host.terminal import duration, part, printable
 from torchtitan_rl_ft.reports.episodes import episode_lines
 from torchtitan_rl_ft.reports.ettr_text import ettr_rows, labeled, longest_outages
 from torchtitan_rl_ft.reports.fault_count import FaultCount
@@ -79,6 +79,7 @@ class Summary:
     fault_records: list[dict[str, Any]]
     heals_without_restart: int
     time_lost: TimeLost | None
+    between_jobs_s: float
     saving: SaveAdvice | None
     outages: list[Outage]
     exports: list[str]
@@ -166,6 +167,7 @@ def summarise(
         fault_records=[record.to_json() for record in model.faults.records],
         heals_without_restart=sum(s.heals_without_restart for s in model.segments),
         time_lost=TimeLost.of(model),
+        between_jobs_s=model.whole.between_jobs_s if model.whole else 0.0,
         saving=SaveAdvice.of(model) if model.segments else None,
         outages=model.outages.all(),
         exports=[path for path, _ in exports],
@@ -263,11 +265,15 @@ def _render(summary: Summary, run_folder: str, more: Sequence[tuple[str, str]]) 
         *labeled("sets", set_lines(summary.eval_sets)),
         ("faults", _faults_text(summary)),
         ("time lost", "" if rollouts else _time_lost_text(summary)),
+        (
+            "idle",
+            f"{duration(summary.between_jobs_s)} between jobs" * (summary.between_jobs_s >= 1),
+        ),
         *labeled("model", [] if rollouts else _model_lines(summary, run_folder)),
         ("dumps", _dumps_text(summary.dumps)),
     ]
     course = [
-        (unit, f"{done} of {summary.total_steps} in {summary.wall_s:.0f} s"),
+        (unit, f"{done} of {summary.total_steps} in {duration(summary.wall_s)}"),
         ("reward", _reward_text(summary, unit)),
         *labeled("functions", _function_lines(summary, unit)),
         *labeled("episodes", episode_lines(summary.episodes)),
@@ -294,7 +300,7 @@ def _time_lost_text(summary: Summary) -> str:
     lost = summary.time_lost
     if lost is None:
         return "unknown: no undisturbed step to compare with" if summary.fault_count else ""
-    return lost.text() if summary.fault_count or lost.delay_s >= 1 else ""
+    return lost.text() if summary.fault_count or lost.in_jobs_s >= 1 else ""
 
 
 def _model_lines(summary: Summary, run_folder: str) -> list[str]:
@@ -365,11 +371,11 @@ def _time_text(summary: Summary) -> str:
     phase_s = summary.phase_s | summary.in_wait_batch_s
     phase_s["wait_batch"] = phase_s.get("wait_batch", 0.0) - sum(summary.in_wait_batch_s.values())
     parts = {k: v for k, v in phase_s.items() if k not in ("start-up", "step") and v >= 0.05}
-    inside = ", ".join(f"{k} {v:.1f}" for k, v in sorted(parts.items(), key=lambda p: -p[1]))
-    text = ", ".join(f"{k} {phase_s[k]:.1f} s" for k in ("start-up", "step") if k in phase_s)
+    inside = ", ".join(f"{k} {part(v, 1)}" for k, v in sorted(parts.items(), key=lambda p: -p[1]))
+    text = ", ".join(f"{k} {duration(phase_s[k], 1)}" for k in ("start-up", "step") if k in phase_s)
     return (f"{text} ({inside})" if inside else text) or "none"
 
 
 def _recovery_line(recovery: RecoveryRecord) -> str:
-    phases = ", ".join(f"{p.replace('_', ' ')} {s:.2f}" for p, s in recovery.phase_s.items())
-    return f"{recovery.name} at step {recovery.step}: {recovery.total_s:.2f} s ({phases})"
+    phases = ", ".join(f"{p.replace('_', ' ')} {part(s, 2)}" for p, s in recovery.phase_s.items())
+    return f"{recovery.name} at step {recovery.step}: {duration(recovery.total_s, 2)} ({phases})"

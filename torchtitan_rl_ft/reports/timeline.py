@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from torchtitan_rl_ft.events.history import WALL_JUMP_S
 from torchtitan_rl_ft.events.types import TypedEvent
+from torchtitan_rl_ft.host.terminal import duration
 
 REBOOT_S = 5.0
 """If the monotonic clock goes back by more while the wall clock does not, the host rebooted."""
@@ -41,7 +42,7 @@ class Timeline:
             self._shift_s += newest.mono_s - event.mono_s + gap_s
             self._newest, self._drift_s = event, drift_s
             self.clocks += 1
-            return f"the monotonic clock restarted, {gap_s:.1f} s later by the wall clock"
+            return f"the monotonic clock restarted, {duration(gap_s, 1)} later by the wall clock"
         if event.mono_s > newest.mono_s:
             self._newest = event
         if abs(jump_s := drift_s - self._drift_s) <= WALL_JUMP_S:
