@@ -29,6 +29,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import caller, open_files
 from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
+from torchtitan_rl_ft.job.start_warnings import StartWarnings
 from torchtitan_rl_ft.planning.role_types import ROLE_TYPES
 from torchtitan_rl_ft.preflight.devices import hide_unused_gpus, settle_device
 from torchtitan_rl_ft.run_folder import INPUTS_ENV, RUN_ENV, RunFolder, is_supervised
@@ -122,15 +123,16 @@ def _check_and_run(
 ) -> int:
     from torchtitan_rl_ft.preflight.rows.run_folder import describe_error
 
+    said = StartWarnings()
     try:
         with _reporting_refusal(resolved) if role is None else contextlib.nullcontext():
-            start = _checked(resolved, role) if role else _checked_or_none(resolved)
+            start = _checked(resolved, role, said) if role else _checked_or_none(resolved, said)
     except OSError as e:
         say(f"error: {describe_error(resolved, e)}")
         return ExitCode.FAILED
     job = resolved if start is None else start.job
     if role is None:
-        return _role_main("supervisor", job, start, lambda: _checked(resolve(), None), early)
+        return _role_main("supervisor", job, start, lambda: _checked(resolve(), None, said), early)
     os.environ.update(job.run_folder.inputs_env())
     try:
         return _role_main(role, job)
@@ -138,7 +140,7 @@ def _check_and_run(
         os.environ.pop(INPUTS_ENV, None)
 
 
-def _checked(resolved: Resolved, role: str | None) -> Start:
+def _checked(resolved: Resolved, role: str | None, said: StartWarnings) -> Start:
     """Run the first checks of a job, or of a role that is started by hand. Raises ConfigError,
     OSError."""
     from torchtitan_rl_ft.job import setup, user_code
@@ -147,7 +149,7 @@ def _checked(resolved: Resolved, role: str | None) -> Start:
     from torchtitan_rl_ft.preflight.start import Command, Start
 
     command = Command.RUN if role is None else Command.ROLE
-    start = Start(resolved, command, role, extra_rules=[_chaos_problems])
+    start = Start(resolved, command, role, extra_rules=[_chaos_problems], warnings=said)
     objects.use_those_of(resolved.run_folder)
     start.code = None if role else user_code.read(resolved)
     table.require(start)
@@ -161,11 +163,11 @@ def _checked(resolved: Resolved, role: str | None) -> Start:
     return start
 
 
-def _checked_or_none(resolved: Resolved) -> Start | None:
+def _checked_or_none(resolved: Resolved, said: StartWarnings) -> Start | None:
     """None if the storage fails. The supervisor then waits for it, and runs the checks."""
     try:
         probe(resolved.run_folder.path)
-        return _checked(resolved, None)
+        return _checked(resolved, None, said)
     except (OSError, ConfigError) as e:
         if not storage_failure(e):
             raise

@@ -42,3 +42,11 @@ def test_a_new_layout_starts_from_the_batch_that_was_asked_for():
         job = job.with_layout({GROUPS: groups})
         assert job.get("rl.groups_per_step") == fitting
     assert job.origins["rl.groups_per_step"] == "command line"
+
+
+def test_a_start_prints_only_the_values_that_may_replace_the_users(tmp_path):
+    keys = [f"--job.dump_folder={tmp_path}", "--lr_scheduler.decay_type=cosine"]
+    usual = resolve([*keys, "--fault_tolerance.enable"])
+    assert "decay_ratio" in "".join(usual.notes) and usual.notable == []
+    job = resolve([*keys, "--rollout.debug_mode=none", "--rollout.load_debug_rollout_data=x"])
+    assert job.notable == [job.where("rollout.debug_mode")]

@@ -14,5 +14,5 @@ from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 role = RoleSpec("rollout", RoleKind.DRIVER, ("/bin/sh", "-c", os.environ["API_ROLE"]))
 setup.role_specs = lambda sections, folder: [role]
 early_imports.early_serving = lambda job: contextlib.nullcontext()
-cli._checked = lambda job, role: Start(job, Command.RUN)
+cli._checked = lambda job, *_: Start(job, Command.RUN)
 runpy.run_module("torchtitan_rl_ft.api.child", run_name="__main__")

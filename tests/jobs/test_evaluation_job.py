@@ -127,6 +127,8 @@ def test_every_view_has_the_sets(killed):
 def test_faults_and_evaluations_leave_no_trace(killed, tmp_path):
     with job_in(tmp_path) as calm:
         assert calm.start("--rl.reward=reward.py:typo").end() == 2
+        (tmp_path / "broken.py").write_text("reward = 1 / 0")  # only a role finds this
+        assert calm.start(f"--rl.reward={tmp_path}/broken.py:reward").end() == 2
         calm.start(*DUMPS, "--rl.eval_interval=0")
         assert calm.end() == 0, calm.story()
 

@@ -247,7 +247,7 @@ class GpuDefault(Supplied):
 @dataclass(frozen=True, eq=False)
 class Automatic(Supplied):
     """A value that is derived again whenever the job changes. It does not see other automatic
-    values. The job prints it with `why`, or else with the condition."""
+    values. `check` prints it with `why`, or else with the condition."""
 
     condition: Condition
     why: str = ""

@@ -32,7 +32,7 @@ from torchtitan_rl_ft.config.loading.conditional_defaults import cases_of, defau
 from torchtitan_rl_ft.config.loading.file_paths import anchor_models, anchor_paths, folder_of
 from torchtitan_rl_ft.config.loading.file_values import Values, file_values
 from torchtitan_rl_ft.config.loading.toml_file import TomlFile, read_toml
-from torchtitan_rl_ft.config.markers import Case, Computed, GpuDefault
+from torchtitan_rl_ft.config.markers import Automatic, Case, Computed, GpuDefault
 from torchtitan_rl_ft.config.origins import DEFAULT, Origin, Source
 from torchtitan_rl_ft.config.registry import BASE, OWN_MODULE, registry_values
 from torchtitan_rl_ft.config.schema.aliases import spelled
@@ -125,6 +125,18 @@ class Resolved:
             for path, origin in self.origins.items()
             if origin.source in (Source.AUTOMATIC, Source.CHOSEN)
         ]
+
+    @property
+    def notable(self) -> list[str]:
+        """The `notes` that a start prints: not those that only fill in a key that nobody set."""
+        schema = load_schema()
+        users = Source.FILE if self.sections.job.module == OWN_MODULE else Source.REGISTRY
+        usual = {path for path, origin in self.origins.items() if origin.source is Source.AUTOMATIC}
+        usual -= {k.path for k, rule in schema.markers(Automatic) if users in rule.replaces}
+        usual |= {key.path for key, _ in schema.markers(GpuDefault)}
+        if self.origins[decay.RATIO].detail != decay.KEPT:
+            usual.add(decay.RATIO)
+        return [note for note in self.notes if note not in map(self.where, usual)]
 
     @property
     def can_clip_against_engine(self) -> bool:

@@ -9,6 +9,13 @@ from torchtitan_rl_ft.host.stderr import say
 class StartWarnings:
     def __init__(self) -> None:
         self._shown: list[str] = []
+        self.facts: set[str] = set()
+
+    def tell(self, fact: str) -> None:
+        """Print a fact once, even if the checks are repeated."""
+        if fact not in self.facts:
+            self.facts.add(fact)
+            say(fact)
 
     def add(self, *causes: str) -> None:
         """Print each at once, unless it has been printed."""

@@ -61,7 +61,7 @@ def findings(start: Start) -> Iterator[Finding]:
         if start.command is not Command.CHECK:  # which has this check still to come
             yield from (Finding("trainers", False, p) for p in checks.check_trainer_host(start.job))
     if start.is_real:
-        yield from map(fact, start.job.notes)
+        yield from map(fact, start.job.notable)
     yield from (Finding("placement", None, text) for text in found.warnings)
 
 

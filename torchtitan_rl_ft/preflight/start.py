@@ -21,6 +21,7 @@ from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
 
 if TYPE_CHECKING:
+    from torchtitan_rl_ft.job.mirror.manifest import Manifest
     from torchtitan_rl_ft.models.size import ModelSize
     from torchtitan_rl_ft.plugins.sources import Sources
     from torchtitan_rl_ft.preflight.auto_layout import Planner
@@ -68,6 +69,7 @@ class Start:
     session_lost: bool = False
     """`run` ends the recorded session: its cluster is gone, or a new layout replaces it."""
 
+    mirrored: Manifest | None = None
     downloads: bool = False
     """`run` replaces what the run folder holds with its mirror's run."""
 

@@ -7,7 +7,6 @@ takes its words from that code.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from enum import Enum, auto
@@ -22,6 +21,7 @@ from torchtitan_rl_ft.preflight.rows import (
     keys,
     mirror,
     model_and_data,
+    plugin_names,
     run_folder,
     settling,
     sharding,
@@ -73,6 +73,7 @@ TABLE = (
     Check("layout", settling.layout, BOTH | DOCTOR | ROLE, after=()),
     Check("steps", settling.steps, PREVIEW | BOTH | ROLE, after=("URLs", "layout")),
     Check("keys", keys.rules, BOTH | DOCTOR | ROLE, after=("layout",)),
+    Check("plug-ins", plugin_names.findings, RUN, after=("URLs", "keys")),
     Check("cluster", cluster.findings, BOTH | DOCTOR, NODES, after=("URLs", "keys")),
     Check("old cluster", cluster.of_session, CHECK, NODES, after=("cluster",), here=True),
     Check("advice", keys.advice, BOTH | ROLE, after=("layout",)),
@@ -141,7 +142,7 @@ def require(start: Start, need: Need = JOB) -> None:
     for check in selected(start):
         for finding in findings(start, check) if check.needs is need else ():
             if finding.ok:
-                print(f"torchtitan: {finding.text}", file=sys.stderr, flush=True)
+                start.warnings.tell(finding.text)
             elif finding.ok is None:
                 start.warnings.add(finding.text)
             else:

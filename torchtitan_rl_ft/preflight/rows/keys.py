@@ -48,7 +48,7 @@ def advice(start: Start) -> Iterator[Finding]:
     """The values that were chosen for the user, and those that look wrong."""
     unsettled = start.is_real and start.plan.on_cluster  # its nodes may change them
     if not (unsettled or EvalRequest.of(start.job)):
-        yield from map(fact, start.job.notes)
+        yield from map(fact, start.job.notable if start.is_real else start.job.notes)
     yield from map(warning, checks.all_warnings(start.for_rules))
     if start.role and start.job.sections.observability.on_event:
         yield warning("observability.on_event has no effect with --role: the supervisor runs it")

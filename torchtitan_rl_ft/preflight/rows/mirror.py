@@ -39,7 +39,7 @@ def mirror(start: Start) -> Iterator[Finding]:
         yield refusal(problem)
         return
     yield from (warning(f"the mirror {url}: {problem}") for problem in found.damage)
-    held = found.newest
+    held = start.mirrored = found.newest
     if held is None:
         may_compete = not StoredRun(run.journal).was_used()
     elif continues_from(job, held):
@@ -55,5 +55,6 @@ def mirror(start: Start) -> Iterator[Finding]:
     if held is None:
         yield fact(f"the mirror {url} holds no run yet")
         return
-    source = "it" if start.downloads else "its folder"
-    yield fact(f"the mirror {url} holds step {held.step}, and the job continues from {source}")
+    text = f"the mirror {url} holds step {held.step}, and the job continues from"
+    if f"{text} it" not in start.warnings.facts:  # before the download
+        yield fact(f"{text} {'it' if start.downloads else 'its folder'}")
