@@ -90,7 +90,7 @@ def wait_for_role(
         if found is not None and found.alive():
             return found.url
         if clock() >= deadline:
-            state = "has ended" if found is not None else "was never up"
+            state = "has ended" if found is not None or folder.metrics.exists() else "was never up"
             raise RoleMissing(
                 f"role {name} {state} in run folder {folder.path} (waited {timeout_s:g} s): start "
                 f"the job with `torchtitan run`, or the role with `torchtitan run --role {name}`"

@@ -98,6 +98,8 @@ def _require_role(run: RunFolder, role: str) -> None:
     address = run.role(role)
     if address is None or not address.alive():
         state = "never came up" if address is None else f"(pid {address.pid}) is gone"
+        if address is None and run.metrics.exists():
+            state = "has ended. Unless `torchtitan status` shows that all steps are trained"
         raise RunNotUp(
             f"role {role} of the run in {run.path} {state}: start it with "
             f"`torchtitan run --role {role}`, or the whole job with `torchtitan run`"
