@@ -2,6 +2,7 @@
 
 import json
 import pickle
+from dataclasses import replace
 
 import pytest
 
@@ -49,6 +50,8 @@ def test_a_complete_run(folder):
     paths = found.export_path, found.adapter_path, found.best_export_path
     assert paths == (folder / "export", folder / "export_adapter", folder / "export_best")
     assert pickle.loads(pickle.dumps(found)) == found
+    state = dict(run_folder=str(folder), was_complete=True, exit_code=0, cause="x")
+    assert result_of(state) == replace(found, ettr=None)
 
 
 @pytest.mark.parametrize(("step", "token"), [(2, "id-2"), (3, "of other weights")])

@@ -101,13 +101,13 @@ def result_of(state: JobState) -> RunResult:
         cause=state["cause"],
         run_folder=Path(state["run_folder"]) if "run_folder" in state else None,
     )
-    if not state.get("started"):
+    if not (state.get("started") or state.get("was_complete")):
         return result
     try:
-        return _with_run(result, Resolved.read(state["run_folder"], only_to_look=True))
+        result = _with_run(result, Resolved.read(state["run_folder"], only_to_look=True))
     except (OSError, ConfigError) as e:  # failing storage may be why the job has ended
         warnings.warn(f"the result has no metrics: cannot read the run: {e}", stacklevel=3)
-        return result
+    return result if state.get("started") else replace(result, ettr=None)
 
 
 def _with_run(result: RunResult, job: Resolved) -> RunResult:

@@ -44,6 +44,16 @@ def save(data: Dataset, inputs: Path, earlier: Path | None) -> None:
     target.write_bytes(store.data)
 
 
+def holds(inputs: Path, data: Dataset) -> bool:
+    """Whether `save` has put the same rows there. Raises OSError, ValueError."""
+    if not (path := _path(inputs, data.request)).exists():
+        return False
+    old, new = read_store(path), data.store
+    return (old.key, old.summary) == (new.key, new.summary) and (
+        any(new.key) or old.data == new.data
+    )
+
+
 def save_images(data: Dataset, run: RunFolder) -> None:
     """Add the images of `data` to the run, or replace a damaged copy. Raises OSError."""
     if not data.pack or data.pack.is_in(target := _pack_path(run, data.pack)):

@@ -15,6 +15,7 @@ from typing import TypedDict, Unpack
 class JobState(TypedDict, total=False):
     run_folder: str
     started: bool  # the run folder's last run segment belongs to this job
+    was_complete: bool  # the run left this job nothing to do
     saving: bool  # SIGTERM has asked the job to save and exit
     cause: str  # why the job ends
     detail: list[str]  # further lines, such as the end of a log

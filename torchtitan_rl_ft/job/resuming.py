@@ -119,6 +119,16 @@ def kept_session_warnings(resolved: Resolved) -> Iterator[str]:
             yield f"{resolved.where(key)} does not apply to the kept serving role"
 
 
+def trains_nothing(job: Resolved, step: int) -> str:
+    length = "rl.epochs" if job.sections.rl.epochs else "training.steps"
+    mirror = " and name another checkpoint.mirror" * bool(job.get("checkpoint.mirror"))
+    return (
+        f"{TRAINS_NOTHING}: the run in {job.run_folder.path} is complete at step "
+        f"{step}, and edits to the job or its reward do not change its model. To start "
+        f"over, set job.dump_folder to another folder{mirror}; to train on, raise {length}"
+    )
+
+
 class Resume:
     """A job in a run folder that holds a checkpoint or a journal."""
 
@@ -126,7 +136,7 @@ class Resume:
         self._job, self.earlier = resolved, earlier_job(resolved)
         self._changed = changed_keys(self.earlier, resolved)
         self._checkpoint = _newest_checkpoint(self.earlier, resolved)
-        self._saved_step = self._checkpoint[1].step if self._checkpoint else 0
+        self.saved_step = self._checkpoint[1].step if self._checkpoint else 0
         continues = journaling(resolved.sections.rollout)
         self._journal = StoredRun(resolved.run_folder.journal if continues else None)
         self._sealed_step = self._journal.last_sealed_step()
@@ -158,9 +168,9 @@ class Resume:
     def position(self) -> str:
         """Where the run continues, for the user."""
         origin = f"checkpoint {self._checkpoint[0]}" if self._checkpoint else "the initial model"
-        text = f"from step {self._saved_step} ({origin})"
+        text = f"from step {self.saved_step} ({origin})"
         kept = self._outdated[0] - 1 if self._outdated else self._sealed_step
-        if kept > self._saved_step:
+        if kept > self.saved_step:
             text += f", with the journal's batches up to step {kept}"
         return text
 
@@ -172,19 +182,13 @@ class Resume:
         if not self._journal.has_groups():
             return None
         first = self._outdated[0] if self._outdated else None
-        return ResumeNote(self._sampled_with, self._saved_step, first)
+        return ResumeNote(self._sampled_with, self.saved_step, first)
 
     def warnings(self) -> Iterator[str]:
         """What may surprise: a complete run, another job's run, and keys that apply in part."""
-        job, saved = self._job, self._saved_step
+        job, saved = self._job, self.saved_step
         if job.get("training.steps") <= saved:
-            length = "rl.epochs" if job.sections.rl.epochs else "training.steps"
-            mirror = " and name another checkpoint.mirror" * bool(job.get("checkpoint.mirror"))
-            yield (
-                f"{TRAINS_NOTHING}: the run in {job.run_folder.path} is complete at step "
-                f"{saved}, and edits to the job or its reward do not change its model. To start "
-                f"over, set job.dump_folder to another folder{mirror}; to train on, raise {length}"
-            )
+            yield trains_nothing(job, saved)
         before, now = decay.schedule_steps(self.earlier), decay.schedule_steps(job)
         if 0 < saved < now and before != now and decay.named_by(job) and decay.decays(job):
             yield (
@@ -270,7 +274,7 @@ class Resume:
     @functools.cached_property
     def _outdated(self) -> tuple[int, str, tuple[str, ...]] | None:
         """The first step whose sealed batch this job cannot train, why, and the keys at fault."""
-        steps = range(self._saved_step + 1, self._sealed_step + 1)
+        steps = range(self.saved_step + 1, self._sealed_step + 1)
         if steps and self._sampled_with.temperature != SampledWith.of(self._job).temperature:
             keys = ("rollout.temperature", "rollout.top_k")
             return steps[0], "log-probs at the earlier temperature", keys

@@ -7,7 +7,7 @@ import contextlib
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.local_folder import local_synced_folder
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
-from torchtitan_rl_ft.job import setup, transport
+from torchtitan_rl_ft.job import completion, setup, transport
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.planning.model_sizes import policy_size
 from torchtitan_rl_ft.preflight import cluster, table
@@ -16,9 +16,10 @@ from torchtitan_rl_ft.preflight.start import Start
 from torchtitan_rl_ft.preflight.table import Need
 
 
-def admit(start: Start, stack: contextlib.ExitStack) -> Resolved:
+def admit(start: Start, stack: contextlib.ExitStack) -> Resolved | None:
     """Provide the model and the nodes, and return the job with all its values settled. The caller
-    holds the run folder's lock, and closes `stack` when the job has ended.
+    holds the run folder's lock, and closes `stack` when the job has ended. Returns None, without
+    asking for nodes, if the run is complete and the job has nothing to do.
 
     Raises OSError, or ConfigError after which an earlier run's files are as they were.
     """
@@ -26,6 +27,8 @@ def admit(start: Start, stack: contextlib.ExitStack) -> Resolved:
     table.require(start, Need.FOLDER)
     with setup.model_on_trial(job):
         table.require(start, Need.MODEL)
+    if completion.nothing_left(job, start.mirrored):
+        return None
     start.size = (size := policy_size(job)) and start.with_images(size)
     if on_ray := job.sections.cluster.on_ray:
         stack.enter_context(local_synced_folder(job.run_folder.path))

@@ -35,7 +35,7 @@ from torchtitan_rl_ft.job import setup as job
 from torchtitan_rl_ft.job import user_code
 from torchtitan_rl_ft.job.mirror.background import BackgroundMirror
 from torchtitan_rl_ft.job.mirror.restore import restore
-from torchtitan_rl_ft.job.resuming import TRAINS_NOTHING
+from torchtitan_rl_ft.job.resuming import TRAINS_NOTHING, trains_nothing
 from torchtitan_rl_ft.job.scaling import Scaler
 from torchtitan_rl_ft.job.session import SERVING, Session
 from torchtitan_rl_ft.job.start_warnings import StartWarnings
@@ -119,7 +119,9 @@ def _prepare_and_run(
     with job.exclusive(folder, wait=wait), contextlib.ExitStack() as stack:
         checked.job = ray_job.settle(resolved)
         code = checked.code if checked.job is resolved else None  # else the files have moved
-        resolved = admit(checked, stack)
+        if (admitted := admit(checked, stack)) is None:
+            return _report_complete(checked.job, notifier)
+        resolved = admitted
         session = Session(resolved)
         start = job.prepare(resolved, session, warnings, code)
         specs = [session.role(s) for s in job.role_specs(resolved.sections, folder)]
@@ -135,6 +137,14 @@ def _prepare_and_run(
             if not exits.was_drained(folder, session.owner):
                 folder.remove_images()
         return exit_code
+
+
+def _report_complete(resolved: Resolved, notifier: Notifier) -> int:
+    notifier.set_outcome(ExitCode.DONE, "complete")
+    caller.report(was_complete=True)
+    _report(resolved, JobOutcome(ExitCode.DONE, "complete"))
+    say(f"warning: {trains_nothing(resolved, resolved.get('training.steps'))}")
+    return ExitCode.DONE
 
 
 def run_job(

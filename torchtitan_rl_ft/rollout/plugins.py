@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived import debug_mode
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
@@ -15,6 +15,9 @@ from torchtitan_rl_ft.journal.stored_run import StoredRun
 from torchtitan_rl_ft.plugins.loading import load
 from torchtitan_rl_ft.rollout.protocols import DataSource, GroupFilter, PluginContext
 from torchtitan_rl_ft.run_folder import RunFolder, job_inputs
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.data.dataset import Dataset
 
 _STATE_METHODS = ("state_dict", "load_state_dict")
 
@@ -38,6 +41,20 @@ def open_source(
 def keep_data(sections: Sections, inputs: Path, earlier: Path | None) -> None:
     """Copy the data of a starting job to its `inputs`. Raises ConfigError, OSError."""
     from torchtitan_rl_ft.data import snapshot
+
+    for each in _datasets(sections):
+        snapshot.save(each, inputs, earlier)
+        snapshot.save_images(each, RunFolder(sections.job.dump_folder))
+
+
+def has_kept_data(sections: Sections, inputs: Path) -> bool:
+    """Whether `inputs` hold the data as it is now. Raises ConfigError, OSError, ValueError."""
+    from torchtitan_rl_ft.data import snapshot
+
+    return all(snapshot.holds(inputs, each) for each in _datasets(sections))
+
+
+def _datasets(sections: Sections) -> list[Dataset]:
     from torchtitan_rl_ft.data.prompt_source import open_datasets
     from torchtitan_rl_ft.data.records import DataError, DataNotFound
 
@@ -48,12 +65,10 @@ def keep_data(sections: Sections, inputs: Path, earlier: Path | None) -> None:
             data, tables, whole_rows, _hub_cursor(sections), _kept(sections)
         )
     except DataNotFound:  # of the roles that are started by hand, only rollout needs the files
-        return
+        return []
     except DataError as e:
         raise ConfigError(str(e).split("\n")) from e
-    for each in {each.request: each for each in (train, *sets.values())}.values():
-        snapshot.save(each, inputs, earlier)
-        snapshot.save_images(each, RunFolder(sections.job.dump_folder))
+    return list({each.request: each for each in (train, *sets.values())}.values())
 
 
 def epochs_per_step(source: DataSource, sections: Sections) -> float:

@@ -1,0 +1,67 @@
+"""Whether a job would only repeat the end of a complete run. In doubt, its roles start."""
+
+from __future__ import annotations
+
+import contextlib
+
+from torchtitan_rl_ft.config.derived.start_state import JobStart
+from torchtitan_rl_ft.config.origins import Source
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.jsonl import JsonlTail
+from torchtitan_rl_ft.export.adapters import beside
+from torchtitan_rl_ft.export.writer import read_record
+from torchtitan_rl_ft.job import resuming, setup, user_code
+from torchtitan_rl_ft.job.mirror.manifest import Manifest
+from torchtitan_rl_ft.job.mirror.recipe import Recipe
+from torchtitan_rl_ft.journal.stored_run import StoredRun
+from torchtitan_rl_ft.plugins.sources import Sources
+from torchtitan_rl_ft.rollout.evaluation.series import stored_figures
+from torchtitan_rl_ft.rollout.plugins import has_kept_data
+
+
+def nothing_left(job: Resolved, mirrored: Manifest | None) -> bool:
+    """`mirrored` is what the job's mirror holds. Raises ConfigError, OSError."""
+    uploaded = mirrored and mirrored.is_complete and mirrored.tip == job.get("training.steps")
+    match JsonlTail(job.run_folder.events, parse=ev.decode_line).last(1):
+        case [ev.Run(phase="end", exit_code=0) as end] if uploaded or not job.get(
+            "checkpoint.mirror"
+        ):
+            with contextlib.suppress(ValueError, TypeError):  # a damaged record
+                same = _has_results(job) and _is_unchanged(job, mirrored, end.wall_s)
+                return same and setup.decide_start(job) is JobStart.RESUME
+    return False
+
+
+def _has_results(job: Resolved) -> bool:
+    run, step, wanted = job.run_folder, job.get("training.steps"), job.sections.export
+    journal, saved = StoredRun(run.journal), resuming.Resume(job).saved_step
+    token = journal.history_id(step)
+    if saved != step and (job.get("checkpoint.enable") or not token):
+        return False
+    for merged in [run.export] * wanted.final + [run.export_best] * wanted.best:
+        for folder in [merged] + [beside(merged)] * job.sections.lora.enabled:
+            record = read_record(folder) or {}
+            if "files" not in record or not all((folder / f).exists() for f in record["files"]):
+                return False
+            is_last = record.get("step") == step and token in (None, record.get("token"))
+            if merged == run.export and not is_last:
+                return False
+    scores = map(stored_figures, (run.evaluation(step), run.latest_evaluation))
+    return not job.sections.rl.eval_prompts or all(s.get("reward/mean") is not None for s in scores)
+
+
+def _is_unchanged(job: Resolved, mirrored: Manifest | None, end_wall_s: float) -> bool:
+    """Other keys, code or data may call for another evaluation or export."""
+    earlier, inputs = resuming.earlier_job(job), job.run_folder.latest_inputs()
+    for key in resuming.changed_keys(earlier, job):
+        chosen = earlier.origins[key].source in (Source.CHOSEN, Source.PLANNED)  # by later checks
+        if not chosen or (job.given(key) and job.get(key) != "auto"):
+            return False
+    if inputs is None:  # as after a download
+        return bool(
+            mirrored and not (job.get("data.path") or mirrored.recipe.differences(Recipe.of(job)))
+        )
+    if Sources.load(inputs).read_at > end_wall_s or user_code.changes(inputs, user_code.read(job)):
+        return False
+    return not job.get("data.path") or has_kept_data(job.sections, inputs)
