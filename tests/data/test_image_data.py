@@ -83,6 +83,8 @@ LAYOUTS = [
     ({"Bild": "r.png"}, f"{R}q"),
     ({"images": ["r.png", "sub/b b.JPG", "r.png"]}, f"{R}{B}{R}q"),
     ({"image_file_1": b64(BLUE), "image_file_2": "r.png"}, f"{B}{R}q"),
+    ({"images": [b64(BLUE), b64(RED)], "image_path_2": "r.png"}, f"{B}{R}q"),
+    ({"image": b64(RED), "image_path_0": "r.png"}, f"{R}q"),
     ({"image_paths": ["r.png", b64(BLUE)]}, f"{R}{B}q"),
     ({"images": "r.png; sub/b b.JPG"}, f"{R}{B}q"),
     ({"images": "['r.png' 'sub/b b.JPG']"}, f"{R}{B}q"),

@@ -157,7 +157,7 @@ class ImageColumns:
         ):
             return False
         others = (c for c in row if self._fold(c) not in (name, *self._for_rewards))
-        shown = (row[c] for c in others if _number(name) in ("", _number(self._fold(c)) or "1"))
+        shown = (row[c] for c in others if _may_describe(name, self._fold(c), row[c]))
         sources = (_source(each) for value in shown for each in _items(value))
         return any(isinstance(s, str | bytes) and is_embedded(s) for s in sources) and (
             is_origin or not self._files.exists(item, _folder(file))
@@ -216,6 +216,12 @@ def _is_plain(value: Any) -> bool:
     if type(value) is not str:
         return not isinstance(value, (list, dict, bytes))
     return not (value[:1] in "[{" or _IMAGE_PATH.search(value[-16:]) or EMBEDDED.match(value))
+
+
+def _may_describe(name: str, column: str, value: Any) -> bool:
+    """`path_2` may describe `image_2` or an item of `images`, but neither `image_1` nor `image`."""
+    own, other = _number(name), _number(column)
+    return not own or (own == other if other else int(own) <= len(_items(value)))
 
 
 def _number(name: str) -> str:
