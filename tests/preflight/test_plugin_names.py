@@ -48,6 +48,7 @@ def test_a_misspelled_name_is_refused(key, words, capsys):
         ("def make():\n global f\n f = len\nmake()", ""),
         ("import sys; sys.path.append(x); f = len", "--rl.filter=elsewhere:g"),
         ("f = len", "--rl.filter=task:score"),
+        ("f = len", "--rl.filter=own.own:f"),
         ("f = len", "--rl.filter=os.path:join"),
         ("f = len", "--environment.factory=skyrl:own/inner/odd.py:Maze"),
         ("f = len", "--environment.agent=elsewhere:g --environment.python=python3"),
@@ -55,5 +56,6 @@ def test_a_misspelled_name_is_refused(key, words, capsys):
 )
 def test_an_odd_name_is_left_to_its_role(source, keys):
     Path("own/inner/odd.py").write_text(source)
+    Path("own/own.py").write_text("f = len")
     job = resolve(["--rl.reward=own/inner/odd.py:f", *keys.split()])
     assert list(plugin_names.findings(Start(job, Command.RUN))) == []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
+from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.derived.start_state import JobStart
 from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -58,6 +59,8 @@ def _is_unchanged(job: Resolved, mirrored: Manifest | None, end_wall_s: float) -
         chosen = earlier.origins[key].source in (Source.CHOSEN, Source.PLANNED)  # by later checks
         if not chosen or (job.given(key) and job.get(key) != "auto"):
             return False
+    if job.sections.rl.eval_prompts and not job.get("data.path") and _may_read_files(job):
+        return False
     if inputs is None:  # as after a download
         return bool(
             mirrored and not (job.get("data.path") or mirrored.recipe.differences(Recipe.of(job)))
@@ -65,3 +68,9 @@ def _is_unchanged(job: Resolved, mirrored: Manifest | None, end_wall_s: float) -
     if Sources.load(inputs).read_at > end_wall_s or user_code.changes(inputs, user_code.read(job)):
         return False
     return not job.get("data.path") or has_kept_data(job.sections, inputs)
+
+
+def _may_read_files(job: Resolved) -> bool:
+    """Whether the prompts of `rl.data_source` may have changed without its code."""
+    source = PluginSpec.parse(job.sections.rl.data_source)
+    return "path" in source.options or not source.location.startswith("torchtitan_rl_ft.")

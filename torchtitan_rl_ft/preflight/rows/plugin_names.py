@@ -32,7 +32,8 @@ def findings(start: Start) -> Iterator[Finding]:
         return
     # Roles run with `-m`, and loading a plug-in adds its folder.
     search = ["", *os.environ.get("PYTHONPATH", "").split(os.pathsep), *sys.path]
-    search += [*objects.import_folders(), *map(os.path.dirname, files)]
+    search += objects.import_folders()
+    later = [*search, *map(os.path.dirname, files)]
     for key, specs in user_code.plugins(start.job).items():
         is_loss = key == "rl.loss_function"
         is_id = key == "environment.factory" and split_library(environment.factory)[0]
@@ -43,7 +44,7 @@ def findings(start: Start) -> Iterator[Finding]:
         unknown = elsewhere or any(map(_EDITS_SEARCH.search, files.values()))
         for spec in (s for s in specs if s.is_file or not (s.is_object or unknown)):
             with contextlib.suppress(OSError, SyntaxError, ValueError, RecursionError):
-                if problem := _problem(spec, search):
+                if (problem := _problem(spec, search)) and _problem(spec, later):
                     yield refusal(f"{key} = '{spec.location}:{spec.name}': {problem}")
 
 
