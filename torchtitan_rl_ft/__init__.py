@@ -5,6 +5,7 @@ and environments (docs/reference/python-api.md). Each is imported on first use, 
 """
 
 import os
+import warnings
 
 __version__ = "0.4.0"
 
@@ -85,3 +86,6 @@ if "TORCHTITAN_RL_FT_STORAGE_BOARD" in os.environ:  # in every process that a su
     from torchtitan_rl_ft.storage import output
 
     output.protect()
+
+# We parse users' code, cells and responses. Python 3.12 would warn of each "\sqrt", naming no file.
+warnings.filterwarnings("ignore", ".*invalid escape sequence", SyntaxWarning, "<unknown>")

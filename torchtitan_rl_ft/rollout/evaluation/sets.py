@@ -42,14 +42,15 @@ class EvaluationSet:
 
 def held_out_sets(source: DataSource, config: Sections) -> list[EvaluationSet]:
     """Empty if the job does not evaluate."""
-    if not (config.rl.eval_prompts and isinstance(source, HeldOutSource)):
+    # From Python 3.12, `isinstance` misses a method that a wrapper provides through __getattr__.
+    if not (config.rl.eval_prompts and getattr(source, "held_out", None)):
         return []
     sets = []
     for table in config.data.sets:
         if table.name:
             prompts = cast("DatasetSource", source).prompts_of(table.name)
         else:
-            prompts = source.held_out(config.rl.eval_prompts)
+            prompts = cast(HeldOutSource, source).held_out(config.rl.eval_prompts)
         samples, sampling = samples_of(config, table), sampling_of(config, table)
         sets.append(EvaluationSet(table.name, prompts, samples, sampling))
     return sets
