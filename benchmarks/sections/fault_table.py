@@ -85,4 +85,5 @@ def cells(row: Row, r: Result) -> tuple[str, str, str]:
 def setting(in_turn: Result, lone: Result) -> str:
     steps_s = fmean(mixed.reference_s(in_turn.figures)), lone.figures["step_s"]
     return f"""The times are those of single faults, in jobs on SmolLM2-135M with steps of
-        {span(steps_s, ".0f")} s. The job that lost hosts had a tiny model."""
+        {span(steps_s, ".0f")} s. A smaller micro-batch is counted over ten steps. For a lost host,
+        the time is the stall of a job on a tiny model."""

@@ -21,6 +21,9 @@ ANSWERS = {
     "long_tiny": "on long answers with 8 samples per step",
 }
 MAIN_LOADS = "long", "short", "lora"
+LORA = """`lora` is `long` with an adapter of rank 16 on all linear layers, in the layout of one
+    GPU. Our one trainer takes turns with one engine, and keeps memory snapshots. TRL has one rank,
+    and PEFT. We merge the adapter before each generation, whereas TRL generates through it."""
 SETTING = "on a CPU, against TRL without vLLM"
 
 
@@ -71,8 +74,8 @@ def versus_trl_headline(r: Result) -> str:
         f"{with_error(ratio.value, ratio.error, '.2f')} times {'' if i else 'as fast'} {where}"
         for i, (where, ratio) in enumerate(ratios.items())
     )
-    ours, trl = both[load := next(iter(both))]
-    return f"""{text}. {ANSWERS[load][0].upper()}{ANSWERS[load][1:]}, a job starts in
+    ours, trl = next(iter(both.values()))
+    return f"""{text}. {"A" if len(both) == 1 else "The first"} job starts in
         {figures.start_s(ours):.0f} s and needs {ours.peak_gb:.0f} GB; TRL takes
         {figures.start_s(trl):.0f} s and {trl.peak_gb:.0f} GB."""
 
@@ -125,12 +128,13 @@ def versus_trl(r: Result) -> list[str]:
         sample. A sample is skipped if its advantage is 0.""",
         speed_table(runs),
         *_profiles(r, runs),
-        """A step has 48 answers, 16 in `long_small` and 8 in `long_tiny`. Forward and backward take
-        55 % of our `long` step and generation 41 %, mostly in matrix products. Each step also sums
-        the gradients, and then publishes and verifies the weights. These fixed costs weigh most in
-        a small batch. We compute a prompt once per group and TRL once per sample, which matters
-        most with short answers. The time to a held-out accuracy is measured only with `--parts
-        no_faults kills`.""",
+        *([LORA] if "lora" in figures.pairs(runs) else []),
+        """A step has 48 answers, 16 in `long_small` and 8 in `long_tiny`. Most of our step is the
+        matrix products of generation and training. Each step also sums the gradients, and then
+        publishes and verifies the weights. These fixed costs weigh most in a small batch. We
+        compute a prompt once per group and TRL once per sample, which matters most with short
+        answers. TRL's settings were chosen on short answers, so others may be faster on long ones.
+        The time to a held-out accuracy is measured only with `--parts no_faults kills`.""",
         """These ratios do not predict a GPU's. On a CPU, TRL applies the output layer to prompt
         positions too, which its Triton path on GPUs avoids. TRL also uses torch's default kernels,
         while our engines have their own for attention, sampling and matrix products, and prefill a

@@ -8,13 +8,15 @@ Further arguments go to that job. TRL takes these from the job's configuration: 
 their order, reward, batch, length limit, temperature, AdamW and clipping. Both train in float32 at
 a constant learning rate, and average the loss over the batch's tokens.
 
-The default parts measure samples per second after a warm-up step, in about 25 minutes. Both sides
+The default parts measure samples per second after a warm-up step, in 30 to 60 minutes. Both sides
 ignore the end-of-sequence token, so every answer has the same length. The learning rate changes
 nothing, and the reward differs within each group, so that we cannot skip samples.
 
 long, long_small, long_tiny: stories of 64 tokens, with 48, 16 and 8 samples per step.
 long_stock: our side of `long` with SGLang's own CPU kernels, and without the shared prefill.
 short: 48 answers of 12 tokens to the example's prompts.
+lora: `long` with an adapter of rank 16, in the layout of one GPU. Our one trainer takes turns with
+    one engine, and keeps memory snapshots. TRL has PEFT, and always one rank.
 
 A start lasts from the launch to the end of the first step, less a usual step. Aim: no longer than
 TRL's. Its floor, SGLang's import, is timed alone after the runs.
@@ -38,10 +40,11 @@ single timings on two busy AMD EPYC cores:
                                    of 8 on one thread 9.8 s
     a step of the short load       two ranks with one thread each 30.7 s and 9.8 GB (chosen); one
                                    rank with two threads 33.3 s and 4.3 GB
+    a step of `lora`, on a Xeon    generate() 85 s (chosen), continuous batching 109 s
 
 The larger micro-batches spent 4 s in the kernel, so glibc is told to keep the memory it frees.
 bfloat16 and gradient checkpointing, which TRL turns on, are off. We did not try vLLM or
-torch.compile, and did not tune the long loads separately. TRL gets huge pages because we do.
+torch.compile, and did not tune the other long loads. TRL gets huge pages because we do.
 """
 
 from __future__ import annotations

@@ -46,6 +46,9 @@ TUNED = {
 }
 """The fastest settings that we found; __main__.py lists the others."""
 
+ONE_GPU = {"use_transformers_continuous_batching": False}
+"""In that layout TRL has one rank, whatever --trl-ranks says, and generate() is faster."""
+
 ENVIRONMENT = {
     "MALLOC_MMAP_MAX_": "0",  # glibc reuses large blocks, instead of faulting them in again
     "MALLOC_TRIM_THRESHOLD_": str(2**34),
@@ -155,7 +158,7 @@ def run(
     folder.mkdir(parents=True)
     job = resolved([*arguments, "--job.dump_folder", str(folder / "run")])
     if not job.get("fault_tolerance.enable"):
-        setup = replace(setup, ranks=1)  # the layout of one GPU
+        setup = replace(setup, ranks=1, options=ONE_GPU | dict(setup.options))
     config = grpo_config(job, setup, saves=bool(trace))
     task = _task(job) | {"config": config, "lora": lora_config(job), "target": target}
     return run_task(setup, folder, "benchmarks.versus_trl.trl_job", task, trace)

@@ -22,8 +22,8 @@ from torchtitan_rl_ft.run_folder import ProcessId
 STALL_S = 240.0
 """The longest wait for a run's next step, or for its end."""
 
-MEMORY_INTERVAL_S = 2.0
-"""Reading the page tables takes CPU time from the run."""
+MEMORY_INTERVAL_S = 7.0
+"""Reading the page tables takes CPU time from the run: about 4 % of two cores if done every 2 s."""
 
 DEATH_S = 5.0
 """A victim that is alive this long after its kill was not struck."""
