@@ -47,9 +47,10 @@ def _run_out(*_):
 
 def _broken_rule(model, row) -> dict | None:
     from torchtitan_rl_ft.liveness import phase_file
+    from torchtitan_rl_ft.run_folder import RunFolder
 
     run = Path(os.environ["TORCHTITAN_RL_FT_RUN"])
-    step = phase_file.read(phase_file.path_of(run / "phases", os.getpid())).step or 0
+    step = phase_file.read(phase_file.path_of(RunFolder(run).phases, os.getpid())).step or 0
     rank = f"{os.environ.get('TORCHTITAN_RL_FT_REPLICA_ID')}.{os.environ['RANK']}"
     checkpointed = any(type(m).__name__.endswith("CheckpointWrapper") for m in model.modules())
     for rule in json.loads(read_if_exists(run / FILE) or "[]"):
