@@ -83,8 +83,6 @@ LAYOUTS = [
     ({"Bild": "r.png"}, f"{R}q"),
     ({"images": ["r.png", "sub/b b.JPG", "r.png"]}, f"{R}{B}{R}q"),
     ({"image_file_1": b64(BLUE), "image_file_2": "r.png"}, f"{B}{R}q"),
-    ({"images": [b64(BLUE), b64(RED)], "image_path_2": "r.png"}, f"{B}{R}q"),
-    ({"image": b64(RED), "image_path_0": "r.png"}, f"{R}q"),
     ({"image_paths": ["r.png", b64(BLUE)]}, f"{R}{B}q"),
     ({"images": "r.png; sub/b b.JPG"}, f"{R}{B}q"),
     ({"images": "['r.png' 'sub/b b.JPG']"}, f"{R}{B}q"),
@@ -360,3 +358,9 @@ def test_a_start_heals_the_runs_pack_and_removes_stale_ones(monkeypatch, kept_as
         monkeypatch.setenv(name, value)
     source = open_source(job.sections, CONTEXT)
     assert question(source) == f"{B}q" and source.image(digest_of(BLUE)) == BLUE
+
+
+@pytest.mark.parametrize("column", ["image_path_0", "image_path_2"])
+def test_a_numbered_path_may_describe_an_item_of_a_list(column):
+    source = opened(stored({"images": [b64(BLUE), b64(RED)], column: "r.png"}))
+    assert question(source) == f"{B}{R}q" and f"does not see '{column}'" in source.warnings[0]

@@ -10,7 +10,7 @@ from torchtitan_rl_ft.rollout.evaluation.sets import held_out_sets
 
 
 def test_a_wrapped_source_is_evaluated():
-    prompts = [Prompt(id="1", text="1 + 1", answer="2")]
+    prompts = [Prompt(text="1 + 1", answer="2")]
 
     class Wrapper:
         def __getattr__(self, name):
