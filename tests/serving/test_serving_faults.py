@@ -273,7 +273,8 @@ async def test_a_port_that_was_taken_meanwhile_is_left_for_another_one(
             assert await pool.publish(0) == (1, [0])
         [failed] = pool.seen("exit")
         assert failed["cause"] == "exit code 1 while starting"
-        assert f"('127.0.0.1', {port}): address already in use" in failed["last_lines"][-1]
+        said = failed["last_lines"][-1].replace("[errno 98] ", "")  # Python 3.12 adds that
+        assert f"('127.0.0.1', {port}): address already in use" in said
 
 
 async def test_another_jobs_engine_at_the_port_is_not_taken_for_ours(
