@@ -62,13 +62,15 @@ def _accounts(job: Job) -> tuple[Audit, list[str]]:
     return found, [
         *found.problems,
         *lost.values(),
-        *_shrunk(found),
+        *_shrunk(found, job.metrics()),
         *_against_events(groups, without_discarded(events)),
     ]
 
 
-def _shrunk(found: Audit) -> Iterator[str]:
-    if len(sizes := {commit.samples for commit in found.history}) > 1:
+def _shrunk(found: Audit, metrics: list[dict[str, Any]]) -> Iterator[str]:
+    """The journal counts rows, and their number may differ between episodes."""
+    episodes = {row["step"]: row["samples"] for row in metrics}
+    if len(sizes := {episodes.get(c.step, c.samples) for c in found.history}) > 1:
         yield f"batches differ in size: {sorted(sizes)}"
 
 
