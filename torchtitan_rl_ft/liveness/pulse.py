@@ -70,6 +70,14 @@ def position(file: str, line: int | str, function: str) -> str:
     return f"{file.rpartition('-packages/')[2][-120:]}:{line} in {function[:60]}"
 
 
+def position_in(stack: Stack) -> str:
+    """The innermost line. A functional collective waits in torch's dispatcher, where it would look
+    like any other operator, so it gets its own line."""
+    callers = (f for f in stack if "/torch/_ops.py" not in f[0] and "/torch/_library/" not in f[0])
+    caller = next(callers, stack[0])
+    return position(*(caller if caller[0].endswith("/_functional_collectives.py") else stack[0]))
+
+
 def beats(progress: Callable[[], int]) -> Iterator[dict[str, Any]]:
     """Yield the pulse's fields of a `PhaseRecord` once per beat. Iterate in a separate thread.
 
@@ -92,7 +100,7 @@ def beats(progress: Callable[[], int]) -> Iterator[dict[str, Any]]:
         works += count != before or is_new or max(map(len, found.values())) >= VARIED
         was_quiet, quiet = quiet, count == before and not waits
         known = known | found[main] if was_quiet and quiet else set()
-        where = position(*latest[main][0]) if main in latest else ""
+        where = position_in(latest[main]) if main in latest else ""
         yield {"works": works, "waits": waits, "where": where}
 
 
