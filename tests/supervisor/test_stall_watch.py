@@ -8,8 +8,9 @@ import pytest
 from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.liveness.activity import Activity, activity_of
 from torchtitan_rl_ft.liveness.phase_file import PhaseRecord
-from torchtitan_rl_ft.liveness.pulse import FOR_ALL, FOR_OTHERS
-from torchtitan_rl_ft.liveness.stalls import PauseLimits
+from torchtitan_rl_ft.liveness.phase_limits import Observed
+from torchtitan_rl_ft.liveness.pulse import FOR_ALL, FOR_OTHERS, position_in
+from torchtitan_rl_ft.liveness.stalls import Part, PauseLimits
 from torchtitan_rl_ft.supervisor.stall_watch import StallWatch
 
 PASS = "forward_backward"
@@ -152,3 +153,14 @@ async def test_an_engine_may_take_long_to_end_a_profile_that_began_quickly():
     group.set(phase="Profile", counts={"Profile": 1})
     group.step += 1
     assert await group.pause(120) is None
+
+
+def test_a_rank_in_a_functional_collective_waits_for_one_in_another_operator():
+    def operator_called_by(file):
+        files = "_ops.py", "_library/autograd.py", "_ops.py", f"distributed/{file}"
+        return position_in(tuple((f"/site-packages/torch/{name}", 1, "f") for name in files))
+
+    group = Group(ranks=2)
+    lines = map(operator_called_by, ("_functional_collectives.py", "tensor/_dispatch.py"))
+    part = Part([Observed(replace(r, where=next(lines))) for r in group.records])
+    assert [(r.rank, r.where) for r in part.suspects()] == [("1", "torch/_ops.py:1 in f")]
