@@ -69,6 +69,7 @@ class SaveAdvice:
         roles = ", ".join(f"{role} {n}" for role, n in sorted(self.faults.items()))
         lines = [f"{duration(self.mtbf_s)} between faults ({roles} in {duration(self.wall_s)})"]
         if (interval_s := self.interval_s) is not None:
+            assert self.save_cost_s is not None and self.state_mtbf_s is not None
             steps = self.step_s and max(1, round(interval_s / self.step_s))
             lines.append(
                 f"a checkpoint costs {duration(self.save_cost_s, 2)} and faults go back to one "
