@@ -116,9 +116,10 @@ def _combinations(jobs: list[dict[str, Any]]) -> str:
         {count(len(jobs), "job")} met their faults and ended with every role running, no error in
         the ledger, no dropped prompt and an export that matches the last checkpoint."""
     if twins := [job["from_twin"] for job in jobs if job.get("from_twin") is not None]:
-        how = f"within {max(twins):.2g} of the update from" if any(twins) else "bitwise equal to"
-        text += f""" The weights of {count(len(twins), "sync job")} are {how} those of the same jobs
-            without faults."""
+        text += f""" Of {count(len(twins), "sync job")}, {twins.count(0)} ended with bitwise the
+            same weights as without faults."""
+        if any(twins):
+            text += f" The largest difference is {max(twins):.2g} of the update."
     return text
 
 

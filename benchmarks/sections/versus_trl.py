@@ -24,6 +24,8 @@ MAIN_LOADS = "long", "short", "lora"
 LORA = """`lora` is `long` with an adapter of rank 16 on all linear layers, in the layout of one
     GPU. Our one trainer takes turns with one engine, and keeps memory snapshots. TRL has one rank,
     and PEFT. We merge the adapter before each generation, whereas TRL generates through it."""
+STOCK_KERNELS = """`long_stock` runs without these changes to SGLang, and starts each engine as a
+    new process."""
 SETTING = "on a CPU, against TRL without vLLM"
 
 
@@ -122,14 +124,14 @@ def versus_trl(r: Result) -> list[str]:
         {count(f["trl_ranks"], "rank")}; its memory grows with the ranks. Both have the same
         model, prompts, reward, batch, optimizer, precision and cores. {lengths}""",
         _ratio_table(r, runs),
-        """A start lasts from the launch to the end of the first step, minus a usual step. The
+        """A start lasts from the launch to the end of the first step, minus a usual step. Any
         intervals of start time and memory are over the loads. Those of speed are over the steps of
         one run per side, and a ratio varies by about 0.1 between runs. Tokens are means per
         sample. A sample is skipped if its advantage is 0.""",
         speed_table(runs),
         *_profiles(r, runs),
         *([LORA] if "lora" in figures.pairs(runs) else []),
-        """A step has 48 answers, 16 in `long_small` and 8 in `long_tiny`. Most of our step is the
+        """A step has 48 answers, unless its row says otherwise. Most of our step is the
         matrix products of generation and training. Each step also sums the gradients, and then
         publishes and verifies the weights. These fixed costs weigh most in a small batch. We
         compute a prompt once per group and TRL once per sample, which matters most with short
@@ -138,8 +140,8 @@ def versus_trl(r: Result) -> list[str]:
         """These ratios do not predict a GPU's. On a CPU, TRL applies the output layer to prompt
         positions too, which its Triton path on GPUs avoids. TRL also uses torch's default kernels,
         while our engines have their own for attention, sampling and matrix products, and prefill a
-        shared prompt once. `long_stock` runs without these changes to SGLang, and starts each
-        engine as a new process.""",
+        shared prompt once.""",
+        *([STOCK_KERNELS] if figures.stock_speedup(runs) else []),
     ]
     if any(name.startswith(LEARNING) for name in runs):
         blocks += [

@@ -271,7 +271,13 @@ def test_a_column_that_gives_no_image_is_named_if_the_model_can_see(value):
 
 
 @pytest.mark.parametrize(
-    "note", [{"image": "gone/1.jpg"}, {"image_path_1": "r.png"}, {"image_url": "s3://a/1.png"}]
+    "note",
+    [
+        {"image": "gone/1.jpg"},
+        {"image_path_0": "r.png"},
+        {"image_path_1": "r.png"},
+        {"image_url": "s3://a/1.png"},
+    ],
 )
 def test_the_origin_of_an_embedded_image_is_no_second_image(note):
     source = opened(stored(note | {"decoded_image": {"bytes": RED}}, name="a.parquet"))
