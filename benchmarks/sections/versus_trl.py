@@ -135,7 +135,8 @@ def versus_trl(r: Result) -> list[str]:
         matrix products of generation and training. Each step also sums the gradients, and then
         publishes and verifies the weights. These fixed costs weigh most in a small batch. We
         compute a prompt once per group and TRL once per sample, which matters most with short
-        answers. TRL's settings were chosen on short answers, so others may be faster on long ones.
+        answers. We tried TRL's continuous batching and its `generate()` on `long`, `short` and
+        `lora`, and it gets the faster one. Its other settings were chosen on short answers.
         The time to a held-out accuracy is measured only with `--parts no_faults kills`.""",
         """These ratios do not predict a GPU's. On a CPU, TRL applies the output layer to prompt
         positions too, which its Triton path on GPUs avoids. TRL also uses torch's default kernels,

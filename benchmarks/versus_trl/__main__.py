@@ -14,7 +14,8 @@ nothing, and the reward differs within each group, so that we cannot skip sample
 
 long, long_small, long_tiny: stories of 64 tokens, with 48, 16 and 8 samples per step.
 long_stock: our side of `long` with SGLang's own CPU kernels, and without the shared prefill.
-short: 48 answers of 12 tokens to the example's prompts.
+short: 48 answers of 12 tokens to the example's prompts. TRL runs with continuous batching and with
+    generate(), and the faster run counts, because neither was faster on both of our processors.
 lora: `long` with an adapter of rank 16, in the layout of one GPU. Our one trainer takes turns with
     one engine, and keeps memory snapshots. TRL has PEFT, and always one rank.
 
@@ -40,11 +41,13 @@ single timings on two busy AMD EPYC cores:
                                    of 8 on one thread 9.8 s
     a step of the short load       two ranks with one thread each 30.7 s and 9.8 GB (chosen); one
                                    rank with two threads 33.3 s and 4.3 GB
+    a step of `long`, on a Xeon    continuous batching 79 s (chosen); generate() 85 s, and on one
+                                   rank 99 s
     a step of `lora`, on a Xeon    generate() 85 s (chosen), continuous batching 109 s
 
 The larger micro-batches spent 4 s in the kernel, so glibc is told to keep the memory it frees.
 bfloat16 and gradient checkpointing, which TRL turns on, are off. We did not try vLLM or
-torch.compile, and did not tune the other long loads. TRL gets huge pages because we do.
+torch.compile, and did not tune the smaller long loads. TRL gets huge pages because we do.
 """
 
 from __future__ import annotations
@@ -102,6 +105,8 @@ def main() -> int:
                 arm = partial(trainers[side], arguments=arguments, trace=trace, target=args.target)
                 if side == OURS and part in PROFILED:
                     arm = partial(_profiled, arm, part, arms.extra)
+                elif (part, side) == ("short", TRL):
+                    arm = partial(trl_side.faster_run, setup, arguments=arguments)
                 arms.measure(f"{part}/{side}", arm)
         if OURS in args.sides and not args.quick:
             job = example_job.resolved(overrides)

@@ -32,12 +32,14 @@ from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
 
 ROOT = Path(__file__).parents[2]
 
+BATCHING = "use_transformers_continuous_batching"
+
 TUNED = {
     "per_device_train_batch_size": 4,
     "bf16": False,
     "gradient_checkpointing": False,
     "optim": "adamw_torch_fused",
-    "use_transformers_continuous_batching": True,
+    BATCHING: True,
     "transformers_continuous_batching_config": {
         "page_size": 8,
         "num_blocks": 1024,
@@ -46,7 +48,7 @@ TUNED = {
 }
 """The fastest settings that we found; __main__.py lists the others."""
 
-ONE_GPU = {"use_transformers_continuous_batching": False}
+ONE_GPU = {BATCHING: False}
 """In that layout TRL has one rank, whatever --trl-ranks says, and generate() is faster."""
 
 ENVIRONMENT = {
@@ -162,6 +164,18 @@ def run(
     config = grpo_config(job, setup, saves=bool(trace))
     task = _task(job) | {"config": config, "lora": lora_config(job), "target": target}
     return run_task(setup, folder, "benchmarks.versus_trl.trl_job", task, trace)
+
+
+def faster_run(setup: Setup, folder: Path, arguments: Sequence[str]) -> Run:
+    """The faster of a run with continuous batching and one with generate(), or the one that failed.
+    If --trl-config chooses between them, only that one runs."""
+    if BATCHING in setup.options:
+        return run(setup, folder, arguments)
+    runs = [
+        run(replace(setup, options={**setup.options, BATCHING: on}), folder / name, arguments)
+        for name, on in (("batching", True), ("generate", False))
+    ]
+    return min(runs, key=lambda found: (not found.problems, found.step_s()))
 
 
 def run_task(
