@@ -79,7 +79,7 @@ ROWS = (
 def cells(row: Row, r: Result) -> tuple[str, str, str]:
     if not (costs_s := row.costs_s(r)):
         return row.fault, row.response, "not measured"
-    return row.fault, row.response, f"[{span(costs_s, '.0f')} s](BENCHMARKS.md#{row.result})"
+    return row.fault, row.response, f"[{span(costs_s, 'z.0f')} s](BENCHMARKS.md#{row.result})"
 
 
 def setting(in_turn: Result, lone: Result) -> str:

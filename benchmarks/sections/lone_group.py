@@ -9,7 +9,7 @@ from benchmarks.sections.text import count, markdown_table, span
 
 def lone_group_headline(r: Result) -> str:
     costs, replay = [kill["steps"] for kill in r.figures["kills"]], r.figures["replay"]
-    return f"""with memory snapshots, a kill costs SmolLM2-135M {span(costs, ".1f")} steps
+    return f"""with memory snapshots, a kill costs SmolLM2-135M {span(costs, "z.1f")} steps
         ({count(len(costs), "kill")}, each uncertain by about {DRIFT_STEPS}). Without them, one kill
         after {replay["after"]} unsaved steps costs {replay["steps"]:.1f}."""
 
@@ -27,7 +27,7 @@ def lone_group(r: Result) -> list[str]:
     rows = [
         (
             *(str(k["step"]), k["phase"], str(k["restored"] or "none")),
-            *(f"{k['restart_s']:.1f} s", f"{k['load_s']:.1f} s", f"{k['steps']:.2f}"),
+            *(f"{k['restart_s']:.1f} s", f"{k['load_s']:.1f} s", f"{k['steps']:z.2f}"),
         )
         for k in f["kills"]
     ]
