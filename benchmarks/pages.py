@@ -175,7 +175,9 @@ def _origin(path: Path) -> dict[str, str] | None:
 
 def _hardware(origin: dict[str, str]) -> str:
     """Such as "2 Intel Xeon 2.00 GHz cores"."""
-    return re.sub(r"\((R|TM)\)| Processor| @", "", origin["hardware"]).replace("GHz", " GHz")
+    return re.sub(r"\((R|TM)\)| Processor| @| (?=GHz)", "", origin["hardware"]).replace(
+        "GHz", " GHz"
+    )
 
 
 def _processor(path: Path) -> str:

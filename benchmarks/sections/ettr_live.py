@@ -85,11 +85,15 @@ def ettr_mixed_headline(r: Result) -> str:
 
 def ettr_mixed(r: Result) -> list[str]:
     f, kept = r.figures, "throughput_kept_percent"
-    head = ("fault", "given up after, s", "steps", "time lost, s", "last three steps, s each")
+    head = (
+        *("fault", "given up after, s", f"lost in the first {mixed.FAULT_STEPS} steps, s"),
+        *("steps", "lost in all steps, s", "last three steps, s each"),
+    )
     rows = [
         (
             f"{w['subject']} {w['act']}",
             "-" if w["noticed_s"] is None else f"{w['noticed_s']:.1f}",
+            f"{mixed.lost_s(f, w, mixed.FAULT_STEPS):.1f}",
             *(len(w["steps_s"]), f"{mixed.lost_s(f, w):.1f}", f"{fmean(w['steps_s'][-3:]):.1f}"),
         )
         for w in f["windows"]
@@ -104,7 +108,9 @@ def ettr_mixed(r: Result) -> list[str]:
         f"""The job keeps {r.value(kept):.1f} % of its throughput ({r.verdict(kept, " %")}). The
         reference is the mean step before the first fault and in a fresh job afterwards:
         {" and ".join(mean_of(job, ".1f") for job in f["calm_s"])} s. So a lasting slowdown counts
-        as a loss, and a change in the machine's speed in between shifts the result.""",
+        as a loss, and a change in the machine's speed in between shifts the result. The throughput
+        counts all steps. The README's cost of a fault counts the first {mixed.FAULT_STEPS}, because
+        over ten steps a checkpoint or a change in speed can weigh as much as the fault.""",
         *(
             f"""The fresh job then gets SIGTERM during a generation. It saves and exits in
             {w["exit_s"]:.0f} s, and the same command resumes it at once, with new engines. That

@@ -24,7 +24,7 @@ class Row(NamedTuple):
 
 def _in_turn(act: str, role: str = "") -> Callable[[Result], list[float]]:
     return lambda r: [
-        mixed.lost_s(r.figures, window)
+        mixed.lost_s(r.figures, window, mixed.FAULT_STEPS)
         for window in (*r.figures["windows"], *r.figures.get("preemptions", ()))
         if window["act"] == act and window["subject"].startswith(role)
     ]
@@ -84,6 +84,6 @@ def cells(row: Row, r: Result) -> tuple[str, str, str]:
 
 def setting(in_turn: Result, lone: Result) -> str:
     steps_s = fmean(mixed.reference_s(in_turn.figures)), lone.figures["step_s"]
-    return f"""The times are those of single faults, in jobs on SmolLM2-135M with steps of
-        {span(steps_s, ".0f")} s. A smaller micro-batch is counted over ten steps. For a lost host,
-        the time is the stall of a job on a tiny model."""
+    return f"""Each time is what a single fault added to the next few steps of SmolLM2-135M, which
+        otherwise take {span(steps_s, ".0f")} s each. A smaller micro-batch can also slow later
+        steps. For a lost host, the time is the stall of a job on a tiny model."""

@@ -37,13 +37,14 @@ def test_the_page_shows_the_mixed_arm(tmp_path):
     found = figures([35] + [10] * 9, [12.5] * 10)
     finish("ettr_mixed", found, mixed.aims(found, timed=True), out=tmp_path / "ettr_mixed.json")
     page = " ".join(pages.page(tmp_path).split())
-    assert "keeps 80.0 %" in page and "| trainer-0 blocks | - | 10 | 25.0 | 12.5 |" in page
+    assert "keeps 80.0 %" in page and "| trainer-0 blocks | - | 7.5 | 10 | 25.0 | 12.5 |" in page
 
 
 def test_each_row_of_the_readme_has_the_cost_of_its_own_fault():
     found = figures()
     for i, (subject, act) in enumerate(mixed.FAULTS, 1):
-        found["windows"].append({"subject": subject, "act": act, "steps_s": [10 + i, 10]})
+        steps_s = [10, 10, 10 + i, 25]  # the last one has a checkpoint
+        found["windows"].append({"subject": subject, "act": act, "steps_s": steps_s})
     found["preemptions"] = [{"subject": "job", "act": mixed.PREEMPTED, "steps_s": [60, 10]}]
     rows = [row for row in fault_table.ROWS if row.result == "ettr_mixed"]
     assert {row.fault: row.costs_s(Result(found)) for row in rows} == {

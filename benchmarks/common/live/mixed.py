@@ -27,6 +27,8 @@ FAULTS = (
 PREEMPTED = "is preempted"
 KEPT_PERCENT = 90.0
 CALM_STEPS = 8
+FAULT_STEPS = 3
+"""The steps over which a single fault's cost is counted."""
 
 
 def run(folder: Path, faults: int, *, quick: bool) -> dict[str, Any]:
@@ -106,8 +108,10 @@ def reference_s(figures: dict[str, Any]) -> list[float]:
     return [step_s for job in figures["calm_s"] for step_s in job]
 
 
-def lost_s(figures: dict[str, Any], window: dict[str, Any]) -> float:
-    return sum(window["steps_s"]) - len(window["steps_s"]) * fmean(reference_s(figures))
+def lost_s(figures: dict[str, Any], window: dict[str, Any], steps: int | None = None) -> float:
+    """In the window's first `steps` steps, or in all."""
+    steps_s = window["steps_s"][:steps]
+    return sum(steps_s) - len(steps_s) * fmean(reference_s(figures))
 
 
 def aims(figures: dict[str, Any], *, timed: bool) -> dict[str, Aim]:
