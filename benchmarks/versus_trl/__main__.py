@@ -14,8 +14,7 @@ nothing, and the reward differs within each group, so that we cannot skip sample
 
 long, long_small, long_tiny: stories of 64 tokens, with 48, 16 and 8 samples per step.
 long_stock: our side of `long` with SGLang's own CPU kernels, and without the shared prefill.
-short: 48 answers of 12 tokens to the example's prompts. TRL runs with continuous batching and with
-    generate(), and the faster run counts, because neither was faster on both of our processors.
+short: 48 answers of 12 tokens to the example's prompts.
 lora: `long` with an adapter of rank 16, in the layout of one GPU. Our one trainer takes turns with
     one engine, and keeps memory snapshots. TRL has PEFT, and always one rank.
 
@@ -33,7 +32,7 @@ kills: the same, with a SIGKILL half a step after steps 1 and 2. We lose a train
 Peak memory is the proportional set size of all processes, plus /dev/shm.
 
 TRL's settings are in trl_side.py; --trl-ranks and --trl-config change them. We chose them from
-single timings on two busy AMD EPYC cores:
+single timings, on two busy AMD EPYC cores unless a row says otherwise:
 
     generating 48 short answers    generate() 13.7 s, with a static cache 14.2 s; continuous
                                    batching of 256 tokens 14.5 s, of 64 tokens 9.1 s (chosen)
@@ -41,6 +40,8 @@ single timings on two busy AMD EPYC cores:
                                    of 8 on one thread 9.8 s
     a step of the short load       two ranks with one thread each 30.7 s and 9.8 GB (chosen); one
                                    rank with two threads 33.3 s and 4.3 GB
+    a step of `short`, on a Xeon   continuous batching 31 s (chosen); generate() 30 s, after which
+                                   TRL cuts the answers at the end-of-sequence token
     a step of `long`, on a Xeon    continuous batching 79 s (chosen); generate() 85 s, and on one
                                    rank 99 s
     a step of `lora`, on a Xeon    generate() 85 s (chosen), continuous batching 109 s
@@ -105,8 +106,6 @@ def main() -> int:
                 arm = partial(trainers[side], arguments=arguments, trace=trace, target=args.target)
                 if side == OURS and part in PROFILED:
                     arm = partial(_profiled, arm, part, arms.extra)
-                elif (part, side) == ("short", TRL):
-                    arm = partial(trl_side.faster_run, setup, arguments=arguments)
                 arms.measure(f"{part}/{side}", arm)
         if OURS in args.sides and not args.quick:
             job = example_job.resolved(overrides)

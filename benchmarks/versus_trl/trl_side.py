@@ -32,14 +32,12 @@ from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
 
 ROOT = Path(__file__).parents[2]
 
-BATCHING = "use_transformers_continuous_batching"
-
 TUNED = {
     "per_device_train_batch_size": 4,
     "bf16": False,
     "gradient_checkpointing": False,
     "optim": "adamw_torch_fused",
-    BATCHING: True,
+    "use_transformers_continuous_batching": True,
     "transformers_continuous_batching_config": {
         "page_size": 8,
         "num_blocks": 1024,
@@ -48,7 +46,7 @@ TUNED = {
 }
 """The fastest settings that we found; __main__.py lists the others."""
 
-ONE_GPU = {BATCHING: False}
+ONE_GPU = {"use_transformers_continuous_batching": False}
 """In that layout TRL has one rank, whatever --trl-ranks says, and generate() is faster."""
 
 ENVIRONMENT = {
@@ -164,18 +162,6 @@ def run(
     config = grpo_config(job, setup, saves=bool(trace))
     task = _task(job) | {"config": config, "lora": lora_config(job), "target": target}
     return run_task(setup, folder, "benchmarks.versus_trl.trl_job", task, trace)
-
-
-def faster_run(setup: Setup, folder: Path, arguments: Sequence[str]) -> Run:
-    """The faster of a run with continuous batching and one with generate(), or the one that failed.
-    If --trl-config chooses between them, only that one runs."""
-    if BATCHING in setup.options:
-        return run(setup, folder, arguments)
-    runs = [
-        run(replace(setup, options={**setup.options, BATCHING: on}), folder / name, arguments)
-        for name, on in (("batching", True), ("generate", False))
-    ]
-    return min(runs, key=lambda found: (not found.problems, found.step_s()))
 
 
 def run_task(

@@ -133,20 +133,6 @@ def test_trl_gets_the_batch_and_the_optimizer_of_the_job(tmp_path, load, quick):
     assert runpy.run_path(file)[name]("", "Oslo", "Oslo", {})["score"] > 0
 
 
-@pytest.mark.parametrize("faster", [False, True])
-def test_trl_generates_the_faster_way_unless_one_is_chosen_or_fails(tmp_path, monkeypatch, faster):
-    runs = {faster: stepped(30), not faster: stepped(40)}
-    monkeypatch.setattr(trl_side, "run", lambda setup, *_: runs[setup.options[trl_side.BATCHING]])
-
-    def counted(options):
-        return trl_side.faster_run(trl_side.Setup(tmp_path, 2, options), tmp_path, [])
-
-    assert counted({}).step_s() == 30
-    assert counted({trl_side.BATCHING: not faster}).step_s() == 40
-    runs[not faster].problems.append("rank-0 exited with 1")
-    assert counted({}).problems == ["rank-0 exited with 1"]
-
-
 def test_a_folder_without_the_pinned_trl_is_refused(tmp_path):
     with pytest.raises(ValueError, match=r"lacks trl==1\.20\.0"):
         install.provide(tmp_path)
