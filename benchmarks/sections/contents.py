@@ -59,7 +59,7 @@ COMMANDS = {
     "semi_sync": "semi_sync --pairs 3 --skip-plain",
     "semi_sync_8bit": "semi_sync",
     "train_throughput": "train_throughput --steps 20",
-    "versus_trl": "versus_trl --parts long",
+    "versus_trl": "versus_trl --parts long short lora",
 }
 """What follows `python -m benchmarks.` for each stored result, if that is not just its name."""
 

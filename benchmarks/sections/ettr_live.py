@@ -109,8 +109,8 @@ def ettr_mixed(r: Result) -> list[str]:
         reference is the mean step before the first fault and in a fresh job afterwards:
         {" and ".join(mean_of(job, ".1f") for job in f["calm_s"])} s. So a lasting slowdown counts
         as a loss, and a change in the machine's speed in between shifts the result. The throughput
-        counts all steps. The README's cost of a fault counts the first {mixed.FAULT_STEPS}, because
-        over ten steps a checkpoint or a change in speed can weigh as much as the fault.""",
+        counts all steps. For these faults, the README counts the first {mixed.FAULT_STEPS} steps,
+        because over ten a checkpoint or a change in speed can weigh as much as the fault.""",
         *(
             f"""The fresh job then gets SIGTERM during a generation. It saves and exits in
             {w["exit_s"]:.0f} s, and the same command resumes it at once, with new engines. That

@@ -84,6 +84,7 @@ def cells(row: Row, r: Result) -> tuple[str, str, str]:
 
 def setting(in_turn: Result, lone: Result) -> str:
     steps_s = fmean(mixed.reference_s(in_turn.figures)), lone.figures["step_s"]
-    return f"""Each time is what a single fault added to the next few steps of SmolLM2-135M, which
-        otherwise take {span(steps_s, ".0f")} s each. A smaller micro-batch can also slow later
-        steps. For a lost host, the time is the stall of a job on a tiny model."""
+    return f"""Each time is what a single fault added to the next two or three steps, and is
+        uncertain by several seconds. The model is SmolLM2-135M with steps of
+        {span(steps_s, ".0f")} s, or a tiny one for the lost host. A smaller micro-batch can also
+        slow later steps."""

@@ -53,7 +53,9 @@ def host_loss(r: Result) -> list[str]:
         other. The job is `rl_ft.toml` with {settings}. It either replaces the lost roles, or ends
         and resumes on a new cluster. The time of a restart includes {f["detection_s"]:g} s for the
         detection (`cluster.node_timeout_s`), and nothing for a queue or for starting Ray. The stall
-        is the longest gap between commits, minus the usual step of {recovery["step_s"]:.1f} s.""",
+        is the longest gap between commits, minus the usual step ({recovery["step_s"]:.1f} s with
+        recovery, {restart["step_s"]:.1f} s with restarts). The table names the roles that the
+        recovering job lost; a restart replaces all roles, whichever host is lost.""",
         "\n".join(markdown_table(head, rows)),
         f"""The mean ratio is {r.value("mean_stall_ratio"):.2f} ({r.verdict("mean_stall_ratio")}).
         Recovery lost {recovery["samples"]["lost"]:,} of {recovery["samples"]["accepted"]:,}

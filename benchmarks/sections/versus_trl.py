@@ -8,7 +8,7 @@ from statistics import fmean
 from benchmarks.common.learning.record import Run, stored_runs
 from benchmarks.sections.result import Result
 from benchmarks.sections.step_profile import COLOCATED_ROWS, ROWS, parts_table
-from benchmarks.sections.text import count, markdown_table, mean_of, with_error
+from benchmarks.sections.text import count, markdown_table, mean_of, span, with_error
 from benchmarks.versus_trl import figures
 from benchmarks.versus_trl.figures import LEARNING, OURS, SIDES, SPEEDUPS, STOCK, TRL
 
@@ -76,8 +76,9 @@ def versus_trl_headline(r: Result) -> str:
         f"{with_error(ratio.value, ratio.error, '.2f')} times {'' if i else 'as fast'} {where}"
         for i, (where, ratio) in enumerate(ratios.items())
     )
-    ours, trl = next(iter(both.values()))
-    return f"""{text}. {"A" if len(both) == 1 else "The first"} job starts in
+    first = next(load for load in MAIN_LOADS if load in both)
+    ours, trl = both[first]
+    return f"""{text}. The job {ANSWERS[first]} starts in
         {figures.start_s(ours):.0f} s and needs {ours.peak_gb:.0f} GB; TRL takes
         {figures.start_s(trl):.0f} s and {trl.peak_gb:.0f} GB."""
 
@@ -92,7 +93,7 @@ def _ratio_table(r: Result, runs: Mapping[str, Run]) -> str:
         ratio = with_error(stock.value, stock.error, ".2f")
         rows.insert(1, ("the same without our CPU kernels", ratio))
     if memory := [ours.peak_gb / trl.peak_gb for ours, trl in both.values()]:
-        rows += [("start time", judged("start_ratio")), ("peak memory", mean_of(memory, ".2f"))]
+        rows += [("start time", judged("start_ratio")), ("peak memory", span(memory, ".1f"))]
     return "\n".join(markdown_table((SETTING, "this project / TRL"), rows))
 
 
@@ -124,10 +125,10 @@ def versus_trl(r: Result) -> list[str]:
         {count(f["trl_ranks"], "rank")}; its memory grows with the ranks. Both have the same
         model, prompts, reward, batch, optimizer, precision and cores. {lengths}""",
         _ratio_table(r, runs),
-        """A start lasts from the launch to the end of the first step, minus a usual step. Any
-        intervals of start time and memory are over the loads. Those of speed are over the steps of
-        one run per side, and a ratio varies by about 0.1 between runs. Tokens are means per
-        sample. A sample is skipped if its advantage is 0.""",
+        """A start lasts from the launch to the end of the first step, minus a usual step. Its
+        interval and the range of memory are over the loads. The intervals of speed are over the
+        steps of one run per side, and a ratio varies by about 0.1 between runs. Tokens are means
+        per sample. A sample is skipped if its advantage is 0.""",
         speed_table(runs),
         *_profiles(r, runs),
         *([LORA] if "lora" in figures.pairs(runs) else []),
@@ -135,9 +136,11 @@ def versus_trl(r: Result) -> list[str]:
         matrix products of generation and training. Each step also sums the gradients, and then
         publishes and verifies the weights. These fixed costs weigh most in a small batch. We
         compute a prompt once per group and TRL once per sample, which matters most with short
-        answers. We tried TRL's continuous batching and its `generate()` on `long`, `short` and
-        `lora`, and it gets the faster one. Its other settings were chosen on short answers.
-        The time to a held-out accuracy is measured only with `--parts no_faults kills`.""",
+        answers. The time to a held-out accuracy is measured only with `--parts no_faults
+        kills`.""",
+        """TRL generates with continuous batching, except on `lora`, where `generate()` was faster.
+        We compared the two once on each of `long`, `short` and `lora`. TRL's
+        other settings were chosen on short answers.""",
         """These ratios do not predict a GPU's. On a CPU, TRL applies the output layer to prompt
         positions too, which its Triton path on GPUs avoids. TRL also uses torch's default kernels,
         while our engines have their own for attention, sampling and matrix products, and prefill a
