@@ -84,7 +84,8 @@ def cells(row: Row, r: Result) -> tuple[str, str, str]:
 
 def setting(in_turn: Result, lone: Result) -> str:
     steps_s = fmean(mixed.reference_s(in_turn.figures)), lone.figures["step_s"]
+    worst_s = max(mixed.lost_s(in_turn.figures, window) for window in in_turn.figures["windows"])
     return f"""Each time is what a single fault added to the next two or three steps, and is
-        uncertain by several seconds. The model is SmolLM2-135M with steps of
-        {span(steps_s, ".0f")} s, or a tiny one for the lost host. A smaller micro-batch can also
-        slow later steps."""
+        uncertain by several seconds. Over ten steps, a crash, a hang or lack of memory cost up to
+        {worst_s:.0f} s. The model is SmolLM2-135M, with steps of {span(steps_s, ".0f")} s. For a
+        lost host, the time is the stall of a job on a tiny model."""

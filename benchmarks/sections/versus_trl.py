@@ -76,11 +76,13 @@ def versus_trl_headline(r: Result) -> str:
         f"{with_error(ratio.value, ratio.error, '.2f')} times {'' if i else 'as fast'} {where}"
         for i, (where, ratio) in enumerate(ratios.items())
     )
-    first = next(load for load in MAIN_LOADS if load in both)
-    ours, trl = both[first]
-    return f"""{text}. The job {ANSWERS[first]} starts in
-        {figures.start_s(ours):.0f} s and needs {ours.peak_gb:.0f} GB; TRL takes
-        {figures.start_s(trl):.0f} s and {trl.peak_gb:.0f} GB."""
+    ours_s, trl_s = (fmean(map(figures.start_s, side)) for side in zip(*both.values(), strict=True))
+    return f"""{text} (one run each). A job starts in {ours_s:.0f} s on average, against TRL's
+        {trl_s:.0f} s, and needs {_memory(runs)} times as much memory."""
+
+
+def _memory(runs: Mapping[str, Run]) -> str:
+    return span([ours.peak_gb / trl.peak_gb for ours, trl in figures.pairs(runs).values()], ".1f")
 
 
 def _ratio_table(r: Result, runs: Mapping[str, Run]) -> str:
@@ -92,8 +94,8 @@ def _ratio_table(r: Result, runs: Mapping[str, Run]) -> str:
     if stock := figures.stock_speedup(runs):
         ratio = with_error(stock.value, stock.error, ".2f")
         rows.insert(1, ("the same without our CPU kernels", ratio))
-    if memory := [ours.peak_gb / trl.peak_gb for ours, trl in both.values()]:
-        rows += [("start time", judged("start_ratio")), ("peak memory", span(memory, ".1f"))]
+    if both:
+        rows += [("start time", judged("start_ratio")), ("peak memory", _memory(runs))]
     return "\n".join(markdown_table((SETTING, "this project / TRL"), rows))
 
 
@@ -132,14 +134,16 @@ def versus_trl(r: Result) -> list[str]:
         speed_table(runs),
         *_profiles(r, runs),
         *([LORA] if "lora" in figures.pairs(runs) else []),
-        """A step has 48 answers, unless its row says otherwise. Most of our step is the
-        matrix products of generation and training. Each step also sums the gradients, and then
+        """A step has 48 answers, unless its row says otherwise. Most of our step is generation and
+        the training pass. The parts of `short` are timed on only two steps, hence their wide
+        intervals. Each step also sums the gradients, and then
         publishes and verifies the weights. These fixed costs weigh most in a small batch. We
         compute a prompt once per group and TRL once per sample, which matters most with short
         answers. The time to a held-out accuracy is measured only with `--parts no_faults
         kills`.""",
         """TRL generates with continuous batching, except on `lora`, where `generate()` was faster.
-        We compared the two once on each of `long`, `short` and `lora`. TRL's
+        In one comparison each, `generate()` was slower on `long`. On `short` it was about as fast,
+        but TRL then trains on fewer tokens than we do. TRL's
         other settings were chosen on short answers.""",
         """These ratios do not predict a GPU's. On a CPU, TRL applies the output layer to prompt
         positions too, which its Triton path on GPUs avoids. TRL also uses torch's default kernels,
