@@ -112,7 +112,7 @@ def test_the_trl_section_reports_a_miss_and_a_target_that_was_not_reached(tmp_pa
     runs |= {"kills/ours": learned(9, 70, 90, killed=2), "kills/trl": learned(9, 40, killed=2)}
     found = {"trl": "1.20.0", "trl_ranks": 2, "target": 0.6, "overrides": []}
     text = page(tmp_path, "versus_trl", found, runs, figures.aims(runs, 0.6))
-    assert "1.50 ± 0.00 times as fast on short answers." in text
+    assert "1.50 ± 0.00 times as fast on short answers (one run each)." in text
     assert "| samples/s on short answers | 1.50 (aim: 2, **missed**) |" in text
     assert "| this project | 2 | 70 | 3 | 70 % |" in text
     assert "| TRL | 2 | not reached in 70 | 3 | 40 % |" in text
