@@ -109,7 +109,7 @@ def ettr_mixed(r: Result) -> list[str]:
         reference is the mean step before the first fault and in a fresh job afterwards:
         {" and ".join(mean_of(job, ".1f") for job in f["calm_s"])} s. So a lasting slowdown counts
         as a loss, and a change in the machine's speed in between shifts the result. The throughput
-        counts all steps. For these faults, the README counts the first {mixed.FAULT_STEPS} steps,
+        counts all steps. The README's table counts the first {mixed.FAULT_STEPS} of these steps,
         because over ten a checkpoint or a change in speed can weigh as much as the fault.""",
         *(
             f"""The fresh job then gets SIGTERM during a generation. It saves and exits in

@@ -87,5 +87,6 @@ def setting(in_turn: Result, lone: Result) -> str:
     worst_s = max(mixed.lost_s(in_turn.figures, window) for window in in_turn.figures["windows"])
     return f"""Each time is what a single fault added to the next two or three steps, and is
         uncertain by several seconds. Over ten steps, a crash, a hang or lack of memory cost up to
-        {worst_s:.0f} s. The model is SmolLM2-135M, with steps of {span(steps_s, ".0f")} s. For a
+        {worst_s:.0f} s, which includes any checkpoint or lasting slowdown.
+        The model is SmolLM2-135M, with steps of {span(steps_s, ".0f")} s. For a
         lost host, the time is the stall of a job on a tiny model."""

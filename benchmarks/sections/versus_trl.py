@@ -142,7 +142,7 @@ def versus_trl(r: Result) -> list[str]:
         answers. The time to a held-out accuracy is measured only with `--parts no_faults
         kills`.""",
         """TRL generates with continuous batching, except on `lora`, where `generate()` was faster.
-        In one comparison each, `generate()` was slower on `long`. On `short` it was about as fast,
+        On the Xeon, `generate()` was slower on `long`. On `short` it was about as fast,
         but TRL then trains on fewer tokens than we do. TRL's
         other settings were chosen on short answers.""",
         """These ratios do not predict a GPU's. On a CPU, TRL applies the output layer to prompt
