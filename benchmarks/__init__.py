@@ -6,4 +6,4 @@ from pathlib import Path
 ROOT = Path(__file__).parents[1]
 
 # Benchmarks start and watch jobs with the helpers of the tests.
-sys.path += [str(ROOT / "tests" / name) for name in ("support", "fakes")]
+sys.path += [str(ROOT / folder) for folder in ("tests", "tests/support", "tests/fakes")]
