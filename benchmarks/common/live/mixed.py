@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import os
 import time
 from pathlib import Path
 from statistics import fmean
@@ -14,7 +13,8 @@ from benchmarks.common.live.driver import SUPERVISOR
 from benchmarks.common.live.trace import WINDOW_STEPS
 from benchmarks.common.live.turns import KILLED, NO_MEMORY, Turns
 from benchmarks.report import Aim
-from benchmarks.soak.watch import Failed
+
+from torchtitan_rl_ft.exit_codes import ExitCode
 
 FAULTS = (
     ("trainer-0", KILLED),
@@ -86,8 +86,7 @@ def _preemption(job: Turns) -> dict[str, Any]:
     time.sleep(max(0.0, _middle_of_work_s(job, "engine-0") - time.monotonic()))
     struck_s = time.monotonic()
     job.job.processes[SUPERVISOR].terminate()
-    if (code := job.until_ended()) != os.EX_TEMPFAIL:
-        raise Failed("ended", f"the preempted job exited with {code}")
+    job.watch.until_exit(ExitCode.REQUEUE)
     exit_s = round(time.monotonic() - struck_s, 2)
     job.start()
     job.train(1)

@@ -83,10 +83,9 @@ class Turns:
         self.job.start(*self._arguments)
         self.until_whole()
 
-    def until_ended(self) -> int:
+    def until_ended(self) -> None:
         supervisor = self.job.processes[SUPERVISOR]
         self.watch.until(lambda: supervisor.poll() is not None, "the job's end")
-        return supervisor.returncode
 
     def worker(self, subject: str) -> ProcessId:
         """A group's rank, an engine's scheduler, or another role's process."""
