@@ -41,5 +41,5 @@ assert (counts.synchronizations, counts.pageable) == (3, 0), counts  # two batch
 
 
 def test_a_gpu_publishes_in_batches():
-    env = os.environ | computing.environment()
+    env = os.environ | computing.environment() | {"PYTHONPATH": os.pathsep.join(sys.path)}
     subprocess.run([sys.executable, "-c", PUBLISH], env=env, check=True)
