@@ -12,7 +12,7 @@ from torchtitan_rl_ft.events.log import Kind
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(700)]
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(700)]
 
 
 def run(name, folder, *overrides, timeout_s=600):

@@ -4,7 +4,7 @@ import pytest
 from guide_pages import GUIDE, follow
 from installed_wheel import build_wheel, install_wheel
 
-pytestmark = [pytest.mark.extended, pytest.mark.cold]
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.cold]
 
 PAGES = [page for page in sorted(GUIDE.glob("*.md")) if page.stem != "tutorial"]
 RUN_FOLDERS = {"own-task": "orders", "agent": "parcels"}

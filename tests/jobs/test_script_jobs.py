@@ -13,7 +13,7 @@ from jupyter_client import BlockingKernelClient
 from jupyter_client.connect import write_connection_file
 from pretrained import require_smollm2
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(600)]
 
 EXAMPLE = Path(__file__).parents[2] / "examples/script/train.py"
 NEW_CODE = "other code than the last one"
