@@ -4,7 +4,7 @@ import pytest
 from guide_pages import END, GUIDE, follow
 from installed_wheel import build_wheel, install_wheel
 
-pytestmark = [pytest.mark.extended, pytest.mark.cold]
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.cold]
 
 
 @pytest.mark.timeout(900)
