@@ -64,7 +64,7 @@ def pip_conf(tmp_path_factory):
     run(f"{new} -subj /CN=ca -keyout ca.key -out ca.pem -addext keyUsage=keyCertSign".split())
     run(
         f"{new} -subj /CN=index -keyout key.pem -out cert.pem -CA ca.pem -CAkey ca.key "
-        "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE".split()
+        "-addext subjectAltName=DNS:localhost -addext basicConstraints=CA:FALSE".split()
     )
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(folder / "cert.pem", folder / "key.pem")
@@ -72,7 +72,7 @@ def pip_conf(tmp_path_factory):
         server.socket = tls.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield (
-            f"[global]\nindex-url = https://me:secret@127.0.0.1:{server.server_port}/simple\n"
+            f"[global]\nindex-url = https://me:secret@localhost:{server.server_port}/simple\n"
             f"extra-index-url =\ncert = {folder}/ca.pem\nfind-links = {folder}/links\n"
         )
         server.shutdown()
@@ -132,7 +132,7 @@ def test_a_failure_names_remedies_that_work():
     Path("pyproject.toml").write_text(PYPROJECT.replace('"needed"', '"needed>2"'))
     assert "run `make lock`" in shell("make environment", succeeds=False)
     shell("make lock")
-    assert "127.0.0.1" not in Path("requirements-lock.txt").read_text()
+    assert "localhost" not in Path("requirements-lock.txt").read_text()
 
     error = shell("UV_OFFLINE=1 UV_NO_CACHE=1 make environment", succeeds=False)
     assert "error: uv failed" in error and "INSTALLER=pip" in error and "secret" not in error
