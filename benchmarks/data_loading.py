@@ -35,6 +35,8 @@ from torchtitan_rl_ft.models.tiny import tiny_tokenizer
 from torchtitan_rl_ft.rollout.protocols import PluginContext
 
 FORMATS = ("jsonl", "json", "csv", "parquet")
+IMAGES = 2_000
+"""Also with --quick: fewer images do not fill the reader's buffers, which looks like growth."""
 QUESTION = (
     "A warehouse receives {0} crates on Monday and twice as many on Tuesday. On Wednesday it ships "
     "17 crates to a shop, and on Thursday the shop sends 4 of them back. How many crates are in "
@@ -132,9 +134,9 @@ def aims_of(small: list[dict], large: list[dict]) -> dict[str, Aim]:
     }
 
 
-def measure_images(base: int) -> tuple[dict[str, Any], dict[str, Aim]]:
+def measure_images() -> tuple[dict[str, Any], dict[str, Aim]]:
     results = []
-    for count in (base, 10 * base):
+    for count in (IMAGES, 10 * IMAGES):
         with tempfile.TemporaryDirectory(prefix="data-loading-") as name:
             os.environ["XDG_CACHE_HOME"] = name
             write_images(Path(name), count)
@@ -147,7 +149,7 @@ def measure_images(base: int) -> tuple[dict[str, Any], dict[str, Aim]]:
 
 
 def main() -> int:
-    args = options(__doc__, quick="a tenth of the sizes").parse_args()
+    args = options(__doc__, quick="a tenth of the text").parse_args()
     base, huge_mb = (10_000, 20) if args.quick else (100_000, 200)
     results = []
     with tempfile.TemporaryDirectory(prefix="data-loading-") as name:
@@ -158,7 +160,7 @@ def main() -> int:
             results.append([measure_format(folder / f"rows.{f}", rows) for f in FORMATS])
         refusal_s = measure_refusal(folder, huge_mb)
     small, large = results
-    images, image_aims = measure_images(base // 50)
+    images, image_aims = measure_images()
     aims = aims_of(small, large) | image_aims
     figures = {"files": small + large, "huge_row_mb": huge_mb, "refusal_s": refusal_s} | images
     return finish("data_loading", figures, aims, verify=args.verify, out=args.out)
