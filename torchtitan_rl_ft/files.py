@@ -13,6 +13,7 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import IO, Any
 
+from torchtitan_rl_ft.storage.listing import glob
 from torchtitan_rl_ft.storage.pause import patiently
 
 NO_LOCKS = (errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK)
@@ -85,7 +86,7 @@ def atomic_folder(target: Path) -> Generator[Path]:
         partial.mkdir()
         try:
             yield partial
-            for path in (*partial.rglob("*"), partial):
+            for path in (*glob(partial, "**/*"), partial):
                 fsync_dir(path)
             if not target.exists():
                 partial.rename(target)

@@ -43,6 +43,7 @@ from pathlib import Path
 
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.storage.errors import unless_storage_fails
+from torchtitan_rl_ft.storage.listing import glob
 from torchtitan_rl_ft.storage.pause import patiently
 from torchtitan_rl_ft.storage.polling import read_small
 
@@ -159,7 +160,7 @@ class RunFolder:
 
     def latest_inputs(self) -> Path | None:
         """The inputs of the job that is running, or that ran last."""
-        names = (folder.name.removeprefix("job-") for folder in self.inputs.glob("job-*"))
+        names = (folder.name.removeprefix("job-") for folder in glob(self.inputs, "job-*"))
         numbers = [int(name) for name in names if name.isdecimal()]
         return self.inputs / f"job-{max(numbers)}" if numbers else None
 
@@ -233,7 +234,7 @@ class RunFolder:
 
     def image_packs(self) -> set[Path]:
         """Also partial ones. In the data's own folder, `images/` has the user's files too."""
-        return {p for kind in ("data", "dump") for p in self.images.glob(f"{kind}-*.pack*")}
+        return {p for kind in ("data", "dump") for p in glob(self.images, f"{kind}-*.pack*")}
 
     def remove_scratch(self) -> None:
         shutil.rmtree(self.path / "scratch", ignore_errors=True)
@@ -259,7 +260,7 @@ class RunFolder:
 
     def next_start_number(self, name: str) -> int:
         """The number of the next start of `name`, counted over all run segments by their logs."""
-        logs = self.log_file(name, 1).parent.glob("attempt_*.log")
+        logs = glob(self.log_file(name, 1).parent, "attempt_*.log")
         numbers = [f.stem.removeprefix("attempt_") for f in logs]
         return max((int(n) for n in numbers if n.isdigit()), default=0) + 1
 
@@ -304,7 +305,7 @@ class RunFolder:
         return address.url if address is not None else None
 
     def roles(self) -> list[RoleAddress]:
-        files = sorted((self.live / "roles").glob("*.json"))
+        files = glob(self.live / "roles", "*.json")
         found = [self.role(f.stem) for f in files]
         return [r for r in found if r is not None]
 

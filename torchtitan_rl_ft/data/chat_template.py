@@ -26,6 +26,7 @@ from torchtitan_rl_ft.data import run_date
 from torchtitan_rl_ft.images.marks import marks_in, split
 from torchtitan_rl_ft.models.hf_config import optional_json
 from torchtitan_rl_ft.models.tokenizer import named_tokens
+from torchtitan_rl_ft.storage.listing import glob
 
 _CUT = "<<response continues here>>"
 _TYPED = "<<typed placeholder>>"
@@ -62,7 +63,7 @@ class ChatTemplate:
             template = optional_json(model_path / "chat_template.json").get(
                 "chat_template", template
             )
-        files = {f.stem: f for f in sorted(model_path.glob("additional_chat_templates/*.jinja"))}
+        files = {f.stem: f for f in glob(model_path, "additional_chat_templates/*.jinja")}
         if (file := model_path / "chat_template.jinja").is_file():
             files.setdefault("default", file)
         if isinstance(template, list):

@@ -22,6 +22,7 @@ from torchtitan_rl_ft.data.store import read_store
 from torchtitan_rl_ft.files import fsync_dir
 from torchtitan_rl_ft.images.packs import SUFFIX
 from torchtitan_rl_ft.run_folder import RunFolder, job_inputs
+from torchtitan_rl_ft.storage.listing import glob
 from torchtitan_rl_ft.storage.pause import patiently
 
 logger = logging.getLogger(__name__)
@@ -75,7 +76,7 @@ def save_images(data: Dataset, run: RunFolder) -> None:
 
 def packs_of(run: RunFolder) -> set[Path]:
     """Those that the run's kept rows need. Raises OSError, ValueError."""
-    packs = (read_store(path).summary.pack for path in run.inputs.glob("job-*/data/*.rows"))
+    packs = (read_store(path).summary.pack for path in glob(run.inputs, "job-*/data/*.rows"))
     return {_pack_path(run, pack) for pack in packs if pack}
 
 

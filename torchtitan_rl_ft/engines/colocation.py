@@ -20,6 +20,7 @@ from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.liveness.device_claims import Claim, held_claims
+from torchtitan_rl_ft.storage.pause import patiently
 from torchtitan_rl_ft.supervisor.launchers.colocated import ColocatedEngines
 
 POLL_S = 0.02
@@ -77,7 +78,8 @@ class Colocation:
     def _claims(self) -> list[Claim]:
         if isinstance(launcher := self._shared.process_launcher, ColocatedEngines):
             return launcher.claims()
-        return held_claims(self._shared.folder)
+        folder = self._shared.folder
+        return patiently(folder.live, lambda: held_claims(folder))
 
     def _sees(self, claim: str) -> bool:
         return any(seen.id == claim for seen in self._claims())

@@ -10,13 +10,14 @@ from pathlib import Path
 from torchtitan_rl_ft.journal import schema
 from torchtitan_rl_ft.journal.database import sqlite_error
 from torchtitan_rl_ft.journal.read_only import Rows
+from torchtitan_rl_ft.storage.listing import glob
 
 
 def write(rows: Rows, copy: Path) -> None:
     """Write the journal that `rows` reads. Raises OSError."""
     assert rows.db is not None
     copy.parent.mkdir(exist_ok=True)
-    for leftover in list(copy.parent.glob(f"{copy.name}*")):
+    for leftover in glob(copy.parent, f"{copy.name}*"):
         leftover.unlink()
     with contextlib.closing(sqlite3.connect(copy)) as db:
         db.execute("PRAGMA synchronous=OFF")

@@ -22,6 +22,7 @@ from torchtitan_rl_ft.host.storage import refresh
 from torchtitan_rl_ft.journal.protocol import BatchRef, CheckpointRef
 from torchtitan_rl_ft.liveness import progress
 from torchtitan_rl_ft.storage.errors import storage_failure
+from torchtitan_rl_ft.storage.listing import glob
 from torchtitan_rl_ft.storage.pause import patiently
 
 MARKER = "commit.json"
@@ -90,7 +91,7 @@ def mark_files(path: Path, names: Iterable[str]) -> dict[str, FileMark]:
 def file_names(path: Path) -> list[str]:
     """All files of a checkpoint except its marker."""
     found = (
-        f for f in path.rglob("*") if f.is_file() and not f.name.startswith((MARKER, ".commit"))
+        f for f in glob(path, "**/*") if f.is_file() and not f.name.startswith((MARKER, ".commit"))
     )
     return sorted(str(f.relative_to(path)) for f in found)
 
@@ -232,7 +233,7 @@ def finder(folder: Path) -> Callable[[], list[CheckpointFolder]]:
 
     def find() -> list[CheckpointFolder]:
         found = []
-        for path in sorted(folder.glob("step-*")):
+        for path in glob(folder, "step-*"):
             number = path.name.split("-")[1]
             if not path.is_dir() or not number.isdecimal():
                 continue

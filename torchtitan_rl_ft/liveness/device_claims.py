@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from torchtitan_rl_ft import files
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.storage.listing import glob
 
 COPY_FILE = "device_claims.json"
 
@@ -51,7 +52,7 @@ class DeviceClaim:
 
 def held_claims(run: RunFolder) -> list[Claim]:
     """The claims of the ranks on this host. Raises OSError."""
-    return sorted(filter(None, map(_claim_at, _folder(run).glob("*"))))
+    return sorted(filter(None, map(_claim_at, glob(_folder(run), "*"))))
 
 
 def copy_claims(folder: Path, claims: Iterable[Claim]) -> None:

@@ -20,6 +20,7 @@ from torchtitan_rl_ft.models.hf_config import (
     read_json,
     refuse_lfs_pointer,
 )
+from torchtitan_rl_ft.storage.listing import glob
 
 WEIGHTS_FILE = "model.safetensors"
 INDEX_FILE = "model.safetensors.index.json"
@@ -60,7 +61,7 @@ MERGE_HINT = "name that in lora.adapter_path, or merge that into its base model 
 
 def read_metadata(folder: Path, patterns: Sequence[str] = METADATA_PATTERNS) -> dict[str, bytes]:
     """The files that exist, by their names in `folder`. Raises ModelConfigError."""
-    found = (file for pattern in patterns for file in folder.glob(pattern))
+    found = (file for pattern in patterns for file in glob(folder, pattern))
     try:
         return {str(file.relative_to(folder)): file.read_bytes() for file in found}
     except OSError as e:
@@ -120,15 +121,15 @@ def _released_tensors(folder: Path, architecture: Architecture) -> dict[str, tup
 def accompanying_adapters(folder: Path) -> list[Path]:
     """The adapters in a model's subfolders. verl's merger stores one there with the unchanged base,
     and its checkpoints have one beside the folder `huggingface`."""
-    found = sorted(folder.glob(f"*/{ADAPTER_FILE}"))
+    found = glob(folder, f"*/{ADAPTER_FILE}")
     if folder.name == "huggingface":
-        found += folder.parent.glob(f"lora_adapter/{ADAPTER_FILE}")
+        found += glob(folder.parent, f"lora_adapter/{ADAPTER_FILE}")
     return [file.parent for file in found]
 
 
 def check_no_adapter(folder: Path) -> None:
     """transformers would apply an adapter; trainers and engines do not. Raises ModelConfigError."""
-    if found := [*folder.glob(ADAPTER_FILE), *folder.glob("adapter_model.*")]:
+    if found := [*glob(folder, ADAPTER_FILE), *glob(folder, "adapter_model.*")]:
         raise ModelConfigError(
             f"the model holds a LoRA adapter ({found[0].name}); {MERGE_HINT} (PEFT's "
             "merge_and_unload), or remove the adapter's files to train the base model"
@@ -175,7 +176,7 @@ def _check_vision_tower(folder: Path, carried: list[str]) -> None:
     family = WRAPPED.get(read_hf_config(folder)["model_type"])
     if family is None or not family.text_type:
         return
-    missing = [pattern for pattern in family.needs if not any(folder.glob(pattern))]
+    missing = [pattern for pattern in family.needs if not any(glob(folder, pattern))]
     if not any(name.startswith(family.carried[0]) for name in carried):
         missing.append(f"tensors named {family.carried[0]}*")
     if missing:
@@ -206,7 +207,7 @@ def _stored_tensors(folder: Path) -> dict[str, tuple[str, list[int]]]:
     names = weight_files(folder)
     stored = {tensor: info for name in names for tensor, info in read_header(folder / name).items()}
     # The trainer reads every safetensors file of a folder. So does SGLang if there is no index.
-    for other in sorted(folder.glob("*.safetensors")):
+    for other in glob(folder, "*.safetensors"):
         if other.name in names:
             continue
         if not (folder / INDEX_FILE).exists() or read_header(other).keys() & stored.keys():

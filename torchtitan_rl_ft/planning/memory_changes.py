@@ -11,6 +11,7 @@ import msgspec
 
 from torchtitan_rl_ft.files import read_if_exists, write_atomic
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.storage.listing import glob
 from torchtitan_rl_ft.storage.pause import patiently
 
 FOLDER = "memory"
@@ -29,7 +30,7 @@ class MemoryChanges(Generic[T]):
 
     def read(self) -> list[T]:
         found = []
-        for path in patiently(self.folder, lambda: list(self.folder.glob(f"*{self._suffix}"))):
+        for path in patiently(self.folder, lambda: glob(self.folder, f"*{self._suffix}")):
             with contextlib.suppress(msgspec.DecodeError):  # the job finds the change again
                 found.append(msgspec.json.decode(read_if_exists(path) or b"", type=self._kind))
         return found

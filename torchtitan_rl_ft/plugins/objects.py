@@ -20,6 +20,7 @@ from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.run_folder import RunFolder, job_inputs
+from torchtitan_rl_ft.storage.listing import glob
 
 SCRIPT_ENV = "TORCHTITAN_RL_FT_SCRIPT_OBJECTS"  # where they are until the job has its own copy
 EARLIER_ENV = "TORCHTITAN_RL_FT_EARLIER_OBJECTS"  # the same for a job without a script
@@ -51,7 +52,7 @@ def keep(inputs: Path) -> None:
         (inputs / FOLDER).mkdir()
         for file in folder.iterdir():  # copytree sets attributes, which some mounts refuse
             shutil.copyfile(file, inputs / FOLDER / file.name)
-        earlier = sorted(inputs.parent.glob(f"job-*/{FOLDER}"), key=lambda p: (len(str(p)), p))
+        earlier = sorted(glob(inputs.parent, f"job-*/{FOLDER}"), key=lambda p: (len(str(p)), p))
         for old in earlier[:-1]:  # a pickle may hold a whole model
             shutil.rmtree(old, ignore_errors=True)
 

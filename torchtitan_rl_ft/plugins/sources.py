@@ -22,6 +22,7 @@ from pathlib import Path
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.files import read_if_exists
 from torchtitan_rl_ft.plugins import objects
+from torchtitan_rl_ft.storage.listing import glob
 
 FOLDER, INDEX = "code", "code.json"
 MAX_GUESSES = 300
@@ -74,7 +75,7 @@ class Sources:
         if inputs is None:
             return cls()
         stored = cls(**json.loads(read_if_exists(inputs / INDEX) or "{}"))
-        copies = filter(Path.is_file, (inputs / FOLDER).rglob("*.py"))  # also those kept later
+        copies = filter(Path.is_file, glob(inputs / FOLDER, "**/*.py"))  # also those kept later
         paths = {*stored.files, *(f"/{copy.relative_to(inputs / FOLDER)}" for copy in copies)}
         stored.files = {path: read_if_exists(copy_of(path, inputs)) or b"" for path in paths}
         return stored

@@ -19,6 +19,7 @@ from torchtitan_rl_ft.rollout.background import Background
 from torchtitan_rl_ft.rollout.dumps import KIND, ModelIdentity, check_dump, load_dump
 from torchtitan_rl_ft.rollout.subsampling import subsample
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.storage.listing import glob
 
 AHEAD = 2
 """The number of batches sealed ahead of the last commit."""
@@ -107,7 +108,7 @@ class DumpReplay:
         """A step's pack stays as long as its batch, which a restarted trainer may train again."""
         folder = RunFolder(self._source.run_folder).images
         write_pack(folder / f"dump-{step}{SUFFIX}", images)
-        for path in folder.glob(f"dump-*{SUFFIX}"):
+        for path in glob(folder, f"dump-*{SUFFIX}"):
             if int(path.stem.removeprefix("dump-")) <= self._journal.freed_through:
                 path.unlink(missing_ok=True)
 

@@ -22,6 +22,7 @@ import msgspec
 from xxhash import xxh3_128_hexdigest
 
 from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.storage.listing import glob
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, Image
 from torchtitan_rl_ft.weights.tensor_files import (
@@ -253,7 +254,7 @@ def checkpoint_files(directory: Path) -> list[Path]:
         return [directory / name for name in sorted(names)]
     except FileNotFoundError:
         whole = directory / WEIGHTS_FILE
-        return [whole] if whole.is_file() else sorted(directory.glob("*.safetensors"))
+        return [whole] if whole.is_file() else glob(directory, "*.safetensors")
     except (ValueError, KeyError, TypeError, AttributeError, OSError) as e:
         raise WeightsInvalid(f"{index}: not an index of weights: {e}") from e
 

@@ -20,6 +20,7 @@ from torchtitan_rl_ft.config.loading.toml_file import decoded
 from torchtitan_rl_ft.models.conversion import Conversion
 from torchtitan_rl_ft.models.files import TOKENIZER_PATTERNS
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, optional_json, read_json
+from torchtitan_rl_ft.storage.listing import glob
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
@@ -78,7 +79,7 @@ def adapter_tokenizer(resolved: Resolved) -> Path | None:
     """The initial adapter's folder, if the job uses tokenizer files in it. A run that began without
     them continues so. Raises ConfigError, OSError."""
     path = resolved.sections.lora.adapter_path
-    files = [file for pattern in TOKENIZER_PATTERNS if path for file in Path(path).glob(pattern)]
+    files = [file for pattern in TOKENIZER_PATTERNS if path for file in glob(Path(path), pattern)]
     recorded = LoraRecord.read(resolved) if files and holds_run(resolved) else None
     if not files or (recorded and not recorded.own_tokenizer):
         return None

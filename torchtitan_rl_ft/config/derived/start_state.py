@@ -14,6 +14,7 @@ from torchtitan_rl_ft.config.derived.session_identity import identify
 from torchtitan_rl_ft.journal.stored_run import StoredRun
 from torchtitan_rl_ft.run_folder import ProcessId, RoleAddress, RunFolder
 from torchtitan_rl_ft.session_folder import SessionFolder, SessionUnreadable
+from torchtitan_rl_ft.storage.listing import glob
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
@@ -170,4 +171,4 @@ def holds_run(resolved: Resolved) -> bool:
 def _has_checkpoint(resolved: Resolved) -> bool:
     # The marker is written last: a folder without it is an incomplete save.
     folder = resolved.run_folder.path / resolved.get("checkpoint.folder")
-    return any(folder.glob(f"step-*/{CHECKPOINT_MARKER}"))
+    return any(glob(folder, f"step-*/{CHECKPOINT_MARKER}"))

@@ -32,6 +32,7 @@ from torchtitan_rl_ft.journal.read_only import read_journal
 from torchtitan_rl_ft.journal.stored_run import FILE_NAME
 from torchtitan_rl_ft.models import hub
 from torchtitan_rl_ft.reports.redaction import Redactor
+from torchtitan_rl_ft.storage.listing import glob
 
 SCRATCH = ".mirror"
 JOURNAL = f"journal/{FILE_NAME}"
@@ -116,7 +117,7 @@ def captured(job: Resolved, redactor: Redactor, damaged: Collection[str]) -> Gen
             return sources[name]
 
         logs = [*logs_of(run), run.latest_evaluation]
-        for path in (file for log in logs for file in (log, *log.glob("[!.]*")) if file.is_file()):
+        for path in (file for log in logs for file in (log, *glob(log, "[!.]*")) if file.is_file()):
             if path.parent.name != "snapshots":  # pickled caches
                 hold(path)
         copy = run.path / SCRATCH / FILE_NAME
@@ -157,7 +158,7 @@ def held_open(checkpoint: Path) -> Generator[dict[str, Source]]:
 
 
 def _open_all(folder: Path, name: str, stack: contextlib.ExitStack) -> dict[str, Source]:
-    paths = filter(Path.is_file, sorted(folder.rglob("*")))
+    paths = filter(Path.is_file, glob(folder, "**/*"))
     opened = {path: stack.enter_context(path.open("rb")) for path in paths}
     if not all(files.is_at(file.fileno(), path) for path, file in opened.items()):
         raise FileNotFoundError(f"{folder} was replaced while it was opened")

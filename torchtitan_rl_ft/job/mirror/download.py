@@ -57,6 +57,7 @@ from torchtitan_rl_ft.reports.liveness import SUPERVISOR
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.serving.policy.versions import VersionStore
 from torchtitan_rl_ft.session_folder import SessionUnreadable
+from torchtitan_rl_ft.storage.listing import glob
 
 REPORT_EVERY_S = 30.0
 ATTEMPTS = 5
@@ -113,7 +114,7 @@ def fetch_checkpoint(store: Store, checkpoint: lasting.Checkpoint, folder: Path)
     for lost in _fetch(store, checkpoint.files, (folder / SCRATCH).joinpath):
         raise lost
     new = folder / SCRATCH / CHECKPOINTS / checkpoint.folder
-    for path in (*new.rglob("*"), new):
+    for path in (*glob(new, "**/*"), new):
         files.fsync_dir(path)
     mark_downloaded(folder)
     shutil.rmtree(folder / new.name, ignore_errors=True)  # of the same version
@@ -183,7 +184,7 @@ class Download:
 
     def _keep_only(self, names: Iterable[str]) -> None:
         wanted = {each for path in map(self._path, names) for each in (path, *path.parents)}
-        present = [*self._new.path.rglob("*"), *self._new_checkpoints.rglob("*")]
+        present = [*glob(self._new.path, "**/*"), *glob(self._new_checkpoints, "**/*")]
         for path in sorted(set(present) - wanted, reverse=True):
             path.rmdir() if path.is_dir() else path.unlink()
 
@@ -219,14 +220,14 @@ class Download:
         for key in map(load_schema().find, own):
             stored["values"][key.section][key.name] = job.get(key.path)
         files.write_atomic(new.resolved_config, json.dumps(stored, indent=1).encode())
-        for path in itertools.chain(new.path.rglob("*"), self._new_checkpoints.rglob("*")):
+        for path in itertools.chain(glob(new.path, "**/*"), glob(self._new_checkpoints, "**/*")):
             files.fsync_dir(path)
 
     def _install(self) -> None:
         run, new = self._run, self._new
         if session := applying.kept_session(self._job):
             session.discard()
-        for index in list(new.path.glob("*/**/*.metadata")):  # a checkpoint under another name
+        for index in glob(new.path, "*/**/*.metadata"):  # a checkpoint under another name
             mark_downloaded(index.parents[1])
         arrived = [path for path in new.path.iterdir() if path != new.journal]
         self._set_aside([run.path / path.name for path in arrived])
@@ -234,7 +235,7 @@ class Download:
         for path in arrived:
             path.rename(run.path / path.name)
         mark_downloaded(self._checkpoints)
-        for path in list(self._new_checkpoints.glob("step-*")):
+        for path in glob(self._new_checkpoints, "step-*"):
             shutil.rmtree(self._checkpoints / path.name, ignore_errors=True)  # of the same version
             path.rename(self._checkpoints / path.name)
             files.fsync_dir(self._checkpoints)

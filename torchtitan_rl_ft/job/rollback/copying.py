@@ -26,6 +26,7 @@ from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.rollout.evaluation import series
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.serving.policy.versions import VERSIONS_FILE, VersionStore
+from torchtitan_rl_ft.storage.listing import glob
 
 
 def files_to_copy(
@@ -38,10 +39,10 @@ def files_to_copy(
     """
     run = job.run_folder
     results = (f for f in step_files(job, sealed=0) if f.step <= target.step)
-    pinned = run.path.glob(f"frozen_models/[!.]*/{RECORD_FILE}")  # the hub has their weights
+    pinned = glob(run.path, f"frozen_models/[!.]*/{RECORD_FILE}")  # the hub has their weights
     paths = [
         *(run.resolved_config, run.path / run_date.FILE, run.path / series.FILE),
-        *(run.path / error_record.FILE, *run.path.glob(f"{memory_changes.FOLDER}/*.json")),
+        *(run.path / error_record.FILE, *glob(run.path, f"{memory_changes.FOLDER}/*.json")),
         *(run.model, converted_folder(job), metadata_folder(job)),
         *(run.journal / name for name in (FILE_NAME, f"{FILE_NAME}-wal", "resume.json")),
         *target.batch_files,
@@ -61,7 +62,7 @@ def files_to_copy(
     return {
         name / file.relative_to(source): file
         for name, source in sources.items()
-        for file in sorted([source, *source.rglob("*")])
+        for file in sorted([source, *glob(source, "**/*")])
         if file.is_file()
     }
 
@@ -112,7 +113,7 @@ def copy_into(
             mark_downloaded(partial / copy.get(homes.CHECKPOINTS))
         if os.access(run.inputs, os.R_OK):  # not those of another user
             shutil.copytree(run.inputs, RunFolder(partial).inputs)
-            for pack in run.images.glob(f"data-*{SUFFIX}"):  # a script's data may be nowhere else
+            for pack in glob(run.images, f"data-*{SUFFIX}"):  # a script's data may be nowhere else
                 RunFolder(partial).images.mkdir(exist_ok=True)
                 files.link_or_copy(pack, RunFolder(partial).images / pack.name)
         for name, source in wanted.items():

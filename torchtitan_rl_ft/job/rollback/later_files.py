@@ -18,6 +18,7 @@ from torchtitan_rl_ft.files import fsync_dir
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.reports.responses import STEP_FILE
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.storage.listing import glob
 
 DUMP_KEYS = ("rollout.save_debug_rollout_data", "rollout.save_debug_train_data")
 OF_LAST_STEP = (
@@ -39,10 +40,10 @@ def step_files(job: Resolved, sealed: int) -> Iterator[StepFile]:
     """The files and folders of one step each. `sealed` is the last step with a batch."""
     run = job.run_folder
     for kind, folder, pattern in _numbered(job):
-        for path in sorted(folder.glob("*step*")):
+        for path in glob(folder, "*step*"):
             if found := re.fullmatch(pattern, path.name):
                 yield StepFile(kind, int(found[1]), path)
-    for path in sorted(run.path.glob("export*")):
+    for path in glob(run.path, "export*"):
         own = re.fullmatch(r"export(_best)?(_adapter)?(_series_\d+)?", path.name)
         if own and isinstance(step := (read_record(path) or {}).get("step"), int):
             yield StepFile(f"{path.name}/", step, path)

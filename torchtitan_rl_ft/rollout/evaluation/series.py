@@ -27,6 +27,7 @@ from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.plugins.typed_json import UnsupportedValue, plain
 from torchtitan_rl_ft.rewards import judge
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.storage.listing import glob
 from torchtitan_rl_ft.storage.pause import patiently
 
 if TYPE_CHECKING:
@@ -69,7 +70,7 @@ def series_of(resolved: Resolved, prompts: Sequence[Prompt]) -> int:
     digests = _read(run.path / FILE).get("digests")
     if digests is None and (run.path / FILE).exists():
         logger.warning("%s is damaged; starting a new series", run.path / FILE)
-        stored = [run.latest_evaluation, *run.evaluation(0).parent.glob("*.json")]
+        stored = [run.latest_evaluation, *glob(run.evaluation(0).parent, "*.json")]
         digests = [UNKNOWN] * (1 + max(stored_figures(path).get("series", 0) for path in stored))
     elif digests is None:
         digests = [] if _same_prompts(_read(run.latest_evaluation), prompts) else [UNKNOWN]

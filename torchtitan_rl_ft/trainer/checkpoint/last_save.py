@@ -10,6 +10,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.checkpoints import MARKER, Marker, folder_name
 from torchtitan_rl_ft.liveness.clock import Deadline
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.storage.listing import glob
 from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator
 from torchtitan_rl_ft.trainer.checkpoint.folder import WriteLock
 from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager
@@ -70,7 +71,7 @@ class _LockCoordinator(LedgerCoordinator):
             locked = self.lock.acquire(self.path)
         except FileNotFoundError:  # the other group gave up and removed the folder
             locked = False
-        if any(self.path.parent.glob(f"{self.path.name}*/{MARKER}")):
+        if any(glob(self.path.parent, f"{self.path.name}*/{MARKER}")):
             return False
         return locked if locked or deadline.expired() else None
 
