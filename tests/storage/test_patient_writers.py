@@ -260,3 +260,16 @@ if not other:
         time.sleep(4)
     child.finish()
     child.do("assert os.waitstatus_to_exitcode(os.waitpid(other, 0)[1]) == 7")
+
+
+def test_an_outage_does_not_hide_a_trainers_claim_on_the_gpu(child):
+    child.do("""
+from unittest.mock import Mock
+from torchtitan_rl_ft.engines.colocation import Colocation
+from torchtitan_rl_ft.liveness.device_claims import DeviceClaim
+from torchtitan_rl_ft.run_folder import RunFolder
+shared = Mock(folder=RunFolder(run))
+DeviceClaim(shared.folder, 'rank').acquire()
+""")
+    child.outlast("Colocation(shared).open(memory_lent=False)", child.broken("ESTALE"))
+    child.do("shared.lend_memory.assert_called_once_with(claimed=True)")
