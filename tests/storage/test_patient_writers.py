@@ -273,3 +273,31 @@ DeviceClaim(shared.folder, 'rank').acquire()
 """)
     child.outlast("Colocation(shared).open(memory_lent=False)", child.broken("ESTALE"))
     child.do("shared.lend_memory.assert_called_once_with(claimed=True)")
+
+
+def test_a_promotion_survives_an_outage_that_begins(child):
+    for name in ("trainer-0", "standby-0"):
+        child.run.log_file(name, 1).parent.mkdir(parents=True)
+        child.run.log_file(name, 1).write_text(name)
+    child.do("""
+import asyncio, threading
+from unittest.mock import Mock
+from torchtitan_rl_ft.events.log import EventList
+from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.storage import board, pause
+from torchtitan_rl_ft.supervisor.standby import Standbys
+pause.follow(board.Board.of(run), waits=False)
+standbys = Standbys(RunFolder(run), EventList())
+asked, answer = threading.Event(), threading.Event()
+standbys._ready, standbys._ask = Mock(), lambda *_: (asked.set(), answer.wait())
+loop = asyncio.new_event_loop()
+loop.call_soon(standbys.started, 'standby-0', 1, Mock(id=Mock(pid=1)))
+""")
+    with child.broken("ESTALE"):
+        child.do("assert loop.run_until_complete(standbys.promote('trainer-0', 'killed')) is None")
+    child.do("promotion = loop.create_task(standbys.promote('trainer-0', 'killed'))")
+    child.do("assert loop.run_until_complete(asyncio.to_thread(asked.wait, 60))")
+    child.outlast(
+        "answer.set(); assert loop.run_until_complete(promotion)[0] == 2", child.broken("ESTALE")
+    )
+    assert child.run.log_file("trainer-0", 2).read_text() == "standby-0"

@@ -18,6 +18,8 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.storage import pause
+from torchtitan_rl_ft.storage.listing import glob
 from torchtitan_rl_ft.supervisor.borrowing import BorrowedSlots, NoSlot
 from torchtitan_rl_ft.supervisor.launchers.base import Process
 from torchtitan_rl_ft.supervisor.progress import FirstCommit
@@ -91,6 +93,10 @@ class Standbys:
                 cause = f"{', '.join(waiting)} not ready: restarting {group}"
                 ev.emit(self._events, ev.Warn, cause=cause, subject=group)
             return None
+        try:
+            start_number = self._folder.next_start_number(group)
+        except OSError:  # the restart waits for the storage
+            return None
         standby.taken = True
         try:
             devices = await self._slots.borrow(group) if self._slots else None
@@ -100,20 +106,23 @@ class Standbys:
                 self._events, ev.Warn, cause=f"no devices for {standby.name}: {e}", subject=group
             )
             return None
-        placed, start_number = time.monotonic(), self._folder.next_start_number(group)
+        placed = time.monotonic()
         body = {"replica_id": replica_id(group), "attempt": start_number, "devices": devices}
         try:
             await asyncio.to_thread(self._ask, standby, body)
-        except (RoleRefused, RoleUnreachable) as e:
+        except (RoleRefused, RoleUnreachable, OSError) as e:
             ev.emit(self._events, ev.Fault, cause=f"not promoted: {e}", subject=standby.name)
             # Otherwise it might still become the group, beside the restarted one.
             await standby.process.end(KILL_TIMEOUT_S)
             self._forget(standby)
+        else:
+            await pause.patiently_async(
+                self._folder.path / "logs", lambda: self._link_logs(standby, group, start_number)
+            )
         if self._up.get(standby.name) is not standby:  # it has ended meanwhile
             if self._slots:
                 await self._slots.give_back(group)
             return None
-        self._link_logs(standby, group, start_number)
         ev.emit(
             self._events,
             ev.Promote,
@@ -148,10 +157,10 @@ class Standbys:
         finally:
             client.close()
 
-    def _link_logs(self, standby: Standby, group: str, start_number: int) -> None:
+    async def _link_logs(self, standby: Standby, group: str, start_number: int) -> None:
         """Link the standby's logs under the name of its group."""
         pattern = f"logs/{standby.name}*/attempt_{standby.start_number}.log"
-        for log in self._folder.path.glob(pattern):
+        for log in glob(self._folder.path, pattern):
             rank = log.parent.name.removeprefix(standby.name)  # ".1", or nothing
             if not rank or rank.startswith("."):
                 self._folder.link_log(group + rank, start_number, log)
