@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import os
 import shutil
 import socket
 import subprocess
 import sys
 import threading
+import weakref
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -27,6 +29,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.ports import free_port
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
 from torchtitan_rl_ft.weights.server import messages as m
+from torchtitan_rl_ft.weights.server.agent import Agent, NixlError
 from torchtitan_rl_ft.weights.server.client import ServerClient, ServerError
 from torchtitan_rl_ft.weights.server.sender import MAX_PEERS, Sender
 
@@ -191,6 +194,24 @@ async def test_a_sender_forgets_the_windows_that_receivers_have_revoked(tmp_path
             await sender.upload(policy := Policy.random(1, step))
             assert (await receiver.receive(policy, sender, url)).problem == "lost"
         assert len(psutil.Process(sender.child.pid).net_connections()) < 3 * MAX_PEERS
+
+
+def test_closing_frees_an_agent_that_has_failed(request):
+    class Failing:
+        backends = ("UCX",)
+
+        def get_new_notifs(self):
+            raise RuntimeError("disconnected")
+
+    gc.disable()
+    request.addfinalizer(gc.enable)
+    made = [Failing()]
+    alive = weakref.ref(made[0])
+    agent = Agent(Mock(nixl_agent=lambda *_: made.pop()), "sender")
+    with contextlib.suppress(NixlError):
+        agent.notes()
+    agent.close()
+    assert alive() is None
 
 
 async def test_a_call_into_the_library_that_hangs_fails_the_ping(monkeypatch):

@@ -15,7 +15,7 @@ import logging
 import os
 import secrets
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -120,13 +120,22 @@ def ucx_version() -> str:
     return version().decode()
 
 
-@contextlib.contextmanager
-def _as_nixl_error(doing: str) -> Iterator[None]:
-    """The library's exceptions have no common base class."""
-    try:
-        yield
-    except Exception as e:
-        raise NixlError(f"{doing}: {type(e).__name__}: {e}") from e
+class _AsNixlError:
+    """The library's exceptions have no common base class.
+
+    This is a class because, on Python 3.12, `contextmanager` leaves the error in a reference cycle.
+    Its traceback would keep a closed agent and its connections alive.
+    """
+
+    def __init__(self, doing: str) -> None:
+        self._doing = doing
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if isinstance(error, Exception):
+            raise NixlError(f"{self._doing}: {type(error).__name__}: {error}") from error
 
 
 def make(nixl: Any, owner: str, weights: WeightsSection) -> Agent:
@@ -162,39 +171,39 @@ class Agent:
             backends=[BACKEND],
             sync_mode=nixl.nixl_thread_sync_t.NIXL_THREAD_SYNC_STRICT,
         )
-        with _as_nixl_error(MAKING):
+        with _AsNixlError(MAKING):
             self._agent = nixl.nixl_agent(self.name, config)
         if BACKEND not in self._agent.backends:
             raise NixlError(f"NIXL has no {BACKEND} plugin")
 
     def register(self, address: int, ranges: Iterable[Range]) -> Any:
         """Allow transfers from and into `ranges`, which are relative to `address`."""
-        with _as_nixl_error("registering memory"):
+        with _AsNixlError("registering memory"):
             return self._agent.register_memory(
                 [(address + start, end - start, 0, "") for start, end in ranges], MEMORY
             )
 
     def deregister(self, registered: Any) -> None:
-        with _as_nixl_error("deregistering memory"):
+        with _AsNixlError("deregistering memory"):
             self._agent.deregister_memory(registered)
 
     def metadata(self) -> bytes:
         """What a peer needs in order to write into the registered memory."""
-        with _as_nixl_error("metadata"):
+        with _AsNixlError("metadata"):
             return self._agent.get_agent_metadata()
 
     def add_peer(self, peer_metadata: bytes) -> str:
-        with _as_nixl_error("reading the receiver's metadata"):
+        with _AsNixlError("reading the receiver's metadata"):
             name = self._agent.add_remote_agent(peer_metadata)
         return name.decode() if isinstance(name, bytes) else name
 
     def remove_peer(self, name: str) -> None:
-        with _as_nixl_error("disconnecting from the receiver"):
+        with _AsNixlError("disconnecting from the receiver"):
             self._agent.remove_remote_agent(name)
 
     def write(self, local: int, remote: int, nbytes: int, peer: str, note: bytes) -> Any:
         """Start a write. The peer gets `note` when it is complete. Release the handle."""
-        with _as_nixl_error("preparing a transfer"):
+        with _AsNixlError("preparing a transfer"):
             handle = self._agent.initialize_xfer(
                 "WRITE",
                 self._agent.get_xfer_descs([(local, nbytes, 0)], MEMORY),
@@ -203,7 +212,7 @@ class Agent:
                 note,
             )
         try:
-            with _as_nixl_error("beginning a transfer"):
+            with _AsNixlError("beginning a transfer"):
                 self._agent.transfer(handle)
         except NixlError:
             self.release(handle)
@@ -212,7 +221,7 @@ class Agent:
 
     def is_done(self, handle: Any) -> bool:
         """Also drives the transfer."""
-        with _as_nixl_error("transfer"):
+        with _AsNixlError("transfer"):
             state = self._agent.check_xfer_state(handle)
         if state not in (DONE, UNDER_WAY):
             raise NixlError(f"transfer: {state}")
@@ -227,7 +236,7 @@ class Agent:
 
     def notes(self) -> list[bytes]:
         """The notes that arrived since the last call. Also drives incoming transfers."""
-        with _as_nixl_error("notifications"):
+        with _AsNixlError("notifications"):
             return [note for notes in self._agent.get_new_notifs().values() for note in notes]
 
     def close(self) -> None:
