@@ -231,6 +231,25 @@ def check(name):
         assert "No space left" in child.outlast(code, filled(folder, room=600_000))
 
 
+def test_a_repeated_save_frees_the_copies_of_the_failed_one(on_small_disk):
+    child = on_small_disk
+    child.do("""
+import gc, torch, torch.distributed.checkpoint as dcp
+from torch.multiprocessing.reductions import StorageWeakRef
+from torchtitan_rl_ft.trainer.checkpoint.storage import Writer
+gc.disable()
+state, copies = {str(i): torch.ones(100) for i in range(500)}, {}  # small: closing fails too
+class Copying(dcp.DefaultSavePlanner):  # as from a GPU
+    def resolve_data(self, item):
+        assert item.index not in copies or copies[item.index].expired()
+        copy = super().resolve_data(item).clone()
+        copies[item.index] = StorageWeakRef(copy.untyped_storage())
+        return copy
+""")
+    save = "dcp.save(state, storage_writer=Writer(run / 's'), planner=Copying())"
+    child.outlast(save, filled(child.run.path, room=600_000))
+
+
 def test_an_outage_does_not_make_a_checkpoint_damaged(child):
     child.do("""
 from torchtitan_rl_ft.journal.checkpoints import *

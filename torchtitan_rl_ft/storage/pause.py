@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import math
 import os
 import sys
@@ -106,6 +107,8 @@ def patiently(where: Path | str, operation: Callable[[], T]) -> T:
             except Exception as e:
                 if not (_view.waits and attempts.excused(e)):
                     raise
+            if not gc.isenabled():  # as in a trainer
+                gc.collect()  # on Python 3.12, the error's reference cycle can hold tensors
             # A large write that keeps failing gets a fifth of the time.
             for _ in range(1 + int(min(4 * (time.monotonic() - began_s), MAX_RETRY_S) / POLL_S)):
                 _sleep()
