@@ -18,7 +18,7 @@ from torchtitan_rl_ft.models.hub import HubModel
 
 COMMON = """--training.steps 1000 --checkpoint.interval 1000 --recovery.disable_last_saving
     --optimizer.lr 1e-9 --rl.eval_prompts 0 --export.final false --rl.seed 0
-    --fault_tolerance.min_replica_size 2 --fault_tolerance.process_group_timeout_ms 30000"""
+    --fault_tolerance.min_replica_size 2"""
 METHODS = {
     "diloco": f"""--fault_tolerance.semi_sync_method diloco --fault_tolerance.should_quantize
         --fault_tolerance.sync_steps {INNER_STEPS} --fault_tolerance.quantize_bits {BITS}
@@ -28,12 +28,20 @@ METHODS = {
 COMMIT_LIMIT_S = 600.0
 
 
+def arguments(method: str, model: str | None) -> list[str]:
+    """The job's configuration file and flags. `model` is a folder, or None for the tiny model."""
+    keys = [TOY]
+    if model is not None:
+        keys = [PRETRAINED, "--model.hf_assets_path", model]
+        keys += ["--fault_tolerance.process_group_timeout_ms", "30000"]
+    return [*keys, *ON_RAY, *COMMON.split(), *METHODS[method].split()]
+
+
 def run(folder: Path, method: str, slow: Sequence[bool], *, tiny: bool) -> list[Window]:
     """Once all roles work, measure one window for each entry of `slow`. `folder` gets the run
     and the counts so far. Raises AssertionError if the job fails."""
     folder.mkdir(parents=True)
-    keys = [TOY] if tiny else [PRETRAINED, "--model.hf_assets_path", _download(folder / "model")]
-    keys += [*ON_RAY, *COMMON.split(), *METHODS[method].split()]
+    keys = arguments(method, None if tiny else _download(folder / "model"))
     counted = []
     with RayHosts(folder, workers=2) as hosts, ClusterJob(hosts) as job:
         network, far = hosts.network, hosts["node2"]

@@ -1,4 +1,4 @@
-"""The figures of benchmarks/semi_sync."""
+"""The jobs and figures of benchmarks/semi_sync."""
 
 from types import SimpleNamespace
 
@@ -7,8 +7,10 @@ import pytest
 from benchmarks.report import aims_json
 from benchmarks.sections.result import Result
 from benchmarks.sections.semi_sync import semi_sync
-from benchmarks.semi_sync import figures
+from benchmarks.semi_sync import figures, jobs
+from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.preflight.checks import check
 
 
 def window(generate_s, exchange_s, samples=4, source="trainer-1"):
@@ -44,3 +46,9 @@ def test_the_aims_compare_time_per_sample():
     assert (
         "| exchange, s | 6.0 |" in semi_sync(Result({"figures": found, "aims": aims_json(aims)}))[1]
     )
+
+
+@pytest.mark.parametrize("method", jobs.METHODS)
+def test_the_quick_jobs_are_accepted(method, tmp_path):
+    words = ["--job.config_file", *jobs.arguments(method, None), f"--job.dump_folder={tmp_path}"]
+    assert check(resolve(words)).problems == []
