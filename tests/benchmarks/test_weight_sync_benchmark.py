@@ -1,11 +1,12 @@
-"""What the benchmark of weights makes of its measurements."""
+"""The benchmark of weights: its servers, and what it makes of its measurements."""
 
 import pytest
 
 from benchmarks import weight_sync
-from benchmarks.common.weight_paths import plot
+from benchmarks.common.weight_paths import plot, servers
 from benchmarks.common.weight_paths.crew import Sample, median
 from benchmarks.weight_sync import BARE, HOP, TCP_BARE, TCP_HOP, aims_of, ratios, table
+from torchtitan_rl_ft.config.sections.weights import WeightsSection
 
 
 def sample(all_s):
@@ -66,3 +67,10 @@ def test_medians_and_sizes():
         nbytes = sum(t.numel() * t.element_size() for t in tensors.values())
         assert nbytes == megabytes << 20
     assert not weight_sync.fits(1 << 60, 1)
+
+
+def test_a_version_reaches_real_weight_servers(tmp_path):
+    tensors = weight_sync.tensors_of(1 << 20)
+    with servers.running(tmp_path, WeightsSection(), tensors, receivers=2) as publish:
+        spread = publish().spread
+    assert 0 < spread.first_s < spread.all_s

@@ -56,6 +56,7 @@ class Nodes:
             http=http,
             changes=self._changes,
             parking=ParkingTimes.of(),
+            progress=0,
         )
         setup = ServerSetup(weights, f"benchmark-{os.getpid()}", "-", folder, ProcessId.current)
         self.servers = WeightServers(setup, cast(Any, shared))
