@@ -7,6 +7,8 @@ import os
 import pickle
 import socket
 import subprocess
+from collections.abc import Iterable
+from unittest.mock import patch
 
 import msgspec
 from aiohttp import web
@@ -15,11 +17,21 @@ from benchmarks.real_size import scripted_servers
 from benchmarks.real_size.stand_in_ray import SOCKET_ENV
 
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
+from torchtitan_rl_ft.host.process import descendants_of
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.supervisor.launchers.base import Place, Process, ProcessSpec
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher, LocalPlace, LocalProcess
 from torchtitan_rl_ft.supervisor.launchers.place_actor import PlaceActor
 from torchtitan_rl_ft.weights.server.launch import ServerSettings
+
+_sleepers: set[ProcessId] = set()
+
+
+def _descendants_of(roots: Iterable[ProcessId]) -> list[ProcessId]:
+    """Sleepers have none. Hang detection has each place read its node's process table, and one
+    process cannot keep up with that for the engines of all nodes."""
+    others = [root for root in roots if root not in _sleepers]
+    return descendants_of(others) if others else []
 
 
 class ScriptedLauncher(LocalLauncher):
@@ -45,6 +57,7 @@ class ScriptedLauncher(LocalLauncher):
         )
         assert isinstance(place, LocalPlace)
         place.processes.append(process := LocalProcess(place, ProcessId.of(sleeper.pid), spec.log))
+        _sleepers.add(process.id)
         return process
 
 
@@ -68,4 +81,5 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(main())
+    with patch("torchtitan_rl_ft.host.process.descendants_of", _descendants_of):
+        asyncio.run(main())
