@@ -28,8 +28,8 @@ _sleepers: set[ProcessId] = set()
 
 
 def _descendants_of(roots: Iterable[ProcessId]) -> list[ProcessId]:
-    """Sleepers have none. Hang detection has each place read its node's process table, and one
-    process cannot keep up with that for the engines of all nodes."""
+    """Sleepers have none. They have no pulse either, so hang detection would keep reading the
+    process table for each, and one process cannot do that for all nodes."""
     others = [root for root in roots if root not in _sleepers]
     return descendants_of(others) if others else []
 

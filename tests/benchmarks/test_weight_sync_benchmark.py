@@ -70,6 +70,7 @@ def test_medians_and_sizes():
 
 
 def test_a_version_reaches_real_weight_servers(tmp_path):
+    pytest.importorskip("nixl_cu13")
     tensors = weight_sync.tensors_of(1 << 20)
     with servers.running(tmp_path, WeightsSection(), tensors, receivers=2) as publish:
         spread = publish().spread
