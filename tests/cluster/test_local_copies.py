@@ -26,7 +26,8 @@ def test_weights_cross_the_link_only_while_a_group_is_down(tmp_path):
             for step in range(first, first + 4):
                 assert sources(job, step) == ["trainer-0", "trainer-1"]
 
-        job.start(*KEYS.split()).wait_for_both_engines()
+        # As a fork, the killed group could be back before the other has trained a step alone.
+        job.start(*KEYS.split(), "--recovery.fork_server", "false").wait_for_both_engines()
         assert_local_once_both_train()
         step, alone = job.step(), len(job.events(Kind.COMMIT, participants=1))
         rank = next(e.pid for e in job.events(Kind.PHASE) if e.name == "trainer-1")
