@@ -2,11 +2,11 @@
 # make demo       train a pretrained model while a trainer group and an engine are killed
 # make test-fast  the core tests, without real jobs
 # make test       the core tests, with real kills of every role (under 15 minutes)
-# make test-all   the core and the extended tests (an estimated 3 hours); see CONTRIBUTING.md
+# make test-all   the core and the extended tests (up to 5 hours); see CONTRIBUTING.md
 # make test-ci    the extended tests that .ci/run adds; `make ci-plan` lists them
 # make soak       long runs with random faults
 # make slurm      jobs on a real Slurm that are preempted or lose their head (needs Slurm's packages)
-# make cluster-test  hosts are lost under real jobs on Ray (about 75 minutes; needs root)
+# make cluster-test  hosts are lost under real jobs on Ray (about an hour; needs root)
 # make lint       check style, types and import layers; `make format` fixes the style
 # make docs       build the manual as a searchable site: open build/docs/index.html
 # make docs-update  regenerate the reference pages of the commands, the keys and the Python API
