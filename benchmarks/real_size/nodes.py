@@ -7,7 +7,7 @@ import os
 import pickle
 import socket
 import subprocess
-from collections.abc import Iterable
+import time
 from unittest.mock import patch
 
 import msgspec
@@ -17,21 +17,13 @@ from benchmarks.real_size import scripted_servers
 from benchmarks.real_size.stand_in_ray import SOCKET_ENV
 
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
-from torchtitan_rl_ft.host.process import descendants_of
+from torchtitan_rl_ft.engines import pulses, workers
+from torchtitan_rl_ft.platform.sglang_pulse import SERVE
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.supervisor.launchers.base import Place, Process, ProcessSpec
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher, LocalPlace, LocalProcess
 from torchtitan_rl_ft.supervisor.launchers.place_actor import PlaceActor
 from torchtitan_rl_ft.weights.server.launch import ServerSettings
-
-_sleepers: set[ProcessId] = set()
-
-
-def _descendants_of(roots: Iterable[ProcessId]) -> list[ProcessId]:
-    """Sleepers have none. They have no pulse either, so hang detection would keep reading the
-    process table for each, and one process cannot do that for all nodes."""
-    others = [root for root in roots if root not in _sleepers]
-    return descendants_of(others) if others else []
 
 
 class ScriptedLauncher(LocalLauncher):
@@ -57,8 +49,12 @@ class ScriptedLauncher(LocalLauncher):
         )
         assert isinstance(place, LocalPlace)
         place.processes.append(process := LocalProcess(place, ProcessId.of(sleeper.pid), spec.log))
-        _sleepers.add(process.id)
         return process
+
+
+def healthy_pulse(pid: int) -> dict[str, str | int]:
+    count = time.monotonic_ns()
+    return {"phase": SERVE, "beats": count, "marks": count, "works": count}
 
 
 async def main() -> None:
@@ -81,5 +77,10 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    with patch("torchtitan_rl_ft.host.process.descendants_of", _descendants_of):
+    # Hang detection reads a node's process table for each engine that is starting or has no pulse.
+    # One process cannot do that for all nodes.
+    with (
+        patch.object(workers, "titles", lambda server: {}),
+        patch.object(pulses, "_pulse_of", healthy_pulse),
+    ):
         asyncio.run(main())
