@@ -1,7 +1,7 @@
 # make run        create the environment, install, train a tiny model (a few minutes on 2 cores)
 # make demo       train a pretrained model while a trainer group and an engine are killed
 # make test-fast  the core tests, without real jobs
-# make test       the core tests, with real kills of every role (under 15 minutes)
+# make test       the core tests, with real kills of every role (10 to 25 minutes)
 # make test-all   the core and the extended tests (up to 5 hours); see CONTRIBUTING.md
 # make test-ci    the extended tests that .ci/run adds; `make ci-plan` lists them
 # make soak       long runs with random faults
