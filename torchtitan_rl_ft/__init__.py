@@ -7,7 +7,7 @@ and environments (docs/reference/python-api.md). Each is imported on first use, 
 import os
 import warnings
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 __all__ = [
     "AdvantageFunction",
