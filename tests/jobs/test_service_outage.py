@@ -8,7 +8,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from job_run import Job
 
-pytestmark = [pytest.mark.extended, pytest.mark.ci, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
 STEPS, EPISODES, AWAY_S = 3, 16, 60
 
