@@ -189,6 +189,39 @@ def test_programs_that_a_reward_writes_are_not_frozen():
     assert not copy_of("new.py", inputs).exists()
 
 
+@pytest.mark.parametrize(
+    "writer",
+    [
+        "store(value)",
+        "store(value, 'draft'); os.replace('draft', 'task/solution.py')",
+        "in_child(store, value)",
+    ],
+)
+def test_a_child_imports_the_program_that_a_reward_wrote_over_an_old_one(writer):
+    reward = f"""
+        import multiprocessing, os, pathlib, sys
+        sys.dont_write_bytecode = True
+        def store(value, name="task/solution.py"):
+            pathlib.Path(name).write_text(f"V = {{value}}")
+        def check():
+            import solution
+            sys.exit(solution.V)
+        def in_child(function, *arguments):
+            child = multiprocessing.get_context("fork").Process(target=function, args=arguments)
+            child.start(); child.join()
+            return child.exitcode
+        def run(value):
+            {writer}
+            return in_child(check)
+        def f():
+            return [run(3), run(4)]
+        """
+    write({"task/reward.py": reward, "task/solution.py": "V = 9"})
+    inputs = start()
+    assert worker(inputs) == "[3, 4]"
+    assert user_code.changes(inputs, user_code.read(job())) == []
+
+
 def test_a_file_is_one_module_however_it_is_named():
     write({"a.py": "import itertools\nf = itertools.count().__next__", "b.py": "from a import f"})
     assert worker("", "b.py:f", "a.py:f", "a:f") == "0 1 2"

@@ -15,7 +15,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.plugins import kept_code
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
-from torchtitan_rl_ft.plugins.sources import Sources
+from torchtitan_rl_ft.plugins.sources import Sources, written_mark
 
 LOOK_EVERY_S = 30.0
 
@@ -80,15 +80,16 @@ def reporting_edits(inputs: Path | None) -> Generator[None]:
 
 
 def changes(earlier: Path | None, code: Sources) -> list[str]:
-    """The files and objects that differ from those in a job's inputs. A moved file does not."""
+    """The files and objects that differ from those in a job's inputs. A moved file does not, nor
+    one that the job wrote itself."""
     old = Sources()
     with contextlib.suppress(ValueError, TypeError):  # a damaged record must not prevent a resume
         old = Sources.load(earlier)
-    if not old.named:
+    if earlier is None or not old.named:
         return []
     now = Sources(files=dict(code.files))
     edited = [path for path in now.read(old.files) if now.files[path] != old.files[path]]
     imported = {path for paths in code.imported.values() for path in paths}
     edited += [path for path in imported if code.files[path] not in old.files.values()]
     edited += [name for name, stub in code.stubs.items() if old.stubs.get(name, stub) != stub]
-    return sorted(set(edited))
+    return sorted(path for path in set(edited) if not written_mark(path, earlier).exists())

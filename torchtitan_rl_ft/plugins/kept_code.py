@@ -22,7 +22,7 @@ from types import CodeType
 from typing import Any
 
 from torchtitan_rl_ft.files import read_if_exists, write_atomic
-from torchtitan_rl_ft.plugins.sources import COMPUTED_IMPORT, Sources, copy_of, is_users
+from torchtitan_rl_ft.plugins.sources import Sources, copy_of, is_users, written_mark
 from torchtitan_rl_ft.run_folder import job_inputs
 
 logger = logging.getLogger(__name__)
@@ -38,23 +38,21 @@ def sources() -> Sources:
     return _load(inputs) if inputs else Sources()
 
 
-def use(since: float | None = None, written: tuple[str, ...] = ()) -> None:
+def use(since: float | None = None) -> None:
     """Call this before the user's code is imported. It does nothing outside a job."""
     inputs = job_inputs()
     has_code = any(not key.startswith("torchtitan_rl_ft.") for key in sources().named)
     if inputs and has_code and not any(isinstance(f, _Imports) for f in sys.meta_path):
         since = since or max(sources().read_at, time.time() - CLOCK_ERROR_S)
-        _Imports(inputs, since, set(written)).install()
+        _Imports(inputs, since).install()
 
 
 class _Imports:
     """Serves kept files, and keeps others at their first use. Files that appear `since` the process
-    began, or that it has `written`, stay on disk: they may be a model's program under test."""
+    began, or that the job writes, stay on disk: they may be a model's program under test."""
 
-    def __init__(self, inputs: Path, since: float, written: set[str]) -> None:
-        self.inputs, self.sources = inputs, sources()
-        self._since, self._written = since, written
-        self._watches_writes = False
+    def __init__(self, inputs: Path, since: float) -> None:
+        self.inputs, self.sources, self._since = inputs, sources(), since
 
     def install(self) -> None:
         from multiprocessing import spawn
@@ -69,9 +67,6 @@ class _Imports:
             code = loader.source_to_code(source, loader.path)
             lines = io.StringIO(util.decode_source(source)).readlines()
             linecache.cache[code.co_filename] = (len(source), None, lines, path)  # never expires
-            if not self._watches_writes and COMPUTED_IMPORT.search(source):
-                self._watches_writes = True
-                sys.addaudithook(self._note_write)
             return code
 
         # A loader of our own would miss editable installs and `spec_from_file_location`.
@@ -80,6 +75,7 @@ class _Imports:
         sys.path_hooks.insert(0, functools.partial(_Folder, self))
         sys.path_importer_cache.clear()
         sys.meta_path.append(self)
+        sys.addaudithook(self._note_write)
         if sys.excepthook is sys.__excepthook__:  # which reads its lines from disk
             sys.excepthook = traceback.print_exception
 
@@ -87,7 +83,7 @@ class _Imports:
         """Installs the same in a process that `multiprocessing` spawns."""
         program = (
             f"import sys; sys.path.append({str(Path(__file__).parents[2])!r}); "
-            f"from {__name__} import use; use({self._since}, {tuple(self._written)})"
+            f"from {__name__} import use; use({self._since})"
         )
         return exec, (program, {})
 
@@ -97,7 +93,7 @@ class _Imports:
         return _Folder(self, folder).find_spec(name) if folder else None
 
     def _source(self, path: str) -> bytes | None:
-        if path in self._written:
+        if os.path.exists(written_mark(path, self.inputs)):
             return None
         copy, current, is_old = copy_of(path, self.inputs), None, False
         with contextlib.suppress(OSError):
@@ -112,10 +108,17 @@ class _Imports:
         return kept
 
     def _note_write(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """Tell every process of the job when this one overwrites a kept file."""
         if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
-            path = os.path.abspath(str(arguments[0]))
-            if path.endswith(".py") and os.path.exists(copy_of(path, self.inputs)):
-                self._written.add(path)
+            target = arguments[0]
+        elif event in ("os.rename", "os.link", "os.symlink"):
+            target = arguments[1]
+        else:
+            return
+        path = "" if isinstance(target, int) else os.fsdecode(target)
+        if path.endswith(".py") and os.path.exists(copy_of(path, self.inputs)):
+            with contextlib.suppress(FileExistsError):
+                written_mark(path, self.inputs).touch(0o600, exist_ok=False)
 
 
 class _Folder:

@@ -48,6 +48,11 @@ def copy_of(path: str | Path, inputs: Path) -> Path:
     return inputs / FOLDER / os.path.abspath(path).lstrip("/")
 
 
+def written_mark(path: str | Path, inputs: Path) -> Path:
+    """A file that exists once the job itself has written `path`. Its copy then no longer counts."""
+    return Path(f"{copy_of(path, inputs)}.written")
+
+
 @dataclass
 class Sources:
     """The user's code at one moment."""
