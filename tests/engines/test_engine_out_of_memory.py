@@ -83,6 +83,16 @@ def test_a_failed_search_leaves_the_change_of_an_earlier_session(tmp_path):
         assert search(tmp_path, 0.9, 0, 0)[0] == 0.81
 
 
+def test_a_failed_search_returns_to_the_fraction_with_which_engines_started(tmp_path):
+    fraction = StaticFraction(MemoryChanges(RunFolder(tmp_path), Fraction, ""), 0.9, 0.01)
+    assert fraction.adapt(0.9, TOO_HIGH, 0)[0]  # while it captures its graphs
+    at_work, values = Shortage(TOO_HIGH.error, at_work=True), []
+    for tries in (1, 2, 3, 4, 4, 0):  # the last in a later step
+        values.append((fraction.adapt(fraction.value, at_work, tries)[0], fraction.value))
+    lowered = [(True, 0.689), (True, 0.551), (True, 0.413)]
+    assert values == [*lowered, (False, 0.81), (False, 0.81), (True, 0.729)]
+
+
 def test_all_engines_and_a_resume_take_a_change_until_the_user_sets_another_value(tmp_path):
     model, folder = tiny_model(tmp_path / "model"), RunFolder(tmp_path / "run")
 

@@ -70,6 +70,11 @@ class Generation(EngineState):
             return web.Response(status=500, text="Internal Server Error")
         if prompts[0] == self.faults.get("poison"):
             os.kill(os.getpid(), signal.SIGKILL)
+        if (too_large := self.faults.get("too_large")) and prompts[0][
+            : len(too_large)
+        ] == too_large:
+            print("torch.OutOfMemoryError: CUDA out of memory.", flush=True)
+            os._exit(1)
         if prompts[0] == self.faults.get("hang"):
             self.worker.send(signal.SIGSTOP)
         single = isinstance(body["input_ids"][0], int) and len(prompts) == 1

@@ -27,6 +27,7 @@ Faults are set by `POST /fault {name: value}` or, from the start, by FAKE_SGLANG
     no_version        answers have no version
     reject=[ids]      400 on that prompt
     poison=[ids]      the server kills itself on that prompt
+    too_large=[ids]   the server runs out of memory on prompts that begin so
     hang=[ids]        the worker is stopped on that prompt
     max_samples=N     a request that would exceed N samples finds the queue full
     drop_task=N       every N-th request fails with 500

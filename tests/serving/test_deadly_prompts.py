@@ -13,9 +13,12 @@ import pytest
 from policies import tiny_model
 from serving_pool import Pool, open_pool
 
+from torchtitan_rl_ft.concurrency.tasks import cancel_and_wait
 from torchtitan_rl_ft.config.sections import EngineGroup
+from torchtitan_rl_ft.engines.pool import PoolFailed
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.samples import RequestFailed
+from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 
 pytestmark = pytest.mark.extended
 
@@ -63,6 +66,33 @@ async def test_a_prompt_that_crashes_the_only_engine(tmp_path: Path, model: Path
 @pytest.mark.parametrize("layout", LAYOUTS)
 async def test_a_prompt_that_crashes_any_engine(tmp_path: Path, model: Path, layout: str) -> None:
     await check_deadly(tmp_path, model, "poison", **LAYOUTS[layout])
+
+
+@pytest.mark.parametrize("engines", [1, 2])
+async def test_a_prompt_that_exhausts_the_memory_at_every_setting(
+    tmp_path: Path, model: Path, engines: int
+) -> None:
+    start = [{"too_large": DEADLY, "token_s": 0.005}]
+    async with open_pool(tmp_path, model, faults={0: start, 1: start}, engines=engines) as pool:
+        await pool.publish(0)
+        for _epoch in range(2):
+            assert await failures(pool) == [7]
+        await pool.until(lambda: set(pool.states()) == {"serving"})
+        assert len(pool.seen("exit")) <= 2 * engines + 3  # the fake has two other settings
+        assert not pool.seen("park")
+
+
+async def test_the_pool_fails_if_every_prompt_exhausts_the_memory(
+    tmp_path: Path, model: Path
+) -> None:
+    faults, keys = {0: [{"too_large": [7]}]}, {"engines": 1, "engine_max_restarts": 1}
+    parking = ParkingTimes(0.01, 600)
+    async with open_pool(tmp_path, model, faults=faults, parking=parking, **keys) as pool:
+        await pool.publish(0)
+        asking = asyncio.create_task(failures(pool))
+        with pytest.raises(PoolFailed, match="ran out of GPU memory"):
+            await pool.service.run_until_failed()
+        await cancel_and_wait(asking)
 
 
 @pytest.mark.alone

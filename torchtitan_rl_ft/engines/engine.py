@@ -39,8 +39,8 @@ class Incident:
     can move on before the verdict."""
 
     fatal: bool | None = None
-    """Set at retirement. False if no request can be the cause: a planned stop, a lost node or a
-    lack of memory."""
+    """Set at retirement. False if no request is to blame: a planned stop, a lost node, or a lack
+    of memory for which another setting is tried."""
     excused: bool = False
     """It counts against neither slot nor node: the cause is a prompt, or has been remedied."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import replace
 from typing import Any
 
 from torchtitan_rl_ft.concurrency.repeats import Once
@@ -37,7 +38,7 @@ class Incarnation:
         self.engine, self._shared, self._slot = engine, shared, slot
         self.ending = False
         """The retirement was requested, so it is not a fault."""
-        self.lacked_memory = False
+        self._remedied = False  # it lacked memory, and the next engine gets another setting
         self._on_trial = slot.policy.parked
         self.lost: RefillGate | None = None
         """Set at retirement: what the replacement must wait for."""
@@ -76,25 +77,27 @@ class Incarnation:
             if engine.incident.fatal is None:  # or its unit has decided
                 lost = any(place.lost for place in engine.process.places)
                 engine.incident.fatal = not (
-                    self.ending or engine.evicted or lost or self.lacked_memory
+                    self.ending or engine.evicted or lost or self._remedied
                 )
             await _uninterrupted(self._retire(reason))
             await asyncio.gather(*tasks, return_exceptions=True)
         return reason
 
     async def _adapt_to_memory(self) -> str:
-        """Return the reason for the engine's end if that was a lack of memory."""
+        """Return the reason for the engine's end if that was a lack of memory. If no other setting
+        is left, the end counts like a crash, so that serving finds a prompt that causes it."""
         engine, since = self.engine, self._slot.policy.standstill
         if any(place.lost for place in engine.process.places):
             return ""
         if await self._slot.killed_by_kernel(self._returncode):
-            self.lacked_memory = True
             return KERNEL_KILL
         if (shortage := shortage_in(p.log for p in engine.process.processes)) is None:
             return ""
+        shortage = replace(shortage, at_work=engine.has_served)
         changed, how = self._shared.commands.adapt(engine.slot, shortage, since.changes)
         since.changes += changed
-        self.lacked_memory, engine.incident.excused = True, changed
+        self._remedied = changed
+        engine.incident.excused |= changed
         reason = f"ran out of GPU memory ({shortage.error})"
         cause = f"{reason}: {how}"
         ev.emit(self._shared.events, ev.Warn, cause=cause, subject=engine.name)

@@ -33,6 +33,8 @@ class Shortage:
     """The fraction is too low."""
     needed: float = 0.0
     """The fraction that the weights alone take, if SGLang has said so."""
+    at_work: bool = False
+    """The engine had started and taken its weights."""
 
 
 def shortage_in(logs: Iterable[Path]) -> Shortage | None:
@@ -69,6 +71,7 @@ class StaticFraction:
         self.configured = self.value = self._recalled = configured
         self._changes, self._floor = changes, floor
         self._too_low, self._too_high = 0.0, 1.0
+        self._first_at_work = 0.0  # the fraction of the first engine that ran out at work
 
     def recall(self) -> str:
         """Take over the run's earlier change, and return a warning if there is one."""
@@ -84,11 +87,15 @@ class StaticFraction:
     def adapt(self, failed: float, shortage: Shortage, tries: int) -> tuple[bool, str]:
         """Like `EngineCommands.adapt`, for an engine that ran with the fraction `failed`. Another
         engine may have changed it since."""
+        if shortage.at_work and not self._first_at_work:
+            self._first_at_work = failed
         changed = tries < len(FACTORS) and (failed != self.value or self._change(shortage, tries))
         with contextlib.suppress(OSError):  # a resume then repeats the search
             self._changes.write("engines", Fraction(self.value if changed else self._recalled))
         if changed:
             return True, f"restarting it with {STATIC_FRACTION}={self.value} instead of {failed}"
+        if self._first_at_work:  # the cause may be one prompt, which must not cost the cache
+            self.value, self._too_high = self._first_at_work, 1.0
         return False, (
             f"no {STATIC_FRACTION} is left to try after {failed}; free the GPU of other processes, "
             "or raise --tp-size or lower --max-running-requests in rollout.engine_args"

@@ -305,7 +305,7 @@ class Slot(SupervisedProcess):
             return reason
         if engine.has_served or (engine.up.is_set() and not engine.install_failures):
             self._futile_starts = 0
-        elif engine.incident.fatal or (incarnation.lacked_memory and not self._excused):
+        elif engine.incident.fatal:
             self._futile_starts += 1
         if not self._excused:
             self._charged.append((clock.real(), engine.incident))
