@@ -31,6 +31,7 @@ ARRAYS: dict[str, Any] = {
     "group_ids": np.int64,  # [N] journal id of the prompt group
 }
 TEACHER_LOGPROBS = "teacher_logprobs"
+LOSS_DIVISOR = "loss_divisor"  # in `meta`, if each sample's loss is divided by that constant
 
 # A batch that needs none of these has the bytes and the digest that earlier releases gave it.
 OPTIONAL_ARRAYS: dict[str, Any] = {
@@ -82,6 +83,15 @@ class SealedBatch:
         episodes = episode_of(self.arrays)
         rows = np.bincount(episodes)
         return float((np.bincount(episodes[samples], minlength=len(rows)) / rows).sum())
+
+    def share_of(self, samples: np.ndarray) -> float:
+        """The part of the loss's divisor that is due to `samples`. Dividing their weights by it
+        gives the loss of a batch of only these samples. 0 if none of their tokens is trained."""
+        weights, at = self.arrays["weights"], self.arrays["sample_offsets"]
+        total = float(np.sum([weights[at[i] : at[i + 1]].sum(dtype=np.float64) for i in samples]))
+        if total and LOSS_DIVISOR in self.meta:
+            return self.episodes_in(samples) / self.episodes_in()
+        return total
 
     def streamed(self) -> StreamedBatch:
         sizes = {name: len(self.arrays[name]) for name in KNOWN_ARRAYS if name in self.arrays}

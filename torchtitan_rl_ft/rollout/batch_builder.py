@@ -22,7 +22,7 @@ from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.dump_writer import DumpWriter
 from torchtitan_rl_ft.rollout.engine_check import EngineCheck
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
-from torchtitan_rl_ft.rollout.sealing import AcceptedGroup, seal
+from torchtitan_rl_ft.rollout.sealing import AcceptedGroup, loss_norm_of, seal
 from torchtitan_rl_ft.rollout.starvation import NothingToLearn
 
 FUNCTION_CHECK_STEP = 20
@@ -113,7 +113,7 @@ class BatchBuilder:
             version=schedule.version_at(policy, len(self._journal.plan)),
             age_of=ages.__getitem__,
             advantage_norm=self._advantages,
-            loss_norm=rl.loss_norm,
+            loss_norm=loss_norm_of(rl, context.config.rollout),
             newest_version_only=rl.mask_off_policy_prefix,
             mask_truncated=rl.mask_truncated,
         )

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from torchtitan_rl_ft.config.derived.debug_mode import dump_path
 from torchtitan_rl_ft.events import types as ev
@@ -17,6 +17,7 @@ from torchtitan_rl_ft.journal.errors import JournalStateError
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.rollout.background import Background
 from torchtitan_rl_ft.rollout.dumps import KIND, ModelIdentity, check_dump, load_dump
+from torchtitan_rl_ft.rollout.sealing import LossNorm
 from torchtitan_rl_ft.rollout.subsampling import subsample
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.storage.listing import glob
@@ -34,7 +35,7 @@ class DumpSource:
     total_steps: int
     share: float
     seed: int
-    loss_norm: Literal["token", "sample"]
+    loss_norm: LossNorm
     seq_len: int
     teacher: bool = False
     context_parallel: bool = False

@@ -6,12 +6,18 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import pairwise
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
 from torchtitan_rl_ft.events.episodes import EpisodeSums
-from torchtitan_rl_ft.journal.records import PER_TOKEN, TEACHER_LOGPROBS, StreamedBatch, episode_of
+from torchtitan_rl_ft.journal.records import (
+    LOSS_DIVISOR,
+    PER_TOKEN,
+    TEACHER_LOGPROBS,
+    StreamedBatch,
+    episode_of,
+)
 from torchtitan_rl_ft.journal.store import PromptGroup
 from torchtitan_rl_ft.rewards.scores import RewardLog, reward_metrics
 from torchtitan_rl_ft.rollout.advantages import (
@@ -21,6 +27,12 @@ from torchtitan_rl_ft.rollout.advantages import (
     has_signal,
 )
 from torchtitan_rl_ft.samples import NOT_SAMPLED, Sample
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.config.sections import RLSection, RolloutSection
+
+LossNorm = Literal["token", "sample"] | int
+"""`rl.loss_norm`, with a number in the place of "constant"."""
 
 # Arrays of an accepted group in the journal; S samples (episodes), R rows, T tokens.
 GROUP_ARRAYS: dict[str, Any] = {
@@ -155,7 +167,7 @@ def seal(
     version: int,
     age_of: Callable[[int], int],
     advantage_norm: AdvantageNorm | OwnAdvantages,
-    loss_norm: Literal["token", "sample"],
+    loss_norm: LossNorm,
     newest_version_only: bool = False,
     mask_truncated: bool = False,
 ) -> StreamedBatch:
@@ -186,6 +198,8 @@ def seal(
         "group_ids": np.repeat([g.group_id for g in groups], list(map(len, lengths))),
     }
     meta = _meta(groups, masked, version)
+    if isinstance(loss_norm, int):
+        meta[LOSS_DIVISOR] = loss_norm
     if rows.max() > 1:
         arrays["episode_of"], meta["samples"] = np.arange(len(rows)).repeat(rows), len(rows)
 
@@ -201,20 +215,26 @@ def seal(
     return StreamedBatch(meta, sizes, parts)
 
 
-def loss_weights(
-    mask: np.ndarray, sample_of: np.ndarray, norm: Literal["token", "sample"]
-) -> np.ndarray:
+def loss_norm_of(rl: RLSection, rollout: RolloutSection) -> LossNorm:
+    return rollout.max_response_tokens if rl.loss_norm == "constant" else rl.loss_norm
+
+
+def loss_weights(mask: np.ndarray, sample_of: np.ndarray, norm: LossNorm) -> np.ndarray:
     """Weights w, [T] float32, such that the objective of the batch is sum_t w_t l_t.
 
     "token": the mean over all trained tokens of the batch (DAPO, arXiv 2503.14476, eq. 8);
     "sample": the mean over samples of the mean over a sample's tokens (GRPO, arXiv 2402.03300,
-    eq. 3). Samples without a trained token do not count. All zero when nothing is trained.
+    eq. 3). Samples without a trained token do not count in either.
+    A number: the mean over all samples of a sample's sum, divided by that number (Dr. GRPO, arXiv
+    2503.20783). All zero when nothing is trained.
     """
     return _sample_weights(np.bincount(sample_of, weights=mask), norm)[sample_of] * mask
 
 
-def _sample_weights(trained: np.ndarray, norm: Literal["token", "sample"]) -> np.ndarray:
+def _sample_weights(trained: np.ndarray, norm: LossNorm) -> np.ndarray:
     """The weight of each sample's trained tokens, [N] float32, from their number."""
+    if isinstance(norm, int):
+        return np.full(len(trained), 1 / (len(trained) * norm), np.float32)
     if norm == "token":
         return np.full(len(trained), 1 / max(trained.sum(), 1), np.float32)
     return (1 / np.maximum(trained, 1) / max(np.count_nonzero(trained), 1)).astype(np.float32)

@@ -14,6 +14,7 @@ from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.rollout.dump_writer import DumpSettings
 from torchtitan_rl_ft.rollout.dumps import ModelIdentity
 from torchtitan_rl_ft.rollout.replay import DumpSource
+from torchtitan_rl_ft.rollout.sealing import loss_norm_of
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
@@ -62,7 +63,7 @@ def dump_source(resolved: Resolved) -> DumpSource:
         total_steps=int(resolved.get("training.steps")),
         share=rollout.load_debug_rollout_data_subsample,
         seed=rl.seed,
-        loss_norm=rl.loss_norm,
+        loss_norm=loss_norm_of(rl, rollout),
         seq_len=int(resolved.get("training.seq_len")),
         teacher=bool(rl.teacher),
         context_parallel=resolved.get("parallelism.context_parallel_degree") > 1,

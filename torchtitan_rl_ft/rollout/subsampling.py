@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Literal
-
 import numpy as np
 
 from torchtitan_rl_ft.journal.dump_files import SAMPLE_INDICES
-from torchtitan_rl_ft.journal.records import PER_TOKEN, SealedBatch, episode_of
-from torchtitan_rl_ft.rollout.sealing import loss_weights
+from torchtitan_rl_ft.journal.records import LOSS_DIVISOR, PER_TOKEN, SealedBatch, episode_of
+from torchtitan_rl_ft.rollout.sealing import LossNorm, loss_weights
 
 _PER_SAMPLE = ("prompt_lens", "advantages", "rewards", "group_ids")
 
@@ -19,7 +17,7 @@ def subsample(
     *,
     seed: int,
     step: int,
-    loss_norm: Literal["token", "sample"],
+    loss_norm: LossNorm,
 ) -> SealedBatch:
     """Keep `share` of the prompt groups (at least one), chosen by (seed, step), in their order.
 
@@ -48,6 +46,9 @@ def subsample(
         "reward/missing": len(rewards) - len(judged),
         SAMPLE_INDICES: samples.tolist(),
     }
+    meta.pop(LOSS_DIVISOR, None)
+    if isinstance(loss_norm, int):
+        meta[LOSS_DIVISOR] = loss_norm
     if "episode_of" in a:
         arrays["episode_of"], meta["samples"] = episodes.astype(np.int32), len(rewards)
     return SealedBatch(batch.batch_id, arrays, meta)

@@ -133,7 +133,8 @@ class RLSection:
     """Weight of the KL penalty against the reference model. 0: no reference model is loaded."""
 
     kl_reference: Annotated[str, NODE_FOLDER, REAL_PATH, Refused(when("rl.kl_coef", 0))] = ""
-    """Hugging Face folder of the reference model. Empty: the initial model."""
+    """Hugging Face folder of the reference model. Empty: the initial model, including the adapter
+    in lora.adapter_path."""
 
     teacher: Annotated[str, SETS_PACE] = ""
     """Name of a frozen engine group whose model the policy learns to imitate, by on-policy
@@ -163,9 +164,10 @@ class RLSection:
     """Your own function from the rewards of a prompt group to its advantages, as file.py:name or
     module:name (docs/reference/algorithms.md). Empty: use advantage_norm."""
 
-    loss_norm: Annotated[Literal["token", "sample"], SHAPES_SAMPLES] = "token"
+    loss_norm: Annotated[Literal["token", "sample", "constant"], SHAPES_SAMPLES] = "token"
     """How the loss is averaged. token: over all trained tokens of the batch. sample: over each
-    sample's tokens, then over the samples."""
+    sample's tokens, then over the samples. constant: the sum over tokens is divided by the number
+    of samples times rollout.max_response_tokens (Dr. GRPO)."""
 
     skip_zero_gradient: bool = True
     """Leave out the forward and backward pass of samples whose advantage is 0. The gradient is the
@@ -191,7 +193,7 @@ class RLSection:
         Automatic([], _TEACHER, replaces=_DEFAULTS),
     ] = "torchtitan_rl_ft.rollout.tasks.sorting:reward"
     """The reward function: file.py:name, module:name, "exact_match" or "math", or a list of these.
-    Functions written for verl, TRL and slime work (docs/reference/rewards.md)."""
+    Functions written for verl, TRL, slime, ms-swift and EasyR1 work (docs/reference/rewards.md)."""
 
     reward_weights: Annotated[list[float], SHAPES_SAMPLES, SHAPES_SCORES] = field(
         default_factory=list

@@ -107,7 +107,7 @@ def _loss(job: CheckedJob) -> Iterator[str]:
             "rl.clip_ratio_low",
             "rl.clip_ratio_high",
         )
-    if rl.loss == "gspo" and rl.loss_norm == "token":
+    if rl.loss == "gspo" and rl.loss_norm != "sample":
         yield job.broken(
             'gspo will weight each response by its length; its paper uses loss_norm = "sample"',
             "rl.loss_norm",

@@ -198,12 +198,12 @@ class WindowAttempt:
 
     def _pass(self, work: Work, samples: np.ndarray, inner_step: int) -> _Pass:
         """Leave the clipped gradient of `samples` in the parameters."""
-        attempt, batch, weight = self._attempt, work.batch, _weight(work.batch, samples)
+        attempt, batch, weight = self._attempt, work.batch, work.batch.share_of(samples)
         attempt.model.seed_step(inner_step)
         attempt.model.discard()
         attempt.model.forget_images()
         attempt.phases.enter("forward_backward")
-        # Weights that sum to 1 give the gradient the same scale as in synchronous training.
+        # This gives the gradient the same scale as in synchronous training.
         arrays = {**batch.arrays, "weights": batch.arrays["weights"] / weight}
         views = work.views(samples, attempt.dp.degree)
         loss, logprobs = until_it_fits(
@@ -225,7 +225,7 @@ class WindowAttempt:
             passes.append(self._pass(work, samples, totals.inner_steps))
             return passes[-1].norm
 
-        if _weight(work.batch, samples) > 0:  # otherwise all their tokens are masked
+        if work.batch.share_of(samples) > 0:  # otherwise all their tokens are masked
             if not self._screen.admits(samples, compute):
                 self._attempt.model.discard()
                 return
@@ -327,9 +327,3 @@ class WindowAttempt:
 
 def _key(work: Work) -> tuple[Version, str]:
     return work.claim.version, work.claim.digest
-
-
-def _weight(batch: SealedBatch, samples: np.ndarray) -> float:
-    """The sum of the loss weights of `samples`."""
-    weights, at = batch.arrays["weights"], batch.arrays["sample_offsets"]
-    return float(np.sum([weights[at[i] : at[i + 1]].sum(dtype=np.float64) for i in samples]))

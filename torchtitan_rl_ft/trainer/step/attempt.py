@@ -51,7 +51,7 @@ class Update:
 
     index: int = 0
     last: bool = True
-    weight: float = 1.0  # the sum of its samples' loss weights
+    weight: float = 1.0  # `SealedBatch.share_of` its samples
     old_logprobs: np.ndarray | None = None  # [T]; the first update needs none
 
     def relabel(self, rows: MicroBatch) -> None:

@@ -82,14 +82,13 @@ class Updates:
 def split(work: Work, count: int) -> list[Work]:
     """The work of each update. It depends on the batch alone, not on the groups or ranks."""
     batch, parts = work.batch, []
-    offsets, old = batch.arrays["sample_offsets"], np.zeros(batch.n_tokens, np.float32)
+    old = np.zeros(batch.n_tokens, np.float32)
     spans = _spans(batch, count)
     for index, span in enumerate(spans):
-        weights = batch.arrays["weights"][offsets[span.start] : offsets[span.stop]]
         update = Update(
             index,
             last=index == len(spans) - 1,
-            weight=float(weights.sum(dtype=np.float64)) or 1.0,
+            weight=batch.share_of(np.array(span)) or 1.0,
             old_logprobs=old if index else None,
         )
         skipped = work.skipped[np.isin(work.skipped, span)]
