@@ -9,14 +9,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.rollout.advantages import STD_EPSILON, group_advantages, has_signal
 from torchtitan_rl_ft.rollout.sealing import (
     AcceptedGroup,
     group_arrays,
+    loss_norm_of,
     loss_weights,
     seal,
 )
+from torchtitan_rl_ft.rollout.subsampling import subsample
 from torchtitan_rl_ft.samples import Sample
 
 NAN = math.nan
@@ -125,6 +128,21 @@ def test_weights_give_the_mean_over_samples():
     parts = np.split(np.where(batch.arrays["loss_mask"], losses, np.nan), [5])
     expected = np.mean([np.nanmean(p) for p in parts])
     assert objective(batch, losses) == pytest.approx(expected, rel=1e-6)
+
+
+def test_a_constant_divisor_counts_every_sample_in_the_batch_and_in_its_parts():
+    job = resolve(["--rl.loss_norm=constant", "--rollout.max_response_tokens=10"]).sections
+    norm = loss_norm_of(job.rl, job.rollout)
+    groups = [group(1, [sample(2, 1.0), sample(6, NAN)]), group(2, [sample(1, 1), sample(9, 0)])]
+    batch = sealed(groups, loss_norm=norm)
+    np.testing.assert_allclose(batch.arrays["weights"], batch.arrays["loss_mask"] / 40)
+    assert [batch.share_of(np.array(part)) for part in ([0, 1], [3], [1])] == [0.5, 0.25, 0]
+
+    half = subsample(batch, 0.5, seed=0, step=1, loss_norm=norm)
+    np.testing.assert_allclose(half.arrays["weights"], half.arrays["loss_mask"] / 20)
+    assert half.share_of(np.array([0])) == 0.5
+    by_token = subsample(batch, 0.5, seed=0, step=1, loss_norm="token")
+    assert by_token.share_of(np.array([0])) in (pytest.approx(1), pytest.approx(0.1))
 
 
 @pytest.mark.parametrize("loss_norm", ["token", "sample"])

@@ -40,6 +40,13 @@ CASES: dict[str, dict[str, Any]] = {
         "use_bias_correction_kl": False,
     },
     "cispo": {"loss_type": "cispo", "epsilon_high": 5.0},
+    "dr_grpo": {
+        "loss_type": "dr_grpo",
+        "max_completion_length": 20,
+        "delta": 2.0,
+        "beta": 0.1,
+        "use_bias_correction_kl": False,
+    },
 }
 """Arguments of GRPOConfig."""
 

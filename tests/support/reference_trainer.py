@@ -228,6 +228,8 @@ class Reference:
             losses = losses - entropy_coef * policy.entropy()
         if self.keys["rl.loss_norm"] == "sample":
             return _mean_by_sample(losses, batch.mask).sum() / batch.mask.any(1).sum().clamp(min=1)
+        if self.keys["rl.loss_norm"] == "constant":
+            return (losses * batch.mask).sum(1).mean() / self.keys["rollout.max_response_tokens"]
         return (losses * batch.mask).sum() / batch.mask.sum().clamp(min=1)
 
     # Optimizer --------------------------------------------------------------------------

@@ -28,8 +28,9 @@ OURS = {
     "gspo_by_token": ("token", GSPO),
     "gspo_wide_with_kl": ("sample", {"kind": "gspo", "ratio_cap": 3.0, "kl_coef": 0.1}),
     "cispo": ("token", {"kind": "cispo", "clip_ratio_low": 1.0, "clip_ratio_high": 4.0}),
+    "dr_grpo": (CASES["dr_grpo"]["max_completion_length"], {"kl_coef": 0.1}),
 }
-"""For each of TRL's cases: rl.loss_norm, and the other keys."""
+"""For each of TRL's cases: rl.loss_norm or its constant, and the other keys."""
 
 
 class Bigram(torch.nn.Module):

@@ -21,6 +21,7 @@ from built_trainers import SPEC, Run, in_forks, sealed_batch
 from moe_models import make_moe
 from null_gpu import computing
 from reference_trainer import SemiSyncReference, UpdatesReference
+from run_host import made_up_batch
 from safetensors.torch import load_file, save_file
 from torch.distributed.fsdp import FSDPModule
 from torchft.coordination import LighthouseServer
@@ -31,10 +32,12 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.gpus import ON_GPUS_ENV
 from torchtitan_rl_ft.host.ports import free_port
 from torchtitan_rl_ft.journal.checkpoints import MARKER, read_marker
+from torchtitan_rl_ft.journal.records import LOSS_DIVISOR
 from torchtitan_rl_ft.liveness import pulse
 from torchtitan_rl_ft.liveness.epochs import EPOCH_ENV
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.models.wrapper import parallelize_wrapped
+from torchtitan_rl_ft.rollout.sealing import loss_weights
 from torchtitan_rl_ft.run_folder import REPLICA_ENV, STANDBY_ENV
 from torchtitan_rl_ft.session_folder import Owner
 from torchtitan_rl_ft.supervisor import fatal
@@ -192,6 +195,28 @@ def test_diloco_equals_the_reference_and_a_heal_carries_its_momentum(run, lighth
     assert_close(run.published(), run.reference(SemiSyncReference).train())
     assert len(trainer.state.state_dict()["outer"]) == len(trained_parameters(trainer))
     assert os.environ["TORCH_NCCL_ENABLE_MONITORING"] == "0"
+
+
+@pytest.mark.parametrize("reference", [UpdatesReference, SemiSyncReference])
+def test_a_constant_divisor_holds_in_each_part_of_a_batch(run, request, monkeypatch, reference):
+    def with_divisor(*args):
+        batch = made_up_batch(*args)
+        sample_of = np.arange(batch.n_samples).repeat(batch.lengths())
+        batch.arrays["weights"] = loss_weights(batch.arrays["loss_mask"] > 0, sample_of, 20)
+        batch.meta[LOSS_DIVISOR] = 20
+        return batch
+
+    monkeypatch.setattr("run_host.made_up_batch", with_divisor)
+    run.set(rl__loss_norm="constant", rollout__max_response_tokens=20, training__max_norm=100)
+    if reference is SemiSyncReference:
+        request.getfixturevalue("lighthouse")
+        run.set(fault_tolerance__semi_sync_method="diloco", fault_tolerance__sync_steps=2)
+    else:
+        run.set(rl__updates_per_batch=2)
+    run.serve().build().train()
+    assert_close(run.published(), run.reference(reference).train())
+    with pytest.raises(AssertionError):
+        assert_close(run.published(), run.reference(reference, **{"rl.loss_norm": "token"}).train())
 
 
 def test_a_resumed_job_continues_its_steps_and_their_hooks(run, monkeypatch, caplog):
