@@ -252,7 +252,7 @@ class GenerateRequest(Struct, frozen=True, omit_defaults=True):
     generate one token. 0 turns this off."""
 
     stop_in_thinking: bool = True
-    """Whether `sampling.stop` also applies between `<think>` and `</think>`."""
+    """Whether `sampling.stop` also applies while the model thinks."""
 
     def __post_init__(self) -> None:
         if not self.timeout_s > 0:

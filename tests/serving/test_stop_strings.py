@@ -10,6 +10,7 @@ from torchtitan_rl_ft.data.stop_strings import StopStrings
 from torchtitan_rl_ft.engines.client import EngineUnreachable
 from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.samples import GenerateRequest, Sample
+from torchtitan_rl_ft.serving.sampling.progress import Progress
 from torchtitan_rl_ft.serving.sampling.stopping import Stopper
 
 PIECES = ["<think>", "ab", "ab.", "ab,", "</", "think>", "a", "b!", "c", "ab?", "d"]
@@ -28,6 +29,7 @@ TOKENIZER.decoder = decoders.Fuse()
         (["\n"], "<think>\n</think>\n\na\nb", "<think>\n</think>\n\na\n"),
         (["\na"], "<think></think>\nab", "<think></think>\na"),
         (["</think>"], "<think>a</think>b", "<think>a</think>"),
+        (["[/THINK]"], "[THINK]a[/THINK]b", "[THINK]a[/THINK]"),
     ],
 )
 def test_the_first_string_outside_thinking_ends_a_text(strings, text, kept):
@@ -78,6 +80,15 @@ async def test_a_thought_is_interrupted_only_once():
     assert end == (8, "stop")
     assert sum(len(engine.asked) for engine in bench.engines) == 3
     assert bench.counts == (0, 0) and not bench.moves
+
+
+async def test_an_engine_continues_to_the_end_tag_of_its_own_model():
+    tokenizer = Tokenizer(models.WordLevel({"[THINK]": 0, "ab": 1}))
+    sampling, held = {"max_new_tokens": 9, "stop": "ab"}, [Sample([1], [-0.5], [7], "stop")]
+    request = GenerateRequest("r", [0], 1, sampling, [1], 60.0, held=held, stop_in_thinking=False)
+    stopper, (draft,) = Stopper(request, tokenizer, {EOS}), Progress(request).drafts
+    await stopper.settle([draft])
+    assert draft.finish_reason is None and stopper.for_engine(0) == ["[/THINK]"]
 
 
 @pytest.mark.parametrize("cut", range(1, 9))

@@ -25,8 +25,9 @@ from torchtitan_rl_ft.data.messages import Messages, structure
 from torchtitan_rl_ft.data.quoting import Quoter, clip
 from torchtitan_rl_ft.data.records import excerpt
 from torchtitan_rl_ft.data.rendering import Renderer
-from torchtitan_rl_ft.data.stop_strings import StopStrings, ends_in_thinking
-from torchtitan_rl_ft.data.tool_calls import THINK, ToolChoice, new_call, parse_reply, require_call
+from torchtitan_rl_ft.data.stop_strings import StopStrings
+from torchtitan_rl_ft.data.thinking import Thinking
+from torchtitan_rl_ft.data.tool_calls import ToolChoice, new_call, parse_reply, require_call
 from torchtitan_rl_ft.data.tool_template import ROLES, TOOL_ROLES, ToolTemplate
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
 
@@ -168,7 +169,7 @@ class Dialogue:
     ) -> None:
         """`start` is the part of the first reply's turn that the prompt holds."""
         self._ids, self._start, self._style = array("i", ids), start, style
-        self._codec, self._limits = codec, limits
+        self._codec, self._limits, self._thinking = codec, limits, Thinking.of(codec.tokenizer)
 
     @property
     def prompt_ids(self) -> list[int]:
@@ -183,12 +184,12 @@ class Dialogue:
         opening_tag: bool = True,
     ) -> str:
         """A reply with its thinking. It ends after a string of rollout.stop, but before one of a
-        request's `stop`, as in OpenAI's API. `opening_tag` adds a `<think>` that the prompt holds.
+        request's `stop`, as in OpenAI's API. `opening_tag` adds a start tag that the prompt holds.
         The `first` reply continues the prompt, which may end inside an assistant's message."""
-        thinks = ends_in_thinking(self._start if first else self._style.opening)
-        text = StopStrings(stop, thinks).cut(self._codec.response_text(reply_ids), keep=False)
-        text = StopStrings(self._codec.stop, thinks).cut(text, keep=True)
-        return THINK + text if thinks and opening_tag else text
+        thinking = self._thinking.after(self._start if first else self._style.opening)
+        text = StopStrings(stop, thinking).cut(self._codec.response_text(reply_ids), keep=False)
+        text = StopStrings(self._codec.stop, thinking).cut(text, keep=True)
+        return thinking.opened + text if opening_tag else text
 
     def parse(
         self,
@@ -202,11 +203,11 @@ class Dialogue:
         """The assistant's message in `text`. It has no calls if it is truncated, there are no tools
         or `tool_choice` is "none"."""
         style, text = self._style, self.text(reply_ids, first=first, stop=stop)
-        if truncated or not style.tools or tool_choice == "none":
-            return parse_reply(text, None, style.tools, self._limits.max_calls)
-        form, tools = style.template.form, style.tools
-        message = parse_reply(text, form, tools, self._limits.max_calls, schemas=tools)
-        return require_call(message, tool_choice, style.tools)
+        tools, max_calls = style.tools, self._limits.max_calls
+        if truncated or not tools or tool_choice == "none":
+            return parse_reply(text, None, tools, max_calls, thinking=self._thinking)
+        message = parse_reply(text, style.template.form, tools, max_calls, tools, self._thinking)
+        return require_call(message, tool_choice, tools)
 
     def observe(
         self, reply_ids: Sequence[int], observations: Messages

@@ -3,25 +3,23 @@
 from __future__ import annotations
 
 import bisect
-import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from tokenizers import Tokenizer
 
-from torchtitan_rl_ft.data.tool_calls import END_THINK, THINK
+from torchtitan_rl_ft.data.thinking import END_TAGS, Thinking
 
-_THOUGHT = re.compile(rf"(?<={THINK}).*?(?:{END_THINK}\s*|\Z)", re.DOTALL)
 _OPENING_TOKENS = 16
 
 
 @dataclass(frozen=True)
 class StopStrings:
     """A model that thinks about its answer's format writes the stop string too early. So one does
-    not count inside thinking, or in the blank lines after it, unless it contains `</think>`."""
+    not count inside thinking, or in the blank lines after it, unless it contains an end tag."""
 
     strings: Sequence[str]
-    starts_in_thinking: bool = False
+    thinking: Thinking = Thinking()
     count_in_thinking: bool = False
 
     def cut(self, text: str, *, keep: bool) -> str:
@@ -42,24 +40,20 @@ class StopStrings:
 
     def _spans(self, text: str) -> Iterator[tuple[int, int]]:
         """The first place of each string between any two thoughts."""
-        opening = THINK * self.starts_in_thinking
-        thoughts = _THOUGHT.finditer(opening + text) if self.strings else ()
-        outside = [0, *(at - len(opening) for each in thoughts for at in each.span()), len(text)]
+        thoughts = self.thinking.spans(text) if self.strings else ()
+        outside = [0, *(at for span in thoughts for at in span), len(text)]
         for string in filter(None, self.strings):
-            edges = [0, len(text)] if self.count_in_thinking or END_THINK in string else outside
+            ends_thought = any(tag in string for tag in END_TAGS.values())
+            edges = [0, len(text)] if self.count_in_thinking or ends_thought else outside
             for start, end in zip(edges[::2], edges[1::2], strict=True):
                 if (at := text.find(string, max(0, start - len(string) + 1), end)) >= 0:
                     yield at, at + len(string)
 
 
-def ends_in_thinking(text: str) -> bool:
-    return text.rfind(THINK) > text.rfind(END_THINK)
-
-
-def opens_thinking(tokenizer: Tokenizer, prompt_ids: Sequence[int]) -> bool:
-    """Whether the prompt ends with `<think>`. An earlier tag may be part of an instruction."""
+def opens_thinking(tokenizer: Tokenizer, prompt_ids: Sequence[int]) -> Thinking:
+    """The model's tags, and the one with which the prompt ends, if any."""
     text_ids = [i for i in prompt_ids[-_OPENING_TOKENS:] if i >= 0]  # the others are an image
-    return decode(tokenizer, text_ids).rstrip().endswith(THINK)
+    return Thinking.of(tokenizer).after_prompt(decode(tokenizer, text_ids))
 
 
 def decode(tokenizer: Tokenizer, ids: Sequence[int]) -> str:

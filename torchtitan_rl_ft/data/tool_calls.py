@@ -13,6 +13,7 @@ from collections.abc import Collection, Mapping
 from typing import Any, Literal
 
 from torchtitan_rl_ft.data.records import excerpt
+from torchtitan_rl_ft.data.thinking import END_TAGS, THINK, Thinking
 from torchtitan_rl_ft.data.xml_calls import FUNCTION, read_function
 
 CallForm = Literal["tagged", "xml", "bare", "mistral", "loose mistral"]
@@ -24,9 +25,10 @@ Call = dict[str, Any]
 ToolChoice = str | dict[str, Any]
 """As in OpenAI's chat API: "auto", "none", "required" or {"function": {"name": ...}}."""
 
-CALL, END_CALL, THINK, END_THINK = "<tool_call>", "</tool_call>", "<think>", "</think>"
+CALL, END_CALL = "<tool_call>", "</tool_call>"
 
-_THINKING = f"{THINK}|{END_THINK}"
+_ANY_MODEL = Thinking()
+_THINKING = "|".join(map(re.escape, _ANY_MODEL.tags))
 _PYTHON_TAG, _CALLS = "<|python_tag|>", "[TOOL_CALLS]"
 _OPENING = {None: THINK, "tagged": CALL, "xml": CALL, "bare": _PYTHON_TAG}
 _NAMED = re.compile(r"([^\[]*)(?:\[CALL_ID\](\w*))?\[ARGS\]")
@@ -46,12 +48,13 @@ def parse_reply(
     tools: Collection[str],
     max_calls: int,
     schemas: Mapping[str, Any] | None = None,
+    thinking: Thinking = _ANY_MODEL,
 ) -> dict[str, Any]:
     """The assistant's message. Without `form`, calls stay in its content. Reads from left to right,
     so a call inside thinking and a thinking tag inside an argument are both just text. `schemas`
     has each tool's parameters."""
     content, thoughts, calls, at = "", [], [], 0
-    next_tag = re.compile(f"{_THINKING}|{re.escape(_OPENING.get(form, _CALLS))}")
+    next_tag = re.compile("|".join(map(re.escape, [*thinking.tags, _OPENING.get(form, _CALLS)])))
     for _ in range(max_calls + _SPARE_TAGS):
         if form == "bare" and calls and (start := _BARE_NEXT.match(text, at)):
             call, at = _read_bare(text, start.end(), at + 1)
@@ -69,13 +72,14 @@ def parse_reply(
         if not (tag := next_tag.search(text, at)):
             break
         content += text[at : tag.start()]
-        if tag[0] == THINK:
-            thought = text[tag.end() :].partition(END_THINK)[0]
+        if tag[0] in END_TAGS:
+            thought = text[tag.end() :].partition(END_TAGS[tag[0]])[0]
             thoughts.append(thought)
-            at = tag.end() + len(thought) + len(END_THINK)
-        elif tag[0] == END_THINK:
+            at = tag.end() + len(thought) + len(END_TAGS[tag[0]])
+        elif tag[0] in END_TAGS.values():
             content, calls, at = "", [], tag.end()
-            thoughts = [text[: tag.start()].removeprefix(THINK)]
+            start_tag = next(filter(text.startswith, thinking.start_tags), "")
+            thoughts = [text[len(start_tag) : tag.start()]]
         elif form == "bare":
             call, at = _read_bare(text, tag.end(), at + 1 if calls else tag.end())
             calls.append(call)

@@ -9,6 +9,7 @@ import unicodedata
 from decimal import Decimal
 from typing import Any
 
+from torchtitan_rl_ft.data.thinking import END_TAGS
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.plugins.typed_json import plain
 
@@ -18,7 +19,6 @@ _HASHES = re.compile(r"####[ \t]*([^#\n]+)\Z")
 _TAGGED = re.compile(
     r"<((?:final[_ -]?)?answer|solution)>((?:(?!<\1>).)*?)</\1>", re.DOTALL | re.IGNORECASE
 )
-_THINKING = ("<think>", "</think>"), ("<seed:think>", "</seed:think>"), ("[THINK]", "[/THINK]")
 _NUMBER = re.compile(r"(-?(?:[1-9]\d{0,2}(?:,\d{3})+|\d+))(?:\.0+|(\.\d+))?(?:[eE]([-+]?\d{1,3}))?")
 
 _QUOTED = r"""(?:"(?:[^"\\\n]|\\.)*"|'(?:[^'\\\n]|\\.)*')"""
@@ -42,7 +42,7 @@ def same_text(answer: Any, response: str) -> bool:
 def after_thinking(response: str, prompt: str = "") -> str:
     """The text after the last `</think>`; empty if the response ends while it is thinking.
     Some chat templates open the `<think>` block in the prompt."""
-    for start, end in _THINKING:
+    for start, end in END_TAGS.items():
         _, closed, response = response.rpartition(end)
         if start in response or (not closed and prompt.rstrip().endswith(start)):
             return ""

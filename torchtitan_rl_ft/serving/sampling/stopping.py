@@ -12,8 +12,8 @@ from collections.abc import Collection, Sequence
 
 from tokenizers import Tokenizer
 
-from torchtitan_rl_ft.data.stop_strings import StopStrings, decode, ends_in_thinking, opens_thinking
-from torchtitan_rl_ft.data.tool_calls import END_THINK, THINK
+from torchtitan_rl_ft.data.stop_strings import StopStrings, decode, opens_thinking
+from torchtitan_rl_ft.data.thinking import END_TAGS
 from torchtitan_rl_ft.engines.samples import Draft
 from torchtitan_rl_ft.samples import GenerateRequest
 from torchtitan_rl_ft.serving.sampling.continuation import finish_if_complete
@@ -36,13 +36,12 @@ class Stopper:
             request.stop_in_thinking,
         )
         self._settled: dict[int, int] = {}  # the hash of each sample's tokens
-        self._thinking: dict[int, bool] = {}
+        self._thinking: dict[int, str] = {}  # the start tag of each sample's open thought
 
     def for_engine(self, index: int) -> Sequence[str]:
         """A sample that was interrupted in a thought finishes that thought in one attempt."""
-        return (
-            [END_THINK] if self._thinking.get(index) else self._stops.strings[:MAX_ENGINE_STRINGS]
-        )
+        opened = self._thinking.get(index)
+        return [END_TAGS[opened]] if opened else self._stops.strings[:MAX_ENGINE_STRINGS]
 
     async def settle(self, drafts: Sequence[Draft]) -> int:
         """Correct where the drafts end, while no engine writes them. Returns the tokens removed."""
@@ -62,11 +61,9 @@ class Stopper:
                 self._settled[index] = hash(draft.output_ids.tobytes())
         return removed
 
-    def _read(self, draft: Draft) -> tuple[int | None, bool]:
-        """The length at the first stop string, or else whether a thought is open."""
+    def _read(self, draft: Draft) -> tuple[int | None, str]:
+        """The length at the first stop string, or else the start tag of an open thought."""
         stops, ids = self._stops, draft.output_ids.tolist()
         if (length := stops.length(self._tokenizer, ids)) or stops.count_in_thinking:
-            return length, False
-        return None, ends_in_thinking(
-            THINK * stops.starts_in_thinking + decode(self._tokenizer, ids)
-        )
+            return length, ""
+        return None, stops.thinking.after(decode(self._tokenizer, ids)).opened

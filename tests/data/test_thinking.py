@@ -1,0 +1,67 @@
+"""Rewards, stop strings and tool calls agree on where each family's thinking is."""
+
+from dataclasses import replace
+
+import pytest
+from support.chat_models import byte_tokenizer, save_tokenizer
+from support.tool_models import TOOL_CHATML, call_text, reply_ids
+
+from torchtitan_rl_ft.config.sections import Sections
+from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.data.dialogue import ChatFormat
+from torchtitan_rl_ft.data.thinking import Thinking
+from torchtitan_rl_ft.data.tool_calls import new_call
+from torchtitan_rl_ft.plugins.protocols import Prompt
+from torchtitan_rl_ft.rewards.answers import exact_match
+
+FAMILIES = [("<think>", "</think>"), ("<seed:think>", "</seed:think>"), ("[THINK]", "[/THINK]")]
+TOOLS = [{"type": "function", "function": {"name": name}} for name in "fg"]
+
+
+def model(folder, special, opening=""):
+    tokenizer = byte_tokenizer()
+    tokenizer.add_special_tokens(list(special))
+    template = f"{TOOL_CHATML}{{{{ '{opening}' if add_generation_prompt }}}}"
+    save_tokenizer(folder, tokenizer, chat_template=template, eos_token="<|close|>")
+    return Codec.of(folder, stop=["</answer>"])
+
+
+def parsed(codec, text):
+    chat, prompt = ChatFormat(Sections(), codec, codec.folder, print), Prompt("", raw="Hi")
+    return chat.open(prompt, chat.messages(prompt), TOOLS).parse(reply_ids(codec, text))
+
+
+@pytest.mark.parametrize("in_prompt", [False, True])
+@pytest.mark.parametrize(("start", "end"), FAMILIES)
+def test_nothing_counts_inside_a_thought(tmp_path, start, end, in_prompt):
+    opening, written = (start, "") if in_prompt else ("", start)
+    codec, prompt = model(tmp_path, (start, end), opening), Prompt(f"Hi{opening}", "42")
+    thought = f"<answer>7</answer>? Or {call_text('f')}"
+    answered = f"{written}{thought}{end}<answer>42</answer>"
+    response = codec.as_sampled(f"{answered} Or 8.", codec.encode(prompt.text))
+    assert response.text == answered and exact_match(prompt, response) == 1
+    assert exact_match(prompt, replace(response, text=f"{written}<answer>42</answer>")) == 0
+
+    unfinished = {"role": "assistant", "content": "", "reasoning_content": thought}
+    assert parsed(codec, written + thought) == unfinished
+    called = parsed(codec, f"{written}{thought}{end}{call_text('g')}")
+    assert called == unfinished | {"tool_calls": [new_call("g", {})]}
+
+
+def test_another_familys_tag_can_be_a_heading(tmp_path):
+    codec, text = model(tmp_path, FAMILIES[0]), "[THINK] Easy. [SAY] <answer>1</answer>"
+    assert codec.as_sampled(f"{text} Or 2.").text == text
+    message = parsed(codec, f"[THINK] Easy. {call_text('f')}")
+    assert (message["content"], message["tool_calls"]) == ("[THINK] Easy.", [new_call("f", {})])
+
+
+@pytest.mark.parametrize(
+    ("text", "opened"),
+    [
+        ("[THINK]<think>[/THINK]", ""),
+        ("[THINK]</think>", "[THINK]"),
+        ("<think></think><think>", "<think>"),
+    ],
+)
+def test_only_its_own_end_tag_closes_a_thought(text, opened):
+    assert Thinking().after(text).opened == opened
