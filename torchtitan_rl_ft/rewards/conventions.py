@@ -16,14 +16,17 @@ from enum import Enum
 from types import SimpleNamespace
 from typing import Any
 
+from torchtitan_rl_ft.images.marks import MARK
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
+from torchtitan_rl_ft.rewards import swift
 from torchtitan_rl_ft.rewards.scores import keeping_all
 
 Function = Callable[..., Any]
 
 SIGNATURES = (
     "(data_source, solution_str, ground_truth, extra_info) as in verl, (prompts, completions, "
-    "**columns) as in TRL, (args, sample) as in slime, or (prompt, response)"
+    "**columns) as in TRL, (args, sample) as in slime, (reward_inputs) as in EasyR1, or "
+    "(prompt, response)"
 )
 
 
@@ -75,7 +78,17 @@ def detect(function: Function) -> Convention | None:
         return NATIVE
     if {"data_source", "extra_info"} & set(names):
         return VERL
-    return TRL if "prompts" in names or uses_environments(function) else None
+    if "prompts" in names or uses_environments(function):
+        return TRL
+    if names and names[0] in ("reward_input", "reward_inputs") and "response" not in names:
+        return EASYR1 if _takes_a_batch(function, names[0]) else EASYR1_SEQUENTIAL
+    return None
+
+
+def _takes_a_batch(function: Function, parameter: str) -> bool:
+    """EasyR1 reads REWARD_TYPE in the function's file. Files that are older lack it."""
+    declared = getattr(inspect.unwrap(function), "__globals__", {}).get("REWARD_TYPE")
+    return declared == "batch" or (declared != "sequential" and parameter == "reward_inputs")
 
 
 def uses_environments(function: Any) -> bool:
@@ -183,21 +196,70 @@ def _trl(function: Function, call: RewardCall) -> Any:
     """As in TRL, a text prompt gives text. A function that reads it as messages gets messages."""
 
     def again_with_messages(error: Exception) -> Any:
-        if isinstance(call.prompt.raw, list) or not _read_text_as_messages(error):
+        chat = isinstance(call.prompt.raw, list)
+        if chat and re.search(r"^'list' object has no attribute|got 'list'$", str(error)):
+            error.args = (
+                f"{error}. As in TRL, each completion is a list of messages. For strings, as in "
+                f"ms-swift, add the option ?{swift.OPTION} to the reward",
+            )
+        if chat or not _read_text_as_messages(error):
             raise error
         prompt = replace(call.prompt, raw=[{"role": "user", "content": call.prompt.question}])
         return _call_trl(function, replace(call, prompt=prompt))
+
+    return _recovering(lambda: _call_trl(function, call), again_with_messages)
+
+
+def _swift(function: Function, call: RewardCall) -> Any:
+    """TRL's call with strings for completions, and ms-swift's own columns. A function that reads a
+    string as messages is called as in TRL."""
+    responses, raw = call.responses, call.prompt.raw or call.prompt.text
+    asked = raw if isinstance(raw, list) else [{"role": "user", "content": raw}]
+    asked = [message | {"content": _as_text(message.get("content"))} for message in asked]
+    replies = [r.messages or [{"role": "assistant", "content": r.text}] for r in responses]
+    own = {
+        "completions": [r.text for r in responses],
+        "messages": [_copied([*asked, *reply]) for reply in replies],
+        "response_token_ids": [list(r.token_ids) for r in responses],
+        "finish_reason": [r.finish_reason for r in responses],
+        "is_truncated": [r.finish_reason == "length" for r in responses],
+    }
+
+    def with_strings(**of_trl: Any) -> Any:
+        keywords = _keywords(function, of_trl | own, on_demand=_answers(call)) | call.options
+        if "completions" in _parameters(function):
+            return function(**keywords)
+        keywords.pop("completions", None)
+        return function(own["completions"], **keywords)
+
+    def again_as_in_trl(error: Exception) -> Any:
+        if not _read_text_as_messages(error):
+            raise error
+        return _trl(function, call)
+
+    return _recovering(lambda: _call_trl(with_strings, replace(call, options={})), again_as_in_trl)
+
+
+def _as_text(content: Any) -> Any:
+    """A message's content with `<image>` for each image."""
+    if isinstance(content, list):
+        return "".join(part.get("text", "<image>") for part in content)
+    return content and MARK.sub("<image>", content)
+
+
+def _recovering(attempt: Callable[[], Any], recover: Callable[[Exception], Any]) -> Any:
+    """`recover` gets the errors that completions of another type can cause."""
 
     async def awaited(results: Awaitable[Any]) -> Any:
         try:
             return await results
         except (TypeError, AttributeError, IndexError) as e:
-            return await again_with_messages(e)
+            return await recover(e)
 
     try:
-        results = _call_trl(function, call)
+        results = attempt()
     except (TypeError, AttributeError, IndexError) as e:
-        return again_with_messages(e)
+        return recover(e)
     return awaited(results) if inspect.isawaitable(results) else results
 
 
@@ -234,19 +296,56 @@ def _call_trl(function: Function, call: RewardCall) -> Any:
     }
     if call.environments is not None:
         arguments["environments"] = call.environments
-    aliases = () if prompt.answer is None else ("answer", "ground_truth", "solution")
-    answers = dict.fromkeys(aliases, _copied([prompt.answer] * n))
-    results = function(**_keywords(function, arguments, on_demand=answers) | call.options)
+    results = function(**_keywords(function, arguments, on_demand=_answers(call)) | call.options)
+    return _then(
+        results, lambda values: [keeping_all(logged, {"score": v}) for v in _one_each(values, n)]
+    )
 
-    def checked(values: Any) -> list[Any]:
-        if not isinstance(values, Iterable) or len(values := list(values)) != n:
-            raise ValueError(f"expected a list of {n} rewards, got {values!r:.80}")
-        return [keeping_all(logged, {"score": value}) for value in values]
 
-    async def awaited(values: Awaitable[Any]) -> list[Any]:
-        return checked(await values)
+def _answers(call: RewardCall) -> dict[str, Any]:
+    """The reference answer under its usual names."""
+    aliases = () if call.prompt.answer is None else ("answer", "ground_truth", "solution")
+    return dict.fromkeys(aliases, _copied([call.prompt.answer] * len(call.responses)))
 
-    return awaited(results) if inspect.isawaitable(results) else checked(results)
+
+def _one_each(values: Any, n: int) -> list[Any]:
+    if not isinstance(values, Iterable) or len(values := list(values)) != n:
+        raise ValueError(f"expected a list of {n} rewards, got {values!r:.80}")
+    return values
+
+
+def _then(result: Any, convert: Callable[[Any], Any]) -> Any:
+    """`convert(result)`, or an awaitable of it if the result is one."""
+
+    async def awaited() -> Any:
+        return convert(await result)
+
+    return awaited() if inspect.isawaitable(result) else convert(result)
+
+
+def _easyr1(function: Function, call: RewardCall) -> Any:
+    inputs = [_easyr1_input(call.prompt, response) for response in call.responses]
+    results = function(inputs, **call.options)
+    return _then(results, lambda scores: list(map(_overall, _one_each(scores, len(inputs)))))
+
+
+def _easyr1_sequential(function: Function, call: RewardCall) -> Any:
+    return _then(function(_easyr1_input(call.prompt, call.responses[0]), **call.options), _overall)
+
+
+def _easyr1_input(prompt: Prompt, response: Response) -> dict[str, Any]:
+    return {
+        "response": response.transcript or response.text,
+        "response_length": len(response.token_ids),
+        "ground_truth": _copied(prompt.answer),
+    }
+
+
+def _overall(result: Any) -> dict[str, Any]:
+    if not isinstance(result, Mapping) or "overall" not in result:
+        raise ValueError(f'expected a dict with "overall", as in EasyR1, got {result!r:.80}')
+    others = {name: value for name, value in result.items() if name != "overall"}
+    return keeping_all(others, {"score": result["overall"]})
 
 
 def _copied(value: Any) -> Any:
@@ -315,3 +414,6 @@ NATIVE = Convention("native", _native)
 VERL = Convention("verl", _verl)
 TRL = Convention("TRL", _trl, batched=True)
 SLIME = Convention("slime", _slime)
+SWIFT = Convention("ms-swift", _swift, batched=True)
+EASYR1 = Convention("EasyR1", _easyr1, batched=True)
+EASYR1_SEQUENTIAL = Convention("EasyR1", _easyr1_sequential)

@@ -22,7 +22,8 @@ from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.plugins.stacks import log_stack_on_signals, logging_stack_on_exit
 from torchtitan_rl_ft.plugins.workers.child import failure
 from torchtitan_rl_ft.plugins.workers.overlap import OverlappingCalls
-from torchtitan_rl_ft.rewards.conventions import NATIVE, SIGNATURES, TRL, RewardCall, detect
+from torchtitan_rl_ft.rewards import swift
+from torchtitan_rl_ft.rewards.conventions import NATIVE, SIGNATURES, SWIFT, TRL, RewardCall, detect
 from torchtitan_rl_ft.rewards.judge import Ticket, holding
 from torchtitan_rl_ft.rewards.scores import Score
 
@@ -39,16 +40,23 @@ class RewardWorker:
         event_loop()
         self._args = args
         self._function: Any = loading.find("rl.reward", spec)
-        self._options = PluginSpec.parse(spec).keywords
+        self._options = swift.own_options(spec)
+        for_swift = swift.is_for_swift(self._function, spec)
         is_partial = isinstance(self._function, functools.partial)
         if inspect.isclass(self._function.func if is_partial else self._function):
             context = _context(seed, model_path)
-            self._function, self._options = loading.load("rl.reward", spec, context), {}
+            if for_swift:
+                self._function = swift.construct(self._function, spec, context, args)
+            else:
+                self._function = loading.load("rl.reward", spec, context)
+            self._options = {}
         # As in the rollout process, a `module:name` plug-in may name its parameters freely.
         default = None if PluginSpec.parse(spec).is_file else NATIVE
         if PluginSpec.parse(spec).is_object and _takes_keywords(self._function):
             default = TRL
-        convention = (detect(self._function) or default) if callable(self._function) else None
+        convention = None
+        if callable(self._function):
+            convention = SWIFT if for_swift else detect(self._function) or default
         if convention is None:
             raise ConfigError(
                 f"rl.reward = {spec!r}: cannot tell how to call it. Name its parameters "

@@ -5,18 +5,19 @@ from __future__ import annotations
 import asyncio
 import math
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
-from torchtitan_rl_ft.config.derived.plugin_spec import BUILT_IN_REWARDS
+from torchtitan_rl_ft.config.derived.plugin_spec import BUILT_IN_REWARDS, SCRIPT
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.plugins.protocols import Prompt, describe_prompt
 from torchtitan_rl_ft.plugins.typed_json import plain
+from torchtitan_rl_ft.rewards import swift
 from torchtitan_rl_ft.rewards.answers import final_answer, references
-from torchtitan_rl_ft.rewards.conventions import VERL
+from torchtitan_rl_ft.rewards.conventions import TRL, VERL
 from torchtitan_rl_ft.rewards.functions import RewardFailed
-from torchtitan_rl_ft.rewards.weighted import WeightedRewards
+from torchtitan_rl_ft.rewards.weighted import SKIPPED, Judged, Term, WeightedRewards
 
 PROBED_ROWS = 4
 _END_OF_PROMPT = "Assistant: <|im_start|>assistant\n"  # what rewards for early verl search for
@@ -51,11 +52,19 @@ async def reference_warning(
 ) -> str | None:
     """Warn if no reference of `with_reference` beats a wrong answer, and a cause can be shown.
     The prompts of an evaluation set are compared with those of `training`."""
+    known: list[tuple[Prompt, str, Judged]] = []
+
+    async def judge(row: Prompt, text: str) -> Judged:
+        for known_row, known_text, judged in known:
+            if known_row is row and known_text == text:
+                return judged
+        known.append((row, text, await rewards.judge(row, [codec.as_sampled(text)])))
+        return known[-1][-1]
 
     async def wins(rows: Sequence[Prompt], start: str = "") -> bool:
         for row in rows:
             for texts in _pairs(row):
-                right, wrong = [await _reward(rewards, codec, row, start + text) for text in texts]
+                right, wrong = [_reward(await judge(row, start + text)) for text in texts]
                 if right > wrong:
                     return True
         return False
@@ -63,6 +72,8 @@ async def reference_warning(
     is_verl = any(term.function.convention == VERL.name for term in rewards.terms)
     try:
         async with asyncio.timeout(timeout_s):
+            if prompts and (terms := await _needing_strings(judge, rewards.terms, prompts[0])):
+                return _ask_for_strings(terms)
             if not prompts or await wins(prompts):
                 return None
             if any(term.spec in BUILT_IN_REWARDS and term.weight > 0 for term in rewards.terms):
@@ -81,6 +92,44 @@ async def reference_warning(
         "rl.reward scores the reference answer no higher than a wrong one: "
         f"{describe_prompt(prompts[0])} has the answer {prompts[0].answer!r:.60} of type "
         f"{type(prompts[0].answer).__name__}. {cause}"
+    )
+
+
+async def _needing_strings(
+    judge: Callable[[Prompt, str], Awaitable[Judged]], terms: Sequence[Term], prompt: Prompt
+) -> list[Term]:
+    """The functions that give all responses one score as messages, but not as strings."""
+
+    async def scores(row: Prompt, of: list[Term]) -> dict[str, set[float | None]]:
+        """By name. It stops when each function has given two."""
+        found: dict[str, set[float | None]] = {term.name: set() for term in of}
+        for text in (text for pair in _pairs(row) for text in pair):
+            if all(len(values) > 1 for values in found.values()):
+                break
+            judged = await judge(row, text)
+            for name, values in found.items():
+                (score,) = judged.scores[name]
+                if not score.error and score is not SKIPPED:
+                    values.add(score.value)
+        return found
+
+    if not isinstance(prompt.raw, list):
+        return []
+    suspects = [term for term in terms if term.function.convention == TRL.name]
+    as_messages = await scores(prompt, suspects)
+    suspects = [term for term in suspects if len(as_messages[term.name]) == 1]
+    as_strings = await scores(replace(prompt, raw=prompt.question), suspects)
+    return [term for term in suspects if len(as_strings[term.name]) > 1]
+
+
+def _ask_for_strings(terms: Sequence[Term]) -> str:
+    # Only a reward in a file or module takes options, not a script's object.
+    specs = [term.spec.replace(f"{SCRIPT}:", "FILE.py:") for term in terms]
+    specs = [f"{spec}{'&' if '?' in spec else '?'}{swift.OPTION}" for spec in specs]
+    return (
+        f"{', '.join(term.name for term in terms)} in rl.reward: right and wrong answers get the "
+        "same score as lists of messages, which TRL passes for this data. Their scores differ as "
+        f"strings, which ms-swift passes. For strings, write {' and '.join(map(repr, specs))}"
     )
 
 
@@ -146,9 +195,8 @@ def _tags(prompt: Prompt) -> list[str]:
     return list(dict.fromkeys(re.findall(r"</(\w+)>", prompt.text)))[:4]
 
 
-async def _reward(rewards: WeightedRewards, codec: Codec, prompt: Prompt, text: str) -> float:
+def _reward(judged: Judged) -> float:
     """Minus infinity if the response is unjudged. Raises RewardFailed."""
-    judged = await rewards.judge(prompt, [codec.as_sampled(text)])
     if errors := [score.error for (score,) in judged.scores.values() if score.error]:
         raise RewardFailed(errors[0])
     return -math.inf if math.isnan(judged.rewards[0]) else judged.rewards[0]

@@ -1,0 +1,62 @@
+"""Recognizes and constructs ms-swift's rewards, whose signature is the same as TRL's."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from types import SimpleNamespace
+from typing import Any
+
+from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.plugins.protocols import PluginContext
+
+OPTION = "convention=swift"
+
+
+def is_for_swift(reward: Any, spec: str) -> bool:
+    """True if `spec` has the OPTION, or if the reward's class derives from one of ms-swift's."""
+    if _asks_for_swift(spec):
+        return True
+    reward = reward.func if isinstance(reward, functools.partial) else reward
+    bases = (reward if inspect.isclass(reward) else type(reward)).__mro__
+    return any(b.__module__.startswith("swift.") and b.__name__.endswith("ORM") for b in bases)
+
+
+def own_options(spec: str) -> dict[str, Any]:
+    """The options that are meant for the reward itself."""
+    options = PluginSpec.parse(spec).keywords
+    if _asks_for_swift(spec):
+        del options["convention"]
+    return options
+
+
+def construct(reward_class: Any, spec: str, context: PluginContext, job: dict[str, Any]) -> Any:
+    """ms-swift passes its settings as `args`, or in version 3 by name. Here they are the options of
+    `spec`, and a few of `job`, which has slime's names. Raises ConfigError."""
+    settings = {
+        **vars(context),
+        "options": PluginSpec.parse(spec).options,
+        "model": str(context.model_path),
+        "max_completion_length": job.get("rollout_max_response_len"),
+        "num_generations": job.get("n_samples_per_prompt"),
+        **own_options(spec),
+    }
+    args = SimpleNamespace(**settings)
+    offered = settings | {"args": args, "context": args}  # any class may ask for the context
+    parameters = inspect.signature(reward_class).parameters.values()
+    names = [p.name for p in parameters if p.kind is not p.VAR_POSITIONAL]
+    if any(p.kind is p.VAR_KEYWORD for p in parameters):
+        names.append("args")
+    try:
+        return reward_class(**{name: offered[name] for name in names if name in offered})
+    except Exception as e:  # the user's code
+        raise ConfigError(
+            f"rl.reward = {spec!r}: {type(e).__name__}: {e}. If it needs a setting of ms-swift, "
+            "add that as an option, as in file.py:Class?name=value&other=value"
+        ) from e
+
+
+def _asks_for_swift(spec: str) -> bool:
+    """Any other value is for a function that has a parameter of this name."""
+    return PluginSpec.parse(spec).options.get("convention", "").lower() in ("swift", "ms-swift")
