@@ -40,7 +40,9 @@ def test_code_and_pickles_travel_in_neither_direction(scene):  # noqa: F811
     new = scene.start("new")
     assert [name for name in CODE if (new / name).exists()] == []
     assert json.dumps(f"{frame}\nKeyError") in (new / events.name).read_text()
-    assert sql(new, "SELECT snapshot FROM turns WHERE sample = 9") == [(None,)]
+    assert sql(new, "SELECT snapshot FROM turns WHERE sample = 9") == [(None,), (None,)]
+    ((last,),) = sql(new, "SELECT record FROM turns WHERE sample = 9 ORDER BY id DESC LIMIT 1")
+    assert json.loads(last)["outcome"] == "abandoned"
 
 
 def test_downloaded_checkpoints_stay_marked_in_a_copy(scene, tmp_path):  # noqa: F811

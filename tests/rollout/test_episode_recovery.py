@@ -7,7 +7,11 @@ from episode_hosts import EpisodeJob
 from lost_episodes import lose, never
 from waiting import until
 
+from torchtitan_rl_ft.journal.backup import drop_pickles
+from torchtitan_rl_ft.journal.stored_run import FILE_NAME
+from torchtitan_rl_ft.rollout.episode_state import End, abandoning
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, ServingUnavailable
+from torchtitan_rl_ft.samples import encode
 
 
 @pytest.mark.parametrize(
@@ -35,6 +39,26 @@ async def test_an_abandoned_episode_repeats_nothing_and_is_not_trained(tmp_path,
     batch, events = await lose(job, what)
     assert set(batch.arrays["group_ids"]) == {2} and len(events("drop")) == 1
     assert job.runs() == {(1, 1): 6, (2, 1): 6, (3, 1): 3}
+
+
+@pytest.mark.parametrize(
+    ("source", "groups", "runs"),
+    [("Game", {2}, {(1, 1): 6, (2, 1): 6, (3, 1): 3}), ("add", {1}, ONCE)],
+)
+async def test_a_download_repeats_no_call_of_an_episode_that_would_resume(
+    tmp_path, source, groups, runs
+):
+    job = EpisodeJob(tmp_path, source, environment__recovery="resume")
+    job.model.stalls = lambda request, turn: turn == 3
+    async with job.running() as host:
+        await until(lambda: job.model.stalled == 3 == host.journal.partial_count(1), timeout_s=30)
+    drop_pickles(next(tmp_path.rglob(FILE_NAME)), abandoning)
+    job.model.stalls = never
+    assert set((await job.batch()).arrays["group_ids"]) == groups and job.runs() == runs
+
+
+def test_a_download_keeps_the_result_of_a_finished_episode():
+    assert abandoning(encode(End("done", reward=1.0))) is None
 
 
 @pytest.mark.extended

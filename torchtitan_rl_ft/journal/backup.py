@@ -24,14 +24,23 @@ def write(rows: Rows, copy: Path) -> None:
         rows.db.backup(db)
 
 
-def drop_pickles(copy: Path) -> None:
-    """Remove the environments' snapshots from a journal that has come from elsewhere. Their
-    episodes are then replayed. Raises JournalError."""
+def drop_pickles(copy: Path, ending: Callable[[bytes], bytes | None]) -> None:
+    """Remove the environments' snapshots from a journal that has come from elsewhere. Without its
+    snapshot an episode would repeat its calls, so `ending` gets its last record, and returns one
+    to append, if any. Raises JournalError."""
     try:
         with contextlib.closing(sqlite3.connect(copy, isolation_level=None)) as db:
             query = "SELECT name FROM sqlite_master WHERE type = 'trigger' AND sql != ?"
             for (name,) in db.execute(query, [schema.COUNT_ISSUED.strip()]).fetchall():
                 raise sqlite3.DatabaseError(f"unknown trigger {name!r}")  # it could add one later
+            last_rows = db.execute(
+                "SELECT group_id, sample, policy_step, record FROM turns WHERE id IN"
+                " (SELECT max(id) FROM turns GROUP BY group_id, sample HAVING count(snapshot))"
+            )
+            db.executemany(
+                "INSERT INTO turns (group_id, sample, policy_step, record) VALUES (?, ?, ?, ?)",
+                [(*episode, end) for *episode, last in last_rows if (end := ending(last))],
+            )
             db.execute("UPDATE turns SET snapshot = NULL")
     except sqlite3.Error as e:
         raise sqlite_error(e, "write", str(copy)) from e

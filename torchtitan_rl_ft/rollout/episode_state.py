@@ -9,9 +9,11 @@ An agent's observation names the row that it and the next reply belong to, and c
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from dataclasses import dataclass, field
 
+import msgspec
 from msgspec import Struct
 
 from torchtitan_rl_ft.config.sections import Sections
@@ -23,7 +25,7 @@ from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rollout.episode import Row
 from torchtitan_rl_ft.rollout.serving_client import row_label
 from torchtitan_rl_ft.rollout.transcript import Outcome, Transcript
-from torchtitan_rl_ft.samples import NOT_SAMPLED, Column, Ids, Sample
+from torchtitan_rl_ft.samples import NOT_SAMPLED, Column, Ids, Sample, encode
 
 
 class EpisodeStart(Struct, tag=True, omit_defaults=True):
@@ -85,6 +87,14 @@ class End(Struct, tag=True):
 
 
 Record = EpisodeStart | Reply | Observation | EpisodeRecovery | End
+
+
+def abandoning(last_record: bytes) -> bytes | None:
+    """The record that ends an episode whose snapshot a download drops. None if it has ended."""
+    with contextlib.suppress(msgspec.DecodeError):  # another kind of record
+        msgspec.json.decode(last_record, type=End)
+        return None
+    return encode(End("abandoned", "its snapshot was not taken from the mirror"))
 
 
 @dataclass

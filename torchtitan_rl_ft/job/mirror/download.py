@@ -54,6 +54,7 @@ from torchtitan_rl_ft.journal.protocol import CheckpointRef
 from torchtitan_rl_ft.journal.stored_run import FILE_NAME
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR
+from torchtitan_rl_ft.rollout.episode_state import abandoning
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.serving.policy.versions import VersionStore
 from torchtitan_rl_ft.session_folder import SessionUnreadable
@@ -213,7 +214,7 @@ class Download:
                 self._lineage.rollbacks.append(Rollback(intent.wall_s, held.tip))
             journal.free_through((back or held).step)
             journal.move_checkpoints(lambda path: str(self._checkpoints / Path(path).name))
-        backup.drop_pickles(new.journal / FILE_NAME)
+        backup.drop_pickles(new.journal / FILE_NAME, abandoning)
         stored = json.loads(new.resolved_config.read_bytes())
         stored["homes"] = msgspec.to_builtins([home := homes.Home.of(job)])
         own = ["job.dump_folder", *home.outputs, homes.SESSION, KEY, *load_schema().marked(COMMAND)]
