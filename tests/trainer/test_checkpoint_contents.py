@@ -9,6 +9,7 @@ import random
 import resource
 import signal
 import threading
+from collections import deque
 from fractions import Fraction
 
 import numpy as np
@@ -101,6 +102,39 @@ def test_own_objects_come_back_but_from_a_mirror_only_if_allowed(one_rank, tmp_p
         restored()
     with torch.serialization.safe_globals([Fraction]):
         assert restored() == Fraction(1, 3)
+
+
+def test_numpy_values_and_deques_come_back_from_a_mirror(one_rank, tmp_path):
+    values = {
+        "norms": deque([np.float32(0.5), 2.0, deque()], maxlen=4),
+        "scalars": (np.float64(0.1), np.int64(3), np.True_, np.str_("ab")),
+        "array": np.arange(6, dtype=">i2").reshape(2, 3).T,
+    }
+    saved, found, warnings = TinyTrainer(tmp_path), TinyTrainer(tmp_path), []
+    saved.manager.add_part("own", values)
+    saved.manager.warn_for_mirror = warnings.append
+    saved.train()
+    saved.manager.save(1)
+    saved.path().with_name(DOWNLOADED).touch()
+    found.manager.add_part("own", state := dict.fromkeys(values))
+    found.manager.restore(saved.path())
+    assert repr(state["norms"]) == repr(values["norms"]) and not warnings
+    assert repr(state["scalars"]) == repr(values["scalars"])
+    assert type(state["array"]) is np.ndarray and state["array"].flags.writeable
+    assert state["array"].tolist() == [[0, 3], [1, 4], [2, 5]]
+
+
+@pytest.mark.parametrize("value", [deque([Fraction(1, 3)]), np.array([None]), np.zeros(1, "i4,i4")])
+def test_the_first_save_names_what_a_download_would_refuse(one_rank, tmp_path, value):
+    trainer, warnings = TinyTrainer(tmp_path), []
+    trainer.manager.add_part("own", {"value": value})
+    trainer.manager.warn_for_mirror = warnings.append
+    for step in (1, 2):
+        trainer.train()
+        trainer.manager.save(step)
+    (warning,) = warnings
+    assert f"objects in own.value ({type(value).__name__})." in warning
+    assert trainer.told == ["saved 1", "saved 2"]
 
 
 def test_a_checkpoint_is_locked_until_it_is_complete(one_rank, tmp_path, monkeypatch):

@@ -10,7 +10,10 @@ from typing import Any
 
 import torch
 import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.stateful import Stateful
 from typing_extensions import override
+
+from torchtitan_rl_ft.platform.data_only import as_data, is_data
 
 _INDEX_NAMES = {
     "pathlib": ("PosixPath",),
@@ -44,6 +47,16 @@ class Reader(dcp.FileSystemReader):
 class Planner(dcp.DefaultLoadPlanner):
     @override
     def load_bytes(self, read_item: dcp.ReadItem, value: io.BytesIO) -> None:
-        plain = io.BytesIO()
-        torch.save(torch.load(value, weights_only=True), plain)
-        super().load_bytes(read_item, io.BytesIO(plain.getvalue()))
+        super().load_bytes(read_item, as_data(value))
+
+
+def refused_entries(state: dict[str, Any]) -> list[str]:
+    """The entries that `Planner` would not load from a checkpoint of `state`."""
+    parts = {k: v.state_dict() if isinstance(v, Stateful) else v for k, v in state.items()}
+    planner = dcp.DefaultSavePlanner()
+    planner.set_up_planner(parts)  # it flattens them as a save does
+    return [
+        f"{name} ({type(value).__name__})"
+        for name, value in planner.state_dict.items()
+        if not (isinstance(value, torch.Tensor) or is_data(value))
+    ]

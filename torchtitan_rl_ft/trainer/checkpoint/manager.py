@@ -19,7 +19,7 @@ import logging
 import pickle
 import secrets
 import shutil
-from collections.abc import Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -55,7 +55,7 @@ from torchtitan_rl_ft.journal.checkpoints import (
 )
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
-from torchtitan_rl_ft.platform.dcp_reading import Reader
+from torchtitan_rl_ft.platform.dcp_reading import Reader, refused_entries
 from torchtitan_rl_ft.storage.pause import patiently
 from torchtitan_rl_ft.trainer.checkpoint import storage
 from torchtitan_rl_ft.trainer.checkpoint.folder import Remover, WriteLock, require_same_folder
@@ -162,6 +162,8 @@ class RLCheckpointManager(CheckpointManager):
         """What an asynchronous save writes, as far as it covers the state."""
         self.due_step: int | None = None
         """A step that is saved even if it is off the interval."""
+        self.warn_for_mirror: Callable[[str], None] | None = None
+        """If set, the next save tells it of objects that a download could not load."""
         self._without_rng = False
         self._in_flight: _Save | None = None
         self._saves_last = True
@@ -376,6 +378,7 @@ class RLCheckpointManager(CheckpointManager):
         to_hf: bool = False,
     ) -> Any:
         assert not to_hf, "`_save_in_hf` converts a finished checkpoint"
+        self._check_for_mirror(state_dict)
         writer = storage.Writer(checkpoint_id)
         if async_mode == AsyncMode.DISABLED:
             dcp.save(state_dict, storage_writer=writer, process_group=self._link.group)
@@ -393,6 +396,17 @@ class RLCheckpointManager(CheckpointManager):
         with contextlib.closing(storage.Stager(self.host_copy.by_storage())) as stager:
             buffer.reader = start(async_stager=stager)
         return buffer.reader
+
+    def _check_for_mirror(self, state_dict: dict[str, Any]) -> None:
+        warn, self.warn_for_mirror = self.warn_for_mirror, None
+        if warn and (refused := refused_entries(state_dict)) and self._link.is_leader:
+            more = f" and {len(refused) - 1} more" if refused[1:] else ""
+            warn(
+                f"a job could not resume from checkpoint.mirror, which is read as data only: the "
+                f"checkpoint has objects in {refused[0]}{more}. Store tensors, numbers, text, "
+                "lists or dicts there, or allow the classes with "
+                "torch.serialization.add_safe_globals in the module that uses them"
+            )
 
     def _write(self, curr_step: int, last_step: bool) -> bool:
         marker = self._coordinator.marker()
