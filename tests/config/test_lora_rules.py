@@ -1,13 +1,14 @@
 """What `[lora]` accepts, at a start and at a resume."""
 
 import json
+import shutil
 from pathlib import Path
 
 import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from torchtitan_rl_ft.config.derived.lora import job_lora
+from torchtitan_rl_ft.config.derived.lora import job_lora, keeps_base_as_reference, trainer_lora
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job.model_identity import record_model
@@ -16,6 +17,7 @@ from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS, peft_key
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.preflight.rules import lora, unused_keys
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
+from torchtitan_rl_ft.weights.initial_adapter import initial_folder
 
 RANK, FROM = "--lora.rank=2", "--lora.adapter_path=adapter"
 KEY = peft_key("model.layers.0.self_attn.q_proj.lora_B")
@@ -92,6 +94,32 @@ def test_a_job_without_trainers_keeps_the_record_of_the_adapter():
     record_model(job(RANK), fresh=True)
     record_model(job("--rollout.debug_mode=rollout_only"), fresh=True)
     require_same_model(job(RANK), job(RANK))
+
+
+def test_each_job_has_a_copy_of_the_adapter_that_the_run_started_from():
+    record_model(job(FROM), fresh=True)
+    copy, weights = Path(initial_folder(job(FROM))), Path("adapter", ADAPTER_WEIGHTS).read_bytes()
+    shutil.rmtree(copy)  # as after a download from the mirror
+    record_model(job(FROM), fresh=False)
+    assert not keeps_base_as_reference(job(FROM))
+    write_adapter(folder="other", lora_alpha=5)
+    shutil.copytree("other", "adapter", dirs_exist_ok=True)
+    assert Path(initial_folder(job(FROM)), ADAPTER_WEIGHTS).read_bytes() == weights
+    assert trainer_lora(job(FROM), Path("base")).alpha == 3
+    record_model(job(FROM), fresh=True)
+    assert (copy / ADAPTER_WEIGHTS).read_bytes() != weights
+
+
+def test_a_run_of_an_earlier_release_is_told_that_it_keeps_the_base(monkeypatch):
+    monkeypatch.setattr(lora, "holds_run", lambda job: True)
+    record_model(job(FROM), fresh=True)
+    assert not said(FROM, "--rl.kl_coef=0.1", rule=lora.warnings)
+    record = Path("run/model_metadata/lora.json")
+    record.write_text(record.read_text().replace(',"kl_to_initial":true', ""))
+    Path("run/model_metadata/weights.xxh3").unlink()  # so that the record is written again
+    record_model(job(FROM), fresh=False)
+    assert "still refers to the base" in said(FROM, "--rl.kl_coef=0.1", rule=lora.warnings)[0]
+    assert not said(FROM, rule=lora.warnings)
 
 
 def test_settings_without_effect_are_named():

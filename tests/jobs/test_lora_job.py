@@ -29,6 +29,7 @@ KEYS = {
     "training.steps": 7,
     "optimizer.eps": 1e-5,  # a smaller one amplifies the rounding of gradients near zero
     "rl.kl_coef": 0.1,
+    "rl.loss_norm": "constant",
     "rl.updates_per_batch": 2,
     "rl.eval_prompts": 8,
     "rl.eval_interval": 3,
@@ -44,15 +45,13 @@ class PeftReference(UpdatesReference):
     def load_model(self):
         return load(self.run / "model", self.keys["lora.adapter_path"])
 
+
+class StaysNearTheBase(PeftReference):
     def train(self):
         self.policies.insert(0, load(self.run / "model"))  # the KL reference
         trained = super().train()
         del self.policies[0]
         return trained
-
-
-class StaysNearTheInitialAdapter(PeftReference):
-    train = UpdatesReference.train
 
 
 @pytest.fixture(scope="module")
@@ -82,7 +81,9 @@ def test_the_adapter_and_all_samples_are_those_of_peft(job, case):
 
     reference = PeftReference(run, JOB | case.keys, case.reward)
     assert distance(reference) < LIMIT
-    assert distance(StaysNearTheInitialAdapter(run, JOB | case.keys, case.reward)) > 10 * LIMIT
+    assert distance(StaysNearTheBase(run, JOB | case.keys, case.reward)) > 10 * LIMIT
+    by_token = JOB | case.keys | {"rl.loss_norm": "token"}
+    assert distance(PeftReference(run, by_token, case.reward)) > 10 * LIMIT
     assert sorted(set(served_steps(reference).values())) == list(range(7))
     with reference.policies[0].disable_adapter(), pytest.raises(AssertionError, match="in step 1"):
         served_steps(reference)  # samples of the bare base would have shown

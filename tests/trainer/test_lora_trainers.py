@@ -3,6 +3,7 @@
 import colocated_runs as colocation
 import pytest
 import torch
+from peft_models import load, make_adapter
 from trainer_run import TrainerRun
 from weight_distance import load_weights, share_of_update
 
@@ -104,6 +105,18 @@ def test_base_and_adapter_leave_a_colocated_device_under_bfloat16(tmp_path):
 
 def test_a_separate_reference_equals_the_base(tmp_path, model, alone):
     assert_same_training(train(tmp_path, model, rl__kl_reference=model), alone, model)
+
+
+def test_a_sharded_initial_adapter_is_the_reference_like_its_merged_model(tmp_path, model):
+    adapter = make_adapter(model, tmp_path / "adapter")
+    load(model, adapter).merge_and_unload().save_pretrained(tmp_path / "merged")
+    keys = {"lora__rank": 0, "lora__adapter_path": adapter}
+    merged = train(tmp_path / "alone", model, rl__kl_reference=tmp_path / "merged", **keys)
+    train(tmp_path / "sharded", model, 1, ranks=3, **keys)
+    run = train(tmp_path / "sharded", model, ranks=4, **TP, **keys)
+    kl = [row["kl/mean"] for row in run.metrics()]
+    assert kl[0] == 0 < kl[1]
+    assert kl == pytest.approx([row["kl/mean"] for row in merged.metrics()], rel=1e-2, abs=1e-8)
 
 
 def test_a_run_resumes_with_other_layouts(tmp_path, model, alone):

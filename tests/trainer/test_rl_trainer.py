@@ -4,6 +4,7 @@ import dataclasses
 import json
 import logging
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -28,9 +29,12 @@ from torchft.coordination import LighthouseServer
 from waiting import wait_for
 
 from torchtitan_rl_ft import config_registry
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.gpus import ON_GPUS_ENV
 from torchtitan_rl_ft.host.ports import free_port
+from torchtitan_rl_ft.job.model_identity import record_model
 from torchtitan_rl_ft.journal.checkpoints import MARKER, read_marker
 from torchtitan_rl_ft.journal.records import LOSS_DIVISOR
 from torchtitan_rl_ft.liveness import pulse
@@ -412,28 +416,69 @@ def test_lora_publishes_merged_weights_and_saves_only_its_adapter(run, monkeypat
     assert_close(trained_parameters(trainer), built)
 
 
-@pytest.mark.parametrize("own_base", [True, False])
-def test_a_stored_adapter_is_held_to_its_kl_reference(run, tmp_path, other_model, own_base):
+def start_from_an_adapter(run, folder, **keys):
+    """Returns the independent trainer. Its policy has that adapter, and its reference has none."""
     torch.manual_seed(0)
     target, a, b = "model.layers.0.self_attn.v_proj", torch.randn(2, 64), torch.randn(32, 2) / 20
     factors = {f"base_model.model.{target}.lora_{k}.weight": v for k, v in (("A", a), ("B", b))}
-    (folder := tmp_path / "adapter").mkdir()
+    folder.mkdir()
     save_file(factors, folder / "adapter_model.safetensors")
     config = {"peft_type": "LORA", "r": 2, "lora_alpha": 2, "target_modules": ["v_proj"]}
     (folder / "adapter_config.json").write_text(json.dumps(config))
-    keys = {} if own_base else {"rl.kl_reference": other_model}
-    trainer = loaded(run.set(lora__adapter_path=folder, rl__kl_coef=0.5, **keys))
-
+    run.set(lora__adapter_path=folder, rl__kl_coef=0.5, **keys)
+    record_model(Resolved.read(run.folder.path), fresh=True)
     reference = run.reference()
     reference.model.get_submodule(target).weight.data += b @ a
-    if not own_base:
-        reference.policies[0].load_state_dict(load_file(other_model / "model.safetensors"))
+    return reference
+
+
+def assert_loss_of(reference, trainer):
     expected = reference.loss(reference.model, reference.batch(1)).item()
     assert_close(trainer.forward_backward(row_of(trainer)).item(), expected)
+
+
+@pytest.mark.parametrize("own_base", [True, False])
+def test_a_stored_adapter_is_held_to_its_kl_reference(run, tmp_path, other_model, own_base):
+    keys = {} if own_base else {"rl.kl_reference": other_model}
+    reference = start_from_an_adapter(run, tmp_path / "adapter", **keys)
+    if own_base:  # in a run of an earlier release
+        record = run.folder.path / "model_metadata/lora.json"
+        record.write_text(record.read_text().replace(',"kl_to_initial":true', ""))
+        record_model(Resolved.read(run.folder.path), fresh=False)
+    else:
+        reference.policies[0].load_state_dict(load_file(other_model / "model.safetensors"))
+    trainer = loaded(run)
+    assert_loss_of(reference, trainer)
     assert len(trainer.frozen) == len(reference.model.state_dict()) * (1 if own_base else 2)
     with mock.patch.object(rl_trainer, "load_hf_weights") as load:
         trainer.load_frozen()
     assert load.call_count == (1 if own_base else 2)
+
+
+def test_the_initial_adapter_stays_the_kl_reference_when_its_folder_is_gone(run, tmp_path):
+    keys = {"checkpoint__enable": True, "rollout__placement": "colocated"}
+    reference = start_from_an_adapter(run, tmp_path / "adapter", **keys)
+    reference.policies[0].load_state_dict(reference.model.state_dict())
+    run.serve("drained", 1).build().train()
+    shutil.rmtree(tmp_path / "adapter")
+    trainer = run.serve().build()
+    trainer.train()
+    kl = [json.loads(line)["kl/mean"] for line in run.folder.metrics.read_text().splitlines()]
+    assert kl[0] == 0 < kl[1]
+    trainer.turns.release()
+    assert {p.untyped_storage().nbytes() for p in trainer.frozen.values()} == {0}
+    trainer.turns.state.restore()
+
+    checked = [p for name, p in trainer.frozen.items() if name.startswith("initial adapter")]
+    assert len(checked) == 2
+    checked[0].data += 1
+    trainer.load_frozen()  # as after a failed checksum
+    reference.model.load_state_dict(run.published())
+    assert_loss_of(reference, trainer)
+
+    shutil.rmtree(run.folder.path / "initial_adapter_copy")
+    with pytest.raises(ConfigError, match="holds the adapter that the run started from"):
+        trainer.load_frozen()
 
 
 # The process ------------------------------------------------------------------------------------

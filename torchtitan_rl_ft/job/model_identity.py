@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.config.derived.converted_model import adapter_tokenizer, job_conversion
-from torchtitan_rl_ft.config.derived.lora import PATH_KEY, LoraRecord, differences, job_lora
+from torchtitan_rl_ft.config.derived.lora import (
+    PATH_KEY,
+    LoraRecord,
+    differences,
+    job_lora,
+    keeps_base_as_reference,
+)
 from torchtitan_rl_ft.config.derived.model_folder import (
     has_trainers,
     metadata_folder,
@@ -30,6 +37,7 @@ from torchtitan_rl_ft.models.hf_config import (
 from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS, is_for_text_model
 from torchtitan_rl_ft.models.tokenizer import named_tokens, tokenizer_query
 from torchtitan_rl_ft.models.vision import pixel_settings
+from torchtitan_rl_ft.weights.initial_adapter import keep_initial_adapter
 from torchtitan_rl_ft.weights.model_digest import DIGEST_FILE, weights_digest
 
 
@@ -46,6 +54,8 @@ def record_model(resolved: Resolved, *, fresh: bool) -> None:
             if trains:
                 (copy / DIGEST_FILE).write_text(weights_digest(source))
             if (lora := _lora_record(resolved, source_folder(resolved))) is not None:
+                if not fresh and keeps_base_as_reference(resolved):
+                    lora = replace(lora, kl_to_initial=False)
                 lora.write(copy)
     elif pixel_settings(target) != pixel_settings(source):  # see `_predates_images`
         (target / "processor_config.json").unlink(missing_ok=True)
@@ -54,6 +64,7 @@ def record_model(resolved: Resolved, *, fresh: bool) -> None:
         query.keep_in(target)
     if trains and isinstance(model := read_architecture(source), WrappedArchitecture):
         model.shapes_query.keep_in(target)
+    keep_initial_adapter(resolved)
 
 
 def model_differences(
@@ -105,6 +116,7 @@ def _lora_record(resolved: Resolved, source: Path) -> LoraRecord | None:
         weights_digest(Path(path), [ADAPTER_WEIGHTS]),
         own_tokenizer=adapter_tokenizer(resolved) is not None,
         text_only=is_for_text_model(Path(path), lora),
+        kl_to_initial=True,
     )
 
 

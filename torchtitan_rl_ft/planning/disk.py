@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from torchtitan_rl_ft.config.derived.lora import initial_copy
 from torchtitan_rl_ft.config.derived.published import ITEM_BYTES, Precision
 from torchtitan_rl_ft.config.derived.start_state import CHECKPOINT_MARKER
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
@@ -39,6 +40,8 @@ def disk_uses(job: Resolved, model: ModelSize) -> Iterator[DiskUse]:
         yield _checkpoints(job, model)
     if model.image_bytes:
         yield DiskUse("images", run.images, model.image_bytes)
+    if job.sections.lora.adapter_path:
+        yield DiskUse("initial adapter", initial_copy(job), 4 * model.adapter)
     if not plan.publishes:
         return
     exported = model.published * ITEM_BYTES[precision.exported] + 4 * model.adapter

@@ -46,6 +46,8 @@ def trainer_rank(job: Resolved, model: ModelSize, *, on_gpu: bool) -> Memory:
     saved = 3 * trained
     if rl.kl_coef > 0 and (rl.kl_reference or not adapter):
         state["reference model"] = weights
+    elif rl.kl_coef > 0 and job.sections.lora.adapter_path:
+        state["initial adapter"] = adapter
     if in_windows(ft):  # the state at the window's start, outer momentum and streamed fragments
         extra = _has_outer_momentum(job) + _streams(job)
         state["semi-sync"] = saved + extra * trained

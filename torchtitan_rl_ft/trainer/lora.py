@@ -38,6 +38,7 @@ class Adapter(torch.nn.Module):
         super().__init__()
         self.lora, self._scale = lora, lora.scale
         self._targets: dict[str, Any] = {}
+        self._stacks = self.named_parameters  # those that forward passes use
 
     def added_to(self, config: Any) -> Any:
         """Return a trainer's config whose model gets this adapter. Build that config only once."""
@@ -112,7 +113,7 @@ class Adapter(torch.nn.Module):
             name: p.to(p.device_mesh.device_type).full_tensor(grad_placements=[Partial()])  # type: ignore
             if isinstance(p, DTensor)
             else p.to(device)
-            for name, p in self.named_parameters()
+            for name, p in self._stacks()
         }
 
     @torch.no_grad()
@@ -128,6 +129,23 @@ class Adapter(torch.nn.Module):
             yield
         finally:
             self._scale = self.lora.scale
+
+    def frozen_twin(self) -> Adapter:
+        """Uninitialized stacks that are sharded like these. They are no part of the model, so
+        checkpoints, snapshots and heals leave them out."""
+        twin = Adapter(self.lora)
+        for name, stack in self.named_parameters():
+            twin.register_parameter(name, torch.nn.Parameter(torch.empty_like(stack), False))
+        return twin
+
+    @contextlib.contextmanager
+    def replaced_by(self, twin: Adapter) -> Generator[None]:
+        """Run forward passes with the factors of `twin` temporarily."""
+        self._stacks = twin.named_parameters
+        try:
+            yield
+        finally:
+            self._stacks = self.named_parameters
 
     @torch.no_grad()
     def reset(self, seed: int, folder: str = "") -> None:

@@ -21,7 +21,10 @@ import torch
 from torch.distributed.elastic.multiprocessing.errors import record
 from typing_extensions import override
 
-from torchtitan_rl_ft.config.derived.lora import job_lora
+from torchtitan_rl_ft.config.derived.lora import (
+    keeps_base_as_reference,
+    trainer_lora,
+)
 from torchtitan_rl_ft.config.derived.profile_steps import parse_steps
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import RLSection, RolloutSection
@@ -92,6 +95,7 @@ from torchtitan_rl_ft.trainer.titan import (
     full_dtensor,
     parallelize_qwen3,
 )
+from torchtitan_rl_ft.weights.initial_adapter import initial_folder
 
 logger = logging.getLogger(__name__)
 
@@ -140,7 +144,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         config = with_split_rows(dataclasses.replace(unsharded, metrics=metrics, training=training))
         self._memory = MemorySaver(self._job, self.abandon_pass)
         config = self._memory.applied_to(config)
-        lora = job_lora(self._job, Path(config.hf_assets_path))
+        lora = trainer_lora(self._job, Path(config.hf_assets_path))
         self._lora = None if lora is None else Adapter(lora)
         super().__init__(config if self._lora is None else self._lora.added_to(config))
         self._cleanup.callback(self.ft_manager.leave)
@@ -222,7 +226,11 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         """The model of `config` has no LoRA adapter."""
         recorder = self.loss_fn.recorder
         if self._lora is not None and not config.rl.kl_reference:
-            return ReferencePolicy(self.model_parts[0], self.train_context, recorder, self._lora)
+            model, initial = self.model_parts[0], None
+            if self._job.sections.lora.adapter_path and not keeps_base_as_reference(self._job):
+                initial = self._lora.frozen_twin()
+                self.turns.state.add_modules([initial])
+            return ReferencePolicy(model, self.train_context, recorder, self._lora, initial)
         model = build_reference(config, self.model_config, self.parallel_dims, self.device)
         self.turns.state.add_modules([model])
         return ReferencePolicy(model, self.train_context, recorder)
@@ -484,7 +492,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
     def load_initial(self) -> None:
         """Load the weights of step 0. All groups read the same file."""
         if self._lora is not None:
-            self._lora.reset(self.config.rl.seed, self._job.sections.lora.adapter_path)
+            self._lora.reset(self.config.rl.seed, initial_folder(self._job))
         elif self.checkpointer.enable and self.config.checkpoint.initial_load_path:
             self.checkpointer.load_initial()
         else:
@@ -500,6 +508,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             directory = config.rl.kl_reference or config.hf_assets_path
             load_hf_weights([reference.model], self._adapter, directory)
             loaded.append(reference.model)
+        if reference is not None and reference.initial is not None:
+            reference.initial.reset(config.rl.seed, initial_folder(self._job))
+            loaded.append(reference.initial)
         for tower in self._towers:
             tower.unload()  # the next image loads it
         self.turns.state.frozen_loaded([*loaded, *self._towers])

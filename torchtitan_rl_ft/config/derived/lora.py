@@ -49,6 +49,25 @@ def job_lora(resolved: Resolved, model: Path | Shapes) -> Lora | None:
     return lora
 
 
+def initial_copy(resolved: Resolved) -> Path:
+    """The folder with the run's copy of the initial adapter's weights."""
+    return resolved.run_folder.path / "initial_adapter_copy"
+
+
+def trainer_lora(resolved: Resolved, model: Path) -> Lora | None:
+    """As `job_lora`, but unaffected by what happens to the initial adapter's folder during a job.
+    Raises ConfigError, ModelConfigError, OSError."""
+    record = LoraRecord.read(resolved) if resolved.get(PATH_KEY) else None
+    return record.lora if record else job_lora(resolved, model)
+
+
+def keeps_base_as_reference(resolved: Resolved) -> bool:
+    """True if the run has an initial adapter, and began before KL penalties referred to that.
+    Raises ConfigError, OSError."""
+    record = LoraRecord.read(resolved)
+    return bool(record and record.initial and not record.kl_to_initial)
+
+
 def differences(lora: Lora, other: Lora) -> dict[str, str]:
     """The keys in which two adapters differ, with the value of the first."""
     found = {}
@@ -75,6 +94,9 @@ class LoraRecord:
 
     text_only: bool = False
     """Whether that adapter has the names of a multimodal model's text-only class."""
+
+    kl_to_initial: bool = False
+    """Whether the KL reference includes that adapter. Runs of 0.4.0 and earlier lack this field."""
 
     @classmethod
     def read(cls, resolved: Resolved) -> LoraRecord | None:

@@ -26,7 +26,8 @@ class LoraSection:
     those in the decoder layers, except experts and their routers."""
 
     adapter_path: Annotated[str, NODE_FOLDER] = ""
-    """Folder of a PEFT adapter to start from. It supplies rank, alpha and targets."""
+    """Folder of a PEFT adapter to start from. It supplies rank, alpha and targets, and a KL
+    penalty refers to it."""
 
     @property
     def enabled(self) -> bool:

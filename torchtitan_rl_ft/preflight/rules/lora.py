@@ -8,8 +8,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from torchtitan_rl_ft.config.derived.converted_model import adapter_tokenizer
-from torchtitan_rl_ft.config.derived.lora import PATH_KEY, job_lora
+from torchtitan_rl_ft.config.derived.lora import PATH_KEY, job_lora, keeps_base_as_reference
 from torchtitan_rl_ft.config.derived.model_folder import preview_folder, source_folder
+from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.models.files import TOKENIZER_PATTERNS, read_metadata
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
@@ -74,3 +75,12 @@ def warnings(job: CheckedJob) -> Iterator[str]:
             if names := ", ".join(name for name in own if own[name] != used.get(name)):
                 rule = f"this run began without the adapter's {names}, which only a new run uses"
                 yield job.broken(rule, PATH_KEY)
+    with contextlib.suppress(ConfigError, OSError):  # the resume reports it
+        rl = resolved.sections.rl
+        penalized = section.adapter_path and rl.kl_coef and not rl.kl_reference
+        if penalized and holds_run(resolved) and keeps_base_as_reference(resolved):
+            rule = (
+                "this run began with an earlier release, so its KL penalty still refers to the "
+                "base; only a new run stays near the initial adapter"
+            )
+            yield job.broken(rule, "rl.kl_coef", PATH_KEY)

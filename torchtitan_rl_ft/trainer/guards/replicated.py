@@ -22,6 +22,8 @@ def frozen_parameters(
     models = {f"frozen {i}": part for i, part in enumerate(model_parts)}
     if reference is not None and reference.model not in model_parts:
         models["reference"] = reference.model
+    if reference is not None and reference.initial is not None:
+        models["initial adapter"] = reference.initial
     return {
         plain_name(name): parameter
         for prefix, model in models.items()

@@ -88,15 +88,22 @@ class ReferencePolicy:
         context: SpmdContext,
         recorder: Recorder,
         lora: Adapter | None = None,
+        initial: Adapter | None = None,
     ) -> None:
-        """With `lora`, the reference is the base of the trained model."""
-        self._as_base = contextlib.nullcontext if lora is None else lora.switched_off
-        self.model = model
-        self._context, self._recorder = context, recorder
+        """With `lora`, the reference is the base of the trained model, plus `initial` if any."""
+        self.model, self.initial = model, initial
+        self._context, self._recorder, self._lora = context, recorder, lora
+
+    def _without_training(self) -> contextlib.AbstractContextManager[None]:
+        if self._lora is None:
+            return contextlib.nullcontext()
+        if self.initial is None:
+            return self._lora.switched_off()
+        return self._lora.replaced_by(self.initial)
 
     @torch.no_grad()
     def fill(self, row: MicroBatch, labels_BAC: torch.Tensor) -> None:
         """Set the reference channel of the row's labels, which are on the device that computes."""
-        with self._context(), self._as_base():
+        with self._context(), self._without_training():
             logprobs_A = row_logprobs(self.model, row, labels_BAC, self._recorder)
         labels_BAC[0, :, REFERENCE_LOGPROB] = logprobs_A
