@@ -212,9 +212,8 @@ class RLSection:
     share a worker. 0: 256, or reward_workers if that is more."""
 
     isolate_rewards: Annotated[bool, MUTABLE] = False
-    """Run every reward and the filter in worker processes, so that a crash does not restart the
-    rollout role. They then share no state with the data source, or between the
-    rewards and the filter."""
+    """Give every reward and the filter worker processes of its own, so that a crash does not
+    restart the rollout role. They then share no state with each other or with the data source."""
 
     max_reward_failures: Annotated[NonNegativeInt, MUTABLE] = 8
     """Stop the job when a reward or the filter fails on this many prompts before its first success.
