@@ -150,6 +150,158 @@ def test_pil_images_keep_their_file_or_their_edits():
         assert decoding.decode(source.image(found.digest)).tobytes() == edited.tobytes()
 
 
+@pytest.mark.parametrize("name", ["a.jsonl", "a.csv", "a.parquet"])
+@pytest.mark.parametrize(
+    ("row", "keys", "text", "for_rewards"),
+    [
+        ({"mask": "r.png", "image": b64(BLUE)}, {}, f"{B}q", "'mask'"),
+        ({"image_path": "sub/b b.JPG", "mask": b64(RED)}, {}, f"{B}q", "'mask'"),
+        ({"prompt": "q<image>", "image": b64(BLUE), "mask": "r.png"}, {}, f"q{B}", "'mask'"),
+        (asked(SLOT | {"image": b64(BLUE)}, Q) | {"mask": "r.png"}, {}, f"{B}q", "'mask'"),
+        ({"x": b64(BLUE), "y": "r.png"}, {"prompt_template": "{prompt}{y}"}, f"q{R}", "'x'"),
+        ({"x": b64(BLUE), "y": "r.png"}, {}, "q", "'x' and 'y'"),
+        ({"x": b64(BLUE), "y": "r.png"}, {"ignore_columns": ["y"]}, f"{B}q", ""),
+        ({"view_1": b64(BLUE), "view_2": "r.png"}, {}, f"{B}{R}q", ""),
+        ({"image": b64(BLUE), "y": "r.png"}, {"prompt_template": "{prompt}{y}"}, f"{B}q{R}", ""),
+    ],
+)
+def test_which_columns_the_model_sees(row, keys, text, for_rewards, name):
+    source = opened(stored(row, name=name), **keys)
+    assert question(source) == text and len(source.warnings) == bool(for_rewards)
+    if for_rewards:
+        assert f"only rewards get the images in {for_rewards}," in source.warnings[0]
+        assert "data.prompt_template" in source.warnings[0] and "{" not in source.warnings[0]
+
+
+def test_placeholders_place_a_second_column_only_if_every_prompt_asks_for_it():
+    both = {"prompt": "<image> or <image>", "image": "r.png", "other": b64(BLUE)}
+    assert question(opened(stored(both))) == f"{R} or {B}"
+    with pytest.raises(ConfigError, match=r"line 1: .*\(2\).*'other' go only to rewards"):
+        opened(stored(both, both | {"prompt": "<image>"}))
+
+
+def test_a_mask_that_begins_late_stays_out_of_the_prompt():
+    rows = [{"prompt": str(i), "image": "r.png", "mask": None} for i in range(300)]
+    source = opened(stored(*rows, {"prompt": "<image>q", "image": "r.png", "mask": b64(BLUE)}))
+    assert question(source, 300) == f"{R}q" and source.row(300).columns["mask"] == B
+
+
+@pytest.mark.parametrize("column", ["image", "screenshot"])
+def test_bare_names_start_at_the_image_folder(column):
+    path = stored({column: "b b.JPG"})
+    try:
+        (problem,) = opened(path).warnings
+    except ConfigError as e:
+        problem = str(e)
+    assert "data.image_folder" in problem
+    for data in (path, [{"prompt": "q", column: "b b.JPG"}]):
+        source = opened(data, image_folder="in/sub")
+        assert question(source) == f"{B}q" and not source.warnings
+        file = os.path.abspath("in/sub/b b.JPG")
+        assert source.row(0).image_paths == {column: [("b b.JPG", file)]}
+    with pytest.raises(ConfigError, match="data.image_folder: there is no folder gone"):
+        opened(path, image_folder="gone")
+    assert "image_folder has no effect" in opened(stored({}), image_folder="in").warnings[0]
+
+
+NAMES = [
+    {"photo": "r.png"},
+    {"photo": "gone.jpg"},
+    {"image_url": "https://example.invalid/7"},
+    {"images": ["r.png", "gone.png"]},
+    {"audio_path": "calls/1.wav"},
+    {"videos": [{"video": "a.mp4"}]},
+    {"prompt": [turn("user", "q") | {"images": ["r.png"], "audio": "a.wav"}]},
+    {"prompt": "Close this <video> tag.", "photo": "r.png"},
+]
+
+
+@pytest.mark.parametrize("row", NAMES, ids=range(len(NAMES)))
+def test_names_of_media_stay_text_for_a_text_model(row):
+    write_model(Path("model"), "llama")
+    path = stored({"prompt": "p"}, row)
+    for keys in (
+        {},
+        {"skip_bad_rows": True},
+        {"environment": EnvironmentSection(factory="g.py:G")},
+    ):
+        source = opened(path, **keys)
+        assert source.rows == 2 and source.row(1).columns == {"prompt": "q"} | row
+        assert source.warnings or ("environment" in keys and "prompt" in row)
+
+
+@pytest.mark.parametrize(
+    ("row", "problem"),
+    [
+        ({"prompt": "<image>q", "image": "r.png"}, "this model cannot see"),
+        (asked(SLOT, Q) | {"image": "r.png"}, "this model cannot see"),
+        ({"x": {"bytes": None, "path": "r.png"}}, "this model cannot see"),
+        ({"prompt": [turn("user", "q") | {"images": [b64(RED)]}]}, "this model cannot see"),
+        ({"prompt": "<audio>q", "audio": "a.wav"}, "video and audio are not supported"),
+        ({"audio": "data:audio/wav;base64,AA"}, "video and audio are not supported"),
+    ],
+)
+def test_a_text_model_is_refused_embedded_media_and_placeholders(row, problem):
+    write_model(Path("model"), "llama")
+    with pytest.raises(ConfigError, match=problem):
+        opened(stored(row))
+
+
+def released_position(*rows):
+    """As releases before 0.5.0 stored it after one prompt, if their scan gave `rows`."""
+    content = "".join(json.dumps(row, separators=(",", ":")) for row in rows)
+    order = b"".join(i.to_bytes(8, "little") for i in range(len(rows)))
+    return {"size": len(rows), "seed": 0, "epoch": 0, "position": 1, "shuffle": False} | {
+        "content": xxhash.xxh3_128_hexdigest(content.encode()),
+        "columns": ["prompt", ""],
+        "training_rows": xxhash.xxh3_64_hexdigest(order),
+    }
+
+
+LINKED = [{"prompt": p, "image_url": "https://a.invalid/1.png" * (p == "b") or None} for p in "abc"]
+MASKED = [{"prompt": p, "image": "r.png", "mask": "sub/b b.JPG"} for p in "ab"]
+
+
+@pytest.mark.parametrize("ahead", [False, True])
+@pytest.mark.parametrize(
+    ("family", "rows", "scanned", "second", "warning"),
+    [
+        ("llama", LINKED, LINKED, "b", "does not see 'image_url'"),
+        ("llama", LINKED, LINKED[::2], "c", "skipped 1 of 3"),
+        ("qwen3_5", MASKED, MASKED, "b", "this one began without them"),
+        (
+            "qwen3_5",
+            MASKED,
+            [row | {"image": R, "mask": B} for row in MASKED],
+            f"{R}{B}b",
+            "this run began so",
+        ),
+    ],
+    ids=["text 0.3.0", "text 0.4.0", "vision 0.3.0", "vision 0.4.0"],
+)
+def test_a_released_run_keeps_its_prompts(family, rows, scanned, second, warning, ahead):
+    write_model(Path("model"), family)
+    data = DataSection(path=stored(*rows), skip_bad_rows=True, shuffle=False)
+    state = released_position(*scanned)
+    for _ in range(2):  # the second time from this release's position
+        source = DatasetSource(data, CONTEXT, 0, state if ahead else None)
+        source.load_state_dict(state)
+        state = json.loads(json.dumps(source.state_dict()))
+        assert source.next(1)[0].raw == second and warning in str(source.warnings)
+    stored(*rows, {"prompt": "new"})
+    with pytest.raises(ValueError, match="the content has changed"):
+        DatasetSource(data, CONTEXT, 0).load_state_dict(released_position(*scanned))
+
+
+def test_a_released_run_keeps_the_bytes_of_a_drawn_image():
+    grey = Image.new("L", (8, 6), 7)
+    shown = mark(saved(grey.convert("RGB"), compress_level=1))
+    rows = [{"prompt": prompt, "image": grey} for prompt in "ab"]
+    source = opened(rows, shuffle=False)
+    source.load_state_dict(released_position(*(row | {"image": shown} for row in rows)))
+    assert source.next(1)[0].raw == f"{shown}b"
+
+
 def test_an_image_folder_with_a_template():
     rows = {"file_name": "r.png", "images": [b64(BLUE)] * 2}, {"file_name": "r.png"}
     stored(*rows, name="metadata.jsonl")

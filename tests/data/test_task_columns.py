@@ -2,7 +2,6 @@
 
 import json
 import re
-import tomllib
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -45,13 +44,24 @@ def opened(folder, *rows, template=CHAT, **keys):
         ({"answer1": "x", "answer2": "y"}, "2"),
     ],
 )
-def test_an_unseen_part_is_named_with_a_template_that_shows_it(tmp_path, columns, answer):
+def test_an_unseen_part_is_named_until_a_template_shows_it(tmp_path, columns, answer):
     row = ASKED | columns | {"answer": answer, "id": "n-17"}
     (warning,) = opened(tmp_path, row, prompt_key="prompt").warnings
     assert f"but not {' and '.join(map(repr, columns))};" in warning
-    advice = tomllib.loads(re.search('prompt_template = ".*"', warning)[0])
-    assert "but not" not in str(opened(tmp_path, row, **advice).warnings)
+    assert "{" not in warning
+    template = "".join(f"{{{column}}}\n" for column in ("prompt", *columns))
+    assert "but not" not in str(opened(tmp_path, row, prompt_template=template).warnings)
     assert not opened(tmp_path, row, ignore_columns=list(columns)).warnings
+
+
+def test_a_copy_of_the_answer_is_not_asked_for_and_is_named_in_a_template(tmp_path):
+    rows = [{"prompt": f"Tale {n}.", "end": f"{STORY} {n}", "answer": f"{STORY} {n}"} for n in "12"]
+    assert not opened(tmp_path, *rows).warnings
+    (warning,) = opened(tmp_path, *rows, prompt_template="{prompt} {end}").warnings
+    assert "shows the model the answer 'end'" in warning
+    assert not opened(tmp_path, *rows, prompt_template="{prompt} {end:shown}").warnings
+    rows[0]["end"] = rows[0]["end"].upper()
+    assert not opened(tmp_path, *rows, prompt_template="{prompt} {end}").warnings
 
 
 def test_short_columns_are_named_if_the_prompts_cannot_be_answered(tmp_path):

@@ -3,27 +3,37 @@
 import asyncio
 import json
 import os
+import shutil
 from dataclasses import replace
 from unittest import mock
 
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 from config_jobs import job as job_of
+from PIL import Image
 from rollout_parts import Host, ScriptedServing
 from vision_models import FAMILIES, IMAGE_TOKEN, Reference, make_vision_model, picture, png
 
 from torchtitan_rl_ft.commands.preview import render
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.data.objects import stored_values
 from torchtitan_rl_ft.environments import results
+from torchtitan_rl_ft.export.processors import image_limit
+from torchtitan_rl_ft.export.writer import Weights, write_export
 from torchtitan_rl_ft.images.marks import Mark, digest_of
 from torchtitan_rl_ft.images.packs import ImageLost, read_image
 from torchtitan_rl_ft.images.tokens import find_images
 from torchtitan_rl_ft.job.inputs import freeze
 from torchtitan_rl_ft.journal.dump_files import DumpInvalid
 from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.preflight.inputs import check_data, check_inputs, opened, preview
-from torchtitan_rl_ft.preflight.rows import model_and_data
+from torchtitan_rl_ft.preflight.rows import model_and_data, settling
 from torchtitan_rl_ft.preflight.start import Command, Start
+from torchtitan_rl_ft.rewards.images import RewardImages
 from torchtitan_rl_ft.rewards.weighted import open_rewards
 from torchtitan_rl_ft.rollout.dump_writer import DumpSettings
 from torchtitan_rl_ft.rollout.dumps import ModelIdentity, load_dump
@@ -34,8 +44,10 @@ PICTURES = [picture(0, 200, 100), picture(1), picture(2)]
 FILES = {digest_of(png(each)): png(each) for each in PICTURES}
 MARK = str(Mark(next(iter(FILES)), 200, 100))
 REWARDS = """
-import pickle
+import copy, json, os, pickle
+from pathlib import Path
 import numpy as np
+from PIL import Image
 
 def trl(completions, **kwargs):
     return [np.asarray(first)[3, 150, 1] for first, _ in kwargs["images"]]
@@ -50,6 +62,48 @@ def verl(solution_str, extra_info):
         return extra_info["images"][0].crop((150, 3, 151, 4)).tobytes()[1]
     except Exception:
         return 0
+
+def as_path(completions, images):
+    first = images[0][0]
+    for path in (first, copy.deepcopy(first), pickle.loads(pickle.dumps(first))):
+        assert path == "0.png" == f"{path}" == "".join(path.split("/")) == path.lower()
+        assert path.endswith(".png") and "a/" + path + "x" == "a/0.pngx" and path[:-4] == "0"
+        assert {"0.png": 1}[path] and ".png" in path and Path(path).stem == "0"
+        assert os.path.basename(path) == "0.png" and os.path.isfile(os.path.join("in", path))
+        with open(path, "rb") as file:
+            assert Image.open(file).tobytes() == Image.open(path).tobytes() == path.tobytes()
+        assert isinstance(path, Image.Image) and len(path.split()) == 3
+    return [np.asarray(path).shape[1]]
+
+def masked(completions, mask):
+    (mask,) = pickle.loads(pickle.dumps(mask))
+    assert isinstance(mask, Image.Image) and np.asarray(mask).shape == (6, 8)
+    return [mask.getpixel((1, 1))]
+
+def native_masked(prompt, response):
+    assert prompt.columns["image"] in prompt.text
+    return masked([response], [prompt.columns["mask"]])[0]
+
+def stored_fields(completions, mask):
+    return [isinstance(mask[0], dict) and "bytes" in json.loads(json.dumps(mask[0]))]
+
+def grid(completions, **kwargs):
+    return [int(np.prod(kwargs["image_grid_thw"][0][0]))]
+
+def seen_trl(completions, seen_sizes):
+    return [seen_sizes[0][0][0]]
+
+def seen_verl(solution_str, extra_info):
+    return extra_info["seen_sizes"][0][0]
+
+def seen_slime(args, sample):
+    return sample.seen_sizes[0][0]
+
+def seen_easyr1(reward_input):
+    return {"overall": reward_input["seen_sizes"][0][0]}
+
+def seen_native(prompt, response):
+    return prompt.seen_sizes[0][0]
 
 def width(completions, images):
     return [each[0].width for each in images]
@@ -105,6 +159,156 @@ def test_preview_lists_the_images_and_rewards_get_them(job):
     assert found["prompt_ids"].count(IMAGE_TOKEN) == 70 and not found["unknown_tokens"]
     for part in ("2 rows with 3 images", "200x100, seen as 88x40: 55 tokens", "24: 15 tok", MARK):
         assert part in render(found)
+
+
+def rewarded(job, *names):
+    """Each function's reward for the first row."""
+    specs = ",".join(f"rewards.py:{name}" for name in names)
+    found = preview(job.with_overrides([Override("rl.reward", specs)]), ["a"], print)
+    return [found["rewards"][name]["reward"] for name in names]
+
+
+async def test_a_path_is_also_an_image_even_after_its_file_is_gone(job, tmp_path, monkeypatch):
+    freeze(run := job("--rl.reward=rewards.py:as_path"))
+    (tmp_path / "elsewhere").mkdir()
+    monkeypatch.chdir(tmp_path / "elsewhere")
+    with opened(run.with_overrides([Override("job.dump_folder", "other")])) as inputs:
+        rewards = await open_rewards(
+            run, inputs.context, pytest.fail, images=tmp_path / "run/images"
+        )
+    arguments = inputs.prompts(1)[0], [inputs.codec.as_sampled("a")]
+    try:
+        assert (await rewards.judge(*arguments)).rewards == [200]
+        (tmp_path / "0.png").unlink()
+        assert (await rewards.judge(*arguments)).rewards == [200]
+    finally:
+        await rewards.close()
+
+
+@pytest.mark.parametrize(
+    ("form", "mode", "keys"),
+    [
+        ("path", "L", []),
+        ("parquet", "P", []),
+        ("parquet", "L", ["--data.ignore_columns=mask"]),
+        ("parquet", "L", ["--data.answer_key=mask"]),
+        ("object", "I", []),
+        ("object", "P", ["--data.ignore_columns=mask"]),
+    ],
+)
+def test_a_mask_reaches_only_rewards_and_keeps_its_values(job, tmp_path, form, mode, keys):
+    mask, row = Image.new(mode, (8, 6), 1), {"prompt": "Where?", "image": "0.png"}
+    if form == "path":
+        mask.save("mask.png")
+        (path := tmp_path / "a.jsonl").write_text(json.dumps(row | {"mask": "mask.png"}))
+    elif form == "parquet":
+        table = pa.Table.from_pylist([row | {"mask": {"bytes": png(mask), "path": None}}])
+        pq.write_table(table, path := "a.parquet")
+    else:
+        path = stored_values("data.path", [row | {"mask": mask}])["data.path"]
+    masked = job(f"--data.path={path}", *keys)
+    also = ["stored_fields"] if keys and form == "parquet" else []
+    assert set(rewarded(masked, "masked", "native_masked", *also)) == {1}
+    with opened(masked) as inputs:
+        assert inputs.codec.seen_sizes(inputs.prompts(1)[0].text) == [(88, 40)]
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_every_form_of_reward_gets_the_size_that_the_model_saw(job, models, family):
+    seen = job(f"--model.hf_assets_path={models[family]}")
+    forms = ("trl", "verl", "slime", "easyr1", "native")
+    expected = Reference(models[family], 4096).inputs(PICTURES[0], "Which?")
+    width = expected["pixel_values"].shape[-1] if family == "idefics3" else 88
+    assert rewarded(seen, *(f"seen_{form}" for form in forms)) == [width] * len(forms)
+    if family != "idefics3":
+        assert rewarded(seen, "grid") == [expected["image_grid_thw"].prod()]
+
+
+def test_one_image_has_one_grid_and_a_column_of_that_name_wins(job, tmp_path, models):
+    images = RewardImages(tmp_path, models["qwen2_5_vl"])
+    prompt = Prompt(MARK, columns={"seen_sizes": "own"}, seen_sizes=[(88, 40)])
+    columns = images.fill(prompt, native=False).columns
+    assert columns["seen_sizes"] == "own" and columns["image_grid_thw"].tolist() == [1, 10, 22]
+
+
+@pytest.fixture
+def screens(job, tmp_path, models):
+    """A job with default limits, whose model takes large images."""
+    model = shutil.copytree(models["qwen2_5_vl"], tmp_path / "model")
+    for name, changes in (
+        ("preprocessor_config.json", {"max_pixels": 10**7}),
+        ("config.json", {"max_position_embeddings": 8192}),
+    ):
+        settings = json.loads((model / name).read_text())
+        settings.get("text_config", settings).update(changes)
+        (model / name).write_text(json.dumps(settings))
+    picture(3, 800, 400).save("2.png")
+    text = """
+        job.dump_folder = "run"
+        model.hf_assets_path = "./model"
+        data = {path = "rows.jsonl", max_image_pixels = 80000}
+        rl = {reward = "exact_match", eval_prompts = 0}
+    """
+
+    def settled(*argv):
+        settling.prompt_limit(start := Start(job_of(tmp_path, text, *argv), Command.RUN))
+        return start.job
+
+    return settled
+
+
+def limits(job):
+    return job.get("rollout.max_prompt_tokens"), job.get("training.seq_len")
+
+
+def test_the_default_prompt_limit_holds_an_image_which_is_said_to_shrink(screens):
+    assert limits(screens()) == (1024 + 1250, 3328)
+    check_data(screens(), (warnings := []).append)
+    assert len(warnings) == 1 and "sees 800x400 as 400x200" in warnings[0]
+    assert limits(screens("--training.seq_len=2560")) == (1536, 2560)
+    for unchanged in (
+        "--rollout.max_prompt_tokens=1024",
+        "--data.max_image_pixels=9000",
+        "--data.ignore_columns=images",
+    ):
+        assert limits(screens(unchanged)) == (1024, 2048), unchanged
+
+
+@pytest.mark.parametrize("pixels", [9000, 80000])
+def test_a_resumed_run_keeps_its_prompt_limit(screens, pixels):
+    first = screens(f"--data.max_image_pixels={pixels}")
+    (marker := first.run_folder.path / "checkpoint/step-1/commit.json").parent.mkdir(parents=True)
+    marker.touch()
+    first.write()
+    assert limits(screens("--data.max_image_pixels=99000")) == limits(first)
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_an_exports_processor_gives_the_jobs_ids(job, models, family, tmp_path):
+    from transformers import AutoProcessor
+
+    with opened(job(f"--model.hf_assets_path={models[family]}")) as inputs:
+        codec, text = replace(inputs.codec, max_image_pixels=600), inputs.prompts(1)[0].text
+    weights = Weights({"w": ("F32", [1])}, [bytes(4)])
+    out, keys = tmp_path / "out", {"dtype": None, "record": {}, "max_pixels": 600}
+    write_export(out, weights, metadata=models[family], **keys)
+    parts = [
+        *({"type": "image", "image": p} for p in PICTURES[:2]),
+        {"type": "text", "text": "Which?"},
+    ]
+    (ids,) = AutoProcessor.from_pretrained(out).apply_chat_template(
+        [{"role": "user", "content": parts}], add_generation_prompt=True, tokenize=True
+    )
+    assert list(ids) == codec.decodable(codec.encode_prompt(text))
+    assert Codec.of(out).encode_prompt(text) == codec.encode_prompt(text)
+
+
+def test_only_a_run_with_images_limits_its_exports(job):
+    freeze(run := job("--data.max_image_pixels=5000"))
+    run.run_folder.remove_images()
+    assert image_limit(run) == 5000
+    freeze(run := job("--data.ignore_columns=images", "--job.dump_folder=text"))
+    assert image_limit(run) is None
 
 
 async def test_only_pixels_are_read_and_their_loss_is_no_score(job, tmp_path):
@@ -192,7 +396,12 @@ def test_a_tool_cannot_return_images():
     for value in (image, png(image), ("ok", {"plot": image}), [{"type": "image", "data": "iV"}]):
         with pytest.raises(results.BadResult, match="images and audio are not supported"):
             results.text(value)
-    assert results.text(listed := [{"type": "image", "name": "a.png"}]) == str(listed)
+    url = {"type": "image_url", "image_url": {"url": "https://a.invalid/1"}}
+    for value in (url, {"type": "image", "title": "1", "image_url": "data:image/png;base64,iV"}):
+        with pytest.raises(results.BadResult, match="images and audio are not supported"):
+            results.text({"found": value})
+    for fields in ({"name": "a.png"}, {"image_url": "https://a.invalid/1"}, {"data": {"id": 1}}):
+        assert results.text(hits := [{"type": "image", **fields}]) == str(hits)
 
 
 def test_the_evaluation_of_a_complete_run_gets_its_images_from_the_data(job, tmp_path):

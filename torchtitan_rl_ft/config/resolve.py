@@ -194,6 +194,23 @@ class Resolved:
         draft.put(path, value, Origin(Source.CHOSEN, why))
         return Resolved(draft.values, draft.origins, self.missing)
 
+    def with_prompt_limit(self, tokens: int, why: str) -> Resolved:
+        """The same job with a higher `rollout.max_prompt_tokens`, as far as its rows can hold it,
+        and with the default `training.seq_len` that follows."""
+        draft, path, row = self._draft(), "rollout.max_prompt_tokens", "training.seq_len"
+        if follows := self.origins[row].is_conditional_default:
+            draft.put(row, self.get(row), DEFAULT)
+        if longest := draft.longest_row():
+            tokens = min(tokens, longest - self.get("rollout.max_response_tokens"))
+        if tokens <= self.get(path):
+            return self
+        draft.put(path, tokens, Origin(Source.CHOSEN, why))
+        if follows:
+            draft.put(
+                row, defaults_in(cases_of(self))[row].value_in(draft.job()), self.origins[row]
+            )
+        return draft.finish()
+
     def with_dtype_in_use(self) -> Resolved:
         """The same job with the dtype in which its trainers compute on these devices."""
         if self.is_set(PRECISION) or on_gpus(self.values):

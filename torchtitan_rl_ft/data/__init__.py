@@ -7,6 +7,7 @@
 training with `overlap`, and asks `unseen` for columns that the model would need.
 
 The scan replaces images by marks with `image_columns`, and stores them with `image_files`.
+`seen_images` decides which of them go into the prompt.
 
 `objects` turns a script's Dataset or frame into a file, and `snapshot` keeps a job's copy of
 the scanned rows.

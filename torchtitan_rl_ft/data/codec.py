@@ -79,6 +79,10 @@ class Codec:
         marks = marks_in(prompt)
         return [self.vision.tokens(mark, self.max_image_pixels) for mark in marks if self.vision]
 
+    def seen_sizes(self, prompt: str) -> list[tuple[int, int]]:
+        marks = marks_in(prompt)
+        return [self.vision.seen_size(mark, self.max_image_pixels) for mark in marks if self.vision]
+
     def encode_prompt(self, text: str) -> list[int]:
         """Like `encode`, but each mark becomes the ids of its image (images/tokens.py)."""
         if not ((images := self.images(text)) and self.vision):
@@ -125,7 +129,7 @@ class Codec:
         return Response(stops.cut(text, keep=True), ids, "stop")
 
     def _stops(self, strings: Sequence[str], prompt_ids: Sequence[int]) -> StopStrings:
-        return StopStrings(strings, bool(strings) and opens_thinking(self.tokenizer, prompt_ids))
+        return StopStrings(strings, opens_thinking(self.tokenizer, prompt_ids))
 
 
 def _turn_end(folder: Path, tokenizer: Tokenizer, ends: Sequence[int]) -> list[int]:

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import re
 from functools import cached_property
 from typing import Any, NamedTuple
 
+import msgspec
 import numpy as np
 
 from torchtitan_rl_ft.data.formats import is_columnar
+from torchtitan_rl_ft.data.image_columns import ImagePaths
 from torchtitan_rl_ft.data.locate import Located
 from torchtitan_rl_ft.data.messages import Messages
-from torchtitan_rl_ft.data.scan import TYPES_FOLLOW, entry_origin
+from torchtitan_rl_ft.data.scan import NEXT_PART, entry_origin
 from torchtitan_rl_ft.data.store import RowStore
 from torchtitan_rl_ft.data.template_arguments import row_arguments, without_padding
 from torchtitan_rl_ft.data.values import decode
+from torchtitan_rl_ft.images.marks import MARK
 from torchtitan_rl_ft.plugins.typed_json import Tag, join, tag_at
 
 INSPECTED_ROWS = 50
@@ -33,6 +37,8 @@ class Example(NamedTuple):
     types: Tag
     """Of `columns`, which are plain JSON like the other fields."""
 
+    image_paths: ImagePaths
+
 
 class Dataset:
     """Rows in file order."""
@@ -46,6 +52,7 @@ class Dataset:
         self.fingerprint, self.commits = summary.fingerprint, located.commits
         self.warnings = [*located.warnings, *summary.warnings]
         self.pack = summary.pack if summary.pack and summary.pack.count else None
+        self.image_rule = summary.image_rule
         self._notable = summary.notable[:INSPECTED_ROWS]
 
     @cached_property
@@ -60,7 +67,7 @@ class Dataset:
     def __getitem__(self, index: int) -> Example:
         entry = self.entries[index]
         stored = self.store.data[entry["start"] : entry["start"] + entry["size"]]
-        values, _, tags = stored.partition(TYPES_FOLLOW)
+        values, tags, paths, *_ = *stored.split(NEXT_PART), b"", b""
         row, types = decode(values), decode(tags) if tags else None
         prompt, answer = self.layout.extract(row)
         columns = dict.fromkeys(self.columns) | row
@@ -69,7 +76,13 @@ class Dataset:
             prompt = without_padding(prompt, columnar)  # the arguments of earlier tool calls
         arguments, _ = row_arguments(row, self.layout.arguments, columnar)
         origin = entry_origin(self._files, entry)
-        return Example(prompt, answer, system, columns, origin, arguments, types)
+        image_paths = msgspec.json.decode(paths, type=ImagePaths) if paths else {}
+        return Example(prompt, answer, system, columns, origin, arguments, types, image_paths)
+
+    def image_sizes(self) -> set[tuple[int, int]]:
+        """The widths and heights that occur."""
+        marks = re.finditer(MARK.pattern.encode(), self.store.data) if self.pack else ()
+        return {(int(mark[2]), int(mark[3])) for mark in marks}
 
     def typed(self, example: Example) -> tuple[Any, dict[str, Any]]:
         """The answer and the columns, with the types that they had in the user's script."""

@@ -1,22 +1,24 @@
 """Finds the images in a row's columns and messages, and leaves marks in their place.
 
 A column holds images once any of its values is clearly one. Its other values must then be images
-too, or empty. A name alone is not enough, because `image` may also name a container.
+too, or empty. A name alone is not enough, because `image` may also name a container. For a text
+model, file names and URLs stay text.
 """
 
 from __future__ import annotations
 
 import functools
 import operator
+import os
 import re
 from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.data.columns import Row, blank, fold
-from torchtitan_rl_ft.data.image_files import EMBEDDED, URL, ImageFiles, is_embedded
-from torchtitan_rl_ft.data.layout import ANSWER_COLUMNS
+from torchtitan_rl_ft.data.image_files import EMBEDDED, URL, ImageFiles, is_embedded, path_of
+from torchtitan_rl_ft.data.layout import ANSWER_COLUMNS, is_prompt_column
 from torchtitan_rl_ft.data.messages import IMAGE, is_chat, structure, without_outer_places
-from torchtitan_rl_ft.data.records import BadRow, DataFile, ReadOptions, Record, excerpt
+from torchtitan_rl_ft.data.records import BadRow, DataFile, ImageRule, ReadOptions, Record, excerpt
 from torchtitan_rl_ft.data.values import encode, row_json
 from torchtitan_rl_ft.images.marks import marks_in
 from torchtitan_rl_ft.plugins.typed_json import Tag
@@ -24,39 +26,56 @@ from torchtitan_rl_ft.plugins.typed_json import Tag
 _DETAIL = r"s?((path|file|name|url|uri|byte|base64|b64|data|list)s?)*\d*"
 IMAGE_NAME = re.compile(f"(image|img|picture|photo){_DETAIL}")
 _CLIP_NAME = re.compile(f"(video|audio){_DETAIL}")
-_MEDIA_NAME = re.compile(f"{IMAGE_NAME.pattern}|{_CLIP_NAME.pattern}")
+MEDIA_NAME = re.compile(f"{IMAGE_NAME.pattern}|{_CLIP_NAME.pattern}")
 _SUFFIX = r"(?i:\.(?:a?png|jpe?g|jfif|mpo|webp|gif|bmp|tiff?|avif|hei[cf]|svg|eps))"
 _IMAGE_PATH = re.compile(rf"""{_SUFFIX}['"\]\s]*$""")
 _LISTED_PATH = re.compile(rf"""[\['"\s]*(.+?{_SUFFIX})(?:['"\],;|\s]+|$)""", re.S)  # a.png; b.png
-_CLIP = re.compile(
-    r"(?i:\.(wav|mp3|m4a|flac|ogg|opus|mp4|avi|mov|mkv|webm))\b|data:(audio|video)/"
+_EMBEDDED_CLIP = re.compile(
+    r'"?data:(audio|video)/'
     r'|"(UklGR|SUQz|ZkxhQ|T2dnU|GkXfo|AAAA.GZ0eX)'  # Base64 of RIFF, MP3, FLAC, Ogg, WebM, MP4
 )
+_CLIP = re.compile(
+    rf"(?i:\.(wav|mp3|m4a|flac|ogg|opus|mp4|avi|mov|mkv|webm))\b|{_EMBEDDED_CLIP.pattern}"
+)
+_IMAGE_PLACE = re.compile(rb"""<image>|<\|image_pad\|>|type\\?["']: ?\\?["']image""")
+_CLIP_PLACE = re.compile(rb"<(video|audio)>")
 _NO_CLIPS = "video and audio are not supported"
 _FIELDS = ("bytes", "image", "image_url", "base64", "path", "url")
-_MEDIA_FIELDS = frozenset((*_FIELDS, "images", "video", "videos", "audio", "audios"))
+_MESSAGE_MEDIA = ("image", "images", "video", "videos", "audio", "audios")
+_MEDIA_FIELDS = frozenset((*_FIELDS, *_MESSAGE_MEDIA))
 _SIZES = ("min_pixels", "max_pixels", "resized_height", "resized_width")  # of qwen-vl-utils
 _PARTS = ("image", "image_url", "input_image")
+
+ImagePaths = dict[str, list[tuple[str, str] | None]]
+"""The value of `Prompt.image_paths`."""
 
 
 class ImageColumns:
     def __init__(self, files: ImageFiles, options: ReadOptions) -> None:
-        self._files, self._options = files, options
+        self._files, self._options, self.options = files, options, options.images
+        self._is_current = self.options.rule is ImageRule.CURRENT
         self._fold = functools.lru_cache(1024)(lambda column: fold(str(column)))
         self._ignored = set(map(fold, options.ignore_columns))
         self._for_rewards = self._ignored | set(map(fold, (options.answer_key, *ANSWER_COLUMNS)))
         self._plain: set[str] = set()  # the columns that only an unusual value makes worth a look
         self.found: tuple[str, ...] | None = None
-        """The value of `Layout.images` for the rows so far."""
+        """The columns of images in the rows so far. None if their messages have none either."""
+
+        self.named: set[str] = set()
+        """Those of them that are named like images."""
+
+        self.in_messages = False
+        """Whether a message holds an image of its own."""
 
         self.warnings: set[str] = set()
+        self._paths: ImagePaths = {}
 
-    def stored(self, file: DataFile, record: Record) -> tuple[bytes, Tag]:
-        """The row as JSON, and its types. An environment gets its rows as they are. Raises
-        BadRow, PackNeeded."""
-        row, types = record.row, record.types
-        has_cells = isinstance(row, dict) and not self._options.whole_rows
-        if has_cells and (changes := self._changes(row, file)):
+    def stored(self, file: DataFile, record: Record) -> tuple[bytes, Tag, ImagePaths]:
+        """The row as JSON, its types, and the paths that marks have replaced. An environment gets
+        its rows as they are. Raises BadRow, PackNeeded."""
+        row, types, self._paths = record.row, record.types, {}
+        as_it_is = self._options.whole_rows or self.options.rule is ImageRule.TEXT_ONLY
+        if isinstance(row, dict) and not as_it_is and (changes := self._changes(row, file)):
             row = row | changes
             tags = types and {c: tag for c, tag in types[1].items() if c not in changes}
             types = ["dict", tags] if tags else None
@@ -67,7 +86,7 @@ class ImageColumns:
                     f"the text {mark} stands for an image that this data lacks; write {IMAGE} "
                     "and add the file in a column 'image', or change the text"
                 )
-        return data, types
+        return data, types, self._paths
 
     def _changes(self, row: Row, file: DataFile) -> Row:
         changes = {}
@@ -75,7 +94,7 @@ class ImageColumns:
             if column in self._plain and _is_plain(value):
                 continue
             name = self._fold(column)
-            if column not in (self.found or ()) and not _MEDIA_NAME.fullmatch(name):
+            if column not in (self.found or ()) and not MEDIA_NAME.fullmatch(name):
                 self._plain.add(column)
             if value is None or name in self._for_rewards:
                 continue
@@ -105,22 +124,47 @@ class ImageColumns:
             if value.startswith(("[", "{")) and (named or is_path or "image" in value):
                 value = structure(value)
             paths = _LISTED_PATH.findall(stored) if named and is_path and value is stored else []
-            if paths[1:] and not self._files.exists(stored, _folder(file)):
+            if paths[1:] and not self._files.exists(stored, self._folder(file)):
                 value = paths
         if isinstance(value, list) and is_chat(value):
             messages = [self._message(message, row, file) for message in value]
             return stored if messages == value else messages
         items = _items(value)
         first = next(filter(None, items), None)
-        if self._is_note(first, column, row, file):
+        if self._stays_text(items, name, row) or self._is_note(first, column, row, file):
             return stored
         if not known:
             if not self._is_image(first, name, file):
                 return stored
             self.found = (*(self.found or ()), column)
             self._plain.discard(column)
-        marks = [self._mark(item, file) for item in items if not blank(_source(item))]
+            if _is_named(name, file):
+                self.named.add(column)
+        items = [item for item in items if not blank(_source(item))]
+        marks = [self._mark(item, file) for item in items]
+        if any(paths := [self._path(item, file) for item in items]):
+            self._paths[column] = paths
         return marks if isinstance(value, list) else next(iter(marks), None)
+
+    def _stays_text(self, items: list[Any], name: str, row: Row) -> bool:
+        """Whether a text model's row at most names media: it embeds none, and its prompt has no
+        placeholder for them."""
+        if not (self.options.text_model and self._is_current) or any(map(_holds_media, items)):
+            return False
+        place = _CLIP_PLACE if _CLIP_NAME.fullmatch(name) else _IMAGE_PLACE
+        return not any(
+            place.search(_json(value)) and is_prompt_column(column, self._options)
+            for column, value in row.items()
+        )
+
+    def _path(self, item: Any, file: DataFile) -> tuple[str, str] | None:
+        if not isinstance(item, str) or is_embedded(source := _source(item)):
+            return None
+        return item, os.path.abspath(path_of(source, self._folder(file)))
+
+    def _folder(self, file: DataFile) -> Path:
+        """Where paths start. Those of a script start at the working directory."""
+        return Path(self.options.folder or ("" if file.kind else file.path.parent))
 
     def _is_image(self, item: Any, name: str, file: DataFile) -> bool:
         """Raises BadRow for video and audio."""
@@ -134,16 +178,14 @@ class ImageColumns:
             has_frames = is_clip and (is_file or embedded or has_suffix)
             if has_frames or _CLIP.search(_json(item).decode()):
                 raise BadRow(_NO_CLIPS)
-        named = IMAGE_NAME.fullmatch(name) or (
-            name in ("filename", "filenames") and file.path.name.startswith("metadata.")
-        )
+        named = _is_named(name, file)
         if not named and fields.keys() - _FIELDS:  # a mark would replace the other fields
             return False
         if embedded or (is_file and has_suffix):
             return True
         if named and source and (is_file or has_suffix or URL.match(path)):
             return True
-        return bool(path and (named or has_suffix)) and self._files.exists(path, _folder(file))
+        return bool(path and (named or has_suffix)) and self._files.exists(path, self._folder(file))
 
     def _is_note(self, item: Any, column: str, row: Row, file: DataFile) -> bool:
         """Whether a path only tells where an image came from that the row itself holds."""
@@ -157,19 +199,33 @@ class ImageColumns:
         ):
             return False
         others = (c for c in row if self._fold(c) not in (name, *self._for_rewards))
-        shown = (row[c] for c in others if _may_describe(name, self._fold(c), row[c]))
-        sources = (_source(each) for value in shown for each in _items(value))
-        return any(isinstance(s, str | bytes) and is_embedded(s) for s in sources) and (
-            is_origin or not self._files.exists(item, _folder(file))
-        )
+        held = [
+            (IMAGE_NAME.fullmatch(self._fold(c)), each)
+            for c in others
+            if _may_describe(name, self._fold(c), row[c])
+            for each in _items(row[c])
+            if isinstance(source := _source(each), str | bytes) and is_embedded(source)
+        ]
+        if not held:
+            return False
+        if is_origin and (not self._is_current or any(named for named, _ in held)):
+            return True
+        if not self._files.exists(item, self._folder(file)):
+            return True
+        # Under another name, the row may hold a mask instead of this image.
+        return is_origin and self._mark(item, file) in [self._mark(e, file) for _, e in held]
 
     def _message(self, message: Any, row: Row, file: DataFile) -> Any:
         if not isinstance(message, dict):
             return message
-        if any(map(message.get, ("video", "videos", "audio", "audios"))):
+        media = {key: message[key] for key in _MESSAGE_MEDIA if message.get(key)}
+        for key in [key for key in media if self._stays_text(_items(media[key]), key, row)]:
+            self.warnings.add(f"this model takes only text, so it does not see a message's '{key}'")
+            del media[key]
+        if any(map(_CLIP_NAME.fullmatch, media)):
             raise BadRow(_NO_CLIPS)
         parts = message.get("content")
-        if own := message.get("images") or message.get("image"):  # as Ollama has them
+        if own := media.get("images") or media.get("image"):  # as Ollama has them
             parts = [
                 *({"image": image} for image in _items(own)),
                 *_items(parts or message.get("value") or []),
@@ -197,6 +253,7 @@ class ImageColumns:
             if any(IMAGE_NAME.fullmatch(c) or b'"bytes":' in _json(v) for c, v in ignored):
                 return {"type": "text", "text": ""}
         self.found = self.found or ()
+        self.in_messages |= not blank(source)
         return {"type": "text", "text": IMAGE if blank(source) else self._mark(part, file)}
 
     def _mark(self, item: Any, file: DataFile) -> str:
@@ -204,7 +261,21 @@ class ImageColumns:
             self.warnings.add(f"an image's own '{key}' is not used; set data.max_image_pixels")
         if not isinstance(source := _source(item), str | bytes):
             raise BadRow(f"{excerpt(source)} is neither an image nor a path")
-        return self._files.add(source, _folder(file))
+        return self._files.add(source, self._folder(file))
+
+
+def _is_named(name: str, file: DataFile) -> bool:
+    in_image_folder = name in ("filename", "filenames") and file.path.name.startswith("metadata.")
+    return in_image_folder or bool(IMAGE_NAME.fullmatch(name))
+
+
+def _holds_media(item: Any) -> bool:
+    """Whether a value is a file's content, or the form in which `datasets` stores a picture."""
+    source = _source(item)
+    if not isinstance(source, str):
+        return isinstance(source, bytes)
+    is_picture = isinstance(item, dict) and "bytes" in item and _IMAGE_PATH.search(source[-16:])
+    return bool(is_picture or is_embedded(source) or _EMBEDDED_CLIP.match(f'"{source[:16]}'))
 
 
 def _is_plain(value: Any) -> bool:
@@ -240,11 +311,6 @@ def _source(item: Any) -> Any:
     if isinstance(item, str):  # the readers take bytes for text if they are valid UTF-8
         return item.encode(errors="replace") if "\0" in item else item.strip()
     return item
-
-
-def _folder(file: DataFile) -> Path:
-    """A script's paths start at the working directory."""
-    return Path() if file.kind else file.path.parent
 
 
 def _json(value: Any) -> bytes:

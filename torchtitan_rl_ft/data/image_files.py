@@ -79,7 +79,7 @@ class ImageFiles:
                 name = f"{excerpt(source)}: "
                 raise ValueError("URLs are not fetched; download it, and give its path")
             else:
-                path = _path(source, folder)
+                path = path_of(source, folder)
                 name = f"{excerpt(path, 300)}: "
                 data = self._read(path)
             _check_size(len(data))
@@ -92,7 +92,7 @@ class ImageFiles:
 
     def exists(self, source: str, folder: Path) -> bool:
         """Whether a text that may mean something else is the path of an image."""
-        path = _path(source, folder)
+        path = path_of(source, folder)
         if os.path.isfile(path) and os.access(path, os.R_OK):
             with open(path, "rb") as file:
                 return is_embedded(file.read(32))
@@ -116,7 +116,7 @@ class ImageFiles:
             with open(path, "rb") as file:
                 return file.read()
         except OSError as e:
-            remedy = "; give its absolute path, or one from the data file's folder"
+            remedy = "; correct the path, or set data.image_folder to the folder where it starts"
             raise ValueError(f"{e.strerror}{remedy * isinstance(e, FileNotFoundError)}") from e
 
 
@@ -130,7 +130,7 @@ def _check_size(size: int) -> None:
         raise ValueError(f"it is larger than the limit of {MAX_IMAGE_BYTES >> 20} MiB; shrink it")
 
 
-def _path(source: str, folder: Path) -> str:
+def path_of(source: str, folder: Path) -> str:
     """As written, or else with the escapes of a file URI and the backslashes of Windows read."""
     name = source.removeprefix("file://")
     spellings = name, (name if name == source else unquote(name)).replace("\\", "/")

@@ -6,6 +6,7 @@ import contextlib
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.data.columns import Columns, Row, blank, fold, lookup, required
 from torchtitan_rl_ft.data.escapes import check_backslashes
 from torchtitan_rl_ft.data.messages import Messages, as_prompt, is_chat, last_question, with_images
@@ -56,7 +57,10 @@ class Layout:
 
     optional_answer: bool = False
     images: tuple[str, ...] | None = None
-    """The columns of images. Empty if only messages hold images, and None if the data has none."""
+    """The columns of images that the model sees. None if the data has no images anywhere."""
+
+    reward_images: tuple[str, ...] = ()
+    """The other columns of images."""
 
     @property
     def fields(self) -> list[Field]:
@@ -100,9 +104,20 @@ class Layout:
         if self.answer_in_last_turn and blank(answer):
             raise BadRow(f"no answer: '{self.prompt}' does not end with an assistant's reply")
         if self.images is not None:
-            marks = marks_in(str([row.get(column) for column in self.images]))
-            prompt = with_images(prompt, list(map(str, marks)))
+            prompt = self._with_images(prompt, row)
         return prompt, answer
+
+    def _with_images(self, prompt: str | Messages, row: Row) -> str | Messages:
+        marks = marks_in(str([row.get(column) for column in self.images or ()]))
+        try:
+            return with_images(prompt, list(map(str, marks)))
+        except BadRow as e:
+            if not self.reward_images:
+                raise
+            raise BadRow(
+                f"{e}. The images in {listed(list(map(excerpt, self.reward_images)))} go only to "
+                "rewards; if the model needs one of these columns, rename it to 'image'"
+            ) from None
 
     def _stored_prompt(self, row: Row) -> str | Messages:
         if self.template:

@@ -98,6 +98,12 @@ def without_outer_places(text: str) -> str:
     return re.sub(rf"^\s*({IMAGE}\s*)+|({IMAGE}\s*)+$", "", text)
 
 
+def count_places(prompt: str | Messages) -> int:
+    """The number of placeholders for images."""
+    texts = [prompt] if isinstance(prompt, str) else [message["content"] for message in prompt]
+    return sum(len(_IMAGE_PLACE.findall(text)) for text in texts)
+
+
 def with_images(prompt: str | Messages, marks: list[str]) -> str | Messages:
     """Put the marks that `prompt` lacks at its placeholders or else, as TRL does, at the start of
     its first user message. Raises BadRow."""
@@ -110,7 +116,7 @@ def with_images(prompt: str | Messages, marks: list[str]) -> str | Messages:
         return prompt
     messages = [last_question(prompt)] if isinstance(prompt, str) else prompt
     text = "\n".join(message["content"] for message in messages)
-    places = len(_IMAGE_PLACE.findall(text))
+    places = count_places(prompt)
     marks = [mark for mark in marks if places == len(marks) or mark not in text]
     if not places:
         first = next(message for message in messages if message["role"] == "user")

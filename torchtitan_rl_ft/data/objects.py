@@ -30,6 +30,8 @@ BATCH_ROWS = 256
 MAX_ROWS = 10**9 - 1
 """A generated data set that claims more rows is meant to be endless."""
 
+_LOSSLESS = dict.fromkeys(("1", "L", "LA", "P", "RGBA", "I;16"), "PNG") | {"I": "TIFF", "F": "TIFF"}
+
 
 def stored_values(key: str, value: Any) -> dict[str, Any]:
     """Store the objects in the value of data.path, eval_path or eval_sets, and return the keys and
@@ -108,11 +110,7 @@ def _lines(name: str, rows: Any) -> Iterator[bytes]:
                     f'{excerpt(row)}; pass rows such as [{{"prompt": "1+1=", "answer": 2}}]'
                 )
             cells = {str(c): cell for c, cell in row.items()}
-            try:
-                stored = split(cells, strict=True)
-            except UnsupportedValue:
-                stored = split(_with_image_files(cells), strict=True)
-            yield encode(stored) + b"\n"
+            yield encode(_forms(cells)) + b"\n"
             number += 1
     except ConfigError:
         raise
@@ -122,12 +120,24 @@ def _lines(name: str, rows: Any) -> Iterator[bytes]:
         raise ConfigError(f"row {number} of {name} cannot be read: {type(e).__name__}: {e}") from e
 
 
-def _with_image_files(value: Any) -> Any:
-    """`value` with each PIL image in the form in which `datasets` stores one."""
+def _forms(cells: dict[str, Any]) -> tuple[Any, ...]:
+    """A row and its types. If an image in it has kept a mode other than RGB, the row and types
+    that release 0.4.0 stored follow, for that release's runs."""
+    try:
+        return split(cells, strict=True)
+    except UnsupportedValue:
+        modes: list[str] = []
+        stored = split(_with_image_files(cells, modes), strict=True)
+        return (*stored, *split(_with_image_files(cells, None), strict=True)) if modes else stored
+
+
+def _with_image_files(value: Any, modes: list[str] | None) -> Any:
+    """`value` with each PIL image in the form in which `datasets` stores one. `modes` collects the
+    modes of masks and the like, which are kept. Without it, they become RGB."""
     if type(value) is dict:
-        return {key: _with_image_files(item) for key, item in value.items()}
+        return {key: _with_image_files(item, modes) for key, item in value.items()}
     if type(value) in (list, tuple):
-        return type(value)(map(_with_image_files, value))
+        return type(value)(_with_image_files(item, modes) for item in value)
     if not _is(value, "PIL.Image", "Image"):
         return value
     from torchtitan_rl_ft.images.decoding import FORMATS, as_shown
@@ -138,7 +148,12 @@ def _with_image_files(value: Any) -> Any:
             return {"bytes": None, "path": os.path.abspath(os.fsdecode(value.filename))}
         if isinstance(value.fp, io.BytesIO):
             return {"bytes": value.fp.getvalue(), "path": None}
-    as_shown(value).save(file := io.BytesIO(), "PNG", compress_level=1)
+    file = io.BytesIO()
+    if modes is not None and value.mode in _LOSSLESS:
+        modes.append(value.mode)
+        value.save(file, _LOSSLESS[value.mode], compress_level=1, exif=value.info.get("exif", b""))
+    else:
+        as_shown(value).save(file, "PNG", compress_level=1)
     return {"bytes": file.getvalue(), "path": None}
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import os
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -25,7 +27,13 @@ from torchtitan_rl_ft.data.locate import locate_all
 from torchtitan_rl_ft.data.messages import has_question
 from torchtitan_rl_ft.data.overlap import relabelled_tasks, shared_questions
 from torchtitan_rl_ft.data.prompt_template import SHOWN
-from torchtitan_rl_ft.data.records import DataError, ReadOptions
+from torchtitan_rl_ft.data.records import (
+    DataError,
+    DataNotFound,
+    ImageOptions,
+    ImageRule,
+    ReadOptions,
+)
 from torchtitan_rl_ft.data.rendering import Renderer
 from torchtitan_rl_ft.data.shuffle import ShuffledVisits
 from torchtitan_rl_ft.data.splits import SplitChoice
@@ -37,8 +45,9 @@ from torchtitan_rl_ft.data.unseen import (
     unread_images,
     unseen_warnings,
 )
+from torchtitan_rl_ft.images.marks import marks_in
 from torchtitan_rl_ft.images.packs import ImageLost, read_image
-from torchtitan_rl_ft.models.vision import pixel_settings
+from torchtitan_rl_ft.models.vision import is_text_model, pixel_settings, vision_of
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
 from torchtitan_rl_ft.run_folder import RunFolder
 
@@ -49,6 +58,9 @@ MIN_TASKS = 10
 
 SET_COLUMN = "eval_set"
 """With named evaluation sets, this column has a row's set, or None in a training row."""
+
+IMAGE_RULE = "image_rule"
+"""The field of a position that holds its ImageRule. Releases before 0.5.0 stored none."""
 
 
 class DatasetSource:
@@ -76,16 +88,25 @@ class DatasetSource:
         rl: RLSection | None = None,
         inputs: Path | None = None,
     ) -> None:
-        """Hub data sets are opened at the commits in `state`, a `state_dict` that the caller will
-        load. The source ends after `epochs`, unless that is 0. `rl` only affects warnings.
-        The copies in a job's `inputs` replace the user's files. Raises ConfigError."""
-        self._rl = rl or RLSection()
+        """`state` is a `state_dict` that the caller will load. It has the commits of hub data sets
+        and the rule for images. The source ends after `epochs`, unless that is 0. `rl` only affects
+        warnings. The copies in a job's `inputs` replace the user's files. Raises ConfigError."""
+        self._rl, self._epochs = rl or RLSection(), epochs
         self._config, self._environment = data, environment or EnvironmentSection()
+        self._context, self._eval_prompts, self._inputs = context, eval_prompts, inputs
+        self._text_model = is_text_model(context.model_path)
+        self._read(state)
+
+    def _read(self, state: Any) -> None:
+        data, context, eval_prompts = self._config, self._context, self._eval_prompts
         whole_rows, tables = self._environment.sets_task, data.sets if eval_prompts > 0 else []
+        self._knows_run = state is not None
         self.resume_warnings: list[str] = []
         self.template_warnings: list[str] = []
         try:
-            self._data, self._sets = open_datasets(data, tables, whole_rows, state, inputs)
+            self._data, self._sets = open_datasets(
+                data, tables, whole_rows, state, self._inputs, self._text_model
+            )
             self._datasets = list(dict.fromkeys([self._data, *self._sets.values()]))
             self._renderer = Renderer(data, context)
             for each in self._datasets:
@@ -96,10 +117,10 @@ class DatasetSource:
         self.rows = len(self._data)
         packs = {each.pack.checksum: each.pack for each in self._datasets if each.pack}.values()
         self.image_count, self.image_bytes = sum(p.count for p in packs), sum(p.size for p in packs)
+        self._vision = vision_of(context.model_path) if packs else None
         self.description = self._data.layout.describe()
         self.warnings = [*self._input_warnings(), *self._check_unread_images(context.model_path)]
         self.row(0)  # a template that refuses this kind of prompt fails here
-        self._seed, self._epochs = context.seed, epochs
         self._other_rows = np.arange(self.rows)
         self._set_rows = {t.name: self._hold_out(t, t.prompts or eval_prompts) for t in tables}
         rows = self._other_rows
@@ -122,6 +143,15 @@ class DatasetSource:
             except ImageLost as e:
                 lost = e
         raise lost
+
+    def image_sizes(self) -> set[tuple[int, int]]:
+        """The widths and heights that occur in the training and evaluation data."""
+        return {size for data in self._datasets for size in data.image_sizes()}
+
+    def names_images(self) -> bool:
+        """Whether a column names image files that were not read, as for a text model."""
+        ignored = self._config.ignore_columns
+        return any(any(unread_images(data, ignored, True).values()) for data in self._datasets)
 
     def save_images(self, run: RunFolder) -> None:
         """Raises OSError."""
@@ -158,6 +188,7 @@ class DatasetSource:
         commits = {name: c for data in self._datasets for name, c in data.commits.items()}
         state = self._visits.state_dict() | self._identity
         state["commit"] = self._data.commits.get(self._data.name, "")
+        state[IMAGE_RULE] = self._data.image_rule.value
         return state | ({"commits": commits} if commits else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -166,6 +197,8 @@ class DatasetSource:
             raise ValueError(
                 "the run was started with rl.data_source; unset data.path, or start a new run"
             )
+        if state.get(IMAGE_RULE) != self._data.image_rule and not self._knows_run:
+            self._read(state)
         shared = len(self._other_rows) - self.training_rows
         if shared and state.get("training_rows") == _digest(self._other_rows):
             self._train_on(self._other_rows)
@@ -198,7 +231,7 @@ class DatasetSource:
 
     def _train_on(self, rows: np.ndarray) -> None:
         self._train_rows, self.training_rows = rows, len(rows)
-        self._visits = ShuffledVisits(len(rows), self._seed, self._config.shuffle)
+        self._visits = ShuffledVisits(len(rows), self._context.seed, self._config.shuffle)
         layout, template = self._data.layout, self._config.prompt_template.replace(SHOWN + "}", "}")
         self._identity = {
             "content": self._data.fingerprint,
@@ -217,7 +250,7 @@ class DatasetSource:
                 yield from environment_warnings(data, config.ignore_columns)
             else:
                 yield from unseen_warnings(
-                    data, config.ignore_columns, bool(self._environment.tools)
+                    data, config.ignore_columns, bool(self._environment.tools), self._text_model
                 )
                 yield from label_warnings(data, compared)
             of_template = self._renderer.warnings(data)
@@ -246,6 +279,8 @@ class DatasetSource:
         first_messages = (self._renderer.messages(example)[0]["content"] for example in sample)
         if config.system_prompt and config.system_prompt not in first_messages:
             yield "data.system_prompt is not used: the inspected rows have their own system message"
+        if config.image_folder and not self.image_count:
+            yield "data.image_folder has no effect: the job reads no images"
         if re.search(r"\\n(?![a-z])", config.prompt_template):
             yield (
                 r"data.prompt_template: the model gets \n as two characters; for a line break, use "
@@ -256,8 +291,10 @@ class DatasetSource:
         """Yields warnings. Raises ConfigError."""
         confirm = "list the column in data.ignore_columns to train without them"
         for data in self._datasets:
-            for column, are_files in unread_images(data, self._config.ignore_columns).items():
-                if are_files and self._environment.sets_task:
+            unread = unread_images(data, self._config.ignore_columns, not self._text_model)
+            for column, are_files in unread.items():
+                is_refused = are_files and data.image_rule is not ImageRule.TEXT_ONLY
+                if is_refused and self._environment.sets_task:
                     raise ConfigError(
                         f"{data.name}: '{column}' has images, which a model in an environment "
                         f"cannot see; {confirm} (the environment still gets it)"
@@ -267,7 +304,8 @@ class DatasetSource:
                 ):
                     yield (
                         f"{data.name}: '{column}' holds neither images nor paths of image files, "
-                        f"so the model sees no images; correct it, or {confirm}"
+                        f"so the model sees no images; correct it, set data.image_folder, or "
+                        f"{confirm}"
                     )
 
     def _hold_out(self, table: EvalSet, limit: int) -> np.ndarray:
@@ -383,16 +421,39 @@ class DatasetSource:
         raw = row.prompt if isinstance(row.prompt, str) else self._renderer.messages(row)
         answer, columns = dataset.typed(row)
         columns = columns | ({SET_COLUMN: eval_set or None} if self._config.eval_sets else {})
-        return Prompt(text, answer, epoch, index, columns, raw or None, row.origin)
+        vision, limit = self._vision, self._config.max_image_pixels
+        seen = [vision.seen_size(mark, limit) for mark in marks_in(text)] if vision else []
+        return Prompt(
+            text, answer, epoch, index, columns, raw or None, row.origin, seen, row.image_paths
+        )
 
 
 def open_datasets(
-    data: DataSection, tables: list[EvalSet], whole_rows: bool, state: Any, inputs: Path | None
+    data: DataSection,
+    tables: list[EvalSet],
+    whole_rows: bool,
+    state: Any,
+    inputs: Path | None,
+    text_model: bool,
 ) -> tuple[Dataset, dict[str, Dataset]]:
     """The training data, and the data of each evaluation set by name. Raises DataError."""
-    read = partial(_open, commits=_commits(data, state), whole_rows=whole_rows, inputs=inputs)
-    train = read(data, SplitChoice(data.split))
-    return train, {t.name: _open_set(data, t, read) if t.path or t.split else train for t in tables}
+    source = partial(_open, commits=_commits(data, state), whole_rows=whole_rows, inputs=inputs)
+
+    def opened(rule: ImageRule) -> tuple[Dataset, dict[str, Dataset]]:
+        read = partial(source, images=ImageOptions(rule, data.image_folder, text_model))
+        train = read(data, SplitChoice(data.split))
+        sets = {t.name: _open_set(data, t, read) if t.path or t.split else train for t in tables}
+        return train, sets
+
+    state = state if isinstance(state, dict) else {}
+    if "content" in state and IMAGE_RULE not in state:  # the rule that gives its rows is the run's
+        for rule in (ImageRule.ALL_COLUMNS, ImageRule.TEXT_ONLY):
+            with contextlib.suppress(DataError):
+                train, sets = opened(rule)
+                is_refused = text_model and any(each.pack for each in (train, *sets.values()))
+                if train.fingerprint == state["content"] and not is_refused:
+                    return train, sets
+    return opened(ImageRule(state.get(IMAGE_RULE, ImageRule.CURRENT)))
 
 
 def _digest(rows: np.ndarray) -> str:
@@ -414,6 +475,7 @@ def _open(
     commits: dict[str, str],
     whole_rows: bool,
     inputs: Path | None,
+    images: ImageOptions,
 ) -> Dataset:
     options = ReadOptions(
         max_row_bytes=data.max_row_bytes,
@@ -425,13 +487,19 @@ def _open(
         skip_bad_rows=data.skip_bad_rows,
         whole_rows=whole_rows,
         listed=len(paths_of(data.path)) > 1,
+        images=images,
     )
     paths = paths_of(data.path)
-    request = xxhash.xxh3_64_hexdigest(ascii((paths, split, data.subset, options)).encode())
-    kept = snapshot.load(inputs, request) if inputs else None
-    if kept is not None and (not kept.pack or kept.store.pack.exists()):
-        return kept
+    settings = ascii((paths, split, data.subset, options)) + images.folder
+    request = xxhash.xxh3_64_hexdigest(os.fsencode(settings))
+    kept = snapshot.load(inputs, request, images.rule) if inputs else None
+    if kept is not None:
+        if not kept.pack or kept.store.pack.exists():
+            return kept
+        options = replace(options, images=ImageOptions(kept.image_rule, images.folder))
     try:
+        if images.folder and not os.path.isdir(images.folder):
+            raise DataNotFound(f"data.image_folder: there is no folder {images.folder}; correct it")
         located = locate_all(paths, split, data.subset, commits if kept is None else kept.commits)
         found = Dataset(located, open_store(located.name, located.files, options), request)
         if kept is not None and found.fingerprint != kept.fingerprint:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from enum import StrEnum
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -21,6 +22,26 @@ class BadRow(ValueError):
     """One row cannot be used. The caller adds the file and the line."""
 
 
+class ImageRule(StrEnum):
+    """How columns become images, by the release that began to do so. A run keeps its rule, because
+    another one could give other rows and prompts."""
+
+    TEXT_ONLY = "0.3"
+    ALL_COLUMNS = "0.4"
+    """The model sees every image column, and file names count as images for every model."""
+
+    CURRENT = "0.5"
+
+
+@dataclass(frozen=True)
+class ImageOptions:
+    rule: ImageRule = ImageRule.CURRENT
+    folder: str = ""
+    """`data.image_folder`."""
+
+    text_model: bool = False
+
+
 @dataclass(frozen=True, kw_only=True)
 class ReadOptions:
     """The keys of `[data]` that decide which rows a file gives."""
@@ -37,6 +58,9 @@ class ReadOptions:
 
     listed: bool = False
     """The files come from a list of paths, so each may spell the columns in its own way."""
+
+    images: ImageOptions = field(default=ImageOptions(), repr=False)
+    """Not in the `repr`, which names the rows that runs have kept."""
 
     def too_large(self) -> BadRow:
         return BadRow(

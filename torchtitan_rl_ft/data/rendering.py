@@ -53,12 +53,13 @@ class Renderer:
     def show_images(self, data: Dataset) -> None:
         """Prepare for data that has images. Raises ValueError if the model would not see them."""
         if (vision := vision_of(self._model)) is None:
-            columns = [*self._config.ignore_columns, *(data.layout.images or ())]
+            found = [*(data.layout.images or ()), *data.layout.reward_images]
+            columns = [*self._config.ignore_columns, *found]
             ignore = f"set data.ignore_columns = {json.dumps(columns, ensure_ascii=False)}"
             raise ModelCannotSee(
                 f"{data.name} has images, which this model cannot see; use a vision model "
                 f"({', '.join(SEEING.values())}), or to train without them, "
-                + (ignore if data.layout.images else "remove the image parts of the messages")
+                + (ignore if found else "remove the image parts of the messages")
             )
         self.chat.placeholder = vision.placeholder
         probe, arguments = f"{Mark(digest_of(b''), 1, 1)}?", self._config.chat_template_kwargs

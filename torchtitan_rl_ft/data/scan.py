@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import struct
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import IO, Any
 
 import msgspec
@@ -14,11 +14,20 @@ import xxhash
 
 from torchtitan_rl_ft.data.columns import Row, fold
 from torchtitan_rl_ft.data.formats import read_records
-from torchtitan_rl_ft.data.image_columns import ImageColumns
+from torchtitan_rl_ft.data.image_columns import ImageColumns, ImagePaths
 from torchtitan_rl_ft.data.image_files import ImageFiles, PackSummary
 from torchtitan_rl_ft.data.layout import Layout, detect_layout
 from torchtitan_rl_ft.data.messages import Messages, has_question, last_question
-from torchtitan_rl_ft.data.records import BadRow, DataError, DataFile, ReadOptions, Record, origin
+from torchtitan_rl_ft.data.records import (
+    BadRow,
+    DataError,
+    DataFile,
+    ImageRule,
+    ReadOptions,
+    Record,
+    origin,
+)
+from torchtitan_rl_ft.data.seen_images import with_image_columns
 from torchtitan_rl_ft.data.template_arguments import row_arguments
 from torchtitan_rl_ft.data.values import decode, encode
 from torchtitan_rl_ft.images.marks import marks_in
@@ -33,8 +42,9 @@ INDEX = np.dtype(
 """Per row: where its JSON is stored, its origin, and hashes of its prompt, last user message,
 answer and arguments for the chat template. With `whole_rows`, "prompt" is the hash of the row."""
 
-TYPES_FOLLOW = b"\n"
-"""Separates a row's JSON from its type tags, if it has any (plugins/typed_json.py)."""
+NEXT_PART = b"\n"
+"""Separates a row's JSON, its type tags (plugins/typed_json.py) and the paths of its images. Empty
+parts at the end are left out. The fingerprint does not cover the paths, so that data can move."""
 
 NO_ANSWER_HASH = xxhash.xxh3_64_intdigest(encode(None))
 _ENTRY = struct.Struct("<6Q2I?")
@@ -53,6 +63,8 @@ class DataSummary:
     """The rows in which a column or an argument of the chat template first has a value."""
 
     pack: PackSummary | None = None
+    image_rule: ImageRule = field(default=ImageRule.ALL_COLUMNS, compare=False)
+    """Earlier releases did not store it."""
 
 
 def scan(
@@ -62,9 +74,9 @@ def scan(
     PackNeeded."""
     images = ImageColumns(image_files := ImageFiles(pack), options)
     sample = _first_rows(name, files, options, images)
-    layout = replace(detect_layout(name, sample, options), images=images.found)
+    layout = with_image_columns(detect_layout(name, sample, options), images, sample)
     summary = _Scan(files, options, layout, sample, images).run(name, out)
-    final = replace(detect_layout(name, sample, options), images=images.found)
+    final = with_image_columns(detect_layout(name, sample, options), images, sample)
     if final != layout:  # a column appeared late
         final = replace(
             final, prompt=layout.prompt or final.prompt, answer=layout.answer or final.answer
@@ -72,7 +84,7 @@ def scan(
         out.seek(0)
         out.truncate()
         summary = _Scan(files, options, final, sample, images).run(name, out)
-    return replace(summary, pack=image_files.finish())
+    return replace(summary, pack=image_files.finish(), image_rule=options.images.rule)
 
 
 def _first_rows(
@@ -129,7 +141,7 @@ class _Scan:
     ) -> None:
         """Rows that introduce a column are appended to `sample`."""
         self._files, self._options, self._layout, self._sample = files, options, layout, sample
-        self._images = images
+        self._images, self._image_columns = images, images.found
         self._columns: dict[str, None] = {}
         self._warnings: list[str] = []
         self._problems: list[str] = []
@@ -139,10 +151,12 @@ class _Scan:
 
     def run(self, name: str, out: IO[bytes]) -> DataSummary:
         index, digest, start = bytearray(), xxhash.xxh3_128(), 0
-        for data, fields in self._good_rows():
+        for data, paths, fields in self._good_rows():
+            digest.update(data)
+            if paths:
+                data += NEXT_PART * (2 - data.count(NEXT_PART)) + encode(paths)
             index += _ENTRY.pack(start, len(data), *fields)
             start += out.write(data)
-            digest.update(data)
             self._good += 1
         out.write(index)
         entries = np.frombuffer(index, INDEX)
@@ -160,20 +174,23 @@ class _Scan:
             self._good, self._layout, columns, digest.hexdigest(), self._warnings, notable
         )
 
-    def _good_rows(self) -> Iterator[tuple[bytes, tuple[int, ...]]]:
+    def _good_rows(self) -> Iterator[tuple[bytes, ImagePaths, tuple[int, ...]]]:
         spellings: dict[str, str] = {}
         for position, file in enumerate(self._files):
             number = 0
             for record in _records(file, self._options, self._warnings, spellings):
                 number, _, unit, _ = record
                 try:
-                    data, types = self._images.stored(file, record)
-                    if self._images.found != self._layout.images:
-                        self._layout = replace(self._layout, images=self._images.found)
-                    hashes = self._check(row := decode(data))
+                    data, types, paths = self._images.stored(file, record)
+                    row = decode(data)
+                    if self._images.found != self._image_columns:
+                        self._image_columns = self._images.found
+                        self._sample.append(row)
+                        self._layout = with_image_columns(self._layout, self._images, self._sample)
+                    hashes = self._check(row)
                     if types:
-                        data += TYPES_FOLLOW + encode(types)
-                    yield data, (*hashes, number, self._note(row), position, unit == "line")
+                        data += NEXT_PART + encode(types)
+                    yield data, paths, (*hashes, number, self._note(row), position, unit == "line")
                 except BadRow as e:
                     self._bad += 1
                     if self._bad <= MAX_REPORTED:

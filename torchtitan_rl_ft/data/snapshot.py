@@ -17,7 +17,7 @@ from pathlib import Path
 from torchtitan_rl_ft.data.dataset import Dataset
 from torchtitan_rl_ft.data.image_files import PackSummary
 from torchtitan_rl_ft.data.locate import Located
-from torchtitan_rl_ft.data.records import DataFile
+from torchtitan_rl_ft.data.records import DataFile, ImageRule
 from torchtitan_rl_ft.data.store import read_store
 from torchtitan_rl_ft.files import fsync_dir
 from torchtitan_rl_ft.images.packs import SUFFIX
@@ -80,8 +80,9 @@ def packs_of(run: RunFolder) -> set[Path]:
     return {_pack_path(run, pack) for pack in packs if pack}
 
 
-def load(inputs: Path, request: str) -> Dataset | None:
-    """None if the job has kept no data for these settings. Raises OSError."""
+def load(inputs: Path, request: str, rule: ImageRule = ImageRule.CURRENT) -> Dataset | None:
+    """None if the job has kept no data for these settings. A new job also needs the same `rule`,
+    and must not inherit damage. Raises OSError."""
     path = _path(inputs, request)
 
     def read() -> Dataset | None:
@@ -90,7 +91,9 @@ def load(inputs: Path, request: str) -> Dataset | None:
         store = read_store(path)
         if pack := store.summary.pack:
             store = store._replace(pack=_pack_path(RunFolder(inputs.parents[1]), pack))
-        is_usable = job_inputs() or store.has_current_images()  # a new job must not inherit damage
+        is_usable = job_inputs() or (
+            store.summary.image_rule is rule and store.has_current_images()
+        )
         return Dataset(located, store, request) if is_usable else None
 
     try:

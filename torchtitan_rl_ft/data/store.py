@@ -88,12 +88,14 @@ def _uncached(
 
 
 def _cached(name: str, files: list[DataFile], options: ReadOptions, key: bytes) -> RowStore:
-    path = cache_path((name, [(f.name, f.path.absolute()) for f in files], options), ".rows")
+    named = [(f.name, f.path.absolute()) for f in files]
+    path = cache_path((name, named, options, options.images), ".rows")
 
     def with_pack(store: RowStore) -> RowStore:
         """Other settings, or a script's edited prompts, give the same images."""
         found, sources = store.summary.pack, [f.path.absolute() for f in files]
-        request = found.checksum if found and files[0].kind else (sources, options.ignore_columns)
+        of_files = sources, options.ignore_columns, options.images
+        request = found.checksum if found and files[0].kind else of_files
         return store._replace(path=path, pack=cache_path(request, SUFFIX))
 
     with contextlib.suppress(OSError, ValueError):

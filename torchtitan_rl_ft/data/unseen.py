@@ -15,11 +15,13 @@ from typing import Any
 from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.data.columns import blank, fold, lookup
 from torchtitan_rl_ft.data.dataset import Dataset, Example
-from torchtitan_rl_ft.data.image_columns import IMAGE_NAME
+from torchtitan_rl_ft.data.image_columns import IMAGE_NAME, MEDIA_NAME
+from torchtitan_rl_ft.data.image_files import URL
 from torchtitan_rl_ft.data.layout import ANSWER_COLUMNS
 from torchtitan_rl_ft.data.messages import is_chat, last_question, structure
 from torchtitan_rl_ft.data.prompt_template import LABELLED, choices
-from torchtitan_rl_ft.data.records import excerpt
+from torchtitan_rl_ft.data.records import ImageRule, excerpt
+from torchtitan_rl_ft.data.seen_images import series_of
 
 Cells = list[tuple[Any, Example]]
 """The values of one column, each with its row."""
@@ -40,9 +42,12 @@ _SURE_ANSWER = re.compile(
 )
 _SOLVED_EXAMPLE = re.compile(r"example|shot|demo|history|previous|student|candidate", re.IGNORECASE)
 _FOR_MODEL = ("context", "passage", "choices", "options", "history", "instruction", "input")
+_EMBEDDED = re.compile(
+    r"data:(image|audio|video)/|iVBORw0KGg|/9j/|R0lGOD|UklGR"  # Base64 of PNG, JPEG, GIF, RIFF
+)
 _MEDIA = re.compile(
     r"(?i:[^\n]{1,300}\.(png|jpe?g|gif|webp|bmp|tiff?|wav|mp3|flac|ogg|mp4|avi|mov|webm)(\?\S*)?$)"
-    r"|data:(image|audio|video)/|iVBORw0KGg|/9j/|R0lGOD|UklGR"  # Base64 of PNG, JPEG, GIF, RIFF
+    rf"|{_EMBEDDED.pattern}"
 )
 _PLACEHOLDER = re.compile(r"<\|?(image|video|audio)([ _]?\d+|_pad)?\|?>")
 _WORD = re.compile(r"[\u0e00-\u0e7f\u3040-\u9fff]{2}|(?<![^\s|,])[(\"$]?\w")
@@ -52,14 +57,25 @@ _LETTERED = re.compile(r"(?<!\S)\(?([A-J])[.):] (\S+)")
 _LAST_INDEX = re.compile(r"(\d+|[A-Ja-j])\)?$")
 
 
-def unseen_warnings(data: Dataset, ignored: Sequence[str], has_tools: bool) -> Iterator[str]:
+def unseen_warnings(
+    data: Dataset, ignored: Sequence[str], has_tools: bool, text_model: bool
+) -> Iterator[str]:
     """`ignored` is `data.ignore_columns`. A model that `has_tools` is meant to look things up."""
     unseen = _unseen(data.sample, _used(data, ignored))
     confirm = "or list the names in data.ignore_columns to confirm"
-    if media := [c for c, cells in unseen.items() if any(_is_media(v) for v, _ in cells)]:
+    if media := [c for c, cells in unseen.items() if any(_is_media(v, c) for v, _ in cells)]:
+        if text_model:
+            remedy = "use a vision model if the task needs images"
+        elif data.image_rule is ImageRule.TEXT_ONLY:
+            remedy = "start a new run if it needs images, because this one began without them"
+        else:
+            remedy = (
+                "put the images that it needs into one column 'images', with paths that start at "
+                "the data file's folder or at data.image_folder"
+            )
         yield (
-            f"{data.name}: the model does not see {_quoted(media)}; put the images that it needs "
-            f"into one column 'images' (video and audio are not supported), {confirm}"
+            f"{data.name}: the model does not see {_quoted(media)}; {remedy} (video and audio are "
+            f"not supported), {confirm}"
         )
     elif not data.pack and not any(
         _is_media(lookup(e.columns, c)) for e in data.sample for c in ignored
@@ -68,39 +84,58 @@ def unseen_warnings(data: Dataset, ignored: Sequence[str], has_tools: bool) -> I
             if found := _PLACEHOLDER.search(_seen(example)):
                 yield f"{example.origin}: the placeholder {found[0]} is text, as no row has images"
                 break
-    added = [c for c in data.layout.images or () if c not in data.layout.prompt_columns]
-    if len({fold(column).rstrip("s0123456789") for column in added}) > 1:
-        yield (
-            f"{data.name}: the model sees the images in {_quoted(added)}; list those for the "
-            "reward in data.ignore_columns, or place them in data.prompt_template to confirm"
-        )
+    yield from _image_warnings(data)
     if answers := [path for column in unseen for path in _possible_answers(data, column)]:
         unseen = _unseen(data.sample, _used(data, [*ignored, *media, *answers]))
     texts = {column: cells for column, cells in unseen.items() if column not in media}
     if not has_tools and (needed := _needed(texts, data.sample)):
-        shown = data.layout.prompt_columns
-        template = r"\n".join(f"{{{c}}}" for c in shown)
-        for column in needed[:10]:
-            template += rf"\n{column}: {{{column}}}" if needed[1:] else rf"\n{{{column}}}"
         yield (
-            f"{data.name}: the model sees {_quoted(shown)} but not {_quoted(needed)}; add what "
-            f'the task needs, as in data.prompt_template = "{template}", {confirm}'
+            f"{data.name}: the model sees {_quoted(data.layout.prompt_columns)} but not "
+            f"{_quoted(needed)}; add what the task needs to data.prompt_template unless it reveals "
+            f"the answer, {confirm}"
         )
 
 
-def unread_images(data: Dataset, ignored: Sequence[str]) -> dict[str, bool]:
-    """The columns that are named like images but gave none, and whether each looks like files."""
+def _image_warnings(data: Dataset) -> Iterator[str]:
+    layout = data.layout
+    if layout.reward_images:
+        sees = f"those in {_quoted(layout.images)}" if layout.images else "no column's images"
+        yield (
+            f"{data.name}: only rewards get the images in {_quoted(layout.reward_images)}, as they "
+            f"are stored, and the model sees {sees}; to show it such a column, write its name in "
+            "braces in data.prompt_template, or confirm with data.ignore_columns, which leaves "
+            "paths as plain text"
+        )
+    added = [c for c in layout.images or () if c not in layout.prompt_columns]
+    if len(set(map(series_of, added))) > 1:
+        remedy = (
+            "this run began so, and if one of them is meant for the reward, start a new run"
+            if data.image_rule is ImageRule.ALL_COLUMNS
+            else "list those for the reward in data.ignore_columns, or place them in "
+            "data.prompt_template to confirm"
+        )
+        yield f"{data.name}: the model sees the images in {_quoted(added)}; {remedy}"
+
+
+def unread_images(data: Dataset, ignored: Sequence[str], names: bool) -> dict[str, bool]:
+    """The columns that are named like images but gave none, and whether each embeds files or,
+    with `names`, names them."""
     used = _used(data, ignored)
     named = (c for c in data.columns if IMAGE_NAME.fullmatch(fold(c)) and fold(c) not in used)
     cells = {column: [e.columns[column] for e in data.sample] for column in named}
-    return {c: any(map(_is_media, values)) for c, values in cells.items() if any(values)}
+    files = _MEDIA if names else _EMBEDDED
+    return {
+        column: any(files.match(leaf) for value in values for leaf in _leaves(value))
+        for column, values in cells.items()
+        if any(values)
+    }
 
 
 def environment_warnings(data: Dataset, ignored: Sequence[str]) -> Iterator[str]:
     """For rows that go whole to an environment, which may have its own use for their media."""
     used = _used(data, ignored)
     cells = (cell for example in data.sample for cell in _fields(example.columns, used))
-    if media := sorted({column for column, value in cells if _is_media(value)}):
+    if media := sorted({column for column, value in cells if _is_media(value, column)}):
         yield (
             f"{data.name}: only the environment gets the media in {_quoted(media)}, and it cannot "
             "show them to the model; list the names in data.ignore_columns to confirm"
@@ -108,8 +143,9 @@ def environment_warnings(data: Dataset, ignored: Sequence[str]) -> Iterator[str]
 
 
 def _used(data: Dataset, others: Sequence[str]) -> set[str]:
-    """The folded names of the prompt's and the answer's columns, and of `others`."""
-    return set(map(fold, (*data.layout.inputs, data.layout.answer, *others)))
+    """The folded names of the columns of the prompt, the answer and images, and of `others`."""
+    layout = data.layout
+    return set(map(fold, (*layout.inputs, *layout.reward_images, layout.answer, *others)))
 
 
 def _unseen(sample: list[Example], used: set[str]) -> dict[str, Cells]:
@@ -136,6 +172,7 @@ def _fields(row: dict[str, Any], used: set[str], parent: str = "") -> Iterator[t
 
 
 def _needed(unseen: dict[str, Cells], sample: list[Example]) -> list[str]:
+    unseen = {column: cells for column, cells in unseen.items() if not _copies_answer(cells)}
     others = [c for c in unseen if not _FOR_REWARD.search(c) and fold(c) not in _ANSWER_NAMES]
     needed = {
         c for c in others if fold(c) in _FOR_MODEL or _most([_is_content(*x) for x in unseen[c]])
@@ -173,8 +210,16 @@ def _is_prose(text: str) -> bool:
     return words >= 8 or (words >= 3 and text.endswith(tuple(".?!:。？！")))
 
 
-def _is_media(value: Any) -> bool:
-    return any(map(_MEDIA.match, _leaves(value)))
+def _is_media(value: Any, column: str = "") -> bool:
+    is_named = MEDIA_NAME.fullmatch(fold(column))
+    return any(_MEDIA.match(leaf) or (is_named and URL.match(leaf)) for leaf in _leaves(value))
+
+
+def _copies_answer(cells: Cells) -> bool:
+    """Whether nearly all values equal their rows' answers."""
+    pairs = [(structure(value), structure(e.answer)) for value, e in cells if not blank(value)]
+    equal = [str(value).strip() == str(answer).strip() for value, answer in pairs]
+    return bool(equal) and sum(equal) >= 0.9 * len(equal)
 
 
 def _picks(answer: Any, options: Any) -> bool:
@@ -283,10 +328,13 @@ def _numbers_for_letters(sample: list[Example]) -> bool:
 
 def shown_answers(data: Dataset) -> list[str]:
     """The fields of the prompt template that reveal the answer without saying so: its column, a
-    part of it, another answer column that agrees with it, or an object with an answer field."""
+    part or a copy of it, another answer column that agrees with it, or an object with an answer
+    field."""
 
     def reveals(column: str) -> bool:
         if any(_is_own_answer(data, *field) for field in _answer_fields(data, column).items()):
+            return True
+        if _copies_answer([(lookup(e.columns, column), e) for e in data.sample]):
             return True
         if not data.layout.answer:
             return False

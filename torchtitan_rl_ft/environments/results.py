@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import reprlib
 import sys
 from typing import Any
@@ -11,6 +12,7 @@ from typing import Any
 from torchtitan_rl_ft.environments.protocol import Message
 
 ONLY_TEXT = "text (images and audio are not supported)"
+_EMBEDDED = re.compile(r"data:.*|[A-Za-z0-9+/\n]+=*\n?", re.DOTALL)  # a URI, or Base64
 
 
 class BadResult(Exception):
@@ -62,10 +64,9 @@ def text(content: Any) -> str:
 
 
 def _has_image(value: Any, depth: int = 4) -> bool:
-    """Finds a PIL image, a PNG or JPEG file, and the image blocks of OpenAI and MCP."""
+    """Finds a PIL image, a PNG or JPEG file, and image blocks."""
     if isinstance(value, dict):
-        is_image = str(value.get("type")) in ("image", "image_url", "input_image")
-        if is_image and value.keys() & {"image_url", "data"}:
+        if _is_image_block(value):
             return True
         value = list(value.values())
     if isinstance(value, list | tuple):
@@ -73,6 +74,18 @@ def _has_image(value: Any, depth: int = 4) -> bool:
     if isinstance(value, bytes):
         return value.startswith((b"\x89PNG", b"\xff\xd8\xff"))
     return isinstance(value, getattr(sys.modules.get("PIL.Image"), "Image", ()))
+
+
+def _is_image_block(value: dict[Any, Any]) -> bool:
+    """OpenAI's or MCP's. A record that describes an image, such as a search hit, is none."""
+    kind, url = str(value.get("type")), value.get("image_url")
+    if kind in ("image_url", "input_image") and value.keys() - {"detail"} == {"type", "image_url"}:
+        return True
+    sources = value.get("data"), url.get("url") if isinstance(url, dict) else url
+    return kind in ("image", "image_url", "input_image") and any(
+        isinstance(source, bytes) or (isinstance(source, str) and _EMBEDDED.fullmatch(source))
+        for source in sources
+    )
 
 
 def _is_block(value: Any) -> bool:

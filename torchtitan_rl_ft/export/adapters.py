@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from torchtitan_rl_ft.config.derived.lora import LoraRecord
 from torchtitan_rl_ft.config.derived.model_folder import metadata_folder, source_folder
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.export.processors import image_limit, limit_images
 from torchtitan_rl_ft.export.writer import (
     ExportError,
     Weights,
@@ -77,8 +78,12 @@ def write_adapter(
         config = peft_config(recorded.lora, model, base, recorded.text_only)
         specs = {exported_name(k, model, recorded.text_only): v for k, v in adapter.specs.items()}
         adapter = Weights(specs, adapter.data)  # all keys change alike, so they keep their order
-        if recorded.own_tokenizer or job.sections.data.chat_template:
+        max_pixels = image_limit(job)
+        if recorded.own_tokenizer or job.sections.data.chat_template or max_pixels:
             copy_metadata(metadata_folder(job), folder, TOKENIZER_PATTERNS)
+        if max_pixels:
+            copy_metadata(metadata_folder(job), folder, ["*processor_config.json"])
+            limit_images(folder, metadata_folder(job), max_pixels)
         write_json(folder / ADAPTER_FILE, config | {"revision": job.get("model.revision") or None})
         write_weights(folder / ADAPTER_WEIGHTS, adapter, dtype)
 

@@ -17,6 +17,7 @@ from torchtitan_rl_ft.config.derived.published import configured_dtype
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.export.adapters import write_adapter
+from torchtitan_rl_ft.export.processors import image_limit
 from torchtitan_rl_ft.export.writer import (
     ExportError,
     check_target,
@@ -56,23 +57,26 @@ def export_checkpoint(
     model: Path | None = None,
     adapter: bool = False,
     record: Mapping[str, Any] | None = None,
+    limit_images: bool = True,
 ) -> int:
     """Export the checkpoint of `step`, by default the newest intact one, and return its step.
 
     `model` is the initial model's folder, for a run that cannot find it. With `adapter`, a LoRA
     adapter is written instead of the merged model. `record` is that of a served policy, whose
-    history the checkpoint must have. Raises ExportError.
+    history the checkpoint must have. Without `limit_images`, a full model keeps the initial model's
+    processor files. Raises ExportError.
     """
     try:
         job = _read_job(run)
         _check_out(out, job.run_folder)
+        options = out, dtype, model, adapter, record, image_limit(job) if limit_images else None
         *newer, oldest = _candidates(job, step)
         for found in newer:
             try:
-                return _export(job, Path(found.path), out, dtype, model, adapter, record)
+                return _export(job, Path(found.path), *options)
             except CheckpointDamaged as e:
                 logger.warning("%s; trying an earlier checkpoint", e)
-        return _export(job, Path(oldest.path), out, dtype, model, adapter, record)
+        return _export(job, Path(oldest.path), *options)
     except (ConfigError, CheckpointDamaged, CheckpointUnusable, ModelConfigError, OSError) as e:
         raise ExportError(str(e)) from e
 
@@ -130,6 +134,7 @@ def _export(
     model: Path | None,
     adapter: bool,
     record: Mapping[str, Any] | None,
+    max_pixels: int | None,
 ) -> int:
     recorded = LoraRecord.read(job)
     if adapter and recorded is None:
@@ -154,7 +159,9 @@ def _export(
                 return marker.step
             weights = factors.merge_folder(find_base(job, model), job.get("training.dtype"))
         dtype = dtype or configured_dtype(job)
-        write_export(out, weights, metadata=metadata, dtype=dtype, record=record)
+        write_export(
+            out, weights, metadata=metadata, dtype=dtype, record=record, max_pixels=max_pixels
+        )
     return marker.step
 
 

@@ -23,6 +23,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.export.adapters import stored_folder
 from torchtitan_rl_ft.export.checkpoint import export_checkpoint, find_base
 from torchtitan_rl_ft.export.merging import Factors
+from torchtitan_rl_ft.export.processors import image_limit
 from torchtitan_rl_ft.export.writer import ExportError, write_export
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS, peft_key
@@ -44,6 +45,7 @@ def export(run: Path, out: Path, record: Mapping[str, Any]) -> None:
         metadata=model_folder(job),
         dtype=configured_dtype(job),
         record={**record, "source": "adapter"},
+        max_pixels=image_limit(job),
     )
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.export.processors import limit_images
 from torchtitan_rl_ft.files import atomic_folder
 from torchtitan_rl_ft.liveness.progress import SyncingWriter
 from torchtitan_rl_ft.models.files import WEIGHTS_FILE, copy_metadata
@@ -51,15 +52,24 @@ class Weights:
 
 
 def write_export(
-    target: Path, weights: Weights, *, metadata: Path, dtype: str | None, record: Mapping[str, Any]
+    target: Path,
+    weights: Weights,
+    *,
+    metadata: Path,
+    dtype: str | None,
+    record: Mapping[str, Any],
+    max_pixels: int | None = None,
 ) -> None:
     """Write `weights`, with the config and tokenizer of the folder `metadata`, atomically.
 
-    Without a `dtype` the weights keep theirs. Raises ExportError and what `weights.data` raises.
+    Without a `dtype` the weights keep theirs. `max_pixels` is the job's `image_limit`. Raises
+    ExportError and what `weights.data` raises.
     """
     dtype = dtype or weights.dtype
     with export_folder(target, dtype, record) as folder:
         _write_metadata(folder, metadata, dtype)
+        if max_pixels:
+            limit_images(folder, metadata, max_pixels)
         write_weights(folder / WEIGHTS_FILE, weights, dtype)
 
 

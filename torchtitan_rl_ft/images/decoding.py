@@ -34,6 +34,23 @@ def decode(data: bytes) -> Image.Image:
     return as_shown(_open(data))
 
 
+def decode_as_stored(data: bytes) -> Image.Image:
+    """Upright, but in its own mode, so that a mask keeps its values."""
+    image = _open(data)
+    turn = _stated_orientation(image)
+    return image.copy() if turn == 1 else image.transpose(_UPRIGHT[turn])
+
+
+def stored_form(data: bytes) -> tuple[str, tuple[int, int]]:
+    """The mode and size that `decode_as_stored` will give. Raises OSError, ValueError."""
+    try:
+        image = _open(data)
+    except Image.DecompressionBombError:
+        raise BadImage(_TOO_LARGE) from None
+    width, height = image.size
+    return image.mode, (height, width) if _stated_orientation(image) >= 5 else (width, height)
+
+
 def checked_size(data: bytes) -> tuple[int, int]:
     """The width and height that `decode` will give. Raises BadImage if it would fail."""
     try:
@@ -90,6 +107,11 @@ def _orientation(image: Image.Image) -> int:
         if (value := image.getexif()[ExifTags.Base.Orientation]) in _UPRIGHT:
             return value
     return 1
+
+
+def _stated_orientation(image: Image.Image) -> int:
+    """From the header alone, which needs no decoding."""
+    return _orientation(image) if "exif" in image.info else 1
 
 
 def _eight_bits(image: Image.Image) -> Image.Image:

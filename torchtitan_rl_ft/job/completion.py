@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
+from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.derived.start_state import JobStart
 from torchtitan_rl_ft.config.origins import Source
@@ -67,7 +68,7 @@ def _is_unchanged(job: Resolved, mirrored: Manifest | None, end_wall_s: float) -
         )
     if Sources.load(inputs).read_at > end_wall_s or user_code.changes(inputs, user_code.read(job)):
         return False
-    return not job.get("data.path") or has_kept_data(job.sections, inputs)
+    return not job.get("data.path") or has_kept_data(job.sections, model_folder(job), inputs)
 
 
 def _may_read_files(job: Resolved) -> bool:

@@ -6,6 +6,7 @@ import contextlib
 import shutil
 
 from torchtitan_rl_ft import files
+from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job import user_code
 from torchtitan_rl_ft.planning.job_plan import JobPlan
@@ -28,7 +29,7 @@ def freeze(resolved: Resolved, code: Sources | None = None) -> None:
         run.inputs.chmod(0o700)
     with files.atomic_folder(run.inputs / f"job-{number}") as folder:
         if resolved.sections.data.path and JobPlan.of(resolved.sections).generates:
-            keep_data(resolved.sections, folder, earlier)
+            keep_data(resolved.sections, model_folder(resolved), folder, earlier)
         objects.keep(folder)
         user_code.keep(resolved, code, folder, earlier)
 

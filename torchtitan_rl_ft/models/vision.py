@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import math
 from dataclasses import dataclass
@@ -35,13 +36,25 @@ class Vision:
 
     mrope: bool
 
+    patch: int = 14
+    """The side of the tower's patches, in pixels."""
+
+    def areas(self, max_pixels: int) -> tuple[int, int]:
+        """The fewest and the most pixels of an image under this limit."""
+        most = max(min(max_pixels, self.max_pixels), MIN_TOKENS * self.unit**2)
+        return min(max(self.min_pixels, MIN_TOKENS * self.unit**2), most), most
+
+    def seen_size(self, mark: Mark, max_pixels: int) -> tuple[int, int]:
+        """The width and height to which an image is scaled."""
+        image = self.tokens(mark, max_pixels)
+        return image.columns * self.unit, image.rows * self.unit
+
     def tokens(self, mark: Mark, max_pixels: int) -> ImageTokens:
         """The grid that the model's processor would choose under this limit."""
-        most = max(min(max_pixels, self.max_pixels), MIN_TOKENS * self.unit**2)
+        least, most = self.areas(max_pixels)
         if self.square:
             side = math.isqrt(most) // self.unit
             return ImageTokens(mark.digest, side, side)
-        least = min(max(self.min_pixels, MIN_TOKENS * self.unit**2), most)
         sides, area = (mark.height, mark.width), mark.height * mark.width
         grid = [round(side / self.unit) for side in sides]
         if math.prod(grid) * self.unit**2 > most:
@@ -64,12 +77,22 @@ def vision_of(folder: Path) -> Vision | None:
         patch = integer(config.get("vision_config") or {}, "patch_size", 32)
         tile = integer(settings.get("max_image_size") or {}, "longest_edge", 364) ** 2
         unit, around = patch * integer(config, "scale_factor", 2), "<fake_token_around_image>"
-        return Vision("<image>", f"{around}<global-img>", around, unit, tile, tile, True, False)
+        before = f"{around}<global-img>"
+        return Vision("<image>", before, around, unit, tile, tile, True, False, patch)
     size, before, after = settings.get("size") or {}, "<|vision_start|>", "<|vision_end|>"
-    unit = integer(settings, "patch_size", 14) * integer(settings, "merge_size", 2)
+    patch = integer(settings, "patch_size", 14)
+    unit = patch * integer(settings, "merge_size", 2)
     least = settings.get("min_pixels") or integer(size, "shortest_edge", 56 * 56)
     most = settings.get("max_pixels") or integer(size, "longest_edge", 28 * 28 * 1280)
-    return Vision(f"{before}<|image_pad|>{after}", before, after, unit, least, most, False, True)
+    placeholder = f"{before}<|image_pad|>{after}"
+    return Vision(placeholder, before, after, unit, least, most, False, True, patch)
+
+
+def is_text_model(folder: Path) -> bool:
+    """False also for a model that is not there."""
+    with contextlib.suppress(ModelConfigError):
+        return read_hf_config(folder).get("model_type") not in SEEING
+    return False
 
 
 def pixel_settings(folder: Path) -> list[Any] | None:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:  # an environment's interpreter may lack it
 
 PROMPT_CHARS = 120
 
-_OPTIONAL = ("columns", "raw", "origin")  # stored only when a source sets them
+_OPTIONAL = ("columns", "raw", "origin", "seen_sizes", "image_paths")  # stored only if they are set
 
 
 @dataclass(frozen=True)
@@ -34,6 +34,9 @@ class Prompt:
         columns: Every column of the data row that the prompt came from.
         raw: The prompt without the chat template, as text or as chat messages.
         origin: Where the row is, for error messages, such as `"train.jsonl, line 13"`.
+        seen_sizes: The width and height at which the model sees each image of the prompt.
+        image_paths: For each column that names image files, one pair per image: the path as
+            stored, and the absolute path. An embedded image has `None` instead.
 
     Example:
         ```python
@@ -50,6 +53,8 @@ class Prompt:
     columns: dict[str, Any] = field(default_factory=dict, hash=False)
     raw: str | list[dict[str, Any]] | None = field(default=None, hash=False)
     origin: str = ""
+    seen_sizes: list[tuple[int, int]] = field(default_factory=list, hash=False)
+    image_paths: dict[str, list[tuple[str, str] | None]] = field(default_factory=dict, hash=False)
 
     @property
     def question(self) -> str:

@@ -11,7 +11,7 @@ import tempfile
 from collections.abc import Awaitable, Generator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from torchtitan_rl_ft.config.derived.converted_model import converted_preview
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -152,16 +152,24 @@ def opened(resolved: Resolved, *, may_be_missing: bool = False) -> Generator[Inp
             source = plugins.open_source(resolved.sections, context, continues=continues)
         except ConfigError as e:
             if stand_in and isinstance(e.__cause__, ModelCannotSee):
-                missing = DataNotFound("the data's images need the model, which is not here")
-                e.problems, e.__context__ = [str(missing)], missing  # callers excuse this error
+                _refuse_without_the_model()
             raise
         drawn = () if resolved.sections.data.path else _first_batch(resolved, source)
         inputs = Inputs(resolved, context, codec, source, drawn, stand_in)
         inputs.check_images()
+        if stand_in and inputs.dataset and inputs.dataset.names_images():
+            _refuse_without_the_model()
         try:
             yield inputs
         except ImageLost as e:
             raise ConfigError(str(e)) from e
+
+
+def _refuse_without_the_model() -> NoReturn:
+    try:
+        raise DataNotFound("the data's images need the model, which is not here")
+    except DataNotFound as e:
+        raise ConfigError(str(e)) from e  # callers excuse this cause
 
 
 async def _episode(

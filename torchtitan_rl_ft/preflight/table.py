@@ -70,6 +70,7 @@ TABLE = (
     Check("URLs", keys.urls, PREVIEW | BOTH | DOCTOR | ROLE, after=()),
     Check("objects", keys.script_objects, PREVIEW | BOTH | ROLE, after=("URLs",)),
     Check("input keys", keys.input_rules, PREVIEW, after=()),
+    Check("prompt limit", settling.prompt_limit, PREVIEW | BOTH | ROLE, after=("URLs", "objects")),
     Check("layout", settling.layout, BOTH | DOCTOR | ROLE, after=()),
     Check("steps", settling.steps, PREVIEW | BOTH | ROLE, after=("URLs", "layout")),
     Check("keys", keys.rules, BOTH | DOCTOR | ROLE, after=("layout",)),

@@ -28,6 +28,7 @@ SIGNATURES = (
     "**columns) as in TRL, (args, sample) as in slime, (reward_inputs) as in EasyR1, or "
     "(prompt, response)"
 )
+_IMAGE_SIZES = ("seen_sizes", "image_grid_thw")
 
 
 @dataclass(frozen=True)
@@ -311,7 +312,7 @@ def _answers(call: RewardCall) -> dict[str, Any]:
 def _one_each(values: Any, n: int) -> list[Any]:
     if not isinstance(values, Iterable) or len(values := list(values)) != n:
         raise ValueError(f"expected a list of {n} rewards, got {values!r:.80}")
-    return values
+    return list(values)
 
 
 def _then(result: Any, convert: Callable[[Any], Any]) -> Any:
@@ -338,7 +339,7 @@ def _easyr1_input(prompt: Prompt, response: Response) -> dict[str, Any]:
         "response": response.transcript or response.text,
         "response_length": len(response.token_ids),
         "ground_truth": _copied(prompt.answer),
-    }
+    } | {name: _copied(prompt.columns[name]) for name in _IMAGE_SIZES if name in prompt.columns}
 
 
 def _overall(result: Any) -> dict[str, Any]:

@@ -28,10 +28,10 @@ from torchtitan_rl_ft.rewards.judge import Ticket, holding
 from torchtitan_rl_ft.rewards.scores import Score
 
 if TYPE_CHECKING:
-    from torchtitan_rl_ft.rewards.lazy_images import RewardImages
+    from torchtitan_rl_ft.rewards.images import RewardImages
 
 _images: RewardImages | None = None
-"""Set if the job's data has images."""
+"""None in an environment's worker, whose rows stay as they are."""
 
 
 class RewardWorker:
@@ -71,8 +71,8 @@ class RewardWorker:
     def start(self, request: dict[str, Any]) -> Any:
         """The answer, or an awaitable of it. A plain function runs outside the event loop."""
         request["prompt"] = Prompt.from_json(request["prompt"])
-        if _images and self.convention is not NATIVE:
-            request["prompt"] = _images.fill(request["prompt"])
+        if _images:
+            request["prompt"] = _images.fill(request["prompt"], native=self.convention is NATIVE)
         request["responses"] = [Response(**response) for response in request["responses"]]
         call = RewardCall(**request, args=self._args, options=self._options)
         result = self.convention.call(self._function, call)
@@ -160,11 +160,10 @@ def _used(ticket: Ticket | None) -> dict[str, Any]:
 def serve(
     key: str, specs: list[str], args: dict[str, Any], images: str | None = None, **plugin: Any
 ) -> None:
-    global _images
-    if images:
-        from torchtitan_rl_ft.rewards.lazy_images import RewardImages  # imports PIL
+    from torchtitan_rl_ft.rewards.images import RewardImages  # an environment may lack its imports
 
-        _images = RewardImages(Path(images))
+    global _images
+    _images = RewardImages(Path(images) if images else None, Path(plugin["model_path"]))
     # The function and its subprocesses must neither read requests nor print into the answers.
     calls = OverlappingCalls(os.dup(0), os.dup(1))
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)

@@ -7,6 +7,7 @@ import logging
 from bisect import bisect
 from collections import Counter, deque
 from collections.abc import Iterable
+from dataclasses import replace
 from itertools import accumulate
 from typing import Any
 
@@ -205,6 +206,8 @@ class GroupPool:
 
     def _start(self, group: PromptGroup, policy_step: int) -> None:
         group_id, prompt = group.group_id, Prompt.from_json(group.prompt)
+        # The job that drew it may have had another data.max_image_pixels.
+        prompt = replace(prompt, seen_sizes=self._context.codec.seen_sizes(prompt.text))
         max_tokens = self._config.rollout.max_prompt_tokens
         if (length := len(self._rollout.encode(prompt))) > max_tokens:
             return self._drop(group_id, f"{TOO_LONG}: {length} tokens, at most {max_tokens}")

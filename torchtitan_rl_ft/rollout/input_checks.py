@@ -19,7 +19,7 @@ from torchtitan_rl_ft.config.derived.plugin_spec import reward_specs
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.data.rendering import Renderer
-from torchtitan_rl_ft.images.marks import marks_in
+from torchtitan_rl_ft.images.marks import Mark, marks_in
 from torchtitan_rl_ft.images.packs import SUFFIX, write_pack
 from torchtitan_rl_ft.journal.exits import ExitNote
 from torchtitan_rl_ft.models.served_model import vocabulary_size
@@ -133,6 +133,7 @@ class Inputs:
             )
         yield from self._no_room_for_a_call()
         yield from self._unused_pixel_limit()
+        yield from self._shrunk_images()
         if self.has_images and self.resolved.get(key := "checkpoint.initial_load_path"):
             yield (
                 f"{self.resolved.where(key)} loads no vision tower; if its tower differs from the "
@@ -265,6 +266,21 @@ class Inputs:
             yield f"{unused}: the data has no images"
         elif (vision := self.codec.vision) and vision.max_pixels < self.resolved.get(PIXELS):
             yield f"{unused}: the model takes at most {vision.max_pixels} pixels of an image"
+
+    def _shrunk_images(self) -> Iterator[str]:
+        """Only where the model's own processor would show it more."""
+        if not (self.has_images and self.dataset and (vision := self.codec.vision)):
+            return
+        limit = self.codec.max_image_pixels
+        width, height = max(self.dataset.image_sizes(), key=math.prod)
+        if width * height > vision.areas(limit)[1] and (vision.square or limit < vision.max_pixels):
+            seen = vision.seen_size(Mark("", width, height), limit)
+            cause = self.resolved.where(PIXELS) if limit < vision.max_pixels else "one tile each"
+            yield (
+                f"images are shrunk to {cause}: the model sees {width}x{height} as "
+                f"{seen[0]}x{seen[1]}. A reward that compares pixel coordinates must scale them "
+                "by seen_sizes (docs/reference/images.md#rewards)"
+            )
 
     def _too_long(self, what: str, lengths: Sequence[int]) -> Iterator[str]:
         key = "rollout.max_prompt_tokens"

@@ -11,7 +11,9 @@ from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.config.sections.data import paths_of
+from torchtitan_rl_ft.files import read_if_exists
 from torchtitan_rl_ft.journal.stored_run import StoredRun
+from torchtitan_rl_ft.models.vision import is_text_model
 from torchtitan_rl_ft.plugins.loading import load
 from torchtitan_rl_ft.rollout.protocols import DataSource, GroupFilter, PluginContext
 from torchtitan_rl_ft.run_folder import RunFolder, job_inputs
@@ -26,35 +28,36 @@ def open_source(
     sections: Sections, context: PluginContext, *, continues: bool = True
 ) -> DataSource:
     """The rows of `data.path`, or else the plug-in `rl.data_source`. If the job `continues` a
-    journal, which must not be open, hub data sets keep their commits. Raises ConfigError."""
+    journal, which must not be open, the data is read as that run has read it. Raises
+    ConfigError."""
     data, journaling = sections.data, debug_mode.journaling(sections.rollout)
     if not data.path:
         return load_data_source(sections.rl.data_source, context, journaling=journaling)
     from torchtitan_rl_ft.data.prompt_source import DatasetSource  # slow to import
 
-    rl, cursor = sections.rl, _hub_cursor(sections) if continues else None
+    rl, cursor = sections.rl, _cursor(sections) if continues else None
     return DatasetSource(
         data, context, rl.eval_prompts, cursor, sections.environment, rl.epochs, rl, _kept(sections)
     )
 
 
-def keep_data(sections: Sections, inputs: Path, earlier: Path | None) -> None:
+def keep_data(sections: Sections, model: Path, inputs: Path, earlier: Path | None) -> None:
     """Copy the data of a starting job to its `inputs`. Raises ConfigError, OSError."""
     from torchtitan_rl_ft.data import snapshot
 
-    for each in _datasets(sections):
+    for each in _datasets(sections, model):
         snapshot.save(each, inputs, earlier)
         snapshot.save_images(each, RunFolder(sections.job.dump_folder))
 
 
-def has_kept_data(sections: Sections, inputs: Path) -> bool:
+def has_kept_data(sections: Sections, model: Path, inputs: Path) -> bool:
     """Whether `inputs` hold the data as it is now. Raises ConfigError, OSError, ValueError."""
     from torchtitan_rl_ft.data import snapshot
 
-    return all(snapshot.holds(inputs, each) for each in _datasets(sections))
+    return all(snapshot.holds(inputs, each) for each in _datasets(sections, model))
 
 
-def _datasets(sections: Sections) -> list[Dataset]:
+def _datasets(sections: Sections, model: Path) -> list[Dataset]:
     from torchtitan_rl_ft.data.prompt_source import open_datasets
     from torchtitan_rl_ft.data.records import DataError, DataNotFound
 
@@ -62,7 +65,7 @@ def _datasets(sections: Sections) -> list[Dataset]:
     tables = data.sets if sections.rl.eval_prompts > 0 else []
     try:
         train, sets = open_datasets(
-            data, tables, whole_rows, _hub_cursor(sections), _kept(sections)
+            data, tables, whole_rows, _cursor(sections), _kept(sections), is_text_model(model)
         )
     except DataNotFound:  # of the roles that are started by hand, only rollout needs the files
         return []
@@ -91,13 +94,20 @@ def _kept(sections: Sections) -> Path | None:
     return RunFolder(sections.job.dump_folder).latest_inputs()
 
 
-def _hub_cursor(sections: Sections) -> Any:
-    """The journal's position, if it holds the commits of hub data sets."""
-    from torchtitan_rl_ft.data.locate import is_hub_name
+def _cursor(sections: Sections) -> Any:
+    """The journal's position, which tells how the run has read its data."""
+    from torchtitan_rl_ft.data.prompt_source import IMAGE_RULE
+    from torchtitan_rl_ft.data.records import ImageRule
 
-    if not (debug_mode.journaling(sections.rollout) and any(map(is_hub_name, _paths(sections)))):
+    if not debug_mode.journaling(sections.rollout):
         return None
-    return json.loads(StoredRun(RunFolder(sections.job.dump_folder).journal).cursor() or "null")
+    run = RunFolder(sections.job.dump_folder)
+    cursor, config = json.loads(StoredRun(run.journal).cursor() or "null"), run.resolved_config
+    if isinstance(cursor, dict) and IMAGE_RULE not in cursor:
+        stored = read_if_exists(config)
+        if stored and b'"max_image_pixels"' not in stored:  # that key came with images
+            cursor[IMAGE_RULE] = ImageRule.TEXT_ONLY
+    return cursor
 
 
 def load_data_source(spec: str, context: PluginContext, *, journaling: bool) -> DataSource:

@@ -39,7 +39,9 @@ def checkpoint(run: Resolved, job: Resolved, step: int | None, *, moved: bool) -
     missing = HubModel.installed_in(folder.model) and not has_weights(folder.model)
     base = _base(run, job) if moved or missing else None
     try:
-        step = export_checkpoint(folder.path, out, step=step, dtype=trained_dtype(run), model=base)
+        step = export_checkpoint(
+            folder.path, out, step=step, dtype=trained_dtype(run), model=base, limit_images=False
+        )
     except ExportError as e:
         problem = str(e).replace("with --model", f"with --{KEY}, and give --step")
         other = ". For an export use --model, and for the initial model --step 0"

@@ -147,6 +147,10 @@ class DataSection:
     max_row_bytes: Annotated[int, _ROW_SIZES] = 1_048_576
     """Maximum size of one row in bytes, as JSON with all its columns but without images."""
 
+    image_folder: Annotated[str, DATA_PATH] = ""
+    """Folder in which the data's relative image paths start, such as bare file names. Empty: each
+    data file's folder, or the working directory for a script's rows."""
+
     max_image_pixels: Annotated[int, _IMAGE_AREAS, SHAPES_SAMPLES, SHAPES_SCORES] = 1_048_576
     """Larger images are scaled down to this area (width times height), which saves tokens."""
 

@@ -13,7 +13,7 @@ import pyarrow as pa
 from torchtitan_rl_ft.data.formats.arrow_rows import MAGIC, read_arrow
 from torchtitan_rl_ft.data.formats.csv_rows import read_csv
 from torchtitan_rl_ft.data.formats.json_rows import looks_like_json, read_json
-from torchtitan_rl_ft.data.records import DataError, DataFile, ReadOptions, Record
+from torchtitan_rl_ft.data.records import DataError, DataFile, ImageRule, ReadOptions, Record
 from torchtitan_rl_ft.data.text import detect_encoding, open_bytes, open_text
 from torchtitan_rl_ft.data.values import decode
 
@@ -46,14 +46,15 @@ def is_columnar(file: DataFile) -> bool:
 def read_records(file: DataFile, options: ReadOptions, warnings: list[str]) -> Iterator[Record]:
     """Every row of a file, good or bad. Raises DataError if the file as a whole is unreadable."""
     try:
-        yield from _object_rows(file) if file.kind else _read(file, options, warnings)
+        yield from _object_rows(file, options) if file.kind else _read(file, options, warnings)
     except (*_READ_ERRORS, MemoryError) as e:
         raise DataError(f"{file.name} cannot be read: {_reason(e)}") from e
 
 
-def _object_rows(file: DataFile) -> Iterator[Record]:
+def _object_rows(file: DataFile, options: ReadOptions) -> Iterator[Record]:
     with open(file.path, "rb") as lines:
-        for number, (row, types) in enumerate(map(decode, lines), 1):
+        for number, forms in enumerate(map(decode, lines), 1):
+            row, types = forms[:2] if options.images.rule is ImageRule.CURRENT else forms[-2:]
             yield Record(number, row, "row", types)
 
 

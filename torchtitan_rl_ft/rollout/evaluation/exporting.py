@@ -17,6 +17,7 @@ import msgspec
 
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.published import configured_dtype
+from torchtitan_rl_ft.export.processors import image_limit
 from torchtitan_rl_ft.export.writer import ExportError, Weights, write_export
 from torchtitan_rl_ft.host import parent_bound
 from torchtitan_rl_ft.liveness.clock import Deadline
@@ -47,6 +48,7 @@ class PolicyExporter:
     """How long to wait for a serving role or weight server that is restarting."""
 
     lora: bool = False
+    max_pixels: int | None = None
 
     @classmethod
     def of(cls, resolved: Resolved) -> PolicyExporter:
@@ -56,6 +58,7 @@ class PolicyExporter:
             configured_dtype(resolved),
             resolved.sections.rollout.install_timeout_s,
             resolved.sections.lora.enabled and JobPlan.of(resolved.sections).trains,
+            image_limit(resolved),
         )
 
     async def export(
@@ -90,7 +93,14 @@ class PolicyExporter:
             weights = Weights({n: (t.dtype, t.shape) for n, t in manifest.tensors.items()}, data)
             record = {**record, "published_dtype": weights.dtype}
             if not self.lora or weights.dtype == "float32":
-                write_export(target, weights, metadata=self.model, dtype=self.dtype, record=record)
+                write_export(
+                    target,
+                    weights,
+                    metadata=self.model,
+                    dtype=self.dtype,
+                    record=record,
+                    max_pixels=self.max_pixels,
+                )
                 return
         self.export_unrounded(target, record)
 
