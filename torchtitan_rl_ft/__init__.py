@@ -1,7 +1,8 @@
 """RL post-training on TorchTitan that does not stop when machines do.
 
-`run` starts a job. The other names here are the types for your own rewards, prompt sources, losses
-and environments (docs/reference/python-api.md). Each is imported on first use, without torch.
+`run` starts a job, and `preview` and `evaluate` try one. The other names here are the types for
+your own rewards, prompt sources, losses and environments (docs/reference/python-api.md). Each is
+imported on first use, without torch.
 """
 
 import os
@@ -28,6 +29,8 @@ __all__ = [
     "RunResult",
     "TokenInputs",
     "Tool",
+    "evaluate",
+    "preview",
     "run",
     "warn",
 ]
@@ -35,6 +38,7 @@ __all__ = [
 _MODULES = {
     "api.result": ("RunResult",),
     "api.running": ("run",),
+    "api.trying": ("evaluate", "preview"),
     "config.errors": ("ConfigError",),
     "environments.protocol": ("Busy", "Environment", "Message", "Tool", "warn"),
     "plugins.algorithm": ("AdvantageFunction", "LossFunction", "TokenInputs"),
@@ -54,6 +58,7 @@ TYPE_CHECKING = False  # spares every process the import of `typing`
 if TYPE_CHECKING:
     from torchtitan_rl_ft.api.result import RunResult
     from torchtitan_rl_ft.api.running import run
+    from torchtitan_rl_ft.api.trying import evaluate, preview
     from torchtitan_rl_ft.config.errors import ConfigError
     from torchtitan_rl_ft.environments.protocol import Busy, Environment, Message, Tool, warn
     from torchtitan_rl_ft.plugins.algorithm import AdvantageFunction, LossFunction, TokenInputs

@@ -35,6 +35,7 @@ from torchtitan_rl_ft.preflight.devices import hide_unused_gpus, settle_device
 from torchtitan_rl_ft.run_folder import INPUTS_ENV, RUN_ENV, RunFolder, is_supervised
 from torchtitan_rl_ft.session_folder import SessionUnreadable
 from torchtitan_rl_ft.storage.errors import probe, storage_failure
+from torchtitan_rl_ft.supervisor import library_env
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.commands.target import CommandTarget
@@ -51,7 +52,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         sys.stdout.reconfigure(errors="backslashreplace")
     try:
         args, overrides = parse(arguments)
-        args.own_process = argv is None
+        args.own_process, args.from_script = argv is None, False
         if overrides and (hint := _WITHOUT_KEYS.get(args.command)):
             raise ConfigError(f"`{args.command}` takes no --section.key arguments: {hint}")
         return _COMMANDS[args.command](args, overrides)
@@ -63,21 +64,33 @@ def main(argv: Sequence[str] | None = None) -> int:
         return ExitCode.INTERRUPTED
 
 
-def run_job(file: str | None, values: Mapping[str, object]) -> int:
-    """`torchtitan run` with checked values by "section.key", in a process that does nothing else.
-    Raises ConfigError."""
-    args, _ = parse(["run"])
-    args.file, args.own_process = file, True
+def run_job(
+    file: str | None, values: Mapping[str, object], command: Sequence[str] = ("run",)
+) -> int:
+    """`run`, `preview` or `eval` with its options, and with checked values by "section.key", in a
+    process that does nothing else. Raises ConfigError."""
+    args, _ = parse(list(command))
+    args.file = args.target = file
+    args.own_process = args.from_script = True
+    return _COMMANDS[args.command](args, _script_overrides(file, values))
+
+
+def job_of(file: str | None, values: Mapping[str, object]) -> Resolved:
+    """The job that `run_job` would use. Raises ConfigError."""
+    return _resolve(file, None, _script_overrides(file, values), command="run")
+
+
+def _script_overrides(file: str | None, values: Mapping[str, object]) -> list[Override]:
     overrides = [Override(path, value) for path, value in values.items()]
-    if lacks_a_file(file, values):
-        overrides = [*in_place_of_a_file(), *overrides]
-    return _run(args, overrides)
+    return [*in_place_of_a_file(), *overrides] if lacks_a_file(file, values) else overrides
 
 
 # Commands -----------------------------------------------------------------------------------
 
 
 def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
+    if args.role is None:
+        library_env.leave_launcher()
     open_files.raise_limit()
     if args.keep_serving:
         overrides = [*overrides, Override("rollout.keep_serving", True)]
@@ -234,6 +247,7 @@ def _preview(args: argparse.Namespace, overrides: list[Override]) -> int:
 
     table.require(start := Start(resolved, Command.PREVIEW))
     found = preview(start.job, args.response, start.warnings.add)
+    caller.report(found=found)
     with ignore_broken_pipe():
         print(json.dumps(found, indent=1) if args.json else render(found))
     return ExitCode.DONE
@@ -318,15 +332,20 @@ def _report(args: argparse.Namespace, overrides: list[Override]) -> int:
 def _eval(args: argparse.Namespace, overrides: list[Override]) -> int:
     from torchtitan_rl_ft.commands.evaluate import command
 
+    library_env.leave_launcher()
     open_files.raise_limit()
+    typed = {o.path for o in overrides}
+    of_run = os.path.isdir(args.target or "")
+    if args.from_script and not of_run:  # its values describe the training job, as a file does
+        typed = set()
     if args.samples:
         overrides = [*overrides, Override("rl.eval_samples_per_prompt", args.samples)]
-    if os.path.isdir(args.target or ""):
+        typed.add(overrides[-1].path)
+    if of_run:
         job = command.read_run(RunFolder(args.target), overrides)
     else:
         job = _resolve(args.target, None, overrides, command="eval")
     hide_unused_gpus(job.sections)
-    typed = {o.path for o in overrides}
     return command.main(job, args, typed, lambda own: _check_and_run(own, None, lambda: own))
 
 

@@ -172,7 +172,8 @@ def send(monkeypatch):
 
         def store(job):
             given = Overrides(job)
-            monkeypatch.setenv(objects.SCRIPT_ENV, stack.enter_context(given.objects.stored()))
+            folder = stack.enter_context(given.objects.stored({}))
+            monkeypatch.setenv(objects.SCRIPT_ENV, folder)
             return given.values
 
         yield store
@@ -187,7 +188,7 @@ def resolved(monkeypatch):
         jobs.append(cli._resolve(args.file, None, overrides, "run"))
         return {"exit_code": 0, "cause": ""}
 
-    monkeypatch.setattr(cli, "_run", start)
+    monkeypatch.setitem(cli._COMMANDS, "run", start)
     monkeypatch.setattr(job_process, "run_to_end", lambda file, keys, *_: cli.run_job(file, keys))
     return lambda keys: run(None, keys) and jobs[-1]
 
@@ -282,16 +283,10 @@ def test_a_source_and_a_filter_share_an_instance(script, send):
     assert note.__self__ is copy and copy is not source
 
 
-def test_a_change_to_a_module_is_named_or_sent(script, send, resolved, capsys):
+def test_a_module_can_be_copied_like_the_script(script, send):
     Path("api_limits.py").write_text(MODULE)
     module = importlib.import_module("api_limits")
-    resolved({"rl.reward": module.score})
-    assert not capsys.readouterr().err
     module.configure(2)
-    module.WEIGHTS["a"] = 2
-    resolved({"rl.reward": module.score})
-    assert "value of api_limits.LIMIT, api_limits.WEIGHTS. Set it" in capsys.readouterr().err
-
     cloudpickle.register_pickle_by_value(module)
     try:
         spec = send({"rl.reward": module.score})["rl.reward"]

@@ -21,7 +21,7 @@ import os, pathlib, runpy, signal, subprocess, sys, threading, time, types
 import torchtitan_rl_ft
 from torchtitan_rl_ft.host import caller
 
-def run_job(file, values):
+def run_job(file, values, command):
     exec({job!r}, globals())
     return 0
 

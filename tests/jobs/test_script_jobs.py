@@ -19,7 +19,7 @@ EXAMPLE = Path(__file__).parents[2] / "examples/script/train.py"
 NEW_CODE = "other code than the last one"
 
 SCRIPT = '''
-import dataclasses, functools, sys
+import dataclasses, functools, logging, os, sys
 import torchtitan_rl_ft
 import neighbour
 
@@ -58,26 +58,45 @@ def typed(completions, grid, **_):
     return [float(each == {"cells": ((1, 2),)}) for each in grid]
 
 def loss(tokens, scale):
-    return scale + 1e-6 * tokens.logprob
+    return scale + neighbour.SHAPING.penalty + 1e-6 * tokens.logprob
+
+logging.basicConfig(level=logging.INFO)
+neighbour.SHAPING.penalty, os.environ["BONUS"] = 2, "10"
 
 rewards = [played, typed, lambda completions, **_: [SEEN["kinds"]] * len(completions)]
-result = torchtitan_rl_ft.run(None, {
+job = {
     "job.dump_folder": "run",
     "model.hf_assets_path": "model",
     "data.path": [{"prompt": str(n), "grid": {"cells": ((1, 2),)}} for n in range(60)],
     "environment": {"factory": Game, "tools": [functools.partial(add, factor=100)], "max_turns": 3},
-    "rl.reward": [*rewards, functools.partial(neighbour.flat, value=0.25)],
-    "rl.loss_function": functools.partial(loss, scale=7),
+    "rl.reward": [*rewards, functools.partial(neighbour.flat, value=0.25), neighbour.shaped],
+    "rl.loss_function": functools.partial(loss, scale=5),
     "rl.advantage_function": lambda rewards: rewards - rewards.mean(),
     "rl": {"groups_per_step": 2, "samples_per_prompt": 4, "eval_prompts": 2, "reward_workers": 1},
     "rollout": {"engines": 1, "max_prompt_tokens": 32, "max_response_tokens": 96},
     "training": {"steps": int(sys.argv[1]), "mixed_precision_param": "float32"},
     "fault_tolerance.replica_groups": 1,
     "checkpoint.mirror": "mirror",
-})
-sys.exit(result.exit_code)
+}
+if sys.argv[2:]:
+    sys.exit(print(torchtitan_rl_ft.evaluate(None, job, samples=2)["rewards/shaped/mean"]))
+sys.exit(torchtitan_rl_ft.run(None, job).exit_code)
 '''
-NEIGHBOUR = "def flat(completions, value, **_):\n    return [value] * len(completions)\n"
+NEIGHBOUR = """
+import argparse, logging, os, threading
+
+SHAPING, LOCK = argparse.Namespace(penalty=0), threading.Lock()
+
+def flat(completions, value, **_):
+    return [value] * len(completions)
+
+def shaped(completions, **_):
+    with LOCK:
+        logging.getLogger(__name__).info("the reward is shaped")
+    return [float(os.getenv("BONUS", 0)) - SHAPING.penalty] * len(completions)
+"""
+TORCHRUN = {"TORCHELASTIC_RUN_ID": "none", "TORCHELASTIC_USE_AGENT_STORE": "True"}
+TORCHRUN |= {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1"}
 
 
 def series(job):
@@ -93,14 +112,15 @@ def finish(job, *command):
 
 @pytest.fixture(scope="module")
 def trained(tmp_path_factory):
-    """Its rollout was killed while the script and its neighbour were gone."""
+    """Its rollout was killed while the script and its neighbour were gone. The script has the
+    variables of torchrun."""
     folder = tmp_path_factory.mktemp("script")
     make_calling_model(folder / "model", end_logit=3)
     (source := folder / "src").mkdir()
     (source / "train.py").write_text(SCRIPT)
     (source / "neighbour.py").write_text(NEIGHBOUR)
     with Job(folder / "run") as job:
-        job.spawn(SUPERVISOR, sys.executable, "src/train.py", "5")
+        job.spawn(SUPERVISOR, sys.executable, "src/train.py", "5", **TORCHRUN)
         job.wait_step(1)
         moved = source.rename(folder / "moved")
         job.strike("rollout")
@@ -116,8 +136,11 @@ def test_objects_of_every_kind_train_through_a_kill(trained):
     for row in trained.metrics()[:5]:
         means = [row[f"rewards/{name}/mean"] for name in ("played", "typed", "lambda", "flat")]
         assert means == [1, 1, 4, 0.25]
+        assert row["rewards/shaped/mean"] == 8
         assert row["rewards/environment/mean"] > 10
         assert row["loss"] == pytest.approx(7, rel=0.01)
+    logs = (trained.folder.path / "logs/rollout").glob("*.log")
+    assert ["INFO neighbour: the reward is shaped" in log.read_text() for log in logs] == [True] * 2
 
 
 def test_the_script_or_a_command_resumes_the_run(trained):
@@ -125,19 +148,31 @@ def test_the_script_or_a_command_resumes_the_run(trained):
     script = job.folder.path.parent / "src/train.py"
     assert NEW_CODE not in finish(job, *COMMAND, "run", "--run-folder", run, "--training.steps=6")
     assert (job.step(), series(job), job.metrics()[-1]["rewards/typed/mean"]) == (6, 1, 1)
+    assert job.metrics()[-1]["rewards/shaped/mean"] == 8
+    assert "script gave to BONUS and neighbour.SHAPING" in job.err()
 
     script.write_text("# Every line moves.\n" + SCRIPT.replace("0.25", "0.5"))
     [said] = [x for x in finish(job, sys.executable, str(script), "7").split("\n") if NEW_CODE in x]
     assert said.endswith(": __main__:flat")
     assert (series(job), job.metrics()[-1]["rewards/flat/mean"]) == (2, 0.5)
 
-    job.spawn("eval", *COMMAND, "eval", run)
+    script.write_text(script.read_text().replace('= 2, "10"', '= 3, "10"'))
+    [said] = [x for x in finish(job, sys.executable, str(script), "8").split("\n") if NEW_CODE in x]
+    assert said.endswith(": neighbour.SHAPING")
+    assert (series(job), job.metrics()[-1]["rewards/shaped/mean"]) == (3, 7)
+
+    job.spawn("eval", *COMMAND, "eval", run, "--json")
     assert job.end("eval") == 0, job.story()
+    assert json.loads(job.out("eval"))["rewards/shaped/mean"] == 7
+    job.spawn("evaluate", sys.executable, str(script), "8", "evaluate")
+    assert job.end("evaluate") == 0 and job.out("evaluate").endswith("\n7.0\n"), job.story()
+    assert "has no effect" not in job.err("evaluate")
 
     job.spawn("download", *COMMAND, "download", "mirror", "copy")
     assert job.end("download") == 0, job.story()
     job.spawn("copy", *COMMAND, "run", "--run-folder", "copy", "--training.steps=9")
     assert job.end("copy") == 2 and "Run that script again" in job.err("copy"), job.story()
+    assert "had settings for its plug-ins" in job.err("copy")
 
 
 def test_the_example_survives_a_kill_and_resumes(tmp_path):

@@ -1,4 +1,4 @@
-"""`torchtitan run` in the process that job_process.py starts. Its argument is `main`'s, as JSON.
+"""A command in the process that job_process.py starts. Its argument is `main`'s, as JSON.
 
 With `[chaos]`, the process executes its command line a second time. So it must not consume its
 input, and the pipe must stay inheritable.
@@ -26,7 +26,12 @@ SIGTERM_LAG_S = 1.0  # a scheduler signals one process after another
 
 
 def main(
-    file: str | None, values: dict[str, Any], parent: int, pipe: int, relayed: list[str]
+    file: str | None,
+    values: dict[str, Any],
+    command: list[str],
+    parent: int,
+    pipe: int,
+    relayed: list[str],
 ) -> int:
     """`relayed` names the streams, "stdout" and "stderr", that are pipes to `parent`."""
     caller.connect(pipe)
@@ -39,7 +44,7 @@ def main(
         threading.Thread(target=_end_with, args=(parent, relayed), daemon=True).start()
         from torchtitan_rl_ft import cli  # slow enough to be interrupted
 
-        exit_code = cli.run_job(file, values)
+        exit_code = cli.run_job(file, values, command)
     except ConfigError as e:
         caller.report(problems=e.problems)
         exit_code = ExitCode.CONFIG

@@ -27,6 +27,7 @@ class Contents:
 
     def __init__(self, name: str, root: Any) -> None:
         self.modules: set[str] = set()  # that it refers to, or that its code imports
+        self.code: list[CodeType] = []  # of the functions that it holds by value
         self._pickler = Pickler(io.BytesIO())
         digest, pending = xxh3_128(), [(name, root)]
         seen: dict[int, tuple[int, Any]] = {}  # holds each value, so that no id is used again
@@ -82,6 +83,7 @@ class Contents:
             attributes, slots = reduced[2]
             loaded = slots.pop("_cloudpickle_submodules")  # libraries load theirs on demand
             self.modules.update(module.__name__ for module in loaded if is_own_module(module))
+            self.code.append(value.__code__)
             return [value.__code__, attributes, slots]
         if isinstance(value, type) and state:
             own = {k: v for k, v in state[0].items() if callable(v) or not _GENERATED.fullmatch(k)}

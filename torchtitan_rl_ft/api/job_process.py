@@ -29,10 +29,14 @@ _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def run_to_end(
-    file: str | None, values: dict[str, Any], modules: Iterable[str], objects: str
+    file: str | None,
+    values: dict[str, Any],
+    modules: Iterable[str],
+    objects: str,
+    command: list[str],
 ) -> JobState:
-    """Run a job whose processes must be able to import `modules`. `objects` is the folder of the
-    pickles, or empty. The result always has `exit_code` and `cause`."""
+    """Run `command` on a job whose processes must be able to import `modules`. `objects` is the
+    folder of the pickles, or empty. The result always has `exit_code` and `cause`."""
     reports, relayed = bytearray(), {}
     with contextlib.ExitStack() as stack:
         selector = stack.enter_context(selectors.DefaultSelector())
@@ -50,7 +54,10 @@ def run_to_end(
             if stream is not getattr(sys, f"__{name}__"):  # a notebook, or redirect_stdout
                 relayed[name] = pipe_to(relay.write)
         pipe = pipe_to(reports.extend)
-        request = dict(file=file, values=values, parent=os.getpid(), pipe=pipe, relayed=[*relayed])
+        request: dict[str, Any] = dict(
+            file=file, values=values, parent=os.getpid(), pipe=pipe, relayed=[*relayed]
+        )
+        request["command"] = command
         child = subprocess.Popen(
             [sys.executable, *COMMAND, json.dumps(request)],
             stdin=subprocess.DEVNULL,

@@ -8,6 +8,7 @@ import linecache
 import marshal
 import re
 import sys
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from types import CellType, CodeType, FunctionType
 from typing import IO, Any
@@ -16,10 +17,10 @@ import cloudpickle
 from typing_extensions import override
 
 from torchtitan_rl_ft.config.derived.plugin_spec import SCRIPT
-from torchtitan_rl_ft.plugins import objects
+from torchtitan_rl_ft.plugins import objects, places
 from torchtitan_rl_ft.plugins.sources import is_users
 
-_CACHED = type(functools.cache(len))
+CACHED = type(functools.cache(len))
 _PER_PROCESS = ("os", "random", "numpy.random.mtrand", "dataclasses")
 """Their global instances, such as `environ` and the generator of `choice`, must not be copied."""
 
@@ -46,11 +47,18 @@ class Variable:
 
 
 class Pickler(cloudpickle.Pickler):
-    def __init__(self, file: IO[bytes]) -> None:
+    def __init__(self, file: IO[bytes], shared: Mapping[int, places.Path] | None = None) -> None:
+        """`shared` has the places of objects that the job's modules hold too, by id."""
         super().__init__(file)
+        self._shared = shared or {}
         self._definitions: dict[str, Any] = {}
         self._sources: dict[str, list[str]] = {}
         self._cells: dict[int, CellType] = {}
+
+    @override
+    def persistent_id(self, obj: Any) -> Any:
+        path = self._shared.get(id(obj))
+        return path and (objects.PLACE, path)
 
     def write(self, named: dict[str, Any]) -> None:
         """Write a file for plugins/objects.py. Pickling the first item fills the other two."""
@@ -71,9 +79,9 @@ class Pickler(cloudpickle.Pickler):
             module = sys.modules[type(obj).__module__]
             for name in (name for name, value in vars(module).items() if value is obj):
                 return getattr, (module, name)
-        if isinstance(obj, FunctionType | type | _CACHED) and obj.__module__ == SCRIPT:
+        if isinstance(obj, FunctionType | type | CACHED) and obj.__module__ == SCRIPT:
             self._definitions.setdefault(getattr(obj, "__qualname__", ""), obj)
-        if isinstance(obj, _CACHED) and not importable(obj):  # it would go by its name
+        if isinstance(obj, CACHED) and not importable(obj):  # it would go by its name
             return objects.cached, (obj.__wrapped__, obj.cache_parameters()), vars(obj)
         reduced = super().reducer_override(obj)
         by_value = isinstance(obj, FunctionType) and reduced is not NotImplemented
@@ -105,6 +113,44 @@ class Pickler(cloudpickle.Pickler):
         self._sources[name] = linecache.getlines(code.co_filename)
         inner = (self._located(c) if isinstance(c, CodeType) else c for c in code.co_consts)
         return code.replace(co_filename=name, co_consts=tuple(inner))
+
+
+class ChangePickler(Pickler):
+    """For the values that the script has given to variables of `modules`."""
+
+    def __init__(
+        self, file: IO[bytes], shared: Mapping[int, places.Path], modules: Collection[str]
+    ) -> None:
+        super().__init__(file, shared)
+        self._modules = modules
+        self._secrets: dict[str, str] = {}
+
+    def write_changes(self, values: dict[places.Path, Any], secrets: Mapping[str, str]) -> None:
+        """A text that equals one of the environment's `secrets` is stored as its name."""
+        self._secrets = {value: name for name, value in secrets.items() if len(value) >= 8}
+        variables = {path: Variable(places.describe(path), v) for path, v in values.items()}
+        self.dump((variables, self._definitions, self._sources))
+
+    @override
+    def persistent_id(self, obj: Any) -> Any:
+        if type(obj) is str and obj in self._secrets:
+            return objects.SECRET, self._secrets[obj]
+        return super().persistent_id(obj)
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        """After `task.score = retry(task.score)`, that name would give the job the old function."""
+        if type(obj) in (FunctionType, CACHED) and obj.__module__ in self._modules:
+            if type(obj) is CACHED:
+                return objects.cached, (obj.__wrapped__, obj.cache_parameters()), vars(obj)
+            twin = FunctionType(
+                obj.__code__, obj.__globals__, None, obj.__defaults__, obj.__closure__
+            )
+            twin.__kwdefaults__ = obj.__kwdefaults__
+            for name in (*functools.WRAPPER_ASSIGNMENTS, "__dict__"):
+                setattr(twin, name, getattr(obj, name))
+            obj = twin
+        return super().reducer_override(obj)
 
 
 def is_tensor(value: Any) -> bool:

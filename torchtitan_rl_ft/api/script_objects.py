@@ -11,7 +11,7 @@ import re
 import sys
 import tempfile
 from collections import defaultdict
-from collections.abc import Generator
+from collections.abc import Generator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +19,8 @@ import cloudpickle
 
 from torchtitan_rl_ft.api.contents import Contents
 from torchtitan_rl_ft.api.pickling import Pickler, importable
-from torchtitan_rl_ft.config.derived.plugin_spec import SCRIPT
+from torchtitan_rl_ft.api.script_settings import Plugin, ScriptSettings
+from torchtitan_rl_ft.config.derived.plugin_spec import SCRIPT, PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.schema.value_types import WrongValue
 from torchtitan_rl_ft.plugins.objects import INDEX, REMEDY
@@ -32,8 +33,8 @@ class ScriptObjects:
     apart, so that a trainer need not load a reward's model to get its loss."""
 
     def __init__(self) -> None:
-        self.modules: set[str] = set()  # that the job will import
-        self.packaged: set[str] = set()  # those of them that a spec names
+        self.packaged: set[str] = set()  # the modules that a spec names
+        self._plugins: list[Plugin] = []
         self._pickles: dict[str, dict[str, Any]] = defaultdict(dict)
         self._sources: dict[str, str] = {}
         if sys.modules[SCRIPT].__name__ == "__mp_main__":  # in a process that the script spawned
@@ -49,35 +50,46 @@ class ScriptObjects:
             items[i] = self._imported(item) if by_name else self._pickled(key, item)
         return items if several else items[0]
 
+    @property
+    def has_pickles(self) -> bool:
+        return bool(self._pickles)
+
     @contextlib.contextmanager
-    def stored(self) -> Generator[str]:
-        """A private folder for plugins/objects.py, or "" if none is needed. Raises ConfigError."""
-        if not self._pickles:
-            yield ""
-            return
+    def stored(self, named: Mapping[str, list[PluginSpec]]) -> Generator[str]:
+        """A private folder for plugins/objects.py. It also has the script's settings for the job's
+        plug-ins, which are `named` by key. Raises ConfigError."""
+        in_files = [
+            Plugin(spec, _process(key, None))
+            for key, specs in named.items()
+            for spec in specs
+            if not spec.is_object
+        ]
+        settings = ScriptSettings([*self._plugins, *in_files])
         with tempfile.TemporaryDirectory(prefix="torchtitan-objects-") as folder:
-            self._write(Path(folder))
+            self._write(Path(folder), settings)
             yield folder
 
-    def _write(self, folder: Path) -> None:
+    def _write(self, folder: Path, settings: ScriptSettings) -> None:
         folders = dict.fromkeys(map(os.path.abspath, sys.path))
         index = {
             "python": sys.implementation.cache_tag,
             "folders": [each for each in folders if os.path.exists(each) and is_users(each)],
-            "files": {name: file for file, named in self._pickles.items() for name in named},
+            "files": {
+                name: f"{at}.pickle" for at, named in self._pickles.items() for name in named
+            },
             "sources": self._sources,
+            "settings": settings.write(folder),
         }
         (folder / INDEX).write_text(json.dumps(index, indent=1))
-        for file, named in self._pickles.items():
+        for process, named in self._pickles.items():
             try:
-                with open(folder / file, "wb") as stream:
-                    Pickler(stream).write(named)
+                with open(folder / f"{process}.pickle", "wb") as stream:
+                    Pickler(stream, settings.shared(process)).write(named)
             except pickle.PicklingError as e:
                 raise ConfigError(f"overrides: {', '.join(named)}: {e}. {REMEDY}") from e
 
     def _imported(self, function: Any) -> str:
         module = sys.modules[function.__module__]
-        self.modules.add(module.__name__)
         if not module.__package__:
             return f"{os.path.abspath(str(module.__file__))}:{function.__name__}"
         self.packaged.add(module.__name__)
@@ -93,9 +105,10 @@ class ScriptObjects:
         except pickle.PicklingError as e:
             raise WrongValue(f"cannot send {name} to the job: {e}. {REMEDY}") from e
         modules = sorted(m for m in contents.modules if all(map(str.isidentifier, m.split("."))))
-        self.modules.update(modules)
+        spec, process = PluginSpec(SCRIPT, name, {}), _process(key, value)
+        self._plugins.append(Plugin(spec, process, contents.modules, contents.code))
         self._sources[name] = "\nimport ".join([f"# {contents.digest}", *modules])
-        self._pickles[f"{_process(key, value)}.pickle"][name] = value
+        self._pickles[process][name] = value
         return f"{SCRIPT}:{name}"
 
 
@@ -113,6 +126,8 @@ def _name(value: Any) -> str:
 
 
 def _process(key: str, value: Any) -> str:
-    if key.startswith("environment.") or (key == "rl.reward" and uses_environments(value)):
+    if key.startswith("environment.") or (
+        key == "rl.reward" and value is not None and uses_environments(value)
+    ):
         return "environment"
     return {"rl.reward": "rewards", "rl.loss_function": "trainer"}.get(key, "rollout")

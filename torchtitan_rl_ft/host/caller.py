@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-from typing import TypedDict, Unpack
+from typing import Any, TypedDict, Unpack
 
 
 class JobState(TypedDict, total=False):
@@ -20,6 +20,7 @@ class JobState(TypedDict, total=False):
     cause: str  # why the job ends
     detail: list[str]  # further lines, such as the end of a log
     problems: list[str]  # of the ConfigError that refused the job
+    found: dict[str, Any]  # what `preview` or `eval` prints with --json
     exit_code: int
 
 

@@ -13,7 +13,7 @@ from torchtitan_rl_ft.config.loading.file_paths import marked_values
 from torchtitan_rl_ft.config.markers import PLUGIN
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.stderr import say
-from torchtitan_rl_ft.plugins import kept_code
+from torchtitan_rl_ft.plugins import kept_code, settings
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.plugins.sources import Sources, written_mark
 
@@ -50,6 +50,7 @@ def keep(job: Resolved, code: Sources | None, inputs: Path, earlier: Path | None
     """Store the code in the job's `inputs`, and say what has changed. Raises OSError."""
     code = read(job, code)
     code.write(inputs)
+    settings.mark(job.run_folder)
     changed = changes(earlier, code)
     if changed:
         say(f"this job runs other code than the last one: {listed(changed)}")
@@ -80,7 +81,7 @@ def reporting_edits(inputs: Path | None) -> Generator[None]:
 
 
 def changes(earlier: Path | None, code: Sources) -> list[str]:
-    """The files and objects that differ from those in a job's inputs. A moved file does not, nor
+    """The files, objects and settings that differ from a job's inputs. A moved file does not, nor
     one that the job wrote itself."""
     old = Sources()
     with contextlib.suppress(ValueError, TypeError):  # a damaged record must not prevent a resume
@@ -92,4 +93,7 @@ def changes(earlier: Path | None, code: Sources) -> list[str]:
     imported = {path for paths in code.imported.values() for path in paths}
     edited += [path for path in imported if code.files[path] not in old.files.values()]
     edited += [name for name, stub in code.stubs.items() if old.stubs.get(name, stub) != stub]
-    return sorted(path for path in set(edited) if not written_mark(path, earlier).exists())
+    values = [name for name, v in code.variables.items() if old.variables.get(name, v) != v]
+    if code.named and not values and {*code.settings.values()} != {*old.settings.values()}:
+        values = ["the script's settings"]
+    return sorted({path for path in edited if not written_mark(path, earlier).exists()}) + values

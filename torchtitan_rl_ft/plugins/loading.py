@@ -20,7 +20,7 @@ from typing import Any
 
 from torchtitan_rl_ft.config.derived.plugin_spec import FORMS, PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
-from torchtitan_rl_ft.plugins import kept_code, objects
+from torchtitan_rl_ft.plugins import kept_code, objects, settings
 from torchtitan_rl_ft.plugins.protocols import PluginContext
 from torchtitan_rl_ft.plugins.sources import Sources
 from torchtitan_rl_ft.plugins.stacks import wrap_exit
@@ -36,7 +36,8 @@ def find(key: str, spec: str, also: tuple[type, ...] = ()) -> Any:
         raise ConfigError(f"{where} must be written {FORMS}")
     if parsed.is_object:
         _prepare_imports()
-        return objects.find(where, parsed.name)
+        with settings.applied(where, parsed.key):
+            return objects.find(where, parsed.name)
     module = import_module(where, parsed.location)
     found = getattr(module, parsed.name, None)
     if found is None:
@@ -76,18 +77,21 @@ def describe_error(error: BaseException) -> str:
 
 
 def fingerprint(specs: Sequence[str]) -> str:
-    """Changes when a spec changes, or the file that it names."""
+    """Changes when a spec changes, the file that it names, or the script's settings."""
     digest = hashlib.sha256()
     for spec in specs:
-        digest.update(spec.encode() + source_of(PluginSpec.parse(spec)))
+        parsed = PluginSpec.parse(spec)
+        digest.update(spec.encode() + source_of(parsed) + settings.digest_of(parsed.key).encode())
     return digest.hexdigest()
 
 
 def code_of(spec: PluginSpec, code: Sources) -> list[bytes]:
-    """The source of a plug-in, wherever it is stored, and of the neighbours that a file imports."""
+    """The source of a plug-in, wherever it is stored, and of the neighbours that a file imports.
+    Then a comment that stands for the script's settings, if there are any."""
     if is_built_in(spec):
         return [spec.location.encode()]
-    return [code.files[path] for path in code.named[code.add(spec)]] or [source_of(spec)]
+    own = [code.files[path] for path in code.named[code.add(spec)]] or [source_of(spec)]
+    return [*own, f"# {code.settings[spec.key]}".encode()] if spec.key in code.settings else own
 
 
 def is_built_in(spec: PluginSpec) -> bool:
@@ -124,14 +128,16 @@ def _prepare_imports() -> None:
 
 def import_module(where: str, location: str) -> ModuleType:
     """Import a module or a Python file. `where` is for messages. Raises ConfigError."""
-    try:
-        _prepare_imports()
-        if location.endswith(".py"):
+    _prepare_imports()
+    with settings.applied(where, location):
+        try:
+            if not location.endswith(".py"):
+                return importlib.import_module(location)
             kept = kept_code.sources().named.get(location)  # a link may point elsewhere by now
-            return _import_file(Path(kept[0]) if kept else Path(location).resolve())
-        return importlib.import_module(location)
-    except (Exception, SystemExit) as e:  # an import runs the user's code
-        raise ConfigError(f"{where}: importing {location}: {describe_error(e)}") from e
+            path = Path(kept[0]) if kept else Path(location).resolve()
+            return settings.imported_file(location) or _import_file(path)
+        except (Exception, SystemExit) as e:  # an import runs the user's code
+            raise ConfigError(f"{where}: importing {location}: {describe_error(e)}") from e
 
 
 class _NameClashes:

@@ -1,7 +1,8 @@
 """Loads the objects that a script has passed to `run`. Their specs are `__main__:NAME`.
 
-`api/script_objects.py` writes their folder: a pickle for each kind of process, and an index. An
-environment's interpreter imports this module, so it must work on Python 3.10 without libraries.
+`api/script_objects.py` writes their folder: a pickle for each kind of process, the files of
+settings.py, and an index. An environment's interpreter imports this module, so it must work on
+Python 3.10 without libraries.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.plugins import places
 from torchtitan_rl_ft.run_folder import RunFolder, job_inputs
 from torchtitan_rl_ft.storage.listing import glob
 
@@ -26,6 +28,8 @@ SCRIPT_ENV = "TORCHTITAN_RL_FT_SCRIPT_OBJECTS"  # where they are until the job h
 EARLIER_ENV = "TORCHTITAN_RL_FT_EARLIER_OBJECTS"  # the same for a job without a script
 FOLDER = "objects"
 INDEX = "index.json"
+CHANGES = "settings-"  # begins the names of the pickles for settings.py
+PLACE, SECRET = "place", "secret"  # the kinds of value that a pickle only refers to
 
 MISSING = (
     "this is an object of the script that started the run, and the run folder has no copy of it "
@@ -57,40 +61,78 @@ def keep(inputs: Path) -> None:
             shutil.rmtree(old, ignore_errors=True)
 
 
+def follow_move(source: str, target: str) -> None:
+    """The script's files are now in the folder `target`. Raises OSError."""
+    if folder := os.getenv(SCRIPT_ENV):
+        old, new = (json.dumps(each)[1:-1] for each in (source, target))
+        Path(folder, INDEX).write_text(Path(folder, INDEX).read_text().replace(old, new))
+
+
 def source_of(name: str) -> bytes:
     """Python text that stands for an object: its digest and its imports. Empty if it is missing."""
-    return _index().get("sources", {}).get(name, "").encode()
+    return index().get("sources", {}).get(name, "").encode()
 
 
 def import_folders() -> list[str]:
     """The entries of the script's `sys.path` that hold the user's own modules."""
-    return _index().get("folders", [])
+    return index().get("folders", [])
 
 
 def find(where: str, name: str) -> Any:
     """`where` is for messages. Raises ConfigError."""
-    folder, index = _folder(), _index()
-    if folder is None or name not in index.get("files", ()):
+    if name not in (files := index().get("files", ())):
         raise ConfigError(f"{where}: {MISSING}")
-    if index["python"] != sys.implementation.cache_tag or not find_spec("cloudpickle"):
-        raise ConfigError(
-            f"{where} needs cloudpickle and the script's Python version, {index['python']}. To use "
-            f"{sys.executable} as it is, move your code to a file and name it as file.py:name"
-        )
-    _entered[:] = [str(file := folder / index["files"][name])]
+    _require_scripts_python(where)
+    return read(where, files[name])[name]
+
+
+def read(where: str, name: str) -> dict[Any, Any]:
+    """The values in one of the folder's pickles. Raises ConfigError."""
+    _entered[:] = [str(file := Path(_folder() or "", name))]
     try:
-        return _load(file)[name]
+        if name.startswith(CHANGES) and b"cloudpickle" in file.read_bytes():
+            _require_scripts_python(where)
+        return _load(file)
+    except ConfigError:
+        raise
     except (Exception, SystemExit) as e:  # unpickling runs the user's code
-        remedy = REMEDY if _entered[1:] else "Run the script again"
+        remedy = REMEDY if _entered[1:] and not name.startswith(CHANGES) else "Run the script again"
         problem = f"{_entered[-1]} cannot be unpickled ({type(e).__name__}: {e})"
         raise ConfigError(f"{where}: {problem}. {remedy}") from e
 
 
-@functools.cache
-def _load(file: Path) -> dict[str, Any]:
+def search_script_folders() -> None:
     sys.path[:0] = [folder for folder in import_folders() if folder not in sys.path]
+
+
+def _require_scripts_python(where: str) -> None:
+    if (python := index()["python"]) != sys.implementation.cache_tag or not find_spec(
+        "cloudpickle"
+    ):
+        raise ConfigError(
+            f"{where} needs cloudpickle and the script's Python version, {python}. To use "
+            f"{sys.executable} as it is, move your code to a file and name it as file.py:name"
+        )
+
+
+class _Unpickler(pickle.Unpickler):
+    def persistent_load(self, pid: Any) -> Any:
+        kind, name = pid
+        if kind == PLACE:
+            return places.value_at(name)
+        if name not in os.environ:
+            raise ConfigError(
+                f"the script had set {_entered[-1]} from {name}, which the run folder does not "
+                "keep. Export that variable, or run the script again"
+            )
+        return os.environ[name]
+
+
+@functools.cache
+def _load(file: Path) -> dict[Any, Any]:
+    search_script_folders()
     with open(file, "rb") as stream:
-        found, definitions, sources = pickle.load(stream)
+        found, definitions, sources = _Unpickler(stream).load()
     for name in definitions.keys() - vars(builtins).keys():
         # Snapshots and multiprocessing use plain pickle, which looks for them there.
         vars(sys.modules["__main__"]).setdefault(name, definitions[name])
@@ -105,7 +147,7 @@ def _folder() -> Path | None:
     return Path(folder) if os.path.isdir(folder) else None
 
 
-def _index() -> dict[str, Any]:
+def index() -> dict[str, Any]:
     """Empty if it is missing or damaged."""
     folder = _folder()
     try:

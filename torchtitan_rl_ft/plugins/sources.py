@@ -22,6 +22,7 @@ from pathlib import Path
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.files import read_if_exists
 from torchtitan_rl_ft.plugins import objects
+from torchtitan_rl_ft.plugins import settings as script_settings
 from torchtitan_rl_ft.storage.listing import glob
 
 FOLDER, INDEX = "code", "code.json"
@@ -68,6 +69,12 @@ class Sources:
     stubs: dict[str, str] = field(default_factory=dict)
     """The digest and the imports of each object of a script."""
 
+    settings: dict[str, str] = field(default_factory=dict)
+    """By plug-in, if a script has set something for it: the digest of those settings."""
+
+    variables: dict[str, str] = field(default_factory=dict)
+    """The digest of each variable that the plug-ins of a script read."""
+
     modules: dict[str, str] = field(default_factory=dict)
     """The folder of each top-level module that the job's own search path has."""
 
@@ -97,11 +104,14 @@ class Sources:
     def add(self, spec: PluginSpec) -> str:
         """Read a plug-in's files unless that is done, and return its key. Unreadable files are left
         out, because loading the plug-in reports them."""
-        key = f"{spec.location}:{spec.name}" if spec.is_object else spec.location
+        key = spec.key
         if key not in self.named:
             self.named[key], self.imported[key] = _Walk(self, spec).run()
             if spec.is_object:
                 self.stubs[key] = objects.source_of(spec.name).decode()
+            if digest := script_settings.digest_of(key):
+                self.settings[key] = digest
+            self.variables = script_settings.digests_by_name()
         return key
 
     def digest_of_rest(self, specs: Iterable[PluginSpec]) -> str:

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.plugins import objects
 
 JOB_CONFIG_ENV = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 RAYS_FOLDER = "working_dir_files"
@@ -41,6 +42,7 @@ def settle(resolved: Resolved) -> Resolved:
 
     os.chdir(moved(str(cwd)))
     sys.path[:] = map(moved, sys.path)
+    objects.follow_move(str(source), str(copy))
     os.environ.update({k: moved(os.environ[k]) for k in ("PWD", "PYTHONPATH") if k in os.environ})
     values, origins = json.loads(
         json.dumps([resolved.values, resolved.origins]).replace(_escaped(source), _escaped(copy))

@@ -24,11 +24,12 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.data import run_date
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.export.writer import ExportError
-from torchtitan_rl_ft.host import gpus
+from torchtitan_rl_ft.host import caller, gpus
 from torchtitan_rl_ft.host.local_folder import private_folder
 from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
+from torchtitan_rl_ft.plugins import settings
 from torchtitan_rl_ft.preflight.rows.busy_gpus import IGNORED_BYTES
 from torchtitan_rl_ft.reports.liveness import is_running
 from torchtitan_rl_ft.rollout.evaluation.series import stored_figures
@@ -46,6 +47,8 @@ def read_run(folder: RunFolder, overrides: Sequence[Override]) -> Resolved:
     if {"job.dump_folder", "job.config_file"} & {o.path for o in overrides}:
         raise ConfigError("a run folder cannot be combined with a file or --job.dump_folder")
     os.environ.update(folder.inputs_env())
+    if problem := settings.missing_from(folder):
+        raise ConfigError(problem)
     run = Resolved.read(folder.path)
     if run.sections.data.chat_template:
         kept = metadata_folder(run) / "chat_template.jinja"
@@ -80,6 +83,7 @@ def main(
         return code
     found = {k: v for k, v in figures.items() if k not in ("history", "series", "policy_version")}
     found |= {"model": scored.name, "step": scored.step, "verdict": text.verdict(figures, run)}
+    caller.report(found=found)
     with ignore_broken_pipe():
         print(json.dumps(found, indent=1) if args.json else text.render(found, args.out))
     return ExitCode.FAILED if found["failed_samples"] == found["samples"] else ExitCode.DONE

@@ -44,6 +44,11 @@ class PluginSpec:
         return self.location == SCRIPT
 
     @property
+    def key(self) -> str:
+        """Names its code, which the functions of one file or module share."""
+        return f"{self.location}:{self.name}" if self.is_object else self.location
+
+    @property
     def keywords(self) -> dict[str, Any]:
         """The options as a function gets them: decoded if they are JSON, and otherwise as text."""
         return {name: _decoded(text) for name, text in self.options.items()}

@@ -6,10 +6,11 @@ from collections.abc import Iterator
 
 from torchtitan_rl_ft.config.derived.evaluation import EvalRequest
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
+from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.config.loading.file_paths import marked_values
 from torchtitan_rl_ft.config.markers import PLUGIN
 from torchtitan_rl_ft.config.urls import refuse_urls
-from torchtitan_rl_ft.plugins import objects
+from torchtitan_rl_ft.plugins import objects, settings
 from torchtitan_rl_ft.preflight import checks
 from torchtitan_rl_ft.preflight.findings import Finding, fact, refusal, warning
 from torchtitan_rl_ft.preflight.start import Command, Start
@@ -20,7 +21,14 @@ def urls(start: Start) -> None:
 
 
 def script_objects(start: Start) -> Iterator[Finding]:
-    """A job that no script has started takes the script's objects from the run folder."""
+    """A job that no script has started takes its objects and settings from the run folder."""
+    if start.command in Command.RUN | Command.ROLE:
+        if problem := settings.missing_from(start.job.run_folder):
+            yield refusal(problem)
+            return
+        settings.restore_environment(start.warnings.add)
+        if names := settings.kept_names():
+            start.warnings.tell(f"using the values that the run's script gave to {listed(names)}")
     for path, key, table in marked_values(start.job.values, PLUGIN):
         for spec in map(PluginSpec.parse, reward_specs(table[key.name])):
             if spec.is_object:

@@ -1,0 +1,129 @@
+"""The functions `torchtitan_rl_ft.preview` and `evaluate`, which try a job without training."""
+
+from __future__ import annotations
+
+import math
+import numbers
+import os
+from collections.abc import Mapping, Sequence
+from typing import Any, Literal
+
+from torchtitan_rl_ft.api.calling import call
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.host.caller import JobState
+
+
+def preview(
+    config_file: str | os.PathLike[str] | None,
+    overrides: Mapping[str, Any] | Sequence[str | os.PathLike[str]] | None = None,
+    *,
+    response: str | Sequence[str] = (),
+) -> dict[str, Any]:
+    """Show a job's data as the model sees it, and try its reward, as `torchtitan preview` does.
+
+    It prints what the command prints, and starts no engine. Your objects and settings reach the
+    reward as they do in `run`.
+
+    Args:
+        config_file: As for `run`.
+        overrides: As for `run`.
+        response: A text to score against the first row. With an environment, pass a list with each
+            reply of an episode. Their tool calls really run.
+
+    Returns:
+        What `torchtitan preview --json` prints, such as `"prompt"`, `"rows"` and, with a response,
+        `"reward"` and `"rewards"`.
+
+    Raises:
+        ConfigError: The configuration, the data or one of your functions cannot be used.
+        RuntimeError: The command has failed for another reason.
+
+    Example:
+        ```python
+        import torchtitan_rl_ft
+
+
+        def ones(completions, **kwargs):
+            return [text.count("1") for text in completions]
+
+
+        job = {"data.path": [{"prompt": "12>"}, {"prompt": "31>"}], "rl.reward": ones}
+        print(torchtitan_rl_ft.preview(None, job, response="11")["reward"])  # 2.0
+        ```
+    """
+    replies = [response] if isinstance(response, str) else response
+    if not (isinstance(replies, Sequence) and all(isinstance(each, str) for each in replies)):
+        raise ConfigError(f"response must be a text or a list of texts, got {response!r}")
+    command = ["preview", *(f"--response={reply}" for reply in replies)]
+    return _found(call("preview", command, config_file, overrides))
+
+
+def evaluate(
+    config_file: str | os.PathLike[str] | None,
+    overrides: Mapping[str, Any] | Sequence[str | os.PathLike[str]] | None = None,
+    *,
+    model: str | os.PathLike[str] | None = None,
+    step: int | None = None,
+    split: Literal["train", "held-out"] | None = None,
+    prompts: int | None = None,
+    samples: int | None = None,
+    pass_reward: float | None = None,
+    out: str | os.PathLike[str] | None = None,
+) -> dict[str, Any]:
+    """Score a model on a job's prompts without training, as `torchtitan eval` does.
+
+    Given a job, it scores the initial model on training prompts, with your objects and settings.
+    Given a run folder, it scores the newest checkpoint on the held-out prompts, with the objects
+    and settings that the run has kept. It prints what the command prints.
+
+    Args:
+        config_file: As for `run`, or a run folder.
+        overrides: As for `run`. With a run folder, they cannot hold functions of the script.
+        model: The model to score instead: a folder, a hub name, or the folder of a LoRA adapter.
+        step: The step of the run's checkpoint to score. 0 is the initial model.
+        split: Which prompts to use.
+        prompts: The most prompts to use of each set. The default is `rl.eval_prompts`.
+        samples: The responses to each prompt, where 1 is greedy. The default is
+            `rl.samples_per_prompt`.
+        pass_reward: The lowest reward that counts as a pass. By default the reward's accuracy
+            decides, or else 1.
+        out: A new folder in which to keep the responses and logs.
+
+    Returns:
+        What `torchtitan eval --json` prints, such as `"reward/mean"`, `"pass@1"`, `"no_signal"`,
+        `"failed_samples"` and `"verdict"`.
+
+    Raises:
+        ConfigError: The configuration, the data, the model or one of your functions cannot be used.
+        RuntimeError: The evaluation has failed or was stopped.
+
+    Example:
+        ```python
+        import torchtitan_rl_ft
+
+        before = torchtitan_rl_ft.evaluate("rl_ft.toml", prompts=32)
+        result = torchtitan_rl_ft.run("rl_ft.toml")
+        after = torchtitan_rl_ft.evaluate("rl_ft.toml", prompts=32, model=result.export_path)
+        print(before["reward/mean"], after["reward/mean"])
+        ```
+    """
+    for name, count, least in (("step", step, 0), ("prompts", prompts, 1), ("samples", samples, 1)):
+        if not (count is None or (str(count).isdecimal() and int(str(count)) >= least)):
+            raise ConfigError(f"{name} must be an integer of at least {least}, got {count!r}")
+    if split not in (None, "train", "held-out"):
+        raise ConfigError(f'split must be "train" or "held-out", got {split!r}')
+    if pass_reward is not None:
+        if not (isinstance(pass_reward, numbers.Real) and math.isfinite(pass_reward)):
+            raise ConfigError(f"pass_reward must be a number, got {pass_reward!r}")
+        pass_reward = float(pass_reward)
+    options = {"model": model, "step": step, "split": split, "prompts": prompts, "out": out}
+    options |= {"samples": samples, "pass-reward": pass_reward}
+    words = (f"--{name}={value}" for name, value in options.items() if value is not None)
+    return _found(call("evaluate", ["eval", *words], config_file, overrides))
+
+
+def _found(state: JobState) -> dict[str, Any]:
+    if "found" not in state:
+        cause = "\n    ".join([state["cause"], *state.get("detail", [])])
+        raise RuntimeError(f"the command ended with exit code {state['exit_code']}: {cause}")
+    return state["found"]

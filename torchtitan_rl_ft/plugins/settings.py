@@ -1,0 +1,185 @@
+"""Gives a plug-in's process what the script had set when it called `run`: the variables of the
+user's modules, the arguments, the environment and the logging levels.
+
+`api/script_settings.py` writes them beside the script's objects. An environment's interpreter
+imports this module, so it must work on Python 3.10 without libraries.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import importlib.util
+import json
+import logging
+import os
+import sys
+from collections.abc import Callable, Generator
+from types import ModuleType
+from typing import Any
+
+from torchtitan_rl_ft.config.errors import ConfigError, listed
+from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.plugins import objects, places
+from torchtitan_rl_ft.run_folder import RunFolder
+
+MARK = "script_settings.json"
+LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
+
+_applied: set[str] = set()  # files of changes
+_replaced: list[tuple[Any, places.Step, Any]] = []  # each change's owner, place and former value
+
+
+def digest_of(plugin: str) -> str:
+    """Of the settings that a plug-in reads. Empty if the script has set none."""
+    return _group_of(plugin).get("digest", "")
+
+
+def kept_names() -> list[str]:
+    """The variables that a command takes from the run's script, which is not running."""
+    return [] if os.getenv(objects.SCRIPT_ENV) else _stored().get("names", [])
+
+
+def digests_by_name() -> dict[str, str]:
+    """Of each variable that the plug-ins read, also if the script has not changed it."""
+    return _stored().get("values", {})
+
+
+def mark(run: RunFolder) -> None:
+    """Note whether the run needs its script's settings. A mirror has only this note. Raises
+    OSError."""
+    if any(group["digest"] for group in _stored().get("groups", ())):
+        write_atomic(run.path / MARK, json.dumps({"names": _stored()["names"]}).encode())
+    elif os.getenv(objects.SCRIPT_ENV):
+        (run.path / MARK).unlink(missing_ok=True)
+
+
+def missing_from(run: RunFolder) -> str:
+    """The problem, if the run needs settings that are not here. Otherwise empty."""
+    if _stored() or not os.path.exists(run.path / MARK):
+        return ""
+    return (
+        f"the script that started the run in {run.path} had settings for its plug-ins, and the run "
+        "folder has no copy of them (a mirror holds none). Run that script again. To use the "
+        f"values in your files instead, delete {run.path / MARK}"
+    )
+
+
+def restore_environment(warn: Callable[[str], None]) -> None:
+    """For a command that uses the settings of a script, which is not running."""
+    if os.getenv(objects.SCRIPT_ENV):
+        return
+    stored = _stored()
+    os.environ.update(stored.get("environment", {}))
+    if missing := [name for name in stored.get("unkept", ()) if name not in os.environ]:
+        warn(
+            f"the run's script had {listed(missing)} in its environment, and this command "
+            "does not. If your code needs that, export it or run the script again"
+        )
+
+
+@contextlib.contextmanager
+def applied(where: str, plugin: str) -> Generator[None]:
+    """Load `plugin` in this block. `where` is for messages. Raises ConfigError."""
+    group, has_log = _group_of(plugin), bool(logging.root.handlers)
+    own_arguments = sys.argv
+    if group.get("arguments"):
+        sys.argv = list(group["arguments"])
+    try:
+        if group.get("file") and group["file"] not in _applied:
+            _apply(where, plugin, group)
+        yield
+    finally:
+        if group.get("in_trainer"):  # an in-process restart parses them again
+            sys.argv = own_arguments
+    if group:
+        _set_levels(group["loggers"], has_log)
+
+
+def imported_file(plugin: str) -> ModuleType | None:
+    """The module that has got the script's changes to this file, if any."""
+    group = _group_of(plugin)
+    name = group.get("named", {}).get(plugin)
+    return sys.modules[name] if name and group["file"] in _applied else None
+
+
+def import_as_script(name: str, file: str) -> ModuleType:
+    """Import `file` under the name that it has in the script. Raises what the import raises."""
+    if name not in sys.modules:
+        found = None
+        with contextlib.suppress(ModuleNotFoundError):
+            found = importlib.util.find_spec(name)
+        if found is None:  # the script has loaded it by its path
+            spec = importlib.util.spec_from_file_location(name, file)
+            assert spec is not None and spec.loader is not None
+            sys.modules[name] = importlib.util.module_from_spec(spec)
+            spec.loader.exec_module(sys.modules[name])
+    return importlib.import_module(name)
+
+
+def _apply(where: str, plugin: str, group: dict[str, Any]) -> None:
+    """The changes are relative to a fresh import, so those of other plug-ins wait meanwhile."""
+    objects.search_script_folders()
+    label = "the script's settings"
+    try:
+        _swap()
+        try:
+            for name, file in group["modules"].items():
+                import_as_script(name, file)
+            values = objects.read(where, group["file"])
+            changes = [(places.value_at(path[:-1]), path, value) for path, value in values.items()]
+        finally:
+            _swap()
+        for owner, path, value in changes:
+            label = places.describe(path)
+            _replaced.append((owner, path[-1], places.exchange(owner, path[-1], value)))
+    except ConfigError:
+        raise
+    except (Exception, SystemExit) as e:  # the user's code
+        raise ConfigError(
+            f"{where}: cannot restore {label} ({type(e).__name__}: {e}). Run the script again"
+        ) from e
+    _applied.add(group["file"])
+    _pass_to_spawned(where, plugin)
+
+
+def _swap() -> None:
+    """Take the changes back, or make them again."""
+    _replaced[:] = [(o, step, places.exchange(o, step, v)) for o, step, v in reversed(_replaced)]
+
+
+def _pass_to_spawned(where: str, plugin: str) -> None:
+    """A process that `multiprocessing` spawns imports the modules afresh too."""
+    from multiprocessing import spawn
+
+    class Load:
+        def __reduce__(self) -> tuple[Any, ...]:
+            program = (
+                f"import sys; sys.path.append({os.path.abspath(f'{__file__}/../../..')!r})\n"
+                f"from {__name__} import applied\nwith applied({where!r}, {plugin!r}): pass"
+            )
+            return exec, (program, {})
+
+    for_child = spawn.get_preparation_data
+    spawn.get_preparation_data = lambda name: for_child(name) | {f"{__name__} {plugin}": Load()}
+
+
+def _set_levels(loggers: list[str], has_log: bool) -> None:
+    """A role `has_log` with a level of its own, so there only the user's `loggers` change. This
+    follows the import, whose own `basicConfig` must find no handler."""
+    levels = dict(_stored()["levels"])
+    if levels and not has_log:
+        logging.basicConfig(format=LOG_FORMAT)
+    elif "" in levels:
+        levels = dict.fromkeys(loggers, levels.pop("")) | levels
+    for name, level in levels.items():
+        logging.getLogger(name).setLevel(level)
+
+
+def _stored() -> dict[str, Any]:
+    return objects.index().get("settings", {})
+
+
+def _group_of(plugin: str) -> dict[str, Any]:
+    """Plug-ins that share a process and a module share their settings."""
+    return next((group for group in _stored().get("groups", ()) if plugin in group["named"]), {})
