@@ -77,7 +77,10 @@ def relocate(folder, release, old, new):
         )
         edit_journal(copy, "UPDATE checkpoints SET path = replace(path, ?, ?)", old_path, path)
         edit_journal(copy, "UPDATE members SET host = ?", host)
-        if (history := copy / "run/plugins/history.json").exists():
+        for code in [*copy.glob("run/inputs/*/code")]:  # it has each file under its full path
+            os.renames(code / old_path.lstrip("/"), code / path.lstrip("/"))
+        history = copy / "run/plugins/history.json"
+        if release.plugins and history.exists():
             before, after = (plugin_fingerprint(folder, release, at) for at in (old_path, path))
             assert before in history.read_text()
             history.write_text(history.read_text().replace(before, after))
@@ -89,7 +92,7 @@ def rewrite(folder, change):
         log = (folder / "run/events.jsonl").read_bytes()
         before = log[: log.index(b"\n", int(cut.read_text()) - 1) + 1]
         cut.write_text(str(len(change(before.decode()).encode())))
-    patterns = ("*/**/*.json*", "run/leases/*", "session/memory")
+    patterns = ("*/**/*.json*", "run/inputs/*/data/*.files", "run/leases/*", "session/memory")
     for file in (file for pattern in patterns for file in folder.glob(pattern)):
         if not file.is_relative_to(folder / "mirror"):
             file.write_text(change(file.read_text()))
@@ -180,6 +183,18 @@ class Workspace:
                 start_new_session=True,
             )
         self.processes.add(psutil.Process(self.job.pid))
+
+    def start_job(self, *changes):
+        """Start the release's job as its user did."""
+        script = self.release.script
+        program = (sys.executable, script) if script else COMMAND
+        self.start(*self.release.job, *changes, program=program)
+
+    def has_usable_objects(self):
+        """Whether the release stored a script's objects, with this minor version of Python."""
+        index = self.run / "inputs/job-1/objects/index.json"
+        tag = sys.implementation.cache_tag
+        return index.exists() and json.loads(index.read_text())["python"] == tag
 
     def wait_for(self, condition):
         """Poll `condition` while the job runs."""

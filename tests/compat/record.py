@@ -1,6 +1,8 @@
 """Writes the pins of a release. Run it with a checkout of that release, never with later code:
 
-PYTHONPATH=RELEASE_CHECKOUT:tests python -P -m compat.record COMMIT [run] [interface] [outputs]
+PYTHONPATH=CHECKOUT:CHECKOUT/tests/support:tests python -P -m compat.record COMMIT PART...
+
+The parts are `run`, `interface` and `outputs`.
 """
 
 import itertools
@@ -12,6 +14,9 @@ import sys
 import tarfile
 import tempfile
 from pathlib import Path
+
+import psutil
+from PIL import Image
 
 import torchtitan_rl_ft
 
@@ -26,12 +31,12 @@ from .harness import (
     rewrite,
     unpack,
 )
-from .releases import FIRST, FOURTH, RELEASES, THIRD
+from .releases import FIFTH, FIRST, FOURTH, RELEASES, THIRD
 from .resumed_job import resume
 
 # Fields of a live job whose presence depends on timing, or whose names are messages.
 VOLATILE = re.compile(
-    r"\.(metrics|faults|dropped|data|head|longest_s|lost_s|recoveries\[\])\.|^\.phase_s\."
+    r"\.(metrics|faults|dropped|data|head|longest_s|lost_s|recoveries\[\]|thumbnails)\.|^\.phase_s\."
     r"|events\[\]\.(cause|failing|new|old|phase|step|version)|time/(attach|starting|heal)"
 )
 # In the other documents of a live job a value may be null for a moment, so only names are pinned.
@@ -39,22 +44,25 @@ TYPED = (".jsonl", ".json", "serving /v1/generate")
 CHAT_TEMPLATE = "{% for m in messages %}{{ m.content }}{% endfor %}>"
 LOCAL = shutil.ignore_patterns(
     *("logs", "phases", "serving", "state", "__pycache__", "*.lock", "*.log", "token"),
-    *("snapshots", "*-closed", "torchtitan_rl_ft-*"),
+    *("snapshots", "*-closed", "torchtitan_rl_ft-*", "cache"),
 )
 
 
 def record_run(workspace):
     """Kill a job that has a checkpoint, a commit after it and an untrained or unfinished batch."""
     write_inputs(workspace)
-    workspace.start(*workspace.release.job)
-    if workspace.release in (THIRD, FOURTH):
+    workspace.env["XDG_CACHE_HOME"] = str(workspace.path / "cache")  # the run names its entries
+    workspace.start_job()
+    if workspace.release in (THIRD, FOURTH, FIFTH):
         workspace.wait_for(lambda: holds_episodes(workspace))
         (workspace.path / "hold").unlink()
     else:
         workspace.wait_for((workspace.run / "rollouts/6.safetensors").exists)
-    if workspace.release is FOURTH:
-        workspace.wait_for(lambda: any(workspace.path.glob("mirror/manifest-*.json")))
-    workspace.job.kill()
+    if workspace.release in (FOURTH, FIFTH):
+        workspace.wait_for(lambda: has_uploaded(workspace, step=4))
+    process = psutil.Process(workspace.job.pid)
+    (supervisor,) = process.children() if workspace.release.script else [process]
+    supervisor.kill()
     workspace.job.wait()
     workspace.wait_for_session("kept")
     shutil.copytree(workspace.sessions / "released", workspace.path / "session", ignore=LOCAL)
@@ -68,7 +76,20 @@ def holds_episodes(workspace):
     return held and held + 4 * len(edit_journal(workspace.path, accepted)) == 16
 
 
+def has_uploaded(workspace, step):
+    events = read_lines(workspace.run / "events.jsonl")
+    return any(
+        (e["kind"], e.get("phase"), e.get("step")) == ("mirror", "hold", step) for e in events
+    )
+
+
 def write_inputs(workspace):
+    if workspace.release is FIFTH:
+        shutil.copytree(Path(__file__).with_name("script_job"), workspace.path, dirs_exist_ok=True)
+        (workspace.path / "hold").touch()
+        write_vision_model(workspace.path / "model")
+        write_pictured_rows(workspace.path)
+        return
     if workspace.release is FIRST:
         shutil.copy(FIRST.folder / "configs/rl_ft_debug.toml", workspace.path / "job.toml")
         return
@@ -90,9 +111,33 @@ def write_inputs(workspace):
     (workspace.path / "model/chat_template.jinja").write_text(CHAT_TEMPLATE)
 
 
+def write_vision_model(folder):
+    from vision_models import make_vision_model
+    from wrapped_models import CONFIGS
+
+    sizes = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1}
+    heads = {"num_attention_heads": 2, "num_key_value_heads": 1, "max_position_embeddings": 4096}
+    tower = {"depth": 1, "fullatt_block_indexes": [0], "intermediate_size": 16}
+    tower = CONFIGS["qwen2_5_vl"]["vision_config"] | tower | {"out_hidden_size": 32}
+    make_vision_model(folder, "qwen2_5_vl", **sizes, **heads, vision_config=tower)
+
+
+def write_pictured_rows(folder):
+    """The questions of data_job/, each with an image and a mask of its own colour."""
+    (folder / "pictures").mkdir()
+    with open(folder / "rows.jsonl", "w") as rows:
+        for i, old in enumerate(read_lines(Path(__file__).with_name("data_job") / "data.jsonl")):
+            row = {"prompt": f"{i}: sort {old['prompt'][-1]['content']}", "answer": old["answer"]}
+            for name, red in {"image": 10 * i, "mask": 255 - i}.items():
+                row[name] = f"pictures/{name}-{i}.png"
+                Image.new("RGB", (16 + i, 24), (red, 90, 200)).save(folder / row[name])
+            rows.write(json.dumps(row) + "\n")
+
+
 def archive(workspace, part, name):
     """Store a part of the workspace without logs, caches, keys, paths or the host name."""
-    installed = sys.prefix, sys.base_prefix, str(Path(torchtitan_rl_ft.__file__).parents[1])
+    checkouts = Path(torchtitan_rl_ft.__file__).parents[1], Path(__file__).parents[2]
+    installed = sys.prefix, sys.base_prefix, *map(str, checkouts)
     code, release = "|".join(map(re.escape, installed)), workspace.release
     with tempfile.TemporaryDirectory() as temporary:
         folder = shutil.copytree(workspace.path, Path(temporary, "copy"), ignore=LOCAL)
@@ -102,6 +147,9 @@ def archive(workspace, part, name):
             rewrite(copy, lambda text: re.sub(code, "/INSTALLED", text))
             relocate_origins(copy, str(workspace.path), PLACEHOLDERS[0])
             edit_journal(copy, "VACUUM")
+        for file in folder.glob("run/inputs/*/objects/*.pickle"):  # strings must keep their length
+            blanked = re.sub(code.encode(), lambda path: b"/" * len(path[0]), file.read_bytes())
+            file.write_bytes(blanked)
         with tarfile.open(release.folder / f"{name}.tar.xz", "w:xz") as tar:
             tar.add(folder / part, part, filter=without_owner)
 
@@ -159,6 +207,10 @@ def record_nodes(release):
     for kinds in map(str.split, (*avoided, "wrong cleared", "slow fast", "unhealthy healthy")):
         for kind in kinds:
             record.add(Entry(f"node-{kinds[-1]}", kind, next(times_s), "engine-0", "a cause", 2))
+    if release is not FOURTH:  # which counted no errors of parts
+        for n, kind in enumerate(("error", "replaced", "error", "settled", "error", "error")):
+            record.add(Entry("", kind, next(times_s), "trainer-0", "a cause", incident=str(n)))
+        record.add(Entry("", "opinion", next(times_s), "trainer-0", batch="b98f2403", norm=1e9))
     record.sync()
 
 
@@ -166,13 +218,16 @@ def record_outputs(workspace):
     release = workspace.restore().release
     stored = surface.documents(workspace)
     store_fields(release, "stored_fields", {t: surface.fields(d) for t, d in stored.items()})
+    if "eval" in release.commands:
+        scored = workspace.json("eval", "run", "--samples", "1")
+        store_fields(release, "eval_fields", {"eval": stable(".json", surface.fields(scored))})
     job = resume(workspace)
     live = {title: stable(title, surface.fields(d)) for title, d in job.documents.items()}
     store_fields(release, "live_fields", live)
     occasional = re.compile("time_(publish|checkpoint|attach|starting|heal)")
     metrics = {name: kind for name, kind in job.prometheus.items() if not occasional.search(name)}
     store(release, "prometheus", metrics)
-    if (workspace.path / "mirror").exists():
+    if release is FOURTH:
         archive(workspace, "mirror", "completed_mirror")
 
 

@@ -31,6 +31,9 @@ class Release:
     plugins: tuple[str, ...] = ()
     """What its plug-in history depends on. `{}` is the working folder."""
 
+    script: str = ""
+    """The script that takes the words of `job`, if `torchtitan` does not."""
+
     def __str__(self):
         return self.commit
 
@@ -144,4 +147,26 @@ FOURTH = Release(
     plugins=("{}/reward.py:reward", "{}/agent.py:play"),
 )
 
-RELEASES = (FIRST, SECOND, THIRD, FOURTH)
+FIFTH = Release(
+    commit="0e9b90f",
+    folder=Path(__file__).with_name("release_0e9b90f"),
+    job=NIXL,  # with the files of script_job/
+    commands=(*FOURTH.commands, "download", "eval", "samples"),
+    json_commands={
+        **FIRST.json_commands,
+        "preview": "job.toml --data.path rows.jsonl --response 01",
+        "samples": "run --all",
+        "samples --eval": "run",
+    },
+    json_files=(*SECOND.json_files, "mirror.json", "responses/step-9.jsonl"),
+    json_routes=(*SECOND.json_routes, "supervisor /api/responses"),
+    other_routes=(
+        *THIRD.other_routes,
+        ("rollout", "GET", "ledger/notice"),
+        ("rollout", "POST", "ledger/give_up"),
+    ),
+    sealed=5,
+    script="train.py",
+)
+
+RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH)

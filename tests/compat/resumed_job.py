@@ -52,9 +52,14 @@ def text_of(url, *arguments):
 
 
 def resume(workspace):
-    """Resume, lose two roles, stop at SIGTERM, then finish with the session that was kept."""
+    """Resume, lose two roles, stop at SIGTERM, then finish with the session that was kept.
+
+    A script's run first resumes without the script, and at the end with it."""
     seen = Observed()
-    workspace.start(*workspace.release.job)
+    if workspace.has_usable_objects():
+        workspace.start("run", "--run-folder", "run")
+    else:
+        workspace.start_job()
     workspace.wait_for(
         lambda: workspace.step() > 8 and workspace.metrics()[-1]["participants"] == 2
     )
@@ -68,7 +73,7 @@ def resume(workspace):
     age_session(workspace)
     seen.steps = workspace.step() + 2
     changes = ("--fault_tolerance.replica_groups", 1, "--checkpoint.interval", 1)
-    workspace.start(*workspace.release.job, "--training.steps", seen.steps, *changes)
+    workspace.start_job("--training.steps", seen.steps, *changes)
     seen.exit_codes.append(workspace.exit_code())
     for name in workspace.release.json_files:
         assert (file := workspace.run / name).exists(), workspace.log()

@@ -25,8 +25,10 @@ def opened(mirror):
         index.mkdir()
         for file in [*mirror.glob("*.json")]:
             shutil.move(file, index)
+        lasting = "".join(file.read_text() for file in index.glob("lasting-*.json"))
         for block in [*mirror.glob("blocks/*")]:
-            block.unlink()
+            if block.stem not in lasting:
+                block.unlink()
 
         yield Path(temporary)
 

@@ -15,7 +15,7 @@ PLANS = {"qwen3_30b_a3b_math.toml": ("--nodes", "8", "--gpus", "8")}  # instead 
 def flags(output, command):
     """The flags of a command, and the choices that they take. `output` runs a command."""
     usage, _, details = output(command, "--help").partition("\n\n")
-    pairs = re.findall(r"^  (-\w), (--[\w-]+)", details, re.M)  # the usage has only the first
+    pairs = re.findall(r"^  (-\w)(?: \w+)?, (--[\w-]+)", details, re.M)  # the usage has only one
     choices = [word for group in re.findall(r"{(.*?)}", usage) for word in group.split(",")]
     return sorted({*re.findall(r"--[\w-]+", usage), *choices}.union(*pairs))
 

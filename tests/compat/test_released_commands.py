@@ -15,6 +15,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 
 from . import surface
 from .harness import unpack
+from .in_process import InProcessWorkspace
 from .releases import FIRST, RELEASES, THIRD
 
 KEYS = [row for release in RELEASES for row in release.pinned("keys").items()]
@@ -71,20 +72,20 @@ def test_keys_keep_their_defaults_and_types(output, section):
 
 
 @pytest.mark.parametrize(("release", "file"), CONFIGS, ids=[f"{r}-{f.stem}" for r, f in CONFIGS])
-def test_released_files_resolve_as_before(workspace, release, file):
+def test_released_files_resolve_as_before(tmp_path, release, file):
     column = release.configs.index(file)
     released = {key: row[column] for key, row in release.pinned("values").items()}
     if released.get("rollout.placement") == "colocated" and "async_mode" not in file.read_text():
         released["checkpoint.async_mode"] = "async"  # the same checkpoints, in the background
-    found = surface.values(workspace, file)
+    found = surface.values(InProcessWorkspace(tmp_path), file)
     assert {key: found.get(key) for key in released} == released
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("name", sorted({file.name for _, file in CONFIGS}))
-def test_released_files_are_still_shipped(workspace, name):
+def test_released_files_are_still_shipped(tmp_path, name):
     released = {key for release in RELEASES for key in release.pinned("values")}
-    assert released <= surface.values(workspace, name).keys()
+    assert released <= surface.values(InProcessWorkspace(tmp_path), name).keys()
 
 
 def test_spellings_on_the_command_line(workspace):

@@ -13,6 +13,7 @@ from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.journal.audit import audit
+from torchtitan_rl_ft.liveness.error_record import ErrorRecord
 from torchtitan_rl_ft.observability.ettr import measure
 from torchtitan_rl_ft.observability.events import read_events
 from torchtitan_rl_ft.plugins.history import PluginHistory
@@ -21,8 +22,9 @@ from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.train_dumps import load_train_dump
 
 from . import surface
-from .harness import Workspace, edit_journal, read_lines
-from .releases import FIRST, FOURTH, RELEASES, SECOND, THIRD
+from .harness import edit_journal, read_lines
+from .in_process import InProcessWorkspace
+from .releases import FIFTH, FIRST, FOURTH, RELEASES, SECOND, THIRD
 
 of_the_data_job = pytest.mark.parametrize("killed", [SECOND], indirect=True, ids=str)
 of_the_episode_job = pytest.mark.parametrize("killed", [THIRD], indirect=True, ids=str)
@@ -31,7 +33,7 @@ of_the_agent_job = pytest.mark.parametrize("killed", [FOURTH], indirect=True, id
 
 @pytest.fixture(params=RELEASES, ids=str)
 def killed(request, tmp_path):
-    return Workspace(tmp_path, request.param).restore()
+    return InProcessWorkspace(tmp_path, request.param).restore()
 
 
 def test_status_and_reports_as_json(killed):
@@ -132,18 +134,29 @@ def test_the_cluster_plan_is_read_and_written_as_before(tmp_path, release):
     assert release.pinned("cluster").items() <= written.items()
 
 
-@of_the_agent_job
+@pytest.mark.parametrize("killed", [FOURTH, FIFTH], indirect=True, ids=str)
 def test_the_record_of_nodes_is_read_and_continued(killed, monkeypatch, capsys):
     def avoided(*words):
         assert cli.main(["nodes", str(killed.run), *words]) == 0
         assert "unreadable" not in (said := capsys.readouterr().out)
         return re.findall(r"node-(\w+) is avoided", said)
 
-    released = read_lines(shutil.copy(FOURTH.folder / "nodes.jsonl", killed.run / "nodes.jsonl"))
+    released = read_lines(
+        shutil.copy(killed.release.folder / "nodes.jsonl", killed.run / "nodes.jsonl")
+    )
     monkeypatch.setattr(time, "time", lambda: released[-1]["wall_s"] + 60)  # entries expire
     assert avoided() == ["fault", "slow", "unhealthy", "wrong"]
     assert avoided("--clear", "node-wrong") == ["fault", "slow", "unhealthy"]
     assert read_lines(killed.run / "nodes.jsonl")[:-1] == released
+
+
+def test_the_errors_of_a_part_still_count(monkeypatch):
+    record = ErrorRecord(FIFTH.folder)
+    record.sync()
+    *_, error, opinion = record.entries
+    monkeypatch.setattr(time, "time", lambda: opinion.wall_s + 60)
+    assert (error.part, record.count(error)) == ("trainer-0", 2)  # the earlier ones are settled
+    assert (opinion.batch, opinion.norm) == ("b98f2403", 1e9)
 
 
 @of_the_agent_job
@@ -165,7 +178,7 @@ def test_dumps(killed):
     samples = list(rollout.samples())
     assert sum(s.reward for s in samples if s.row == 0) / 16 == killed.metrics()[4]["reward/mean"]
     for sample in samples:
-        answer = "".join(sorted(sample.prompt["text"][-3:-1]))
+        answer = "".join(sorted(re.findall(r"\d\d", sample.prompt["text"])[-1]))
         assert sample.prompt["answer"] == (
             {"sorted": answer} if killed.release is FIRST else answer
         )

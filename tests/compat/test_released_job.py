@@ -9,8 +9,9 @@ from torchtitan_rl_ft.rollout.dumps import load_dump
 
 from . import surface
 from .harness import Workspace, read_lines, unpack_mirror
-from .releases import FIRST, FOURTH, SECOND, THIRD
+from .releases import FIFTH, FIRST, FOURTH, SECOND, THIRD
 from .resumed_job import resume
+from .script_run import assert_rewards_are_the_scripts
 from .stored_mirror import manifest_of
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
@@ -153,7 +154,6 @@ class TestEpisodeJob(ResumedDataJob):
             assert after[: len(before)] == before != after
 
 
-@pytest.mark.ci
 class TestAgentJob(ResumedDataJob):
     release = FOURTH
 
@@ -179,3 +179,67 @@ class TestAgentJob(ResumedDataJob):
     def test_the_run_keeps_its_mirror(self, workspace, job, tmp_path):
         before, after = map(manifest_of, (unpack_mirror(tmp_path), workspace.path / "mirror"))
         assert (after["run"], after["step"]) == (before["run"], job.steps)
+
+
+@pytest.mark.ci
+class TestScriptJob(ResumedDataJob):
+    release = FIFTH
+
+    @pytest.fixture(scope="class")
+    def has_same_python(self, tmp_path_factory):
+        """Under another minor version, the script's functions count as edited."""
+        return Workspace(tmp_path_factory.mktemp("fresh"), FIFTH).restore().has_usable_objects()
+
+    def test_a_row_keeps_its_text_and_the_tokens_of_both_images(self, workspace, job):
+        samples = samples_of(workspace, job)
+        released, later = samples[: 16 * FIFTH.sealed], samples[16 * FIFTH.sealed :]
+        prompts = {s.prompt["index"]: (s.prompt["text"], s.prompt_ids) for s in released}
+        for sample in later:
+            assert (sample.prompt["text"], sample.prompt_ids) == prompts[sample.prompt["index"]]
+        assert max(row["logprob_diff/mean"] for row in workspace.metrics()) < 1e-3
+
+    def test_the_stored_objects_and_then_the_script_give_the_same_rewards(self, workspace, job):
+        for step in range(1, job.steps + 1):
+            assert_rewards_are_the_scripts(dump_of(workspace, step))
+        assert workspace.json("report", "run", "--ledger")["dropped"] == {}
+
+    def test_the_unchanged_script_is_no_edit(self, workspace, job, has_same_python):
+        log = (workspace.path / "job.log").read_text()
+        assert ("other code than" not in log) == has_same_python
+        assert (workspace.metrics()[-1]["eval/series"] == 0) == has_same_python
+
+    def test_evaluations_and_the_best_export_continue(self, workspace, job, has_same_python):
+        if not has_same_python:
+            pytest.skip("another minor version of Python starts a new series")
+        super().test_evaluations_and_the_best_export_continue(workspace, job)
+
+    def test_trainers_keep_their_smaller_micro_batches(self, workspace, job):
+        records = [json.loads(file.read_text()) for file in workspace.run.glob("memory/*.json")]
+        tokens = min(record["micro_batch_tokens"] for record in records)
+        warnings = [event["cause"] for event in events(workspace, "warn")]
+        assert any(f"at most {tokens} tokens" in w and "earlier in this run" in w for w in warnings)
+
+    def test_the_responses_of_the_release_stay_beside_the_new_ones(self, workspace, job, tmp_path):
+        released = Workspace(tmp_path, FIFTH).restore()
+        every = ("samples", "run", "--regex", "", "--all")
+        before, after = released.json(*every), workspace.json(*every)
+        assert after[: 16 * 4] == before[: 16 * 4]
+        assert Counter(each["step"] for each in after) == dict.fromkeys(range(1, job.steps + 1), 16)
+
+    def test_the_run_keeps_its_mirror_and_its_lasting_checkpoints(self, workspace, job, tmp_path):
+        released, mirror = unpack_mirror(tmp_path, FIFTH), workspace.path / "mirror"
+        before, after = manifest_of(released), manifest_of(mirror)
+        assert (after["run"], after["step"]) == (before["run"], job.steps)
+        lasting = list(released.glob("lasting-*"))
+        assert len(lasting) == 2
+        for file in lasting:
+            assert (mirror / file.name).read_bytes() == file.read_bytes()
+        workspace.output("download", "mirror", "earlier", "--step", "2")
+
+
+def test_eval_repeats_the_last_evaluation_of_a_scripts_run(tmp_path):
+    killed = Workspace(tmp_path, FIFTH).restore()
+    if not killed.has_usable_objects():
+        pytest.skip("the script's objects need its minor version of Python")
+    scored = killed.json("eval", "run", "--samples", "1")
+    assert surface.missing_fields(FIFTH.pinned("eval_fields"), {"eval": scored}) == {}

@@ -18,7 +18,7 @@ from torchtitan_rl_ft.rewards.weighted import open_rewards
 from torchtitan_rl_ft.rollout.plugins import open_source
 from torchtitan_rl_ft.rollout.protocols import PluginContext, Response
 
-from .releases import RELEASES, THIRD
+from .releases import FOURTH, RELEASES, THIRD
 
 DENSE, MOE = "qwen3_8b_math.toml", "qwen3_30b_a3b_math.toml"
 RELEASED = [file for release in RELEASES for file in release.configs if file.name in (DENSE, MOE)]
@@ -201,7 +201,7 @@ def test_a_run_cannot_change_between_the_two_readers(first, second, began_with):
 def test_a_released_run_on_one_gpu_keeps_its_engine_arguments(name):
     data, key = "--data.path=data/math.jsonl", "rollout.engine_args"
     assert job(name, data).get(key) == []
-    old = job(RELEASES[-1].folder / "configs" / name, data)
+    old = job(FOURTH.folder / "configs" / name, data)
     old.write()
     for _ in range(2):  # the first resume replaces the stored configuration
         new = job(name, data)

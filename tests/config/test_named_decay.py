@@ -81,7 +81,7 @@ def released_with_cosine(folder, release=RELEASES[0]):
     return path.parent
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=str)
+@pytest.mark.parametrize("release", RELEASES[:4], ids=str)
 def test_a_released_run_keeps_its_constant_rate_and_says_so(tmp_path, release):
     run = released_with_cosine(tmp_path, release)
     for keys in ([], ["--rollout.debug_mode=rollout_only"], []):

@@ -88,7 +88,8 @@ def test_a_released_run_goes_back_again_and_again(run, command):
     assert "training and metrics of step 5" in said and "dumps of step 5" in said
     assert f"torchtitan run --run-folder {run} --recovery.auto_continue_train" in said
     assert_at(command, run, 4)
-    assert "checkpoints of step 4" in command("rollback", run, "--to-step", 0)
+    saved = "steps 2, 4" if any(run.glob("checkpoint/step-2-*")) else "step 4"
+    assert f"checkpoints of {saved}" in command("rollback", run, "--to-step", 0)
     assert_at(command, run, 0)
 
 
