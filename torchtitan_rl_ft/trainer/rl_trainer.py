@@ -25,10 +25,12 @@ from torchtitan_rl_ft.config.derived.lora import (
     keeps_base_as_reference,
     trainer_lora,
 )
+from torchtitan_rl_ft.config.derived.mirror import mirror_of
 from torchtitan_rl_ft.config.derived.profile_steps import parse_steps
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import RLSection, RolloutSection
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.journal.client import LedgerClient
 from torchtitan_rl_ft.journal.exits import LEFT, REQUEUE
@@ -195,6 +197,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             self.loop.phases.enter,
         )
         self._timeouts_shortened = False
+        if mirror_of(self._job):
+            events = self._rank.events
+            self.checkpointer.warn_for_mirror = lambda cause: ev.emit(events, ev.Warn, cause=cause)
 
     # Construction -----------------------------------------------------------------------
 
