@@ -154,6 +154,7 @@ EFFECTS = {
     "data.encoding": Effect(samples, "cp1251"),
     "data.skip_bad_rows": Effect(starts, True, inputs={"data.path": "bad.jsonl"}),
     "data.max_row_bytes": Effect(starts, 80),
+    "data.image_folder": Effect(samples, "pictures", IMAGES),
     "data.max_image_pixels": Effect(samples, 4096, IMAGES),
     "environment.error_reward": Effect(
         samples, -5.0, inputs={"rl.reward": "key_effects:fragile_reward"}

@@ -10,6 +10,8 @@ from kept_responses import trained_responses
 
 from torchtitan_rl_ft.chaos import faults
 from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.export.adapters import beside
+from torchtitan_rl_ft.models.vision import image_settings
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
@@ -18,7 +20,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
     "family", [pytest.param("idefics3", marks=pytest.mark.ci), "qwen3_5", "qwen2_5_vl"]
 )
 def test_kills_change_no_bit_of_the_weights(tmp_path, family):
-    config = write_job(tmp_path, family)
+    config = write_job(tmp_path, family, masks=True)
     with ImageJob(tmp_path / "calm", config, "--rollout.weight_transport disk") as calm:
         expected = calm.begin().finish()
     with ImageJob(tmp_path / "killed", config) as job:
@@ -35,6 +37,14 @@ def test_kills_change_no_bit_of_the_weights(tmp_path, family):
         assert job.finish() == expected
     assert_saw_the_same_images(job)
     assert trained_responses(job.folder) == trained_responses(calm.folder)
+    assert {row["rewards/arrived/mean"] for row in job.metrics()} == {1}
+    assert job.err().count("only rewards get the images in 'mask'") == 1
+    assert_limits_images(job.folder.export)
+
+
+def assert_limits_images(export):
+    settings = image_settings(export)
+    assert settings.get("do_image_splitting") is False or settings["size"]["longest_edge"] == 4096
 
 
 def test_colocated_lora_in_bfloat16(tmp_path):
@@ -45,6 +55,8 @@ def test_colocated_lora_in_bfloat16(tmp_path):
         job.strike("engine-0", "trainer-0")
         job.finish()
     assert_saw_the_same_images(job, limit=0.02)
+    assert_limits_images(job.folder.export)
+    assert_limits_images(beside(job.folder.export))
 
 
 def test_async_with_three_groups(tmp_path):

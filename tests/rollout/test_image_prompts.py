@@ -420,6 +420,22 @@ class Blind(ScriptedServing):
         return await super().generate(mock.Mock(n=request.n, input_ids=[5, 6]))
 
 
+async def test_a_drawn_prompt_gets_the_sizes_of_the_job_that_generates_it(job, tmp_path):
+    widths = set()
+
+    def reward(prompt, response):
+        widths.add(prompt.seen_sizes[0][0])
+        return float(response.token_ids[0])
+
+    with opened(only := job("--rollout.debug_mode=rollout_only")) as inputs:
+        codec = replace(inputs.codec, max_image_pixels=600)
+        keys = {"source": inputs.source, "codec": codec, "config": only.sections}
+        host = Host(tmp_path / "run", Blind(), reward=reward, **keys)
+        host.publish()
+        await asyncio.wait_for(host.loop.run(), 60)
+    assert widths == {32}
+
+
 async def test_dumps_carry_their_images(job, tmp_path):
     freeze(job())
     template, model = f"{tmp_path}/{{rollout_id}}.dump", ModelIdentity("", 0, "")

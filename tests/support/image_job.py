@@ -26,9 +26,11 @@ samples_per_prompt = 4
 """
 
 
-def write_job(folder, family):
-    """Writes the model, the data and job.toml. Returns the last."""
+def write_job(folder, family, masks=False):
+    """Writes the model, the data and job.toml. Returns the last. `masks` adds a column for a second
+    reward."""
     make_vision_model(folder / "model", family)
+    Image.new("L", (9, 9), 3).save(folder / "mask.png")
     rng = np.random.default_rng(0)
 
     def image(name):
@@ -42,8 +44,9 @@ def write_job(folder, family):
                 kinds = [["png"], ["jpg", "webp"], ["jpg"], []][i % 4]
                 images = [image(f"{split}-{i}.{kind}") for kind in kinds]
                 row = {"prompt": "What is this?" if images else f"Say {i}.", "images": images}
-                print(json.dumps(row), file=rows)
-    (folder / "job.toml").write_text(f'model.hf_assets_path = "{folder}/model"{JOB}')
+                print(json.dumps(row | ({"mask": "mask.png"} if masks else {})), file=rows)
+    job = JOB.replace(":reward", f":reward,{FAKES}/image_task.py:arrived") if masks else JOB
+    (folder / "job.toml").write_text(f'model.hf_assets_path = "{folder}/model"{job}')
     return folder / "job.toml"
 
 

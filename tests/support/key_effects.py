@@ -100,6 +100,8 @@ def write_inputs(folder):
     limits = make_vision_model(folder / "seeing", "qwen2_5_vl") / "preprocessor_config.json"
     limits.write_text(json.dumps(json.loads(limits.read_text()) | {"max_pixels": 80 * 80}))
     picture(0, 80, 80).save(folder / "a.png")
+    (folder / "pictures").mkdir()
+    picture(1, 40, 40).save(folder / "pictures/a.png")
     rows = (folder / "rows.jsonl").read_text()
     (folder / "images.jsonl").write_text(rows.replace("{", '{"image": "a.png", '))
     (folder / "adapter").mkdir()

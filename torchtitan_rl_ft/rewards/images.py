@@ -107,7 +107,7 @@ class RewardImages:
         from torchtitan_rl_ft.rewards.lazy_images import ImageWithFields
 
         with contextlib.suppress(OSError, TypeError, ValueError):  # it is another kind of file
-            data = value["bytes"] or Path(value.get("path")).read_bytes()
+            data = value["bytes"] or Path(value.get("path") or "").read_bytes()
             if isinstance(data, str):  # the readers take bytes for text if they are valid UTF-8
                 data = data.encode() if "\0" in data else base64.b64decode(data)
             return ImageWithFields(_as_stored(data), value)

@@ -33,8 +33,11 @@ from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType
 from typing_extensions import override
 
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.export.dcp import checkpoint_adapter, checkpoint_weights
 from torchtitan_rl_ft.export.merging import PREFIX
+from torchtitan_rl_ft.export.processors import image_limit
 from torchtitan_rl_ft.export.writer import ExportError, Weights, write_export
 from torchtitan_rl_ft.files import read_if_exists
 from torchtitan_rl_ft.journal.checkpoints import (
@@ -150,6 +153,7 @@ class RLCheckpointManager(CheckpointManager):
         self.write_lock = WriteLock()
         _require_pinnable(config)
         self._hf_dtype = config.export_dtype if config.last_save_in_hf else None
+        self._run_folder = kwargs.get("base_folder", "")
         if config.last_save_in_hf:  # converted from a full checkpoint, so the run can resume
             config = dataclasses.replace(config, last_save_in_hf=False, last_save_model_only=False)
         super().__init__(config, **kwargs)
@@ -458,12 +462,16 @@ class RLCheckpointManager(CheckpointManager):
         model = Path(self.sd_adapter.hf_assets_path)
 
         def export() -> None:
+            max_pixels = None
+            with contextlib.suppress(ConfigError):  # the manager also works without a job
+                max_pixels = image_limit(Resolved.read(self._run_folder, only_to_look=True))
             write_export(
                 path.with_name(f"hf-step-{marker.step}"),
                 self._weights_of(path, model),
                 metadata=model,
                 dtype=self._hf_dtype,
                 record={"step": marker.step, "token": marker.token},
+                max_pixels=max_pixels,
             )
 
         try:
