@@ -200,8 +200,33 @@ def test_plugins_of_a_file_and_of_other_processes_get_them(project):
         send({"rl.loss_function": loss.loss}, "job.toml")
     """)
     assert project.worker() == [5, 5, 1]  # the filter has imported the old value, as in the script
-    [trainer] = [group for group in project.stored["groups"] if group["in_trainer"]]
+    [trainer] = [group for group in project.stored["groups"] if "task.loss" in group["named"]]
     assert set(trainer["modules"]) == {"task.loss", "task.shared"}
+
+
+def test_a_script_that_names_its_own_file(project):
+    project.script("""
+        import dataclasses, threading
+        @dataclasses.dataclass
+        class Shaping:
+            penalty: int = 0
+        SHAPING, BONUS, LOCK = Shaping(), 0, threading.Lock()
+        def score():
+            with LOCK:
+                return [BONUS, SHAPING.penalty, type(NEW) is Shaping]
+        if __name__ == "__main__":
+            BONUS, SHAPING.penalty, NEW, log = 5, 2, Shaping(), open("log", "w")
+            send({"rl.reward": f"{__file__}:score"})
+    """)
+    assert not project.said and project.worker() == [[5, 2, True]]
+
+
+def test_a_client_made_from_a_changed_setting_is_refused(project):
+    client = "CLIENT = httpx.Client(base_url=urls.JUDGE)\ndef score(): return CLIENT"
+    project.write(urls="JUDGE = 'http://127.0.0.1:1'", task=f"import httpx, urls\n{client}")
+    script = "import urls\nurls.JUDGE += '2'\nimport task\nsend({'rl.reward': task.score})"
+    project.script(script, code=1)
+    assert "ConfigError: task.CLIENT.base_url is not what an import gives it" in project.said
 
 
 NO_SETTINGS = """
@@ -296,10 +321,10 @@ def test_the_environment_is_kept_without_its_secrets(project):
 def test_only_settings_that_a_plugin_reads_count_as_an_edit(project):
     variables = "import os\nLIMIT, NOTE, SHELL = 1, '', os.getenv('N')"
     project.write(task=f"{variables}\ndef f(): return LIMIT, SHELL")
-    script = "import sys, task\ntask.LIMIT, task.NOTE = int(sys.argv[1]), sys.argv[2]\n"
+    script = "import functools, sys, task\ntask.LIMIT, task.NOTE = int(sys.argv[1]), sys.argv[2]\n"
 
     def stored(*arguments, **env):
-        project.script(script + "send({'rl.reward': task.f})", *arguments, **env)
+        project.script(script + "send({'rl.reward': functools.partial(task.f)})", *arguments, **env)
         return project.digests, project.stored["values"]
 
     (plain, _), (digest, values) = stored("1", "a"), stored("2", "a")

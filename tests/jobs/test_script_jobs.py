@@ -13,7 +13,7 @@ from jupyter_client import BlockingKernelClient
 from jupyter_client.connect import write_connection_file
 from pretrained import require_smollm2
 
-pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
 EXAMPLE = Path(__file__).parents[2] / "examples/script/train.py"
 NEW_CODE = "other code than the last one"
@@ -175,6 +175,7 @@ def test_the_script_or_a_command_resumes_the_run(trained):
     assert "had settings for its plug-ins" in job.err("copy")
 
 
+@pytest.mark.alone
 def test_the_example_survives_a_kill_and_resumes(tmp_path):
     require_smollm2()
     shutil.copy(EXAMPLE, tmp_path)
@@ -197,6 +198,7 @@ def test_the_example_survives_a_kill_and_resumes(tmp_path):
     assert rows[-1]["rewards/correct/mean"] > rows[0]["rewards/correct/mean"]
 
 
+@pytest.mark.alone
 def test_the_example_runs_in_a_jupyter_kernel(tmp_path):
     require_smollm2()
     (tmp_path / "outputs").mkdir()

@@ -27,6 +27,7 @@ class Contents:
 
     def __init__(self, name: str, root: Any) -> None:
         self.modules: set[str] = set()  # that it refers to, or that its code imports
+        self.names: set[str] = set()  # of the functions and classes that it takes from them
         self.code: list[CodeType] = []  # of the functions that it holds by value
         self._pickler = Pickler(io.BytesIO())
         digest, pending = xxh3_128(), [(name, root)]
@@ -73,6 +74,7 @@ class Contents:
         reduced = self._reduced(value)
         if isinstance(reduced, str):  # it is pickled by this name
             self.modules.add(module := getattr(value, "__module__", None) or "builtins")
+            self.names.add(reduced.partition(".")[0])
             return [module, reduced]
         make, arguments, state, items, pairs, *_ = *reduced, None, None, None
         if is_tensor(value):  # its storage is pickled with its address

@@ -59,7 +59,7 @@ class ScriptObjects:
         """A private folder for plugins/objects.py. It also has the script's settings for the job's
         plug-ins, which are `named` by key. Raises ConfigError."""
         in_files = [
-            Plugin(spec, _process(key, None))
+            Plugin(spec, _process(key, None), {spec.name})
             for key, specs in named.items()
             for spec in specs
             if not spec.is_object
@@ -106,7 +106,7 @@ class ScriptObjects:
             raise WrongValue(f"cannot send {name} to the job: {e}. {REMEDY}") from e
         modules = sorted(m for m in contents.modules if all(map(str.isidentifier, m.split("."))))
         spec, process = PluginSpec(SCRIPT, name, {}), _process(key, value)
-        self._plugins.append(Plugin(spec, process, contents.modules, contents.code))
+        self._plugins.append(Plugin(spec, process, contents.names, contents.modules, contents.code))
         self._sources[name] = "\nimport ".join([f"# {contents.digest}", *modules])
         self._pickles[process][name] = value
         return f"{SCRIPT}:{name}"

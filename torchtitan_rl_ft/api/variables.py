@@ -20,8 +20,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-import warnings
-from collections.abc import Callable
 from dataclasses import dataclass, field, is_dataclass
 from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
@@ -37,8 +35,6 @@ from torchtitan_rl_ft.plugins.settings import import_as_script
 
 MAX_ITEMS = 1000
 """A larger list or dict is compared, and sent, as a whole."""
-
-IsOwn = Callable[[str], bool]
 
 _ATOMS = (str, int, float, bool, bytes, type(None))
 _FIXED_ATTRIBUTES = {
@@ -78,28 +74,37 @@ class Node:
 
 
 class Graph:
-    def __init__(self, packages: set[str]) -> None:
-        """`packages` hold a plug-in, and so count as the user's even if they are installed."""
-        self.packages = packages
+    def __init__(self, packages: set[str], script_name: str = "") -> None:
+        """`packages` hold a plug-in, and so count as the user's even if they are installed. With a
+        `script_name`, the script is described as the module that an import of its file gives."""
+        self.packages, self.script_name = packages, script_name
         self.modules: dict[str, Node] = {}
         self.errors: dict[str, str] = {}  # by the module whose import has failed
         self._nodes: dict[int, Node] = {}  # each holds its value, so that no id is used again
 
+    def module(self, name: str) -> Any:
+        return sys.modules.get(SCRIPT if name and name == self.script_name else name)
+
+    def home(self, module: object) -> str:
+        """The name to use for a `__module__`."""
+        return self.script_name or SCRIPT if module == SCRIPT else str(module)
+
     def is_own(self, name: str) -> bool:
-        module = sys.modules.get(name) if isinstance(name, str) else None
-        if module is sys.modules[SCRIPT] or not getattr(module, "__file__", None):
+        module = self.module(name)
+        if module is sys.modules[SCRIPT] and name != self.script_name:
             return False
-        return is_own_module(module) or name.partition(".")[0] in self.packages
+        is_named = name.partition(".")[0] in self.packages
+        return is_own_module(module) or (is_named and bool(getattr(module, "__file__", None)))
 
     def add(self, name: str) -> Node:
         """Describe a module of this process."""
         if name not in self.modules:
             root = self.modules[name] = Node(Kind.OPEN, "module")
-            pending = [(root, _variables(sys.modules[name]))]
+            pending = [(root, _variables(self.module(name)))]
             for owner, parts in pending:  # the list grows
                 for step, value in parts.items():
                     if id(value) not in self._nodes:
-                        self._nodes[id(value)], inner = _describe(value, self.is_own)
+                        self._nodes[id(value)], inner = _describe(value, self)
                         pending.append((self._nodes[id(value)], inner))
                     owner.parts[step] = self._nodes[id(value)]
         return self.modules[name]
@@ -138,20 +143,19 @@ def _variables(module: ModuleType) -> dict[Step, Any]:
     }
 
 
-def _describe(value: Any, is_own: IsOwn) -> tuple[Node, dict[Step, Any]]:
+def _describe(value: Any, graph: Graph) -> tuple[Node, dict[Step, Any]]:
     """The node, and the values of its parts."""
     cls = type(value)
-    node = Node(Kind.OPEN, f"{cls.__module__}.{cls.__qualname__}", value=value)
+    node = Node(Kind.OPEN, f"{graph.home(cls.__module__)}.{cls.__qualname__}", value=value)
     if issubclass(cls, io.IOBase):
         return Node(Kind.RESOURCE, "file", value=value), {}  # a notebook has its own sys.stdout
-    if cls not in _ATOMS and _belongs_to_library(value, is_own):
+    if cls not in _ATOMS and _belongs_to_library(value, graph):
         return Node(Kind.RESOURCE, node.type_name, value=value), {}
-    parts = _parts(node, value, is_own)
+    parts = _parts(node, value, graph)
     if parts is not None:
         return node, parts
     try:
-        with warnings.catch_warnings(action="ignore"):
-            contents = Contents("", value)
+        contents = Contents("", value)
     except pickle.PicklingError:
         node.kind = Kind.RESOURCE
         return node, _public_attributes(value)
@@ -160,9 +164,9 @@ def _describe(value: Any, is_own: IsOwn) -> tuple[Node, dict[Step, Any]]:
     return node, {}
 
 
-def _parts(node: Node, value: Any, is_own: IsOwn) -> dict[Step, Any] | None:
+def _parts(node: Node, value: Any, graph: Graph) -> dict[Step, Any] | None:
     """Complete `node` if the value is OPEN or FIXED. None for any other value."""
-    cls = type(value)
+    cls, is_own = type(value), graph.is_own
     if cls in _FIXED_ATTRIBUTES:
         node.kind = Kind.FIXED
         return {(ATTRIBUTE, name): getattr(value, name) for name in _FIXED_ATTRIBUTES[cls]}
@@ -170,8 +174,8 @@ def _parts(node: Node, value: Any, is_own: IsOwn) -> dict[Step, Any] | None:
         node.kind, node.label = Kind.FIXED, str(len(value))
         return {(ITEM, n): item for n, item in enumerate(value)}
     is_definition = cls in (FunctionType, CACHED) or issubclass(cls, type)
-    home = getattr(value, "__module__", "") if is_definition else cls.__module__
-    namespace = value.__globals__.get("__name__") if cls is FunctionType else home
+    home = graph.home(getattr(value if is_definition else cls, "__module__", ""))
+    namespace = graph.home(value.__globals__.get("__name__")) if cls is FunctionType else home
     if SCRIPT in (home, namespace):
         return None
     node.modules = {name for name in (home, namespace) if is_own(name)}
@@ -229,17 +233,20 @@ def _public_attributes(resource: Any) -> dict[Step, Any]:
     cls, found = type(resource), {}
     for (_, name), each in _attributes(resource).items():
         public = name.lstrip("_")
-        if name == public or isinstance(getattr(cls, public, None), property):
+        declared = getattr(cls, public, None)
+        if isinstance(declared, functools.cached_property):  # it appears at its first use
+            continue
+        if name == public or isinstance(declared, property):
             found[ATTRIBUTE, public] = each
     return found
 
 
-def _belongs_to_library(value: Any, is_own: IsOwn) -> bool:
+def _belongs_to_library(value: Any, graph: Graph) -> bool:
     """Whether it is a library's own state, such as `sys.path` or loguru's `logger`."""
     if callable(value) or type(value).__hash__ not in (None, object.__hash__):
         return False
     package = type(value).__module__.partition(".")[0]
-    owners = ["sys"] if package == SCRIPT or is_own(package) else ["sys", package]
+    owners = ["sys"] if package == SCRIPT or graph.is_own(package) else ["sys", package]
     variables = (getattr(sys.modules.get(owner), "__dict__", {}) for owner in owners)
     return type(value) is not ModuleType and any(
         id(value) in map(id, v.values()) for v in variables

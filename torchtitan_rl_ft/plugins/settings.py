@@ -90,7 +90,7 @@ def applied(where: str, plugin: str) -> Generator[None]:
             _apply(where, plugin, group)
         yield
     finally:
-        if group.get("in_trainer"):  # an in-process restart parses them again
+        if where.startswith("rl.loss_function"):  # a trainer parses its own again at a restart
             sys.argv = own_arguments
     if group:
         _set_levels(group["loggers"], has_log)
@@ -109,7 +109,8 @@ def import_as_script(name: str, file: str) -> ModuleType:
         found = None
         with contextlib.suppress(ModuleNotFoundError):
             found = importlib.util.find_spec(name)
-        if found is None:  # the script has loaded it by its path
+        origin = found and "-packages/" not in file and os.path.realpath(found.origin or file)
+        if found is None or (origin and origin != os.path.realpath(file)):  # loaded by its path
             spec = importlib.util.spec_from_file_location(name, file)
             assert spec is not None and spec.loader is not None
             sys.modules[name] = importlib.util.module_from_spec(spec)
@@ -170,10 +171,17 @@ def _set_levels(loggers: list[str], has_log: bool) -> None:
     levels = dict(_stored()["levels"])
     if levels and not has_log:
         logging.basicConfig(format=LOG_FORMAT)
-    elif "" in levels:
-        levels = dict.fromkeys(loggers, levels.pop("")) | levels
+    of_root = levels.pop("", None) if has_log else None
     for name, level in levels.items():
         logging.getLogger(name).setLevel(level)
+    for logger in map(logging.getLogger, loggers):
+        if of_root is not None and not _has_level(logger):
+            logger.setLevel(of_root)
+
+
+def _has_level(logger: logging.Logger) -> bool:
+    """Whether it has one that is not the root's."""
+    return logger.parent is not None and (bool(logger.level) or _has_level(logger.parent))
 
 
 def _stored() -> dict[str, Any]:
