@@ -44,6 +44,8 @@ def probe(tmp_path):
         ("Q", r"#### (.*)"),
         ("Q", r"<think>.+</think>\s*<answer>(.*)</answer>"),
         ("Q<think>\n", r"[^<]+</think> <answer>(.*)</answer>"),
+        ("Q<seed:think>", r"[^<]+</seed:think> <answer>(.*)</answer>"),
+        ("Q[THINK]", r"[^<]+\[/THINK\] (.*)"),
         ("Use <why></why> and <sum></sum>.", r"<why>\n.*\n</why>\n<sum>\n(.*)\n</sum>"),
     ],
 )

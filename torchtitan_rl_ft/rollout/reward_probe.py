@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import math
 import re
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -11,6 +12,7 @@ from typing import Any
 
 from torchtitan_rl_ft.config.derived.plugin_spec import BUILT_IN_REWARDS, SCRIPT
 from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.data.thinking import END_TAGS, THINK, Thinking
 from torchtitan_rl_ft.plugins.protocols import Prompt, describe_prompt
 from torchtitan_rl_ft.plugins.typed_json import plain
 from torchtitan_rl_ft.rewards import swift
@@ -64,7 +66,7 @@ async def reference_warning(
     async def wins(rows: Sequence[Prompt], start: str = "") -> bool:
         for row in rows:
             for texts in _pairs(row):
-                right, wrong = [_reward(await judge(row, start + text)) for text in texts]
+                right, wrong = [reward_of(await judge(row, start + text)) for text in texts]
                 if right > wrong:
                     return True
         return False
@@ -144,8 +146,8 @@ def _with_other_type(prompt: Prompt) -> Iterator[Prompt]:
 
 def open_tag(prompt: str) -> str:
     """The tag, such as `<think>`, that a prompt opens for the response. Empty if there is none."""
-    found = re.search(r"(<\w+>|\[THINK\])$", prompt.rstrip()[-80:])
-    return found[0] if found else ""
+    found = re.search(r"<\w+>$", prompt.rstrip()[-80:])
+    return found[0] if found else Thinking().after_prompt(prompt).opened
 
 
 async def repeated_tag_warnings(
@@ -195,7 +197,7 @@ def _tags(prompt: Prompt) -> list[str]:
     return list(dict.fromkeys(re.findall(r"</(\w+)>", prompt.text)))[:4]
 
 
-def _reward(judged: Judged) -> float:
+def reward_of(judged: Judged) -> float:
     """Minus infinity if the response is unjudged. Raises RewardFailed."""
     if errors := [score.error for (score,) in judged.scores.values() if score.error]:
         raise RewardFailed(errors[0])
@@ -204,6 +206,17 @@ def _reward(judged: Judged) -> float:
 
 def _shown(reward: float) -> str:
     return f"{reward:g}" if math.isfinite(reward) else "no reward"
+
+
+def right_and_wrong(prompt: Prompt, texts: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """`_pairs` for any answer, after `texts` and some ways to write that answer as a whole."""
+    answer = plain(prompt.answer)
+    whole = [*texts, str(prompt.answer), json.dumps(answer)]
+    if isinstance(answer, list):
+        whole += [between.join(map(str, answer)) for between in (" ", ",", ", ")]
+    yield from ((text, _altered(text)) for text in dict.fromkeys(whole))
+    if _reference(prompt.answer):
+        yield from _pairs(prompt)
 
 
 def _pairs(prompt: Prompt) -> Iterator[tuple[str, str]]:
@@ -217,9 +230,11 @@ def _pairs(prompt: Prompt) -> Iterator[tuple[str, str]]:
     tags = _tags(prompt)
     formats = [*_FORMATS, "\n".join(f"<{tag}>\n%s\n</{tag}>" for tag in tags) or "%s"]
     formats += [f"<{tag}>%s</{tag}>" for tag in tags]
-    if prompt.text.rstrip().endswith("<think>"):
-        formats = [f if "<think>" in f else f"So.</think> {f}" for f in formats]
-        formats = [f.removeprefix("<think>") for f in formats]
+    if opened := Thinking().after_prompt(prompt.text).opened:
+        formats = [f if THINK in f else f"So.{END_TAGS[THINK]} {f}" for f in formats]
+        formats = [
+            f.removeprefix(THINK).replace(END_TAGS[THINK], END_TAGS[opened]) for f in formats
+        ]
     for form in dict.fromkeys(formats):
         yield form.replace("%s", right), form.replace("%s", wrong)
     if reference != right:  # a worked solution
