@@ -44,6 +44,11 @@ ASYNC = {"rl.mode": "async", "rl.max_policy_age": 1}
 SAMPLED = {"rl.eval_temperature": 0.5}
 SETS = {"data.path": "sets", "data.subset": "a"}
 IMAGES = {"model.hf_assets_path": "./seeing", "data.path": "images.jsonl"}
+PAIRS = {
+    "data.path": "",
+    "rl.data_source": f"{__name__}:Counting",
+    "rl.reward": f"{__name__}:listed",
+}
 TOOLS = {"environment.tools": "game.py:echo"}
 GAME = {"environment.factory": "game.py:Game"}
 STALLS = GAME | {"environment.options": {"stall_s": 60}, "environment.timeout_s": 1}
@@ -112,6 +117,7 @@ EFFECTS = {
     "rl.advantage_function": Effect(samples, "key_effects:own_advantages"),
     "rl.loss_norm": Effect(samples, "sample"),
     "rl.data_source": Effect(samples, f"{__name__}:Counting", {"data.path": ""}),
+    "rl.data_source_as_json": Effect(samples, True, inputs=PAIRS),
     "rl.reward": Effect(samples, "exact_match"),
     "rl.reward_weights": Effect(samples, [2.0]),
     "rl.filter": Effect(samples, "key_effects:keep_odd"),
@@ -242,13 +248,17 @@ NOT_LEARNING = {
 """Keys for the initial model, speed, memory, faults and reports, by section."""
 
 
+def listed(prompt, response):
+    return len(response.text) * isinstance(prompt.answer, list)
+
+
 class Counting:
     def __init__(self, context):
         self.position = 0
 
     def next(self, n):
         self.position += n
-        return [Prompt(str(i), index=i) for i in range(self.position - n, self.position)]
+        return [Prompt(str(i), (i, i), index=i) for i in range(self.position - n, self.position)]
 
     def held_out(self, n):
         return []

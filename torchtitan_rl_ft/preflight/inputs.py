@@ -49,6 +49,7 @@ from torchtitan_rl_ft.rollout.settings import load_codec
 def preview(resolved: Resolved, replies: Sequence[str], warn: Warn) -> dict[str, Any]:
     """The object that `--json` prints. Raises ConfigError."""
     with opened(resolved) as inputs:
+        _check_types(inputs, warn, replies[-1:])
         if resolved.sections.environment.key:
             found = _run(inputs, warn, _episode(inputs, replies, warn, replays=True))
             turns = len(found.get("turns", ()))
@@ -67,6 +68,11 @@ def preview(resolved: Resolved, replies: Sequence[str], warn: Warn) -> dict[str,
         except ConfigError as e:  # the data can be previewed before the reward works
             warn(f"the reward was not checked: {e}")
         return found
+
+
+def _check_types(inputs: Inputs, warn: Warn, replies: Sequence[str] = ()) -> None:
+    with contextlib.suppress(ConfigError):  # the check of the reward reports it
+        asyncio.run(inputs.check_types(warn, replies))
 
 
 def _run(inputs: Inputs, warn: Warn, scoring: Awaitable[dict[str, Any]]) -> dict[str, Any]:
@@ -107,6 +113,7 @@ def check_inputs(resolved: Resolved, warn: Warn) -> str:
         _require_usable_prompts(inputs, found)
         plugins.load_filter(resolved.sections.rl.filter, inputs.context)
         inputs.check_advantages(warn)
+        _check_types(inputs, warn)
         if not plays:
             found |= _run(inputs, warn, _reward(inputs, inputs.codec.as_sampled(response), warn))
     reset = f" ({len(found['prompt_ids'])} tokens; tools: {describe_tools(found)})" if plays else ""

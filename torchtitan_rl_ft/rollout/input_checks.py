@@ -15,8 +15,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from torchtitan_rl_ft.config.derived.model_folder import model_errors
-from torchtitan_rl_ft.config.derived.plugin_spec import reward_specs
+from torchtitan_rl_ft.config.derived.plugin_spec import BUILT_IN_REWARDS, reward_specs
 from torchtitan_rl_ft.config.loading.command_line import Override
+from torchtitan_rl_ft.config.resolve import AS_JSON, Resolved
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.data.rendering import Renderer
 from torchtitan_rl_ft.images.marks import Mark, marks_in
@@ -37,9 +38,9 @@ from torchtitan_rl_ft.rollout.reward_probe import (
     repeated_tag_warnings,
     with_reference,
 )
+from torchtitan_rl_ft.rollout.source_types import WatchedSource, type_warning
 
 if TYPE_CHECKING:
-    from torchtitan_rl_ft.config.resolve import Resolved
     from torchtitan_rl_ft.data.prompt_source import DatasetSource
     from torchtitan_rl_ft.rollout.episode_state import EpisodeStart
 
@@ -143,11 +144,7 @@ class Inputs:
     async def check_reward(self, rewards: WeightedRewards, warn: Warn) -> None:
         if not rewards.terms:  # a job with a teacher needs none
             return
-
-        async def refuse(question: bytes) -> str:
-            raise RewardFailed("a reward that asks a judge is not probed")
-
-        async with answering(refuse):
+        async with answering(_refuse):
             await self._probe_reward(rewards, warn)
 
     async def _probe_reward(self, rewards: WeightedRewards, warn: Warn) -> None:
@@ -176,6 +173,26 @@ class Inputs:
         isolated = self.resolved.with_overrides([Override("rl.isolate_rewards", True)])
         async with self.rewards(isolated, logger.info) as rewards:
             await self.check_reward(rewards, warn)
+
+    async def check_types(self, warn: Warn, texts: Sequence[str] = ()) -> None:
+        """If a plug-in source has given a tuple or such a key, try the reward with both forms of
+        that prompt, in a worker. `texts` are further responses to try."""
+        job, config = self.resolved, self.resolved.sections
+        if not (isinstance(self.source, WatchedSource) and (prompt := self.source.example)):
+            return
+        own = [spec for spec in reward_specs(config.rl.reward) if spec not in BUILT_IN_REWARDS]
+        in_process = [spec for spec in own if self._may_share_state(spec)]
+        # Built-in rewards take both forms, and every release kept the types inside rollout.
+        if not config.environment.key and own == in_process and not (own and job.get(AS_JSON)):
+            return
+        async with contextlib.AsyncExitStack() as stack:
+            rewards = None
+            if not (config.environment.key or in_process):
+                isolated = job.with_overrides([Override("rl.isolate_rewards", True)])
+                await stack.enter_async_context(answering(_refuse))
+                rewards = await stack.enter_async_context(self.rewards(isolated, logger.info))
+            if warning := await type_warning(job, prompt, rewards, self.codec, texts):
+                warn(warning)
 
     @contextlib.asynccontextmanager
     async def rewards(
@@ -306,16 +323,31 @@ class Inputs:
             )
 
 
+async def _refuse(question: bytes) -> str:
+    raise RewardFailed("a reward that asks a judge is not probed")
+
+
 @contextlib.asynccontextmanager
 async def checking(inputs: Inputs, note: ExitNote | None, warn: Warn) -> AsyncIterator[None]:
     """For the rollout role: check in the background, while the engines start. `note` keeps a
     restarted role from repeating that; it is None for a role that was started by hand."""
-    task = asyncio.create_task(_check_once_per_job(inputs, note, warn))
+    checks = _check_once_per_job(inputs, note, warn), _check_types_when_drawn(inputs, warn)
+    tasks = [asyncio.create_task(check) for check in checks]
     try:
         yield
     finally:
-        task.cancel()
-        await asyncio.wait([task])
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+
+
+async def _check_types_when_drawn(inputs: Inputs, warn: Warn) -> None:
+    if isinstance(inputs.source, WatchedSource):
+        await inputs.source.has_example.wait()
+        try:
+            await inputs.check_types(warn)
+        except Exception as e:  # the user's code; the job reports what fails when it needs it
+            warn(f"the check of {AS_JSON} did not finish: {loading.describe_error(e)}")
 
 
 async def _check_once_per_job(inputs: Inputs, note: ExitNote | None, warn: Warn) -> None:

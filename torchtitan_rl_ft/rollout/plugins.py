@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from torchtitan_rl_ft.config.derived import debug_mode
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
@@ -32,7 +32,10 @@ def open_source(
     ConfigError."""
     data, journaling = sections.data, debug_mode.journaling(sections.rollout)
     if not data.path:
-        return load_data_source(sections.rl.data_source, context, journaling=journaling)
+        from torchtitan_rl_ft.rollout.source_types import WatchedSource  # slow to import
+
+        source = load_data_source(sections.rl.data_source, context, journaling=journaling)
+        return cast(DataSource, WatchedSource(source, sections.rl.data_source_as_json))
     from torchtitan_rl_ft.data.prompt_source import DatasetSource  # slow to import
 
     rl, cursor = sections.rl, _cursor(sections) if continues else None

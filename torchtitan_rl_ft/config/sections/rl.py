@@ -184,6 +184,10 @@ class RLSection:
     """Plug-in that supplies prompts, as module:name or file.py:name
     (docs/reference/sampling.md#plug-ins)."""
 
+    data_source_as_json: Annotated[bool, MUTABLE, Unused(unless("data.path", ""))] = False
+    """Give your code the answers and columns of `data_source` as JSON has them: tuples as lists,
+    and dict keys as text. A run from 0.3.0 or earlier keeps this if its workers got them so."""
+
     reward: Annotated[
         str | list[str],
         PLUGIN,
