@@ -78,6 +78,16 @@ def test_a_layout_that_barely_fits_is_the_last_choice(tmp_path, capsys, gib, cod
     assert ("trainer-0 barely fits" in capsys.readouterr().err) == tight
 
 
+@pytest.mark.parametrize(("gib", "code"), [(8, 0), (5, 2)])
+def test_a_layout_that_nearly_fits_is_tried_with_a_warning(tmp_path, capsys, gib, code):
+    (job := tmp_path / "job.toml").write_text('[model]\nname = "qwen3"\nflavor = "0.6B"\n')
+    keys = [f"--job.dump_folder={tmp_path}/run", f"--model.hf_assets_path={tmp_path}/absent"]
+    keys += ["--gpus=6", f"--gpu-memory-gb={gib}"]
+    assert cli.main(["check", str(job), *GUIDE, *keys]) == code
+    said = "error: no layout fits" if code else "warning: trainer-0 does not fit"
+    assert said in capsys.readouterr().err
+
+
 @pytest.mark.extended
 @pytest.mark.timeout(600)
 def test_a_job_that_barely_fits_trains_at_its_planned_size():

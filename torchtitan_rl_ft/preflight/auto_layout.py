@@ -124,7 +124,7 @@ def _is_valid(job: Resolved) -> bool:
 
 
 def _afresh(search: Search) -> Chosen:
-    if (job := search.best()) is None:
+    if (job := search.best() or search.nearest()) is None:
         return Chosen(search.job, no_layout(search), fits=False)
     return Chosen(job, summary(job, machine(search)))
 

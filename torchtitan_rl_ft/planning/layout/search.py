@@ -9,7 +9,8 @@ The goals, in order of priority:
 5. Be about as fast as the fastest such layout.
 6. Have an engine to spare, then as few groups as 2 allows, and then separate GPUs for each side.
 
-If there is none, it looks for a layout that barely fits (`Search.tight`).
+If there is none, it looks for a layout that barely fits (`Search.tight`), and then for one that
+nearly does (`Search.nearest`).
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from torchtitan_rl_ft.planning.fit import misfit, reclaimable
 from torchtitan_rl_ft.planning.job_plan import Host, JobPlan, Nodes, RoleSet
 from torchtitan_rl_ft.planning.layout import choices
 from torchtitan_rl_ft.planning.layout.choices import ARGUMENTS, MICRO_BATCH, NODE_GPUS, assign
+from torchtitan_rl_ft.planning.memory import GIB
 from torchtitan_rl_ft.planning.step_time import step_time
 
 SLACK, SLACK_S = 1.1, 5.0
@@ -46,6 +48,9 @@ MICRO_BATCH_TOKENS = 16384
 
 HEADROOM = 0.9
 """A micro-batch grows only while the trainer's estimate stays within this share of a GPU."""
+
+EXCESSES_GIB = (0.5, 1.0, 1.5, 2.0)
+"""A trainer's estimate may be this much too high, so a job is tried with a warning, not refused."""
 
 CLUSTER_TRIES = 8
 """Placing a layout on a cluster can take seconds, so only so many are tried for main memory."""
@@ -83,6 +88,9 @@ class Search:
     tight: bool = False
     """Whether a trainer may rely on its allocator freeing gaps, which is slow."""
 
+    excess_bytes: int = 0
+    """By how much a trainer's estimate may exceed its GPU beyond that."""
+
     @functools.cached_property
     def model(self) -> ModelSize | None:
         return self.size_of(self.job)
@@ -116,6 +124,13 @@ class Search:
         if placeable:
             return self._with_micro_batch(placeable[0])
         return None if self.tight else replace(self, tight=True).best()
+
+    def nearest(self) -> Resolved | None:
+        """For a job without a `best` layout: the one that exceeds its GPUs least, if by little."""
+        searches = [replace(self, tight=True, excess_bytes=int(n * GIB)) for n in EXCESSES_GIB]
+        if not any(searches[-1].fitting()):
+            return None
+        return next(filter(None, (search.best() for search in searches)), None)
 
     def fitting(self) -> Iterator[Candidate]:
         for shape in self.group_shapes():
@@ -166,6 +181,7 @@ class Search:
         if needs is None:
             return True
         room = int(share * self.gpu_bytes) + self.tight * reclaimable(needs)
+        room += 0 if roles.group else self.excess_bytes
         return not misfit(needs, room, colocated=plan.colocated)
 
     def _tensor_sizes(self) -> Iterator[int]:
