@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import multiprocessing
 import socket
 import struct
 import subprocess
@@ -67,14 +68,25 @@ CLIENTS = {
 @pytest.mark.parametrize("client", CLIENTS)
 def test_only_an_absent_or_busy_server_is_a_failed_connection(url_of, client, monkeypatch):
     monkeypatch.setenv("no_proxy", "*")
-    away = ["refused", "reset", "closed", "cut", "hang", "401", "429", "502", "503", "504"]
-    for fault in [*away, "400", "404", "409", "422", "500"]:
+    away = ["refused", "reset", "closed", "cut", "hang", "401", "408", "429", "500", "503", "522"]
+    for fault in [*away, "400", "404", "409", "422"]:
         with pytest.raises(Exception) as raised:
             CLIENTS[client](url_of(fault), 0.1 if fault == "hang" else 60)
         chained = RuntimeError("no grade")
         chained.__context__ = error = raised.value
         for each in (error, chained, RuntimeError(error), ExceptionGroup("tasks", [error])):
             assert disconnected(each) == (fault in away), (fault, each)
+
+
+def test_a_compiled_client_is_recognized_by_its_error():
+    grpc = pytest.importorskip("grpc")
+    with socket.socket() as deaf:
+        deaf.bind(("127.0.0.1", 0))
+        address, options = f"127.0.0.1:{deaf.getsockname()[1]}", [("grpc.enable_http_proxy", 0)]
+        channel = grpc.insecure_channel(address, options)
+        with channel, pytest.raises(grpc.RpcError) as raised:
+            channel.unary_unary("/judge/Grade")(b"")
+    assert disconnected(raised.value)
 
 
 @pytest.mark.parametrize(
@@ -89,6 +101,10 @@ def test_only_an_absent_or_busy_server_is_a_failed_connection(url_of, client, mo
         (RuntimeError("the program failed:\nConnection refused"), False),
         (ValueError("not a number: 'HTTP 503'"), False),
         (TimeoutError("the program ran for too long"), False),
+        (multiprocessing.TimeoutError(), False),
+        (BrokenPipeError(32, "Broken pipe"), False),
+        (ConnectionResetError(104, "Connection reset by peer"), False),
+        (ConnectionError("the sandbox is away"), True),
     ],
 )
 def test_an_error_without_a_cause(error, away):

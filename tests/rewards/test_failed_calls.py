@@ -4,35 +4,51 @@ import asyncio
 import itertools
 import random
 from collections import Counter
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
 from torchtitan_rl_ft.plugins import outages
+from torchtitan_rl_ft.plugins.network import Contact
 from torchtitan_rl_ft.rewards.culprits import GroupScoring
 from torchtitan_rl_ft.rewards.scores import Score
 
-REFUSED = Score(error="raised ConnectionError: refused (client.py:7)", cause="service")
-OPAQUE = Score(error="raised KeyError: 'score' (mine.py:3)")
-HUNG = Score(error="timed out after 10 s (rl.reward_timeout_s)", cause="timeout")
-LATE = Score(error="raised TimeoutError:  (mine.py:5)")
-HTTP_500 = Score(error="raised HTTPError: 500 Server Error (models.py:9)")
-MALFORMED = Score(error="raised ValueError: not a number (mine.py:9)")
+JUDGE = ("judge:443",)
+ANSWERED = Contact(JUDGE, 200)
+NO_SCORE = "raised KeyError: 'score' (mine.py:3)"
+TIMED_OUT = "timed out after 10 s (rl.reward_timeout_s)"
+
+REFUSED = Score.failed("raised OSError: refused (client.py:7)", Contact(JUDGE, unreachable=True))
+HTTP_404, HTTP_429, HTTP_500 = (Score.failed(NO_SCORE, Contact(JUDGE, s)) for s in (404, 429, 500))
+HUNG = Score.failed(TIMED_OUT, Contact(JUDGE, unanswered=True), hung=True)
+LATE = Score.failed("raised TimeoutError:  (mine.py:5)", Contact(JUDGE, unanswered=True))
+OPAQUE = Score.failed(NO_SCORE, ANSWERED)  # HTTP 200, with an error in the body
+UNSEEN = Score.failed("raised ConnectionError: away (mine.py:8)", Contact(unanswered=True))
+WRONG = Score.failed("raised AssertionError:  (mine.py:4)", ANSWERED)
+MALFORMED = Score.failed("raised ValueError: not a number (mine.py:9)", Contact())
+LOOPS = Score.failed(TIMED_OUT, Contact(), hung=True)
+SKIPS = Score(0)  # an answer for which the reward asks no service
+ELSEWHERE = Score(0, contact=Contact(("other:443",), 200))
 
 each_form = pytest.mark.parametrize("form", ["each", "together"])
 
 
 class Job:
-    """A response is its reward, or the failure that it causes."""
+    """A response is the reward that the judge gives it, or the result of its call."""
 
     def __init__(self, loop):
         self.loop, self.now_s, self.prompts = loop, 0.0, itertools.count()
-        self.warnings, self.calls, self.service = [], Counter(), lambda: None
-        self.outages = outages.Outages(300, 90, self.warnings.append)
+        self.warnings, self.faults, self.calls, self.service = [], [], Counter(), lambda: None
+        self.outages = outages.Outages(400, 16, self.warnings.append, self.report)
+        self.has_cache = False
 
-    def away(self, error, seconds):
-        until_s = self.now_s + seconds
-        self.service = lambda: error if self.now_s < until_s else None
+    def report(self, name, cause, lasted_s):
+        self.faults.append(lasted_s)
+
+    def away(self, error, seconds, after_s=0):
+        from_s = self.now_s + after_s
+        self.service = lambda: error if from_s <= self.now_s < from_s + seconds else None
 
     def batch(self, groups, form="each"):
         async def every():
@@ -41,24 +57,34 @@ class Job:
 
         began_s, found = self.now_s, self.loop.run_until_complete(every())
         self.took_s = self.now_s - began_s
+        assert not self.outages.waits and not self.outages.callers
         return [[s.cause if s.error else s.value for s in group] for group in found]
 
     async def group(self, responses, generation_s, form):
-        prompt = next(self.prompts)
+        prompt, cache = next(self.prompts), {}
+
+        def one(i):
+            if isinstance(responses[i], Score):
+                return responses[i]
+            found = cache.get(i) or self.service() or Score(responses[i], contact=ANSWERED)
+            if self.has_cache and not found.error:
+                cache[i] = Score(found.value)
+            return found
 
         async def score(positions):
             self.calls.update((prompt, i) for i in positions)
-            shown = [responses[i] for i in positions]
-            found = [r if isinstance(r, Score) else self.service() or Score(r) for r in shown]
-            await asyncio.sleep(10 if HUNG in found else 0.01)
+            found = list(map(one, positions))
+            await asyncio.sleep(10 if any(s.error == TIMED_OUT for s in found) else 0.01)
+            if form == "each":
+                return found
             errors = [each for each in found if each.error]
-            return errors[:1] * len(found) if errors and form == "together" else found
+            contact = max((each.contact for each in found), key=lambda each: each.used)
+            return errors[:1] * len(found) or [replace(each, contact=contact) for each in found]
 
         with self.outages.expecting():
             await asyncio.sleep(generation_s)
-        return await getattr(GroupScoring(score, self.outages, "f", prompt, 3), form)(
-            len(responses)
-        )
+        scoring = GroupScoring(score, self.outages, "f", prompt, 3, self.now_s)
+        return await getattr(scoring, form)(len(responses))
 
 
 @pytest.fixture
@@ -80,40 +106,48 @@ def job(monkeypatch):
 
 
 GOOD = [[1, 0, 1, 0]] * 4
+OUTAGES = [REFUSED, HTTP_404, HTTP_429, HTTP_500, HUNG, LATE, OPAQUE, UNSEEN]
 
 
 def scored(groups, cause="response"):
-    return [[cause if isinstance(r, Score) else r for r in group] for group in groups]
+    def result(response):
+        if not isinstance(response, Score):
+            return response
+        return cause if response.error else response.value
+
+    return [list(map(result, group)) for group in groups]
 
 
 @each_form
-@pytest.mark.parametrize("groups", [GOOD, [[1, MALFORMED, 0, 1]] * 4])
-@pytest.mark.parametrize("error", [REFUSED, OPAQUE, HUNG, LATE])
-def test_every_outage_of_a_minute_only_costs_time(job, form, error, groups):
-    for _ in range(3):
+@pytest.mark.parametrize("error", OUTAGES)
+def test_an_outage_of_minutes_only_costs_time(job, form, error):
+    groups = [[1, MALFORMED, 0], [1, SKIPS, ELSEWHERE], [0, 1, 1]]
+    for count, seconds in ((1, 60), (2, 320)):
         job.batch(groups * 2, form)
-        job.away(error, 60)
-        assert job.batch(groups, form) == scored(groups) and 60 < job.took_s < 85
-    assert 3 <= len(job.warnings) <= 15 and error.error in job.warnings[0]
+        job.away(error, seconds)
+        assert job.batch(groups, form) == scored(groups) and 0 < job.took_s - seconds < 40
+        assert len(job.faults) == 2 * count and job.faults[-2] is None
+        assert job.faults[-1] > seconds - 30
+    assert 3 <= len(job.warnings) <= 30 and error.error in job.warnings[0]
 
 
-@pytest.mark.parametrize("error", [REFUSED, HUNG, LATE, HTTP_500])
+@each_form
+@pytest.mark.parametrize("error", OUTAGES[:-1])
+def test_an_outage_that_meets_only_the_last_answer_costs_time_too(job, form, error):
+    job.away(error, 320, after_s=3.5)
+    assert job.batch([*GOOD, [SKIPS, 1]], form) == [*GOOD, [0, 1]] and job.took_s > 320
+
+
+@pytest.mark.parametrize("error", OUTAGES)
 def test_a_lone_first_call_waits_too(job, error):
     job.away(error, 60)
     assert job.batch([[1]]) == [[1]]
 
 
-def test_a_busy_server_is_told_from_bad_requests_that_raise_in_the_same_line(job):
-    job.batch([[Score(error=REFUSED.error), 1]] * 4)
-    answers = iter([REFUSED, None, *[REFUSED] * 9, None])
-    job.service = lambda: next(answers)
-    assert job.batch([[1, 0]]) == [[1, 0]]
-
-
 def test_waiting_calls_take_turns(job):
     job.away(REFUSED, 60)
     job.batch([[1] * 64])
-    assert job.calls.total() < 2 * 64 + 20
+    assert job.calls.total() < 2 * 64 + 25
 
 
 @each_form
@@ -122,85 +156,112 @@ def test_a_rate_limit_is_waited_for_as_long_as_some_calls_get_through(job, form)
 
     def one_in_30_s():
         used[job.now_s // 30] += 1
-        return REFUSED if used[job.now_s // 30] > 1 else None
+        return HTTP_429 if used[job.now_s // 30] > 1 else None
 
     job.service = one_in_30_s
     assert job.batch(GOOD, form) == GOOD and job.took_s > 300
 
 
 @each_form
-@pytest.mark.parametrize("share", [0.05, 0.5, 0.9])
-def test_malformed_answers_are_no_outage_even_if_they_come_last(job, form, share):
+@pytest.mark.parametrize("error", [HTTP_500, OPAQUE])
+def test_a_service_that_fails_at_random_gets_no_answer_blamed(job, form, error):
     draw = random.Random(0).random
+    job.service = lambda: error if draw() < 0.1 else None
+    found = [reward for _ in range(30) for group in job.batch(GOOD, form) for reward in group]
+    assert "response" not in found and found.count("service") <= 2 and not job.faults
+
+
+@each_form
+@pytest.mark.parametrize("error", [MALFORMED, WRONG])
+@pytest.mark.parametrize("share", [0.05, 0.5, 0.9])
+def test_errors_of_the_rewards_own_are_scored_even_if_they_come_last(job, form, error, share):
+    draw = random.Random(0).random
+    job.batch(GOOD, form)
     for _ in range(30):
-        groups = [[MALFORMED if draw() < share else 1 for _ in range(4)] for _ in range(4)]
-        groups.sort(key=lambda group: group.count(MALFORMED))
-        assert job.batch(groups, form) == scored(groups) and job.took_s < 5
+        groups = [[error if draw() < share else 1 for _ in range(4)] for _ in range(4)]
+        groups.sort(key=lambda group: group.count(error))
+        assert job.batch(groups, form) == scored(groups) and job.took_s < 7
     assert not job.warnings
 
 
+def test_a_local_failure_is_never_waited_for(job):
+    job.batch(GOOD * 9)
+    assert job.batch([[MALFORMED] * 4] * 4) == [["response"] * 4] * 4 and job.took_s < 4
+
+
 @pytest.mark.parametrize(
-    ("error", "tries"), [(MALFORMED, 3), (HUNG, 3), (Score(None, {}, "ended", "response"), 1)]
+    ("error", "tries"), [(MALFORMED, 3), (LOOPS, 3), (Score(None, {}, "ended", "response"), 1)]
 )
 def test_only_the_failed_call_is_repeated(job, error, tries):
     assert job.batch([[1, error, 0]]) == [[1, "response", 0]]
     assert list(job.calls.values()) == [1, tries, 1]
 
 
-@pytest.mark.parametrize(
-    ("error", "cause", "wait_s"),
-    [(REFUSED, "service", 300), (HTTP_500, "response", 90), (LATE, "response", 0)],
-)
-def test_answers_that_look_like_an_outage_are_waited_for_once(job, error, cause, wait_s):
-    groups = [[1, error, 0, error]] * 4
-    assert job.batch(groups) == scored(groups, cause) and wait_s < job.took_s < wait_s + 40
-    assert job.batch(groups) == scored(groups, cause) and job.took_s < 5
-
-
-def test_the_last_answer_of_a_batch_cannot_end_the_job(job):
-    assert job.batch([*GOOD, [1, REFUSED]]) == [*GOOD, [1, "service"]]
-
-
-def test_nor_can_the_last_group_and_the_answer_before_it(job):
-    groups = [*GOOD, [1, REFUSED], [REFUSED] * 8]
-    assert job.batch(groups) == scored(groups, "service")
-
-
-def test_answers_that_skip_the_service_hide_no_outage(job):
-    job.batch(GOOD)
-    job.away(HTTP_500, 60)
-    groups = [[1, 1, 1, Score(0)]] * 4
-    assert job.batch(groups) == [[1, 1, 1, 0]] * 4
-    job.away(REFUSED, 9999)
-    with pytest.raises(outages.ServiceDown):
-        job.batch(groups)
-
-
 def test_a_usual_hang_is_not_repeated(job):
     for _ in range(2):
-        assert job.batch([[1, HUNG, 0]]) == [[1, "response", 0]]
+        assert job.batch([[1, LOOPS, 0]]) == [[1, "response", 0]]
     assert job.calls[1, 1] == 1
 
 
 @each_form
-def test_a_service_that_stays_away_ends_the_job(job, form):
-    job.batch(GOOD, form)
-    job.away(REFUSED, 9999)
-    with pytest.raises(outages.ServiceDown, match="f was unavailable for 300 s.*refused"):
-        job.batch(GOOD, form)
-    assert 300 < job.now_s < 320
+@pytest.mark.parametrize("error", [HTTP_404, HTTP_500, LATE, REFUSED])
+def test_errors_of_a_healthy_service_cost_seconds_and_are_unscored(job, form, error):
+    for groups in ([[1, error, 0, error]] * 4, [*GOOD, [1, error], [error] * 4]):
+        assert job.batch(groups, form) == scored(groups, "service") and job.took_s < 10
+    assert not job.warnings and not job.faults
 
 
-def test_a_bug_in_mid_run_is_waited_for_once(job):
-    job.batch(GOOD * 9)
-    job.away(OPAQUE, 9999)
-    for wait_s in (90, 0, 0, 0):
-        assert job.batch(GOOD) == [["response"] * 4] * 4 and wait_s < job.took_s < wait_s + 30
+@pytest.mark.parametrize(
+    ("error", "cause"), [(HTTP_500, "service"), (UNSEEN, "service"), (WRONG, "response")]
+)
+def test_a_last_failure_without_a_control_costs_seconds_too(job, error, cause):
+    job.has_cache, groups = True, [*GOOD, [1, error]]
+    assert job.batch(groups) == scored(groups, cause) and job.took_s < 20 and not job.faults
+
+
+@pytest.mark.parametrize("error", [HTTP_500, OPAQUE])
+def test_a_cache_hides_no_outage(job, error):
+    job.has_cache = True
+    job.batch(GOOD)
+    job.away(error, 320)
+    assert job.batch(GOOD) == GOOD
+
+
+@each_form
+@pytest.mark.parametrize("error", OUTAGES)
+def test_a_service_that_stays_away_ends_the_job(job, form, error):
+    groups = [[1, 1, 1, SKIPS]] * 4
+    job.batch(groups, form)
+    job.away(error, 9999)
+    with pytest.raises(outages.ServiceDown, match="f was unavailable for 400 s.*catch it"):
+        job.batch(groups, form)
+    assert 400 < job.now_s < 480
+
+
+def test_an_error_that_meets_every_call_from_the_start_is_waited_for_once(job):
+    groups = [[WRONG, SKIPS]] * 4
+    for wait_s in (90, 0, 0):
+        assert job.batch(groups) == scored(groups, "service") and wait_s < job.took_s < wait_s + 5
+    assert job.batch([*groups, [1]]) == [*scored(groups), [1]]
+
+
+def scoring(job, score):
+    return GroupScoring(score, job.outages, "f", 0, 3, job.now_s)
 
 
 def test_a_function_that_compares_responses_gets_the_working_ones_together(job):
     async def score(positions):
         return [MALFORMED if 1 in positions else Score(len(positions))] * len(positions)
 
-    found = job.loop.run_until_complete(GroupScoring(score, job.outages, "f", 0, 3).together(4))
+    found = job.loop.run_until_complete(scoring(job, score).together(4))
     assert [each.value for each in found] == [3, None, 3, 3]
+
+
+def test_a_function_that_refuses_a_group_of_one_waits_as_a_group(job):
+    async def score(positions):
+        result = MALFORMED if len(positions) == 1 else job.service() or Score(1, contact=ANSWERED)
+        return [result] * len(positions)
+
+    job.away(HTTP_500, 200)
+    found = job.loop.run_until_complete(scoring(job, score).together(4))
+    assert [each.value for each in found] == [1] * 4

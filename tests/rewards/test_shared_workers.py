@@ -77,6 +77,20 @@ def slow(completions):
     time.sleep(1.2)
     return [0] * len(completions)
 
+WORDS = {"one": 1}
+
+def costly(completions):
+    for _ in completions:
+        count("costly")
+    return [10] * len(completions)
+
+def parses(completions):
+    return [WORDS.get(text) or int(text) for text in completions]
+
+def strips(completions):
+    completions[:] = [text.strip("*") for text in completions]
+    return [0] * len(completions)
+
 def compares(completions):
     return [0 / (len(completions) - 1)] * len(completions)
 
@@ -113,11 +127,18 @@ async def load(tmp_path, monkeypatch):
     (tmp_path / "chain.py").write_text(SOURCE)
     async with contextlib.AsyncExitStack() as stack:
 
-        async def load(names, workers=1, **keys):
+        async def load(names, workers=1, isolate=False, **keys):
             specs = [name if ":" in name else f"chain.py:{name}" for name in names.split()]
             flags = [f"--rl.reward_{k}={v}" for k, v in {"workers": workers, **keys}.items()]
-            job = resolve(["--rl.reward", ",".join(specs), *flags])
-            rewards = await open_rewards(job, context(), print, outages=Outages(60, 0, print))
+            job = resolve(
+                ["--rl.reward", ",".join(specs), *flags, *["--rl.isolate_rewards"] * isolate]
+            )
+            rewards = await open_rewards(
+                job,
+                context(),
+                print,
+                outages=Outages(60, 8, print, print),
+            )
             stack.push_async_callback(rewards.close)
             return rewards
 
@@ -181,6 +202,25 @@ async def test_faults_of_functions_that_take_one_response(load):
     assert await score(await load("one other"), *texts) == [2, 4, ["one"], ["other"]]
     mixed = await load("first member second")
     assert await score(mixed, 1, "2 member crash inf", 3) == [3, ["member"], 7]
+
+
+@pytest.mark.parametrize("names", ["costly parses", "parses costly"])
+async def test_a_function_is_not_repeated_for_one_that_does_not_need_it(load, names):
+    assert await score(await load(names), "one", "x", 3, 4) == [11, ["parses"], 13, 14]
+    assert calls("costly") == 4
+
+
+async def test_a_function_that_changes_the_arguments_is_repeated(load, caplog):
+    assert await score(await load("strips parses"), "*1*", "x", "*3") == [1, ["parses"], 3]
+    assert caplog.text.count("changes its arguments") == 1
+
+
+@pytest.mark.parametrize(("isolate", "reward"), [(False, 7), (True, ["parses"])])
+async def test_only_isolated_functions_share_no_arguments(load, tmp_path, caplog, isolate, reward):
+    (tmp_path / "more.py").write_text("from chain import parses")
+    assert await score(await load("strips more.py:parses", isolate=isolate), "*7") == [reward]
+    warning = "share no variables or arguments" if isolate else "changes its arguments"
+    assert caplog.text.count(warning) == 1
 
 
 async def test_a_failure_at_weight_0_leaves_no_partial_sum(load):

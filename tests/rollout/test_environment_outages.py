@@ -5,6 +5,7 @@ import asyncio
 import numpy as np
 import pytest
 from episode_hosts import GAME, EpisodeJob
+from local_service import Service
 from waiting import until
 
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -16,9 +17,11 @@ from torchtitan_rl_ft.rollout.starvation import NothingToLearn
 pytestmark = [pytest.mark.extended, pytest.mark.alone]
 
 SANDBOX = """
-import builtins
+import builtins, os, socket
 
 def use(where):
+    # Its protocol is not HTTP, so only the error shows how a call has ended.
+    socket.create_connection(("127.0.0.1", int(os.environ["SANDBOX_PORT"]))).close()
     try:
         error, *places = (HERE / "down").read_text().split()
     except (FileNotFoundError, ValueError):
@@ -99,7 +102,9 @@ def sandbox(tmp_path, monkeypatch):
     monkeypatch.setattr(environment_episode, "pause", lambda attempt: asyncio.sleep(0))
     monkeypatch.setattr(outages, "FIRST_WARNING_S", 0.01)
     monkeypatch.setattr(outages, "LONGEST_PAUSE_S", 0.03)
-    return make
+    with Service(lambda path: 200) as service:
+        monkeypatch.setenv("SANDBOX_PORT", service.address.partition(":")[2])
+        yield make
 
 
 async def fail_in_step_2(job, host, *how):

@@ -23,7 +23,6 @@ from torchtitan_rl_ft.plugins.awaiting import awaited
 from torchtitan_rl_ft.plugins.typed_json import Tag, join
 from torchtitan_rl_ft.plugins.workers.child import failure
 from torchtitan_rl_ft.rewards.conventions import TRL, detect, uses_environments
-from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rewards.worker import RewardWorker
 
 Answer = dict[str, Any]
@@ -139,8 +138,7 @@ class EnvironmentHost:
             return {"score": self._reward(spec).answer(request)["scores"][0]}
         except (Exception, SystemExit) as e:  # the user's code; the episode must not run again
             failed = failure(e)
-            score = Score.failed(failed["error"], failed["disconnected"])
-            return {"score": vars(score), "traceback": failed["traceback"]}
+            return {"traceback": failed.pop("traceback"), "failure": failed}
 
     def close(self) -> None:
         if self._playing:

@@ -11,7 +11,7 @@ import re
 import shutil
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -31,11 +31,13 @@ from torchtitan_rl_ft.environments.worker import OVERTIME_S
 from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
-from torchtitan_rl_ft.plugins.outages import Call, Outages
+from torchtitan_rl_ft.plugins.network import Contact
+from torchtitan_rl_ft.plugins.outages import NETWORK_TRIES, Call, Outages, Verdict
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.plugins.typed_json import split
 from torchtitan_rl_ft.plugins.workers.channel import WorkerTimeout
 from torchtitan_rl_ft.plugins.workers.process import Worker, WorkerDied, WorkerRefused, kill
+from torchtitan_rl_ft.rewards.culprits import result_of
 from torchtitan_rl_ft.rewards.questions import NoJudge, with_judges
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.run_folder import ProcessId, is_supervised, start_count
@@ -65,8 +67,10 @@ class InstanceLost(Exception):
     """The worker ended, or the environment raised. The message says what and where."""
 
     @property
-    def disconnected(self) -> bool:
-        return isinstance(self.__cause__, Disconnected)
+    def contact(self) -> Contact:
+        """What the failed call has met on the network."""
+        cause = self.__cause__
+        return cause.contact if isinstance(cause, WorkerRefused | WorkerTimeout) else Contact()
 
     @property
     def blameless(self) -> bool:
@@ -109,7 +113,9 @@ class Step:
     """`Mask.digest` of the messages before they were shortened."""
 
     unreachable: str = ""
-    """The error of a tool whose connection failed. It is among the messages too."""
+    """The error of a tool whose service failed. It is among the messages too."""
+
+    contact: Contact = field(default_factory=Contact)
 
 
 class Instance:
@@ -123,6 +129,8 @@ class Instance:
         """An agent's, after `reset`."""
         self.model_error = ""
         """The text of a ModelError in `step` or `get_reward`."""
+        self.contact = Contact()
+        """What the last call has met on the network. `finish` counts as one call."""
 
     async def reset(
         self, row: dict[str, Any], seed: int, expected: str = ""
@@ -169,14 +177,18 @@ class Instance:
         pool._progress_s = clock.now()
         answer = answer or await self._ask("step", job=pool._job, cue=vars(cue or Cue()), **request)
         pool._progress_s = clock.now()
+        contact = self.contact
         for name, failure in answer.pop("calls"):
             # An address that the model has chosen says nothing about the tool's own service.
-            if failure and failure.get("disconnected") and "://" not in str(calls):
+            if failure and Contact.of(failure).failed and "://" not in str(calls):
                 answer["unreachable"] = f"step: the tool {name} {failure['error']}"
+                contact = Contact.of(failure)
             else:
                 pool._count_call(name, failure)
         ask = answer.pop("ask", None)
-        return Step(**answer, error=self.model_error, ask=Ask(**ask) if ask else None)
+        return Step(
+            **answer, error=self.model_error, ask=Ask(**ask) if ask else None, contact=contact
+        )
 
     async def get_reward(self) -> float | None:
         return (await self._ask_reward("get_reward"))["reward"]
@@ -199,24 +211,38 @@ class Instance:
                 "epochs_per_step": pool.epochs_per_step,
             }
             try:
-                tries = Call(outages, f"rl.reward = {spec!r}", prompt.index) if outages else None
-                scores[spec] = await self._score(tries, limit_s, spec=spec, request=request)
-            except CallTimeout:
+                call = Call(outages, f"rl.reward = {spec!r}", prompt.index) if outages else None
+                scores[spec] = await self._score(call, limit_s, spec=spec, request=request)
+            except CallTimeout as e:
+                if outages and e.contact.failed:  # the episode waits, and gets a new instance
+                    raise
                 scores[spec] = Score(error=f"timed out after {limit_s:g} s (rl.reward_timeout_s)")
                 break
         return reward, scores
 
-    async def _score(self, tries: Call | None, limit_s: float, **arguments: Any) -> Score:
-        while True:
-            score = Score(**(await self._ask_reward("score", limit_s, **arguments))["score"])
-            if tries is None:
-                return score
-            if not score.error:
-                tries.succeeded()
-                return score
-            if not await tries.excused(score.error, disconnected=score.cause == "service"):
-                return score
-            tries.begin()
+    async def _score(self, call: Call | None, limit_s: float, **arguments: Any) -> Score:
+        if call is None:
+            return await self._score_once(limit_s, arguments)
+        with contextlib.closing(call):
+            while (score := await self._score_once(limit_s, arguments)).error:
+                tries = NETWORK_TRIES if score.contact.used else 1
+                verdict = await call.failed(result_of(score), tries)
+                if verdict is not Verdict.RETRY:
+                    return replace(score, cause="" if verdict is Verdict.MODEL else "service")
+                call.begin()
+            call.succeeded(score.contact)
+        return score
+
+    async def _score_once(self, limit_s: float, arguments: dict[str, Any]) -> Score:
+        earlier = self.contact
+        answer = await self._ask_reward("score", limit_s, **arguments)
+        if failed := answer.get("failure"):
+            score = Score.failed(failed["error"], Contact.of(failed))
+        else:
+            score = Score(**answer["score"], contact=self.contact)
+        if earlier.used or score.error:
+            self.contact = earlier
+        return score
 
     def release(self) -> None:
         """Close the episode in the background, then free the worker. Never raises."""
@@ -266,6 +292,8 @@ class Instance:
         except WorkerDied as e:
             self._failed = True
             raise InstanceLost(f"{method}: {e}") from e
+        self.contact = Contact.of(answer)
+        answer.pop("contact", None)
         if "model_error" in answer:
             self.model_error = answer.pop("model_error")
             self._pool._show_first(self.model_error, answer.pop("traceback"))

@@ -22,6 +22,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments import boot, template
 from torchtitan_rl_ft.environments.hosting import Answer, Setup
 from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.plugins.network import Contact
 from torchtitan_rl_ft.plugins.stacks import DUMP_SIGNAL
 from torchtitan_rl_ft.plugins.workers.channel import Channel, WorkerTimeout
 from torchtitan_rl_ft.plugins.workers.process import (
@@ -41,7 +42,7 @@ LARGE_IMPORT_BYTES = 200 << 20
 
 
 class Disconnected(WorkerRefused):
-    """The environment raised because a connection failed."""
+    """The environment raised because a service failed."""
 
 
 class Unserved(WorkerRefused):
@@ -173,7 +174,8 @@ def accepted(answer: Answer) -> Answer:
     if answer.get("unsupported"):
         raise Unserved(answer["error"])
     if "error" in answer:
-        raise (Disconnected if answer.get("disconnected") else WorkerRefused)(answer["error"])
+        contact = Contact.of(answer)
+        raise (Disconnected if contact.failed else WorkerRefused)(answer["error"], contact)
     return answer
 
 

@@ -70,12 +70,15 @@ def serve(host: EnvironmentHost, channel: socket.socket) -> None:
     fd = channel.fileno()
     running: dict[str, Any] = {}
     threading.Thread(target=_watch, args=(channel, running), daemon=True).start()
+    pool = ParentChannel(fd, fd, idle=lambda: wait_readable(fd))
+
+    def traced_call(request: dict[str, Any]) -> dict[str, Any]:
+        with contextlib.closing(pool.trace()) as trace, trace.running():
+            answer = call(host, request)
+        return answer | {"contact": vars(trace.contact)} if trace.contact.used else answer
+
     with logging_stack_on_exit():
-        ParentChannel(fd, fd, idle=lambda: wait_readable(fd)).serve(
-            {"pid": os.getpid()},
-            lambda request: call(host, request),
-            during=lambda request: _limited(request, running),
-        )
+        pool.serve({"pid": os.getpid()}, traced_call, lambda request: _limited(request, running))
     _end()
 
 

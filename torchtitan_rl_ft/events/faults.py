@@ -92,7 +92,7 @@ class Faults:
 
     @property
     def lasting(self) -> list[FaultRecord]:
-        """The faults of parts that are still wrong or slow, or of storage that still fails."""
+        """The faults of parts that are still wrong or slow, or of what the job waits for."""
         return [record for record in self.of_last_segment() if record.symptom and record.down]
 
     def by_role(self, *, recovered: bool) -> Counter[str]:
@@ -239,7 +239,9 @@ class Faults:
 
     def _replaced(self, name: str) -> None:
         self._joins.pop(name, None)
-        for key in [key for key in self._lasting if key[1] == (name,)]:
+        # A new rollout role reports an outage anew, if it meets one.
+        ended = ev.Symptom.SERVICE if name == "rollout" else None
+        for key in [key for key in self._lasting if key[1] == (name,) or key[0] == ended]:
             record = self._lasting.pop(key)
             if name not in self._awaited:
                 record.down.clear()

@@ -105,6 +105,7 @@ class RunModel:
         self.faults = Faults(self.outages, MAX_OUTAGES if detail_s is None else None)
         self.segments: list[Segment] = []
         self.rewards, self.functions = Rewards(), FunctionRewards()
+        self.unscored = Rewards("reward/missing")
         self.whole: WholeRun | None = None
         self.gap_step: int | None = None  # the log lacked details up to this step
         self._accounts: Accounts | None = None
@@ -195,6 +196,7 @@ class RunModel:
         if self.for_report:
             self.rewards.add(row)
             self.functions.add(row)
+            self.unscored.add(row)
         else:
             self.vitals.add(row)
         for segment in self.segments[-1:]:
@@ -287,7 +289,7 @@ class RunModel:
             self.checkpoint_step = saved if saved and isinstance(saved, int) else None
             self.step, self.published = step, None
             self.metrics, self.rewards, self.vitals = {}, Rewards(), Vitals()
-            self.functions = FunctionRewards()
+            self.functions, self.unscored = FunctionRewards(), Rewards("reward/missing")
             self.outcome = self.rollback = str(event.cause)
 
     def _remember(self, event: ev.TypedEvent) -> None:

@@ -159,6 +159,7 @@ class Symptom(StrEnum):
     WRONG_LOGPROBS = "wrong_logprobs"  # an engine computed wrong logits
     SLOW = "slow"  # a trainer group or an engine is much slower than its peers
     STORAGE = "storage"  # the run's storage fails or is full
+    SERVICE = "service"  # a service of a reward or of the environment is down
 
 
 class Verdict(StrEnum):
@@ -190,7 +191,7 @@ class Fault(TypedEvent, frozen=True):
     @property
     def convicted(self) -> list[str]:
         """The parts that are replaced for this fault."""
-        wrong = self.has_symptom and self.phase not in (Symptom.SLOW, Symptom.STORAGE)
+        wrong = self.phase in (Symptom.WRONG_SHARE, Symptom.WRONG_STATE, Symptom.WRONG_LOGPROBS)
         return self.parts if wrong and self.verdict == Verdict.PERSISTENT else []
 
 

@@ -1,10 +1,17 @@
-"""Decides whether a failed call of a reward or an environment waits for a service, or counts
-against its sample. The only evidence is the error, and how the job's other calls have ended.
+"""Decides whose fault a failed call of a reward or an environment is, and waits for services.
 
-    a failed connection ------------------------------> wait, and try again
-    another error --> the calls around it fail too,
-                      far more than they used to? ----> wait, and try again
-                      otherwise ----------------------> it counts
+The evidence is what the call met on the network (`network.py`), and whether other calls get
+through to the same service.
+
+    the call has used no network ---------------------------------> the model's fault
+    it fails again, and others get through in between
+        the service has failed, or has not answered --------------> unscored
+        the error is the code's own, such as an `assert` ---------> the model's fault
+    no call gets through -----------------------------------------> an outage: wait, and retry
+
+A batch's last calls have no others beside them. For a reward, the job then repeats a call that has
+worked, as a *control*. An environment's calls may have side effects, so it has no controls: the
+last methods of `Call` decide there.
 
 A waiting sample keeps its group's place, so no further prompt is drawn.
 """
@@ -13,69 +20,158 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import math
 import re
 from collections import defaultdict
-from collections.abc import Callable, Generator, Hashable
+from collections.abc import Awaitable, Callable, Generator, Hashable
 from dataclasses import dataclass, field
-from itertools import takewhile
 
 from torchtitan_rl_ft.concurrency.repeats import doubling
 from torchtitan_rl_ft.liveness import clock
+from torchtitan_rl_ft.plugins.network import Contact
 
 FIRST_WARNING_S = 5.0
+FAULT_S = 15.0
+"""A wait of this length is reported as a fault of the job."""
+
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.2, 5.0
-POLL_S = 0.05
+FIRST_POLL_S, LONGEST_POLL_S = 0.02, 1.0
 
-DOUBT_S = 90.0
-"""The default wait after an error that may as well be a bug. It covers a service's restart."""
+NETWORK_TRIES = 2
+"""A call with a service may have met a short outage, so it gets at least this many tries."""
 
-KEPT_CALLS, COMPARED_CALLS = 1 << 14, 256
+RATE_LIMIT_S = 90.0
+"""Rate limits count per minute. For this long, HTTP 429 says nothing about a sample."""
 
-NEW_CHANCE, USUAL_CHANCE = 1e-4, 1e-8
-"""Failures in a row are an outage if they are less likely than this. A job tests a new error a few
-times, and a usual one millions of times."""
+FEW = 1 / 8
+"""Of a batch. An outage that meets more calls always costs time, and no sample."""
 
-CLEAN_CALLS = 16
-"""An error that most samples cause would have shown in this many calls."""
+BLIP_S, RESTART_S = 10.0, 300.0
+"""How long calls wait if no evidence can come: for a passing error, and for a service's restart."""
 
-_SERVER_ERROR = re.compile(r"server ?error|http (error )?5\d\d", re.IGNORECASE)
+NEVER_WORKED_S = 90.0
+"""The wait for an error that is more likely a bug: it has met every call of the service so far."""
+
+KEPT_SERVICES = 256
+"""Each episode may have a sandbox with its own address."""
+
+_TURNS_AWAY = (401, 402, 429, 503, 529)
 
 
 class ServiceDown(Exception):
     """An outage has lasted longer than environment.outage_timeout_s."""
 
 
+class Verdict(enum.Enum):
+    RETRY = enum.auto()
+    MODEL = enum.auto()
+    """The sample has caused the failure."""
+
+    UNSCORED = enum.auto()
+    """The service has failed for this sample, or nothing shows that it has not."""
+
+
+@dataclass(frozen=True)
+class Result:
+    """How one try of a call has ended."""
+
+    contact: Contact = field(default_factory=Contact)
+    error: str = ""
+    """Empty after a success."""
+
+    by_service: bool = False
+    """The error is known to be a service's, so it is never the model's."""
+
+    hung: bool = False
+    """The job has ended the try at its time limit."""
+
+    @property
+    def kind(self) -> str:
+        """The exception's class and line, without its message, which may quote the sample."""
+        name = re.search(r"\b[A-Z]\w*(?=: )", self.error)
+        line = re.search(r" \(\S+:\d+\)$", self.error)
+        return (name[0] if name else " ".join(self.error.split()[:2])) + (line[0] if line else "")
+
+
+Control = Callable[[], Awaitable[Result]]
+"""Repeats a call that has succeeded."""
+
+
+@dataclass
+class _Service:
+    worked_s: float
+    """When the newest try began that has got through."""
+
+    control: Control | None
+
+
 @dataclass
 class _Operation:
-    """The calls that are evidence for each other: those of a reward, a tool, or `reset`."""
+    """The calls that are evidence for each other: those of a reward, a tool, or `reset`. One route
+    of a server may be down while another works."""
 
-    calls: dict[int, Call] = field(default_factory=dict)  # numbered by their first try
-    count: int = 0
-    first_s: float = field(default_factory=clock.now)
-    worked_s: float = -math.inf  # when the newest try began that has succeeded
+    services: dict[str, _Service] = field(default_factory=dict)
+    failing: dict[Call, None] = field(default_factory=dict)  # without a verdict, oldest first
+    line: dict[Call, None] = field(default_factory=dict)  # those that wait for a turn to try
+    own_errors: set[str] = field(default_factory=set)  # kinds that samples have caused
+    next_turn_s: float = -math.inf
+    has_worked: bool = False  # with or without a service
+    worked_s: float = -math.inf  # when the newest try began that has got through to any service
     worked_prompt: Hashable = None  # of that try
-    recovered_s: float = -math.inf  # when a call last succeeded after a wait
-    gave_up_s: float = -math.inf
-    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    recovered_s: float = -math.inf  # when a failing call last got through
+    control_failed_s: float = -math.inf
+    seems_broken: bool = False  # an error of the code's own has outlasted its wait
+    given_up: Hashable = None  # the prompt left unscored without evidence since the last success
+
+    def add_success(self, contact: Contact, began_s: float, control: Control | None) -> None:
+        self.has_worked, self.given_up = True, None
+        if contact.failed or contact.denied or contact.shared:  # the code may have caught the error
+            return
+        for name in contact.services:
+            known = self.services.pop(name, None)
+            self.services[name] = _Service(max(began_s, known.worked_s if known else 0), control)
+        while len(self.services) > KEPT_SERVICES:
+            del self.services[next(iter(self.services))]
+
+    def up_s(self, contact: Contact) -> float:
+        """The last time at which all services of `contact` are known to have worked."""
+        known = [self.services.get(name) for name in contact.services]
+        return min((each.worked_s if each else -math.inf for each in known), default=-math.inf)
+
+    def to_test(self, contact: Contact) -> _Service | None:
+        """The service of `contact` with the oldest evidence, if all of them have a control."""
+        known = [self.services.get(name) for name in contact.services]
+        testable = [each for each in known if each and each.control]
+        if not known or len(testable) < len(known):
+            return None
+        return min(testable, key=lambda each: each.worked_s)
 
 
 class Outages:
     """A job has one for its environment, and one for its rewards."""
 
-    def __init__(self, limit_s: float, doubt_s: float, warn: Callable[[str], None]) -> None:
-        self.limit_s, self.doubt_s, self._warn = limit_s, doubt_s, warn
+    def __init__(
+        self,
+        limit_s: float,
+        batch_samples: int,
+        warn: Callable[[str], None],
+        report: Callable[[str, str, float | None], None],
+    ) -> None:
+        """`report` gets the name of the waiting code and a sentence when an outage begins, and also
+        its duration when it ends."""
+        self.limit_s, self._warn, self._report = limit_s, warn, report
+        self.few = max(1, int(FEW * batch_samples))
         self.callers: set[object] = set()
-        """All that may still make a call, and so bring evidence."""
-        self.waits = 0
-        """How many of them wait."""
+        """All that may still make a call, and so bring evidence. Includes those that wait."""
         self._operations: defaultdict[str, _Operation] = defaultdict(_Operation)
-        self._idle_s = -math.inf  # when all callers last waited
+        self._down: dict[str, tuple[_Operation, float]] = {}  # by name, with the outage's start
         self._warned_s = -math.inf
-        # By the kind of error:
-        self._down: dict[str, Call] = {}  # the call that has shown an outage
-        self._over_s: dict[str, float] = {}  # the end of its last outage
-        self._counted: dict[str, Call] = {}  # the first call against which it has counted
+
+    @property
+    def waits(self) -> int:
+        """The number of calls that wait for a service."""
+        return sum(len(operation.failing) for operation in self._operations.values())
 
     @contextlib.contextmanager
     def expecting(self) -> Generator[None]:
@@ -85,209 +181,239 @@ class Outages:
         finally:
             self.callers.remove(caller)
 
-    def is_usual(self, kind: str) -> bool:
-        """Whether the error has counted against a sample, and a later call has worked."""
-        call = self._counted.get(kind)
-        return call is not None and call._operation.worked_s > max(call._tried_s, call._failed_s)
-
-    def _report(self, name: str, waited_s: float, limit_s: float, error: str) -> None:
-        if waited_s >= FIRST_WARNING_S and clock.now() - self._warned_s >= waited_s / 2:
+    def _still_down(self, name: str, operation: _Operation, waited_s: float, error: str) -> None:
+        text = (
+            f"has been unavailable for {waited_s:.0f} s; samples wait for up to "
+            f"{self.limit_s:g} s. The last error: {error}"
+        )
+        if waited_s >= FAULT_S and name not in self._down:
+            self._down[name] = operation, clock.now() - waited_s
             self._warned_s = clock.now()
-            self._warn(
-                f"{name} has been unavailable for {waited_s:.0f} s; samples wait for up to "
-                f"{limit_s:g} s. The last error: {error}"
-            )
+            self._report(name, f"it {text}", None)
+        elif waited_s >= FIRST_WARNING_S and clock.now() - self._warned_s >= waited_s / 2:
+            self._warned_s = clock.now()
+            self._warn(f"{name} {text}")
+
+    def _is_over(self, name: str, operation: _Operation) -> None:
+        if name in self._down and self._down[name][0] is operation:
+            lasted_s = clock.now() - self._down.pop(name)[1]
+            self._report(name, f"samples no longer wait for it, after {lasted_s:.0f} s", lasted_s)
 
 
 class Call:
-    """One call of the user's code, over all its tries. `name` is the key that names the code."""
+    """One call of the user's code, over all its tries.
 
-    def __init__(self, outages: Outages, name: str, prompt: Hashable, operation: str = "") -> None:
+    Create it when the first try begins, and call `begin` for each later one. Tell it how each try
+    has ended, with `succeeded` or `failed`. Call `close` if you stop trying for another reason.
+    """
+
+    def __init__(
+        self,
+        outages: Outages,
+        name: str,
+        prompt: Hashable,
+        operation: str = "",
+        began_s: float | None = None,
+    ) -> None:
+        """`name` is the key that names the code. `began_s` is for a first try that is under way."""
         self._outages, self._name, self._prompt = outages, name, prompt
-        self._operation = own = outages._operations[operation or name]
-        self._number, own.count = own.count, own.count + 1
-        own.calls[self._number] = self
-        own.calls.pop(self._number - KEPT_CALLS, None)
-        self._began_s = self._tried_s = self._failed_s = clock.now()
+        self._operation = outages._operations[operation or name]
+        self._began_s = self._tried_s = clock.now() if began_s is None else began_s
+        self._first_failed_s = self._failed_s = self._counted_s = -math.inf
+        self._failure = Result()
         self._pauses = doubling(FIRST_PAUSE_S, LONGEST_PAUSE_S)
-        self._waited = self.has_worked = False
-        self.kind = ""
-        """Of its error, while it fails."""
-
-    @property
-    def hopeless(self) -> bool:
-        """Whether nothing has worked for longer than a doubtful error is waited for."""
-        own = self._operation
-        if own.worked_s == -math.inf:
-            return clock.now() - own.first_s > self._outages.doubt_s
-        return own.gave_up_s > own.worked_s
-
-    @property
-    def overtaken(self) -> bool:
-        """Whether a call has worked that began after this one."""
-        return self._operation.worked_s > self._began_s
+        self._counted = 0  # failures that count against the sample
+        self.has_worked = False
+        self.saw_service_up = False
+        """Whether another call has got through after a failure of this one."""
 
     def begin(self) -> None:
         self._tried_s = clock.now()
 
-    def withdraw(self) -> None:
-        """The call is not made after all, so it is no evidence."""
-        self._operation.calls.pop(self._number, None)
+    def succeeded(self, contact: Contact, control: Control | None = None) -> None:
+        operation = self._operation
+        operation.add_success(contact, self._tried_s, control)
+        if contact.used and not contact.failed and self._tried_s >= operation.worked_s:
+            operation.worked_s, operation.worked_prompt = self._tried_s, self._prompt
+        if self in operation.failing:
+            operation.recovered_s = clock.now()
+            self._outages._is_over(self._name, operation)
+        self.has_worked = True
+        self.close()
 
-    def succeeded(self) -> None:
-        outages, own = self._outages, self._operation
-        if self.has_worked and not self.kind:  # a replayed turn may not need the service
-            return
-        if self._tried_s >= own.worked_s:
-            own.worked_s, own.worked_prompt = self._tried_s, self._prompt
-        if self._waited:
-            own.recovered_s = clock.now()
-        if self._waited or outages._counted.get(self.kind) is self:
-            outages._counted.pop(self.kind, None)
-        for kind, witness in list(outages._down.items()):
-            if witness._operation is own and self._tried_s > witness._began_s:
-                del outages._down[kind]
-                outages._over_s[kind] = clock.now()
-        self.kind, self._waited, self.has_worked = "", False, True
+    def is_usual(self, failure: Result) -> bool:
+        """Whether samples have caused such a failure before."""
+        return failure.kind in self._operation.own_errors
 
-    def failed(self, error: str, disconnected: bool = False) -> None:
-        if not self.kind:
-            self._failed_s = clock.now()
-        # One line of a client raises for a bad request and for a busy server.
-        detail = ", away" if disconnected else ", 5xx" if _SERVER_ERROR.search(error) else ""
-        self.kind = _kind(error) + detail
+    async def failed(
+        self, failure: Result, tries: int, *, harmful: bool = False, certain: bool = False
+    ) -> Verdict:
+        """Decide about a failed try, which may mean waiting. RETRY comes when the next try is due.
 
-    async def excused(
-        self,
-        error: str,
-        *,
-        disconnected: bool,
-        hung: bool = False,
-        certain: bool = False,
-        strict: bool = False,
-    ) -> bool:
-        """Whether an outage explains the failed try. If so, returns when the next one is due.
-        `hung`: the job has ended the try. `certain`: no sample can cause this failure. `strict`: a
-        repeat does harm, so a single hang or server error is not enough. Raises ServiceDown."""
-        outages, first = self._outages, not self.kind
-        self.failed(error, disconnected)
-        kind = self.kind
-        if certain or self._is_in_streak(disconnected):
-            outages._over_s[kind] = clock.now()
-            if certain or not self.overtaken:
-                outages._down.setdefault(kind, self)
-        elif outages._down.get(kind) is self:  # slower calls have changed the picture
-            del outages._down[kind]
-        outages.waits += 1
+        Args:
+            failure: How the try has ended.
+            tries: How many failures must count against the sample before the verdict is final.
+            harmful: A retry repeats side effects, so only an outage justifies one.
+            certain: No sample can cause this failure, so it is an outage until it ends.
+
+        Raises:
+            ServiceDown: The outage has lasted for the job's limit.
+        """
+        self._failure, self._failed_s = failure, clock.now()
+        if not (failure.by_service or failure.contact.used):
+            self.close()
+            return await self._count(tries)
+        if self not in self._operation.failing:
+            self._operation.failing[self] = None
+            self._first_failed_s = self._failed_s
         try:
-            if first and not disconnected:
-                await self._await_evidence()
-            limit_s = self._patience_s(disconnected, hung, strict)
-            if limit_s and await self._wait(limit_s, error):
-                return True
+            return await self._wait(tries, harmful, certain)
         finally:
-            outages.waits -= 1
-        if disconnected and limit_s and (kind in outages._down or self._most_began_to_fail()):
-            raise ServiceDown(
-                f"{self._name} was unavailable for {limit_s:g} s (environment.outage_timeout_s). "
-                f"The last error: {error}. The waiting prompts are kept: repair its service, and "
-                "resume the job"
-            )
-        outages._down.pop(kind, None)
-        outages._counted.setdefault(kind, self)
-        return False
+            self._operation.line.pop(self, None)
+
+    def close(self) -> None:
+        operation = self._operation
+        operation.failing.pop(self, None)
+        if not operation.failing:
+            self._outages._is_over(self._name, operation)
 
     async def pause(self) -> None:
         await asyncio.sleep(next(self._pauses))
 
-    def _is_in_streak(self, disconnected: bool) -> bool:
-        """Whether too many calls in a row have this error for chance, given the calls before them.
-        They are in the order of their start, because failures return sooner, and timeouts later."""
-        calls, number = self._operation.calls, self._number
-        earlier, later = (
-            [
-                calls[n]
-                for n in range(number + way, number + way * COMPARED_CALLS, way)
-                if n in calls
-            ]
-            for way in (-1, 1)
-        )
-        left, right = (list(takewhile(lambda call: call.kind, side)) for side in (earlier, later))
-        prompts = [call._prompt for call in (*left, self, *right) if call.kind == self.kind]
-        before = [call.kind for call in earlier[len(left) :] if call.kind or call.has_worked]
-        if len(set(prompts) - {self._operation.worked_prompt if disconnected else None}) < 2:
+    async def _wait(self, tries: int, harmful: bool, certain: bool) -> Verdict:
+        """Wait for evidence, or for a turn to try again."""
+        outages, operation, failure = self._outages, self._operation, self._failure
+        waited_s = 0.0
+        while True:
+            await asyncio.sleep(min(max(waited_s / 10, FIRST_POLL_S), LONGEST_POLL_S))
+            if operation.recovered_s > self._tried_s:  # the service has failed for others too
+                await self.pause()
+                return Verdict.RETRY
+            if operation.up_s(failure.contact) > self._failed_s and self._may_count(certain):
+                self.saw_service_up = True
+                outages._is_over(self._name, operation)
+                return await self._count(tries)
+
+            waited_s, to_test = self._waited_s(), operation.to_test(failure.contact)
+            # Calls that are still to come may wait for the workers that the failing ones hold.
+            overdue = waited_s >= min(RESTART_S, outages.limit_s)
+            all_wait = overdue or len(outages.callers) <= outages.waits
+            if all_wait and not (to_test or certain):
+                if self._is_own_error():
+                    return await self._count(tries)
+                if waited_s >= self._patience_s():
+                    return self._give_up()
+            if not self._may_count(certain):
+                to_test = None
+            if to_test is None or operation.control_failed_s > clock.now() - waited_s:
+                if waited_s >= outages.limit_s:
+                    raise self._down()
+                outages._still_down(self._name, operation, waited_s, failure.error)
+
+            if harmful:
+                may_try = certain or (all_wait and len(operation.failing) > outages.few)
+            else:
+                may_try = bool(to_test) or failure.by_service or all_wait
+            if not may_try:
+                operation.line.pop(self, None)
+            elif self._has_turn(waited_s):
+                if to_test is None or not await self._passes_control(to_test):
+                    return Verdict.RETRY
+
+    async def _count(self, tries: int) -> Verdict:
+        """Count the failure against the sample, and end the call if it is the last of `tries`."""
+        operation = self._operation
+        unsteady_s = max(operation.control_failed_s, operation.recovered_s)
+        if self in operation.failing and unsteady_s > self._counted_s:
+            self._counted = 0
+        self._counted, self._counted_s = self._counted + 1, clock.now()
+        if self._counted < tries:
+            await self.pause()
+            return Verdict.RETRY
+        self.close()
+        if self._failure.by_service:
+            return Verdict.UNSCORED
+        operation.own_errors.add(self._failure.kind)
+        return Verdict.MODEL
+
+    def _may_count(self, certain: bool) -> bool:
+        """Whether the failure can be specific to the sample."""
+        if self._failure.contact.status == 429:
+            since_s = max(self._first_failed_s, self._operation.recovered_s)
+            return clock.now() - since_s >= RATE_LIMIT_S
+        return not certain
+
+    def _waited_s(self) -> float:
+        """For how long calls have been failing, and none has got through."""
+        operation = self._operation
+        oldest = next(iter(operation.failing), self)
+        up_s = operation.up_s(self._failure.contact)
+        return clock.now() - max(oldest._first_failed_s, operation.recovered_s, up_s)
+
+    def _has_turn(self, waited_s: float) -> bool:
+        """While nothing works, calls try one at a time, so that few are repeated."""
+        operation = self._operation
+        operation.line.setdefault(self)
+        due_s = max(operation.next_turn_s, self._failed_s + FIRST_PAUSE_S)
+        if next(iter(operation.line)) is not self or clock.now() < due_s:
             return False
-        usual, failures = self._outages.is_usual(self.kind), before.count(self.kind)
-        if disconnected and not (usual or failures):
-            return True
-        # Laplace's rule of succession. The samples of a hard prompt may all fail together.
-        length = len(set(prompts) if usual else prompts)
-        chance = math.prod((failures + 1 + i) / (len(before) + 2 + i) for i in range(length))
-        return chance < (USUAL_CHANCE if usual else NEW_CHANCE)
-
-    def _most_began_to_fail(self) -> bool:
-        """Whether most calls have this error since it appeared. The rest may need no service."""
-        calls = self._operation.calls.values()
-        clean = len(list(takewhile(lambda call: call.kind != self.kind, calls)))
-        prompts = [call._prompt for call in calls if call.kind == self.kind]
-        most = 2 * len(prompts) > len(calls) - clean
-        return most and clean >= CLEAN_CALLS and len(set(prompts)) > 2
-
-    @property
-    def _met_outage(self) -> bool:
-        outages = self._outages
-        over_s = outages._over_s.get(self.kind, -math.inf)
-        return self.kind in outages._down or self._tried_s <= over_s
-
-    async def _await_evidence(self) -> None:
-        """The first failure of an outage looks like any other, so let the next calls end. A usual
-        error waits no longer than its call took."""
-        outages, own, since_s = self._outages, self._operation, self._failed_s
-        while -math.inf < own.worked_s < since_s and outages._idle_s < since_s:
-            limit_s = outages.doubt_s
-            if outages.is_usual(self.kind):
-                limit_s = 0 if self.overtaken else min(limit_s, since_s - self._tried_s)
-            if self._met_outage or self.hopeless or clock.now() - since_s >= limit_s:
-                return
-            await asyncio.sleep(POLL_S)
-            if len(outages.callers) <= outages.waits:
-                outages._idle_s = clock.now()
-
-    def _patience_s(self, disconnected: bool, hung: bool, strict: bool) -> float:
-        """For how long the error is taken for an outage."""
-        outages, usual = self._outages, self._outages.is_usual(self.kind)
-        others_work = self.overtaken or self._operation.worked_prompt == self._prompt
-        if disconnected:
-            if self.kind in outages._down or not usual:
-                return outages.limit_s
-            # Some samples are known to break their own connection.
-            return outages.doubt_s if self._met_outage or not others_work else 0.0
-        if self.kind.startswith("TimeoutError"):
-            doubtful = not others_work
-        else:
-            doubtful = not strict and (self.kind.endswith("5xx") or (hung and not self.overtaken))
-        likely = self._met_outage or (doubtful and not usual)
-        return outages.doubt_s if likely and not self.hopeless else 0.0
-
-    async def _wait(self, limit_s: float, error: str) -> bool:
-        """False at the limit, which starts anew whenever another waiting call gets through. While
-        nothing works, calls take turns, so that few are repeated."""
-        own = self._operation
-        if self._tried_s - max(self._failed_s, own.recovered_s) > limit_s:
-            own.gave_up_s = clock.now()
-            return False
-        self._waited = True
-        async with own.turn:
-            waited_s = clock.now() - max(self._failed_s, own.recovered_s)
-            self._outages._report(self._name, waited_s, limit_s, error)
-            if max(own.worked_s, own.gave_up_s) < self._tried_s:
-                await asyncio.sleep(min(max(waited_s, FIRST_PAUSE_S), LONGEST_PAUSE_S))
-                return True
-        await self.pause()
+        operation.next_turn_s = clock.now() + min(max(waited_s / 2, FIRST_PAUSE_S), LONGEST_PAUSE_S)
         return True
 
+    async def _passes_control(self, service: _Service) -> bool:
+        """Repeat the last call that the service has answered."""
+        assert service.control is not None
+        operation, control, began_s = self._operation, service.control, clock.now()
+        result = await control()
+        if result.error and (result.by_service or result.kind == self._failure.kind):
+            operation.control_failed_s = clock.now()
+            return False
+        service.control = None  # unless it gets through: the code may have a cache, or state
+        if not result.error:
+            operation.add_success(result.contact, began_s, control)
+        return True
 
-def _kind(error: str) -> str:
-    """The exception's class and line, without its message, which may quote the sample."""
-    name, line = re.search(r"\b[A-Z]\w*(?=: )", error), re.search(r" \(\S+:\d+\)$", error)
-    return (name[0] if name else " ".join(error.split()[:2])) + (line[0] if line else "")
+    # The rest decides when no evidence can come: all other calls wait too, and there is no control.
+
+    def _is_own_error(self) -> bool:
+        """Whether earlier evidence shows that a sample causes this error."""
+        operation, failure = self._operation, self._failure
+        if failure.by_service:
+            return False
+        if self.saw_service_up or (self.is_usual(failure) and not failure.hung):
+            return True
+        beside_it = operation.worked_s > self._began_s or operation.worked_prompt == self._prompt
+        return beside_it and (len(operation.failing) <= self._outages.few or self._is_one_prompt())
+
+    def _patience_s(self) -> float:
+        """After how long the sample is left unscored. Infinite if this is surely an outage."""
+        operation, contact, limit_s = self._operation, self._failure.contact, self._outages.limit_s
+        has_worked = operation.worked_s > -math.inf if contact.services else operation.has_worked
+        was_up = operation.up_s(contact) > -math.inf
+        turned_away = contact.status in _TURNS_AWAY or (was_up and contact.unreachable)
+        if has_worked and len(operation.failing) <= self._outages.few:
+            return min(RESTART_S if turned_away else BLIP_S, limit_s)
+        if not has_worked and not self._failure.by_service:
+            return 0.0 if operation.seems_broken else min(NEVER_WORKED_S, limit_s)
+        if self._is_one_prompt() and operation.given_up in (None, self._prompt):
+            return limit_s if turned_away else min(RESTART_S, limit_s)
+        return math.inf
+
+    def _give_up(self) -> Verdict:
+        self._operation.given_up = self._prompt
+        self._operation.seems_broken |= not self._failure.by_service
+        self.close()
+        return Verdict.UNSCORED
+
+    def _is_one_prompt(self) -> bool:
+        return all(call._prompt == self._prompt for call in self._operation.failing)
+
+    def _down(self) -> ServiceDown:
+        where = " and ".join(self._failure.contact.services)
+        return ServiceDown(
+            f"{self._name} was unavailable for {self._outages.limit_s:g} s "
+            f"(environment.outage_timeout_s). The last error{where and f', from {where}'}: "
+            f"{self._failure.error}. The waiting prompts are kept: repair its service, and resume "
+            "the job. If the model's answers cause this error, catch it in your code and return a "
+            "low reward"
+        )

@@ -5,8 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.events.faults import FaultRecord
 from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.events.model import RunModel
+from torchtitan_rl_ft.events.types import Symptom
 from torchtitan_rl_ft.host.terminal import duration
 from torchtitan_rl_ft.storage import pause
 
@@ -20,6 +22,8 @@ def activity(model: RunModel) -> str:
         return model.outcome
     if pause.cause():
         return "paused: the storage fails"
+    if outage := _service_outage(model):
+        return f"waiting for the {outage.parts[0]}"
     if model.mirror.awaited:
         return "uploading to the mirror"
     if model.stalls:
@@ -45,6 +49,10 @@ def activity(model: RunModel) -> str:
     if not model.batches_sealed or not model.groups:
         return "rolling out the first batch" if model.engines else "loading the first dump"
     return "first step" if model.training_began else "first batch sealed, trainers starting"
+
+
+def _service_outage(model: RunModel) -> FaultRecord | None:
+    return next((r for r in model.faults.lasting if r.symptom == Symptom.SERVICE), None)
 
 
 def _stalls(model: RunModel) -> str:
@@ -85,6 +93,8 @@ def health(model: RunModel, now_mono_s: float, limits: HealthLimits) -> JobHealt
         return JobHealth(False, "ended", f"the job has ended: {model.outcome}")
     if cause := pause.cause():
         return JobHealth(True, "paused", cause)
+    if outage := _service_outage(model):  # that has its own limit
+        return JobHealth(True, "paused", outage.line())
     if model.mirror.awaited:  # that has its own limit
         return JobHealth(True, "ok", activity(model))
     if model.progress_mono_s is None:

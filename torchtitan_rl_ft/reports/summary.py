@@ -70,6 +70,7 @@ class Summary:
     reward_steps: list[int]
     rewards: list[float]
     functions: dict[str, FunctionSummary]
+    unscored: int  # samples of trained batches that have no reward
     evaluations: list[tuple[int, float]]  # step and held-out reward
     held_out: list[Evaluation]  # the first and the last evaluation, or the only one
     eval_sets: dict[str, list[Evaluation]]  # all evaluations of each named set
@@ -158,6 +159,7 @@ def summarise(
         reward_steps=reward_steps,
         rewards=rewards,
         functions=_functions(functions),
+        unscored=int(sum(model.unscored.values)) if steps else 0,
         evaluations=[(e.step, e.reward) for e in evaluations],
         held_out=ends_of(evaluations),
         eval_sets=eval_sets,
@@ -276,6 +278,7 @@ def _render(summary: Summary, run_folder: str, more: Sequence[tuple[str, str]]) 
         (unit, f"{done} of {summary.total_steps} in {duration(summary.wall_s)}"),
         ("reward", _reward_text(summary, unit)),
         *labeled("functions", _function_lines(summary, unit)),
+        ("unscored", _unscored_text(summary.unscored)),
         *labeled("episodes", episode_lines(summary.episodes)),
         *labeled("incidents", _some(incidents[:MAX_FAULT_LINES], incidents)),
         ("overload", _overload_text(summary.overload_refusals)),
@@ -326,6 +329,11 @@ def _faults_text(summary: Summary) -> str:
         return summary.fault_count.text()
     heals = f"{n} {'heal' if n == 1 else 'heals'} without a restart"
     return f"{summary.fault_count.text()}; {heals}" if summary.fault_count else heals
+
+
+def _unscored_text(samples: int) -> str:
+    text = "got no reward, because a service failed or no function gave one, and are not trained on"
+    return f"{samples} of the samples {text}" if samples else ""
 
 
 def _overload_text(refusals: int) -> str:

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Hashable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
-from torchtitan_rl_ft.plugins.outages import Call, Outages
+from torchtitan_rl_ft.plugins.outages import NETWORK_TRIES, Call, Outages, Result, Verdict
 from torchtitan_rl_ft.rewards.functions import RewardFailed
 from torchtitan_rl_ft.rewards.scores import Score
 
 
 @dataclass(frozen=True)
 class GroupScoring:
-    """A failure that stays gets the cause "response", unless it is a failed connection. Methods
-    raise ServiceDown."""
+    """A failure that stays gets the cause "response" if the model has caused it, and otherwise
+    "service". Methods raise ServiceDown."""
 
     score: Callable[[Sequence[int]], Awaitable[list[Score]]]
     """Scores the responses at these positions of the group. Raises RewardFailed."""
@@ -23,84 +24,101 @@ class GroupScoring:
     name: str
     prompt: Hashable
     tries: int
-    _announced: list[Call] = field(default_factory=list)
-
-    def announce(self, calls: int) -> None:
-        """Set the number of first tries that have begun, before their results can be read.
-        `Outages` needs calls in the order of their start."""
-        while len(self._announced) < calls:
-            self._announced.append(Call(self.outages, self.name, self.prompt))
-        while len(self._announced) > calls:
-            self._announced.pop().withdraw()
+    began_s: float
+    """Of the first try. It may have run with those of other functions, long before it is read."""
 
     async def each(self, count: int) -> list[Score]:
         """For a function that scores one response at a time."""
-        calls = [self._call() for _ in range(count)]
+        calls = [self._call(self.began_s) for _ in range(count)]
         first = await self._try(range(count))
-        for call, score in zip(calls, first, strict=True):
-            if not score.error:  # evidence for the failures before it
-                call.succeeded()
-        return await self._all_alone(calls, first)
+        return await _gather([self._settle([i], calls[i], [first[i]]) for i in range(count)])
 
     async def together(self, count: int) -> list[Score]:
         """For a function that takes the group. It may compare the responses, so those that work
         alone are scored together again, unless a rate limit lets only single ones through."""
-        scores = await self._try_together(range(count))
+        group = range(count)
+        scores = await self._try_together(group, self._call(self.began_s))
         if not scores[0].error:
             return scores
-        scores = await self._all_alone([self._call() for _ in scores], [None] * count)
-        working = [i for i, each in enumerate(scores) if not each.error]
-        positions = working or range(count)  # it may refuse a group of one
-        if len(positions) > 1:
-            for i, result in zip(positions, await self._try_together(positions), strict=True):
-                if not result.error or (working and result.cause != "service"):
-                    scores[i] = replace(result, cause="")
+        scores = await _gather([self._settle([i], self._call()) for i in group])
+        working = [i for i in group if not scores[i].error]
+        if len(working) > 1:
+            rescored = await self._try_together(working, self._call())
+            for i, again in zip(working, rescored, strict=True):
+                if not (again.error and again.contact.used):  # or it keeps its own score
+                    scores[i] = replace(again, cause="")
+        elif not working and not any(each.contact.used for each in scores):
+            again = await self._settle(group, self._call())  # it may refuse a group of one
+            if again[0].cause != "response":
+                return again
         return scores
 
-    def _call(self) -> Call:
-        self.announce(len(self._announced) or 1)
-        return self._announced.pop(0)
+    def _call(self, began_s: float | None = None) -> Call:
+        return Call(self.outages, self.name, self.prompt, began_s=began_s)
 
-    async def _try_together(self, positions: Sequence[int]) -> list[Score]:
-        call, scores = self._call(), await self._try(positions)
-        for _ in range(self.tries):
+    async def _try_together(self, positions: Sequence[int], call: Call) -> list[Score]:
+        scores = await self._try(positions)
+        for _ in range(self.tries if scores[0].contact.status else 1):  # timeouts take long
             if scores[0].cause == "service":
                 await call.pause()
+                call.begin()
                 scores = await self._try(positions)
-        if scores[0].error:
-            call.failed("a group")  # its single responses say more
-        else:
-            call.succeeded()
+        if not scores[0].error:
+            self._succeeded(call, positions, scores[0])
         return scores
 
-    async def _all_alone(self, calls: list[Call], first: Sequence[Score | None]) -> list[Score]:
-        tasks = [asyncio.create_task(self._alone(i, calls[i], s)) for i, s in enumerate(first)]
-        try:
-            return await asyncio.gather(*tasks)
-        finally:
-            for task in tasks:
-                task.cancel()
+    async def _settle(
+        self, positions: Sequence[int], call: Call, first: list[Score] | None = None
+    ) -> list[Score]:
+        """Repeat one call until it succeeds, or until its failure has a verdict."""
+        with self.outages.expecting(), contextlib.closing(call):
+            scores = first or await self._score(positions)
+            while scores[0].error and scores[0].cause != "response":
+                failure = result_of(scores[0])
+                verdict = await call.failed(failure, self._tries_for(call, failure))
+                if verdict is not Verdict.RETRY:
+                    cause = "response" if verdict is Verdict.MODEL else "service"
+                    return [replace(each, cause=cause) for each in scores]
+                call.begin()
+                scores = await self._score(positions)
+            if not scores[0].error:
+                self._succeeded(call, positions, scores[0])
+        return scores
 
-    async def _alone(self, position: int, call: Call, first: Score | None) -> Score:
-        score, failures = first or (await self._try([position]))[0], 0
-        while score.error and score.cause != "response":
-            away, hung = score.cause == "service", score.cause == "timeout"
-            with self.outages.expecting():
-                if not await call.excused(score.error, disconnected=away, hung=hung):
-                    failures += 1
-                    slow = hung and self.outages.is_usual(call.kind)
-                    if failures >= self.tries or slow or (hung and call.hopeless):
-                        return score if away else replace(score, cause="response")
-                    await call.pause()
-            call.begin()
-            (score,) = await self._try([position])
-        if not score.error:
-            call.succeeded()
-        return score
+    def _tries_for(self, call: Call, failure: Result) -> int:
+        if failure.by_service or (failure.hung and failure.contact.used):
+            return NETWORK_TRIES
+        if failure.contact.used:
+            return max(NETWORK_TRIES, self.tries)
+        return 1 if failure.hung and call.is_usual(failure) else self.tries
+
+    def _succeeded(self, call: Call, positions: Sequence[int], score: Score) -> None:
+        async def control() -> Result:
+            return result_of((await self._try(positions))[0])
+
+        call.succeeded(score.contact, control)
 
     async def _try(self, positions: Sequence[int]) -> list[Score]:
+        with self.outages.expecting():
+            return await self._score(positions)
+
+    async def _score(self, positions: Sequence[int]) -> list[Score]:
         try:
-            with self.outages.expecting():
-                return await self.score(positions)
+            return await self.score(positions)
         except RewardFailed as e:
             return e.scores or [Score(error=str(e), cause="timeout")] * len(positions)
+
+
+def result_of(score: Score) -> Result:
+    by_service, hung = score.cause == "service", score.cause == "timeout"
+    return Result(score.contact, score.error or "", by_service, hung)
+
+
+async def _gather(calls: Sequence[Awaitable[list[Score]]]) -> list[Score]:
+    """The first error cancels the other calls."""
+    tasks = [asyncio.ensure_future(call) for call in calls]
+    try:
+        return [score for scores in await asyncio.gather(*tasks) for score in scores]
+    finally:
+        for task in tasks:
+            task.cancel()

@@ -19,14 +19,16 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.images.packs import ImageLost
 from torchtitan_rl_ft.plugins.awaiting import is_async
-from torchtitan_rl_ft.plugins.connections import disconnected
 from torchtitan_rl_ft.plugins.guard import Launch
 from torchtitan_rl_ft.plugins.loading import describe_error
+from torchtitan_rl_ft.plugins.network import Contact, Trace
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response, Reward
 from torchtitan_rl_ft.plugins.time_limit import call_limit
 from torchtitan_rl_ft.plugins.workers.channel import WorkerTimeout
+from torchtitan_rl_ft.plugins.workers.child import failure
 from torchtitan_rl_ft.plugins.workers.process import WorkerDied, WorkerRefused
 from torchtitan_rl_ft.rewards.conventions import NATIVE, native_caller
+from torchtitan_rl_ft.rewards.images import RewardImages
 from torchtitan_rl_ft.rewards.judge import Ticket, holding
 from torchtitan_rl_ft.rewards.pool import Questions, WorkerPool
 from torchtitan_rl_ft.rewards.questions import NoJudge, with_judges
@@ -47,6 +49,10 @@ ON_GPU = (
     "each worker (rl.reward_workers) takes GPU memory that the job has not planned for, and "
     '"cuda" is a GPU of the job. Use the CPU, or a GPU that no engine or trainer has '
     "(docs/reference/rewards.md#reward-models)"
+)
+CHANGES_ARGUMENTS = (
+    "a function changes its arguments, and as in TRL the later ones see that. If they should not, "
+    "set rl.isolate_rewards = true"
 )
 
 Start = Callable[[Prompt, Launch], Awaitable[asyncio.Future[Any]]]
@@ -82,11 +88,16 @@ class InProcessReward:
     batched: bool = False
 
     def __init__(
-        self, reward: Reward, timeout_s: float, start: Start = unguarded, concurrency: int = 0
+        self,
+        reward: Reward,
+        timeout_s: float,
+        start: Start = unguarded,
+        concurrency: int = 0,
+        images: RewardImages | None = None,
     ) -> None:
         """`timeout_s` limits the calls for one group together, from when they start."""
         self._reward, self._timeout_s, self._start = reward, timeout_s, start
-        self._caller = native_caller(reward)
+        self._caller, self._images = native_caller(reward), images
         self.is_async = is_async(reward)
         most = concurrency or DEFAULT_CONCURRENCY
         self._most = most if self.is_async else min(most, THREADS)
@@ -95,50 +106,74 @@ class InProcessReward:
 
     async def scores(self, prompt: Prompt, responses: Sequence[Response]) -> list[Score]:
         run = self._on_loop if self.is_async else self._in_thread
+        traces = [Trace() for _ in responses]
         try:
-            scores = await with_judges(functools.partial(run, prompt, responses))
-        except TimeoutError as e:
-            raise RewardFailed(f"no reward within {self._timeout_s:g} s") from e
+            scores = await with_judges(functools.partial(run, prompt, responses, traces))
+        except TimeoutError:
+            # The limit is the group's, so only a call of its own shows that a response hangs.
+            contact = max((each.contact for each in traces), key=lambda c: (c.failed, c.used))
+            error = f"no reward within {self._timeout_s:g} s"
+            scores = [Score.failed(error, contact, hung=len(responses) == 1)] * len(responses)
+        finally:
+            for trace in traces:
+                trace.close()
+        if self._images and self._images.lost:
+            raise ImageLost(self._images.lost)
         if errors := [score for score in scores if score.error]:
-            failure = RewardFailed(errors[0].error)
-            failure.scores = scores
-            raise failure
+            failed = RewardFailed(errors[0].error)
+            failed.scores = scores
+            raise failed
         return scores
 
     def _call(self, prompt: Prompt, response: Response) -> Any:
         """The user's code gets a list. A response that waits holds a compact array."""
+        if self._images:
+            prompt = self._images.fill(prompt, native=True)
         return self._caller(prompt, replace(response, token_ids=list(response.token_ids)))
 
     async def _on_loop(
-        self, prompt: Prompt, responses: Sequence[Response], ticket: Ticket | None
+        self,
+        prompt: Prompt,
+        responses: Sequence[Response],
+        traces: list[Trace],
+        ticket: Ticket | None,
     ) -> list[Score]:
         turns = asyncio.Semaphore(self._most)
 
-        async def score(response: Response) -> Score:
-            try:
-                async with turns:
-                    return Score.of(await self._call(prompt, response))
-            except (Exception, SystemExit) as e:  # the user's code
-                return _failed(e)
+        async def score(response: Response, trace: Trace) -> Score:
+            async with turns:
+                with contextlib.closing(trace), trace.running():
+                    try:
+                        found = Score.of(await self._call(prompt, response))
+                    except (Exception, SystemExit) as e:  # the user's code
+                        return _failed(e)
+            return replace(found, contact=trace.contact)
 
         async with self._room_for(min(len(responses), self._most)):
             with holding(ticket):
-                call = await self._start(prompt, lambda: asyncio.gather(*map(score, responses)))
+                call = await self._start(
+                    prompt, lambda: asyncio.gather(*map(score, responses, traces))
+                )
                 async with call_limit(self._timeout_s):
                     return await call
 
     async def _in_thread(
-        self, prompt: Prompt, responses: Sequence[Response], ticket: Ticket | None
+        self,
+        prompt: Prompt,
+        responses: Sequence[Response],
+        traces: list[Trace],
+        ticket: Ticket | None,
     ) -> list[Score]:
-        def score(response: Response) -> Score:
-            try:
-                return Score.of(self._call(prompt, response))
-            except BaseException as e:  # the user's code
-                return _failed(e)
+        def score(response: Response, trace: Trace) -> Score:
+            with contextlib.closing(trace), trace.running():
+                try:
+                    return replace(Score.of(self._call(prompt, response)), contact=trace.contact)
+                except BaseException as e:  # the user's code
+                    return _failed(e)
 
         def score_all() -> list[Score]:
             with holding(ticket):
-                return list(map(score, responses))
+                return list(map(score, responses, traces))
 
         async with self._free:
             call = await self._start(prompt, lambda: self._threads.submit(score_all))
@@ -162,7 +197,7 @@ class InProcessReward:
 
 def _failed(error: BaseException) -> Score:
     logger.info("the reward failed", exc_info=error)
-    return Score.failed(describe_error(error), disconnected(error))
+    return Score.failed(describe_error(error), Contact.of(failure(error)))
 
 
 @dataclass(frozen=True)
@@ -199,6 +234,8 @@ class PluginWorkers:
         )
         self._warn_once = functools.cache(settings.warn)
         self._greeting: dict[str, Any] = {}
+        self.arguments_change = False
+        """Whether a function has changed the arguments that it shares with the later ones."""
         setup = {
             "key": key,
             "specs": specs,
@@ -233,12 +270,13 @@ class PluginWorkers:
         answers: list[dict[str, Any]] = []
         try:
             await self._ask_again_after_death(questions, answers)
-        except WorkerTimeout:
+        except WorkerTimeout as e:
             error = f"timed out after {self.settings.timeout_s:g} s (rl.reward_timeout_s)"
-            answers.append({"error": error, "cause": "timeout"})
-        except WorkerDied as e:  # no response can make an import fail
-            cause = "service" if isinstance(e, WorkerRefused) else "response"
-            answers.append({"error": str(e), "cause": cause})
+            answers.append({"error": error, "hung": True, "contact": vars(e.contact)})
+        except WorkerRefused as e:  # no response can make an import fail
+            answers.append({"error": str(e), "disconnected": True})
+        except WorkerDied as e:
+            answers.append({"error": str(e), "crashed": True})
         for (spec, _), answer in zip(questions, answers, strict=False):
             if answer.get("lost"):
                 raise ImageLost(answer["lost"])
@@ -246,6 +284,9 @@ class PluginWorkers:
                 logger.info("%s = %r:\n%s", self._key, spec, answer["traceback"])
             if answer.get("on_gpu"):
                 self._warn_once(f"{self._name}: {ON_GPU}")
+            if answer.get("arguments_changed"):
+                self.arguments_change = True
+                self._warn_once(f"{self._name}: {CHANGES_ARGUMENTS}")
         return answers
 
     async def _ask_again_after_death(self, questions: Questions, answers: list[Any]) -> None:
@@ -270,10 +311,16 @@ class WorkerReward:
     def __init__(self, spec: str, workers: PluginWorkers) -> None:
         self.spec, self.workers = spec, workers
         self.convention, self.batched, self.is_async = NATIVE.name, False, False
+        self._linked_set = 0
 
     async def start(self) -> None:
         """Import the function and learn its convention. Raises ConfigError."""
-        self.convention, self.batched, self.is_async = (await self.workers.greeting())[self.spec]
+        found = (await self.workers.greeting())[self.spec]
+        self.convention, self.batched, self.is_async, self._linked_set = found
+
+    def is_linked(self, other: WorkerReward) -> bool:
+        """Whether one of two functions with the same workers may use what the other has left."""
+        return self._linked_set == other._linked_set or self.workers.arguments_change
 
     def parts(self, positions: Sequence[int]) -> list[Sequence[int]]:
         """The responses of each call."""
@@ -296,6 +343,8 @@ async def call_in_order(
     prompt: Prompt,
     responses: Sequence[Response],
     positions: Sequence[int],
+    *,
+    is_retry: bool = False,
 ) -> Round:
     """Score the responses at `positions` in one worker, as far as it gets."""
     workers = functions[0].workers
@@ -304,6 +353,7 @@ async def call_in_order(
         "prompt": prompt.to_json(),
         "prompt_ids": workers.encode(prompt.text),
         "step": workers.settings.step(),
+        "is_retry": is_retry,
         "epochs_per_step": workers.settings.epochs_per_step,
     }
     requests: list[dict[str, Any]] = [
@@ -329,10 +379,16 @@ async def call_in_order(
         if (answer.get("asked") and not has_judge) or (lacks_reply and "error" in answer):
             scores = [Score()] * len(part)
             lacks_reply |= not function.is_async
-        elif "error" in answer:
-            cause = "service" if answer.get("disconnected") else answer.get("cause", "")
-            scores = [Score(error=answer["error"], cause=cause)] * len(part)
         else:
-            scores = [Score(**score) for score in answer["scores"]]
+            scores = _scores_in(answer, len(part))
         found.setdefault(function, []).extend(scores)
     return found
+
+
+def _scores_in(answer: dict[str, Any], count: int) -> list[Score]:
+    contact = Contact.of(answer)
+    if "error" not in answer:
+        return [Score(**score, contact=contact) for score in answer["scores"]]
+    if answer.get("crashed"):
+        return [Score(error=answer["error"], cause="response")] * count
+    return [Score.failed(answer["error"], contact, hung="hung" in answer)] * count

@@ -2,7 +2,8 @@
 
 A function may use what a plain one before it has left in a global. So each try is a *round* in one
 worker: all plain functions as listed, and then the `async` ones together. The first round normally
-serves every function. A later one has only the `async` function that needs it.
+serves every function. A later one has the function that needs it, and the plain ones that are
+linked to that (`shared_state.py`).
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ class OrderedCalls:
         self._unread: dict[tuple[WorkerReward, Part], asyncio.Task[Round]] = {}
 
     def before(self, function: WorkerReward) -> list[WorkerReward]:
-        """The functions whose results it may use."""
+        """The functions that end before it starts."""
         return list(takewhile(lambda f: f is not function and not f.is_async, self._functions))
 
     async def scores(self, function: WorkerReward, positions: Sequence[int]) -> list[Score]:
@@ -43,6 +44,8 @@ class OrderedCalls:
         return [tuple(positions)] if batched and positions else [(i,) for i in positions]
 
     async def _try(self, function: WorkerReward, part: Part) -> list[Score]:
+        if scores := await self._from_whole_group(function, part):
+            return scores
         unread = self._unread.pop((function, part), None)
         found = await unread if unread else {}
         if function not in found or self._failure_before(function, found):
@@ -56,16 +59,32 @@ class OrderedCalls:
         rest = part[len(scores) :]  # the worker has ended before their turn
         return scores + (await self._try(function, rest) if rest else [])
 
+    async def _from_whole_group(self, function: WorkerReward, part: Part) -> list[Score]:
+        """Its scores from the first round, if only functions that it does not need have failed."""
+        whole = tuple(range(len(self._responses)))
+        if part == whole or any(map(function.is_linked, self.before(function))):
+            return []
+        unread = self._unread.pop((function, whole), None)
+        scores = (await unread).get(function, []) if unread else []
+        is_usable = len(scores) == len(whole) and not any(score.error for score in scores)
+        return [scores[i] for i in part] if is_usable else []
+
     def _start(self, function: WorkerReward, part: Part) -> asyncio.Task[Round]:
         is_first = part in self._unstarted
         self._unstarted.discard(part)
-        called = [f for f in self._functions if is_first or f is function or not f.is_async]
-        task = asyncio.create_task(call_in_order(called, self._prompt, self._responses, part))
+        called = [
+            f
+            for f in self._functions
+            if is_first or f is function or (not f.is_async and f.is_linked(function))
+        ]
+        task = asyncio.create_task(
+            call_in_order(called, self._prompt, self._responses, part, is_retry=not is_first)
+        )
         self._unread.update({(other, part): task for other in called if other is not function})
         return task
 
     def _failure_before(self, function: WorkerReward, found: Round) -> Score | None:
-        for earlier in self.before(function):
+        for earlier in filter(function.is_linked, self.before(function)):
             for score in found.get(earlier, ()):
                 if score.error:
                     return replace(score, error=f"repeating {earlier.spec} first: {score.error}")

@@ -8,6 +8,8 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from torchtitan_rl_ft.plugins.network import Contact
+
 RewardLog = dict[str, list[float]]
 """Metric name -> its values for the responses of one prompt group."""
 
@@ -24,11 +26,16 @@ class Score:
 
     error: str | None = None
     cause: Literal["", "service", "timeout", "response"] = ""
-    """Of the error, if it is known: a failed connection, the time limit, or this response."""
+    """Of the error, if it is known: a service, the time limit, or this response."""
+
+    contact: Contact = field(default_factory=Contact, compare=False, repr=False)
+    """What the call has met on the network."""
 
     @classmethod
-    def failed(cls, error: str, disconnected: bool) -> Score:
-        return cls(error=error, cause="service" if disconnected else "")
+    def failed(cls, error: str, contact: Contact, *, hung: bool = False) -> Score:
+        if contact.failed or contact.denied:
+            return cls(error=error, cause="service", contact=contact)
+        return cls(error=error, cause="timeout" if hung else "", contact=contact)
 
     @classmethod
     def of(cls, result: Any) -> Score:

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived.plugin_spec import BUILT_IN_REWARDS, PluginSpec, reward_specs
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.plugins import kept_code, loading
+from torchtitan_rl_ft.liveness import clock
+from torchtitan_rl_ft.plugins import kept_code, loading, network
 from torchtitan_rl_ft.plugins.guard import CallGuard
 from torchtitan_rl_ft.plugins.outages import Outages
 from torchtitan_rl_ft.plugins.protocols import (
@@ -26,6 +27,7 @@ from torchtitan_rl_ft.plugins.protocols import (
     Reward,
     describe_prompt,
 )
+from torchtitan_rl_ft.rewards import swift
 from torchtitan_rl_ft.rewards.conventions import NATIVE, detect
 from torchtitan_rl_ft.rewards.culprits import GroupScoring
 from torchtitan_rl_ft.rewards.failure_limit import FailureLimit
@@ -37,6 +39,7 @@ from torchtitan_rl_ft.rewards.functions import (
     WorkerSettings,
     unguarded,
 )
+from torchtitan_rl_ft.rewards.images import RewardImages
 from torchtitan_rl_ft.rewards.ordered import OrderedCalls
 from torchtitan_rl_ft.rewards.questions import NoJudge
 from torchtitan_rl_ft.rewards.scores import Score, weighted_sum
@@ -196,11 +199,9 @@ class WeightedRewards:
             scores = await group.score(function, shown)
         else:
             which = hash((prompt.index, prompt.text))
-            scoring = GroupScoring(score, self.outages, _label(term.spec), which, self._tries)
-            calls = 1 if function.batched else count
-            scoring.announce(calls)
+            label, began_s = _label(term.spec), clock.now()
+            scoring = GroupScoring(score, self.outages, label, which, self._tries, began_s)
             shown = await self._await_turn(term, group)
-            scoring.announce(min(calls, len(shown)))
             together = function.batched and len(shown) > 1
             scores = await (scoring.together if together else scoring.each)(len(shown))
         scored = dict(zip(shown, scores, strict=True))
@@ -296,12 +297,18 @@ async def open_rewards(
     )
     optional, tries = bool(rl.teacher) and not rl.reward, rl.max_prompt_failures
     rewards = WeightedRewards([], warn, limit, optional=optional, outages=outages, tries=tries)
-    isolated = [
-        s for s in specs if s not in given and (rl.isolate_rewards or not runs_in_process(s))
-    ]
+    own = [spec for spec in specs if spec not in given]
+    if rl.isolate_rewards:
+        sharing = [[spec] for spec in own]
+    else:
+        if any(map(_is_module, own)):
+            network.install(is_worker=False)  # before a module is imported into this process
+        sharing = _sharing_code([spec for spec in own if not runs_in_process(spec)])
     workers: dict[str, PluginWorkers] = {}
-    for shared in _sharing_code(isolated):
+    for shared in sharing:
         workers |= dict.fromkeys(shared, PluginWorkers("rl.reward", shared, context, settings))
+    if rl.isolate_rewards:
+        _warn_of_lost_sharing(own, advise)
     try:
         for name, spec, weight in zip(_names(specs), specs, weights, strict=True):
             if spec in given:
@@ -313,6 +320,7 @@ async def open_rewards(
                     rollout.request_timeout_s,
                     start,
                     rl.reward_concurrency,
+                    RewardImages(images, context.model_path),
                 )
             else:
                 function = WorkerReward(spec, workers[spec])
@@ -334,11 +342,17 @@ def load_reward(spec: str, context: PluginContext) -> Reward:
 
 def runs_in_process(spec: str) -> bool:
     """True for a `module:name` plug-in in this package's own form."""
-    parsed = PluginSpec.parse(spec)
-    if spec in BUILT_IN_REWARDS or parsed.is_file or parsed.is_object:
+    if not _is_module(spec):
         return False
     found = loading.find("rl.reward", spec)
+    if swift.is_for_swift(found, spec):
+        return False
     return inspect.isclass(found) or detect(found) in (NATIVE, None)
+
+
+def _is_module(spec: str) -> bool:
+    parsed = PluginSpec.parse(spec)
+    return not (spec in BUILT_IN_REWARDS or parsed.is_file or parsed.is_object)
 
 
 def _sharing_code(specs: Sequence[str]) -> list[list[str]]:
@@ -350,6 +364,17 @@ def _sharing_code(specs: Sequence[str]) -> list[list[str]]:
         joined = [group for group in groups if any(code[spec] & code[other] for other in group)]
         groups = [group for group in groups if group not in joined] + [{spec}.union(*joined)]
     return [sorted(group, key=specs.index) for group in groups]
+
+
+def _warn_of_lost_sharing(specs: Sequence[str], warn: Callable[[str], None]) -> None:
+    """Release 0.4.0 let such functions share their workers even with rl.isolate_rewards."""
+    for shared in _sharing_code([spec for spec in specs if spec not in BUILT_IN_REWARDS]):
+        if len(set(shared)) > 1:
+            warn(
+                f"with rl.isolate_rewards, {', '.join(shared)} share no variables or arguments, "
+                "although they share code. If one uses what another leaves, remove that key, and "
+                "name them as file.py:name"
+            )
 
 
 def _names(specs: Sequence[str]) -> list[str]:

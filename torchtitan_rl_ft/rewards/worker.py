@@ -10,14 +10,15 @@ import json
 import os
 import sys
 from collections.abc import Awaitable
-from dataclasses import asdict
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.plugins import loading
+from torchtitan_rl_ft.plugins import loading, network
 from torchtitan_rl_ft.plugins.awaiting import awaited, event_loop, is_async
+from torchtitan_rl_ft.plugins.network import Trace
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.plugins.stacks import log_stack_on_signals, logging_stack_on_exit
 from torchtitan_rl_ft.plugins.workers.child import failure
@@ -26,6 +27,7 @@ from torchtitan_rl_ft.rewards import swift
 from torchtitan_rl_ft.rewards.conventions import NATIVE, SIGNATURES, SWIFT, TRL, RewardCall, detect
 from torchtitan_rl_ft.rewards.judge import Ticket, holding
 from torchtitan_rl_ft.rewards.scores import Score
+from torchtitan_rl_ft.rewards.shared_state import linked_sets
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.rewards.images import RewardImages
@@ -33,37 +35,40 @@ if TYPE_CHECKING:
 _images: RewardImages | None = None
 """None in an environment's worker, whose rows stay as they are."""
 
+_called: set[object] = set()
+
 
 class RewardWorker:
     def __init__(self, spec: str, seed: int, model_path: str, args: dict[str, Any]) -> None:
         """Raises ConfigError."""
         event_loop()
         self._args = args
-        self._function: Any = loading.find("rl.reward", spec)
+        self.function: Any = loading.find("rl.reward", spec)
         self._options = swift.own_options(spec)
-        for_swift = swift.is_for_swift(self._function, spec)
-        is_partial = isinstance(self._function, functools.partial)
-        if inspect.isclass(self._function.func if is_partial else self._function):
+        for_swift = swift.is_for_swift(self.function, spec)
+        is_partial = isinstance(self.function, functools.partial)
+        if inspect.isclass(self.function.func if is_partial else self.function):
             context = _context(seed, model_path)
             if for_swift:
-                self._function = swift.construct(self._function, spec, context, args)
+                self.function = swift.construct(self.function, spec, context, args)
             else:
-                self._function = loading.load("rl.reward", spec, context)
+                self.function = loading.load("rl.reward", spec, context)
             self._options = {}
         # As in the rollout process, a `module:name` plug-in may name its parameters freely.
         default = None if PluginSpec.parse(spec).is_file else NATIVE
-        if PluginSpec.parse(spec).is_object and _takes_keywords(self._function):
+        if PluginSpec.parse(spec).is_object and _takes_keywords(self.function):
             default = TRL
         convention = None
-        if callable(self._function):
-            convention = SWIFT if for_swift else detect(self._function) or default
+        if callable(self.function):
+            convention = SWIFT if for_swift else detect(self.function) or default
         if convention is None:
             raise ConfigError(
                 f"rl.reward = {spec!r}: cannot tell how to call it. Name its parameters "
                 f"{SIGNATURES}"
             )
         self.convention = convention
-        self.greeting = [convention.name, convention.batched, is_async(self._function)]
+        self._last_call: RewardCall | None = None
+        self.greeting = [convention.name, convention.batched, is_async(self.function)]
 
     def answer(self, request: dict[str, Any]) -> dict[str, Any]:
         return awaited(self.start(request))
@@ -74,8 +79,8 @@ class RewardWorker:
         if _images:
             request["prompt"] = _images.fill(request["prompt"], native=self.convention is NATIVE)
         request["responses"] = [Response(**response) for response in request["responses"]]
-        call = RewardCall(**request, args=self._args, options=self._options)
-        result = self.convention.call(self._function, call)
+        call = self._last_call = RewardCall(**request, args=self._args, options=self._options)
+        result = self.convention.call(self.function, call)
 
         async def later() -> dict[str, Any]:
             return self._scores(await result)
@@ -84,23 +89,38 @@ class RewardWorker:
 
     def _scores(self, result: Any) -> dict[str, Any]:
         results = result if self.convention.batched else [result]
-        return {"scores": [asdict(Score.of(each)) for each in results]}
+        scores = map(Score.of, results)
+        return {"scores": [{"value": each.value, "extras": each.extras} for each in scores]}
+
+    def arguments_changed(self) -> bool:
+        """Whether the lists that its last call shared with other functions differ from new ones."""
+        call = self._last_call
+        if call is None or not call.lists:
+            return False
+        new = replace(call, lists={}, options={})
+        as_chat = replace(call.prompt, raw=[{"role": "user", "content": call.prompt.question}])
+        for each in (new, replace(new, prompt=as_chat)):
+            TRL.call(lambda **_: [None] * len(call.responses), each)
+        try:
+            return any(lists != new.lists[chat] for chat, lists in call.lists.items())
+        except Exception:  # a function has added something that cannot be compared
+            return True
 
     def close(self) -> None:
-        if callable(close := getattr(self._function, "close", None)):
+        if callable(close := getattr(self.function, "close", None)):
             awaited(close())
 
 
 class FilterWorker:
     def __init__(self, spec: str, seed: int, model_path: str) -> None:
         """Raises ConfigError."""
-        self._filter = loading.load("rl.filter", spec, _context(seed, model_path))
-        if not callable(self._filter):
+        self.function = loading.load("rl.filter", spec, _context(seed, model_path))
+        if not callable(self.function):
             raise ConfigError(f"rl.filter = {spec!r} cannot be called")
         self.greeting: list[Any] = []
 
     def start(self, request: dict[str, Any]) -> Any:
-        reason = awaited(self._filter(Prompt.from_json(request["prompt"]), request["rewards"]))
+        reason = awaited(self.function(Prompt.from_json(request["prompt"]), request["rewards"]))
         return {"reason": None if reason is None else str(reason)}
 
 
@@ -127,30 +147,44 @@ def _answer(
         return calls.cancel(request["cancel"])
     call_id, ticket = request.pop("id", None), request.pop("ticket", None)
     ticket = ticket and Ticket(**ticket)
-    try:
-        with holding(ticket):
-            answer = workers[request.pop("spec")].start(request)
-    except Exception as e:  # the user's code
-        answer = failure(e)
+    worker, trace = workers[request.pop("spec")], calls.channel.trace(call_id)
+    # Comparing the arguments takes time. It matters once calls are repeated.
+    compares = request.pop("is_retry", False) or worker not in _called
+    _called.add(worker)
+    with trace.running():
+        try:
+            with holding(ticket):
+                answer = worker.start(request)
+        except Exception as e:  # the user's code
+            answer, compares = failure(e), True
+    found = {}
+    if compares and len(workers) > 1 and isinstance(worker, RewardWorker):
+        found["arguments_changed"] = worker.arguments_changed()
     if not inspect.isawaitable(answer):
-        return answer | _used(ticket)
-    call = _finish(answer, ticket)
+        trace.close()
+        return answer | found | _used(ticket, trace)
+    call = _finish(answer, ticket, trace, found)
     return awaited(call) if call_id is None else calls.start(call_id, call)
 
 
-async def _finish(answer: Awaitable[dict[str, Any]], ticket: Ticket | None) -> dict[str, Any]:
-    try:
-        with holding(ticket):
-            return await answer | _used(ticket)
-    except (Exception, SystemExit, asyncio.CancelledError) as e:  # the user's code
-        return failure(e) | _used(ticket)
+async def _finish(
+    pending: Awaitable[dict[str, Any]], ticket: Ticket | None, trace: Trace, found: dict[str, Any]
+) -> dict[str, Any]:
+    with contextlib.closing(trace), trace.running():
+        try:
+            with holding(ticket):
+                answer = await pending
+        except (Exception, SystemExit, asyncio.CancelledError) as e:  # the user's code
+            answer = failure(e)
+    return answer | found | _used(ticket, trace)
 
 
-def _used(ticket: Ticket | None) -> dict[str, Any]:
-    """Whether the call has asked a judge, and whether this process holds GPU memory or has failed
-    to read an image."""
+def _used(ticket: Ticket | None, trace: Trace) -> dict[str, Any]:
+    """What the call has met on the network, whether it has asked a judge, and whether this process
+    holds GPU memory or has failed to read an image."""
     on_gpu = getattr(sys.modules.get("torch.cuda"), "is_initialized", bool)()
     return {
+        "contact": vars(trace.contact),
         "asked": bool(ticket and ticket.asked),
         "on_gpu": on_gpu,
         "lost": _images and _images.lost,
@@ -168,13 +202,15 @@ def serve(
     calls = OverlappingCalls(os.dup(0), os.dup(1))
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)
+    network.install(is_worker=True)
     load = FilterWorker if key == "rl.filter" else functools.partial(RewardWorker, args=args)
     try:
         workers = {spec: load(spec, **plugin) for spec in specs}
     except ConfigError as e:
         calls.channel.send({"error": str(e)})
         return
-    greeting = {spec: worker.greeting for spec, worker in workers.items()}
+    linked = linked_sets({spec: worker.function for spec, worker in workers.items()})
+    greeting = {spec: [*worker.greeting, linked[spec]] for spec, worker in workers.items()}
     lists: dict[bool, Any] = {}
 
     def answer(request: dict[str, Any]) -> dict[str, Any]:

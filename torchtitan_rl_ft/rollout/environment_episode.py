@@ -25,7 +25,8 @@ from torchtitan_rl_ft.journal.drop_kinds import TOO_LONG
 from torchtitan_rl_ft.journal.episode_turns import TurnRow
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.plugins.connections import PARSING_ERRORS
-from torchtitan_rl_ft.plugins.outages import Call
+from torchtitan_rl_ft.plugins.network import Contact
+from torchtitan_rl_ft.plugins.outages import NETWORK_TRIES, Call, Result, Verdict
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rewards.weighted import ENVIRONMENT
@@ -49,7 +50,7 @@ T = TypeVar("T")
 
 ROLE_RESTARTED = "the rollout role was restarted"
 
-RESET = "reset"
+RESET, STEP = "reset", "step"
 
 
 class EnvironmentEpisode(Episode):
@@ -108,8 +109,7 @@ class EnvironmentEpisode(Episode):
     def close(self) -> None:
         assert self.acting is not None
         self.acting.cancel()
-        if self._outages:
-            self._outages.callers.discard(self)
+        self._stop_calling()
         self.acting.add_done_callback(lambda task: task.cancelled() or task.exception())
         self.acting.add_done_callback(lambda task: self._release())
 
@@ -149,41 +149,58 @@ class EnvironmentEpisode(Episode):
                     return self._prepare_reply()
             except InstanceLost as e:
                 self._release()
-                if not await self._is_excused(e):
+                verdict = await self._judge(e)
+                if verdict is Verdict.UNSCORED:
+                    await self._end("failed", str(e))
+                elif verdict is Verdict.MODEL:
                     losses += 1
                     await self._after_loss(e, losses, acts)
             except ValueError as e:  # the chat template refuses the environment's messages
                 await self._end("failed", str(e))
         self._release()
         self._acquit()
-        if self._outages:
-            self._outages.callers.discard(self)
+        self._stop_calling()
         self._conclude(state.end)
 
-    async def _is_excused(self, error: InstanceLost, *, disconnected: bool = False) -> bool:
-        """Whether an outage explains the failure of the last call. If so, the instance is released,
-        and this returns when the episode should try again. Raises ServiceDown."""
+    def _stop_calling(self) -> None:
+        if self._outages:
+            self._outages.callers.discard(self)
+        for call in self._calls.values():
+            call.close()
+
+    async def _judge(self, error: InstanceLost, contact: Contact | None = None) -> Verdict:
+        """Decide whose fault the failure of the last call is. After RETRY, the instance is
+        released, and the episode should try again. Raises ServiceDown."""
         self._loss, self._needs_new_worker = str(error), not error.worker_ended
         self._excused, call = False, self._calls.get(self._last)
         if call is None:
-            return False
-        resets, disconnected = self._last[0] == RESET, disconnected or error.disconnected
-        # Starting over repeats side effects, so "abandon" gives no benefit of the doubt.
-        strict = self._environment.pool.recovery == "abandon" and not (resets or disconnected)
-        malformed = any(f"raised {each.__name__}:" in str(error) for each in PARSING_ERRORS)
-        if error.worker_ended or (strict and malformed):
-            call.failed(str(error))
-            return False
-        self._excused = await call.excused(
-            str(error),
-            disconnected=disconnected,
-            hung=isinstance(error, CallTimeout),
-            strict=strict,
-            certain=isinstance(error, NoInstance) or (resets and call.has_worked),
+            return Verdict.MODEL
+        operation, contact = self._last[0], contact or error.contact
+        certain = isinstance(error, NoInstance) or (operation == RESET and call.has_worked)
+        # In a step, HTTP 403 and 404 refuse a request that the model has made.
+        by_service = (
+            certain or contact.failed or (contact.denied and not operation.startswith(STEP))
         )
-        if self._excused:
+        # Starting over repeats side effects, so "abandon" does it only for a service that is away.
+        abandons = self._environment.pool.recovery == "abandon" and operation != RESET
+        malformed = any(f"raised {each.__name__}:" in str(error) for each in PARSING_ERRORS)
+        if error.worker_ended or (abandons and malformed and not by_service):
+            call.close()
+            return Verdict.MODEL
+        hung = isinstance(error, CallTimeout)
+        harmful = abandons and (hung or contact.status == 500 or not by_service)
+        # `_after_loss` repeats an error of the environment's own.
+        repeats = (by_service or (hung and contact.used)) and not harmful
+        verdict = await call.failed(
+            Result(contact, str(error), by_service, hung),
+            NETWORK_TRIES if repeats else 1,
+            harmful=harmful,
+            certain=certain,
+        )
+        if verdict is Verdict.RETRY:
+            self._excused = True
             self._release()
-        return self._excused
+        return verdict
 
     async def _after_loss(self, error: InstanceLost, losses: int, acted: bool) -> None:
         """Wait for the next try, or end the episode. `acted`: the call was the step of the newest
@@ -224,7 +241,7 @@ class EnvironmentEpisode(Episode):
         except InstanceLost as e:
             self._release()
             if number == last and str(e).split(":")[:2] == str(suspect).split(":")[:2]:
-                return not (e.killed or await self._is_excused(e))
+                return not e.killed and await self._judge(e) is Verdict.MODEL
         return False
 
     def _trying(self, operation: str, turn: int = 0) -> None:
@@ -238,9 +255,9 @@ class EnvironmentEpisode(Episode):
             key = self._config.environment.key
             self._calls[self._last] = Call(self._outages, key, self._seed, operation)
 
-    def _succeeded(self) -> None:
+    def _succeeded(self, instance: Instance) -> None:
         if self._outages:
-            self._calls[self._last].succeeded()
+            self._calls[self._last].succeeded(instance.contact)
 
     async def _load(self) -> None:
         for row in self._partial.turns.pop(self.index, ()):
@@ -305,7 +322,7 @@ class EnvironmentEpisode(Episode):
         self._instance, start = await self._environment.pool.start(
             lambda instance: self._reset(instance, expected), fresh=self._needs_new_worker
         )
-        self._succeeded()
+        self._succeeded(self._instance)
         return self._instance, start
 
     def _row(self) -> dict[str, Any]:
@@ -335,7 +352,7 @@ class EnvironmentEpisode(Episode):
         if resumes and state.snapshot is not None:
             self._trying("restore")
             await self._call(instance.restore(state.snapshot))
-            return self._succeeded()
+            return self._succeeded(instance)
         mask = self._environment.pool.mask
         if change := reset_difference(old, new, mask):
             return f"reset gave another prompt for the same seed: {change}"
@@ -345,7 +362,7 @@ class EnvironmentEpisode(Episode):
                 step = await self._send(instance, turn)
                 change = step_difference(state, turn, step, mask)
                 if change and step.unreachable:
-                    raise InstanceLost(step.unreachable) from Disconnected()
+                    raise InstanceLost(step.unreachable) from Disconnected("", step.contact)
                 if change:
                     return f"the replay of turn {turn} gave another result: {change}"
         return None
@@ -355,22 +372,35 @@ class EnvironmentEpisode(Episode):
             step = await self._send(instance, len(self._state.turns))
         except CallTimeout as e:
             self._release()
-            if not await self._is_excused(e):
-                await self._end("timeout", str(e))
-            return
-        error, away = step.unreachable or step.error, bool(step.unreachable)
-        if not away and error:  # the next episode may need its worker to bring evidence
-            self._release()
-        if error and await self._is_excused(InstanceLost(error), disconnected=away):
-            return
+            return await self._after_timeout(e)
         if step.error:
-            return await self._end("error", step.error)
+            self._release()  # the next episode may need its worker to bring evidence
+            verdict = await self._judge(InstanceLost(step.error), step.contact)
+            if verdict is not Verdict.RETRY:
+                await self._end("error" if verdict is Verdict.MODEL else "failed", step.error)
+            return
+        if step.unreachable:
+            verdict = await self._judge(InstanceLost(step.unreachable), step.contact)
+            if verdict is Verdict.RETRY:
+                return
+            # If the service works for other calls, the model gets the error as its observation.
+            if verdict is Verdict.UNSCORED and not self._calls[self._last].saw_service_up:
+                return await self._end("failed", step.unreachable)
         try:
             observation = observe(self._state, len(self._state.turns), step)
         except ValueError as e:  # the chat template refuses what the reply has led to
             return await self._end("error" if step.ask or self._outages else "failed", str(e))
         observation.took_s = self.times.unsettled_s
         await self._record(observation, step.snapshot)
+
+    async def _after_timeout(self, error: CallTimeout) -> None:
+        verdict = await self._judge(error)
+        if verdict is Verdict.MODEL or (
+            verdict is Verdict.UNSCORED and self._config.environment.timeout_reward is not None
+        ):
+            await self._end("timeout", str(error))
+        elif verdict is Verdict.UNSCORED:
+            await self._end("failed", str(error))
 
     def _cue(self, number: int) -> Cue:
         return self._state.cue(number, self.index)
@@ -382,7 +412,7 @@ class EnvironmentEpisode(Episode):
         message, cue = state.sent(turn), self._cue(number)
         step = await self._call(instance.step(message, state.start.id, number, cue))
         if not (step.error or step.unreachable):
-            self._succeeded()
+            self._succeeded(instance)
         if step.ask and step.ask.opens:  # the caller tokenizes a whole prompt
             await fairness.turn(sum(len(each["content"]) for each in step.messages))
         return step
@@ -397,7 +427,7 @@ class EnvironmentEpisode(Episode):
     async def _rewards(self, instance: Instance) -> tuple[float | None, dict[str, Score]]:
         self._trying("get_reward")
         found = await self._call(instance.finish(self._prompt, self.response(), self._outages))
-        self._succeeded()
+        self._succeeded(instance)
         return found
 
     async def _end(self, outcome: Outcome, error: str = "") -> None:
@@ -449,4 +479,4 @@ class EnvironmentEpisode(Episode):
 def _operation(reply: Message) -> str:
     """Steps that call the same tools are evidence for each other."""
     calls = [call for call in reply.get("tool_calls") or () if not call.get("error")]
-    return " ".join(["step", *sorted({call["function"]["name"] for call in calls})])
+    return " ".join([STEP, *sorted({call["function"]["name"] for call in calls})])

@@ -19,11 +19,13 @@ from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.data.dialogue import ChatFormat
 from torchtitan_rl_ft.environments.pool import EnvironmentPool
 from torchtitan_rl_ft.environments.processes import Disconnected
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.call_log import CallLog, plugins_folder, take_crashes
 from torchtitan_rl_ft.plugins.guard import CallGuard
 from torchtitan_rl_ft.plugins.history import PluginHistory
-from torchtitan_rl_ft.plugins.outages import DOUBT_S, Call, Outages, ServiceDown
+from torchtitan_rl_ft.plugins.outages import Call, Outages, Result, ServiceDown
 from torchtitan_rl_ft.plugins.stacks import summarize
 from torchtitan_rl_ft.rewards.failure_limit import FailureLimit, FailureLimits
 from torchtitan_rl_ft.rewards.filters import InProcessFilter, WorkerFilter
@@ -163,6 +165,7 @@ async def open_environment(
     *,
     recovers: bool = True,
     epochs_per_step: float = 0.0,
+    events: EventSink | None = None,
 ) -> AsyncIterator[JobEnvironment | None]:
     """None if the job has no environment. Without `recovers`, no failure is retried or waited for.
     Raises ConfigError."""
@@ -172,8 +175,8 @@ async def open_environment(
         return
     chat = ChatFormat(config, codec, context.model_path, warn)
     if recovers:
-        outages = _outages(resolved, warn)
-        pool = await _open_after_outage(resolved, warn, step)
+        outages = _outages(resolved, warn, events)
+        pool = await _open_after_outage(resolved, warn, step, outages)
     else:
         pool, outages = await EnvironmentPool.open(resolved, warn, step), None
     pool.epochs_per_step = epochs_per_step
@@ -187,30 +190,44 @@ async def open_environment(
         yield environment
 
 
-def _outages(resolved: Resolved, warn: Callable[[str], None]) -> Outages:
-    limit_s = resolved.sections.environment.outage_timeout_s
-    is_set = resolved.is_set("environment.outage_timeout_s")
-    return Outages(limit_s, limit_s if is_set else DOUBT_S, warn)
+def _outages(resolved: Resolved, warn: Callable[[str], None], events: EventSink | None) -> Outages:
+    """Without `events`, an outage is only a warning."""
+
+    def report(name: str, cause: str, lasted_s: float | None) -> None:
+        if events is None:
+            return warn(f"the service of {name}: {cause}")
+        ev.emit(
+            events,
+            ev.Fault,
+            phase=ev.Symptom.SERVICE,
+            verdict=ev.Verdict.PERSISTENT if lasted_s is None else ev.Verdict.CLEARED,
+            parts=[f"service of {name}"],
+            cause=cause,
+            lost_s=round(lasted_s or 0.0, 3),
+        )
+
+    rl, limit_s = resolved.sections.rl, resolved.sections.environment.outage_timeout_s
+    return Outages(limit_s, rl.groups_per_step * rl.samples_per_prompt, warn, report)
 
 
 async def _open_after_outage(
-    resolved: Resolved, warn: Callable[[str], None], step: Callable[[], int]
+    resolved: Resolved, warn: Callable[[str], None], step: Callable[[], int], outages: Outages
 ) -> EnvironmentPool:
     """Wait for an environment that this run has opened before. A new job waits only for a failed
     connection, because its code may have changed. Raises ConfigError."""
-    call = Call(_outages(resolved, warn), resolved.sections.environment.key, None)
-    while True:
-        call.begin()
-        try:
-            return await EnvironmentPool.open(resolved, warn, step)
-        except ConfigError as e:
-            may_pass = start_count() > 1 or isinstance(e.__cause__, Disconnected)
-            if not (may_pass and holds_run(resolved)):
-                raise
+    with contextlib.closing(Call(outages, resolved.sections.environment.key, None)) as call:
+        while True:
+            call.begin()
             try:
-                await call.excused(str(e), disconnected=True, certain=True)
-            except ServiceDown as down:
-                raise ConfigError(str(down)) from e
+                return await EnvironmentPool.open(resolved, warn, step)
+            except ConfigError as e:
+                may_pass = start_count() > 1 or isinstance(e.__cause__, Disconnected)
+                if not (may_pass and holds_run(resolved)):
+                    raise
+                try:
+                    await call.failed(Result(error=str(e), by_service=True), 1, certain=True)
+                except ServiceDown as down:
+                    raise ConfigError(str(down)) from e
 
 
 @contextlib.asynccontextmanager
@@ -222,6 +239,7 @@ async def open_scorer(
     environment: JobEnvironment | None = None,
     epochs_per_step: float = 0.0,
     images: Path | None = None,
+    events: EventSink | None = None,
 ) -> AsyncIterator[Scorer]:
     """Load `rl.reward` and `rl.filter`. A process may have only one scorer open at a time. Raises
     ConfigError, OSError."""
@@ -249,7 +267,7 @@ async def open_scorer(
         limit = stack.enter_context(contextlib.closing(FailureLimit(history, limits)))
         ask = await _open_filter(resolved, context, guard, limit, stack)
         given = environment.rewards if environment else ()
-        outages = _outages(resolved, warn)
+        outages = _outages(resolved, warn, events)
         rewards = await open_rewards(
             resolved,
             context,

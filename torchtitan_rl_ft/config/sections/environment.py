@@ -57,9 +57,10 @@ class EnvironmentSection:
     timeout_s: Annotated[PositiveFloat, MUTABLE] = 300.0
     """Seconds after which a call of the environment is killed, which ends its episode."""
 
-    outage_timeout_s: Annotated[PositiveFloat, MUTABLE] = 300.0
+    outage_timeout_s: Annotated[PositiveFloat, MUTABLE] = 1800.0
     """Seconds for which samples wait while the service of the environment or of a reward is
-    unavailable. Then the job ends, and a resume retries their prompts. Applies to every job."""
+    unavailable. Then the job saves and ends, and a resume retries their prompts. Applies to every
+    job."""
 
     error_reward: Annotated[float | None, SHAPES_SAMPLES, SHAPES_SCORES] = None
     """The reward of a sample that made the environment or a reward function fail, or that reached

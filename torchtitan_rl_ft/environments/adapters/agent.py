@@ -32,6 +32,7 @@ from torchtitan_rl_ft.environments.protocol import Environment, Message, Tool, w
 from torchtitan_rl_ft.environments.results import BadResult
 from torchtitan_rl_ft.plugins.connections import disconnected
 from torchtitan_rl_ft.plugins.loading import describe_error, find
+from torchtitan_rl_ft.plugins.network import current_contact
 
 GIVEN = ("base_url", "api_key", "model", "messages", "row", "seed", "options")
 STOP_S = 10.0
@@ -243,7 +244,8 @@ class _Run:
             ) from error
         if error is None:
             return
-        in_doubt = isinstance(error, BadResult | TimeoutError) or disconnected(error)
+        by_service = disconnected(error) or current_contact().failed
+        in_doubt = by_service or isinstance(error, BadResult | TimeoutError)
         if self.exchanges.delivered and not in_doubt:
             text = describe_error(error).encode(errors="replace").decode()  # it may quote a reply
             raise ModelError(f"the agent raised {text}") from error

@@ -11,6 +11,7 @@ from typing import Any
 
 from torchtitan_rl_ft.concurrency.tasks import in_background
 from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.plugins.network import Contact
 from torchtitan_rl_ft.plugins.stacks import DUMP_SIGNAL
 from torchtitan_rl_ft.plugins.workers.channel import Channel, WorkerTimeout
 from torchtitan_rl_ft.run_folder import ProcessId
@@ -26,13 +27,17 @@ class WorkerDied(Exception):
 class CallCancelled(WorkerTimeout):
     """A late call was cancelled, and its worker goes on with the others."""
 
-    def __init__(self, message: str, stalled_s: float) -> None:
-        super().__init__(message)
+    def __init__(self, timeout: WorkerTimeout, stalled_s: float) -> None:
+        super().__init__(str(timeout), timeout.contact)
         self.stalled_s = stalled_s
 
 
 class WorkerRefused(WorkerDied):
     """The worker cannot work, and said why."""
+
+    def __init__(self, message: str = "", contact: Contact | None = None) -> None:
+        super().__init__(message)
+        self.contact = contact or Contact()
 
 
 class StackLog:
@@ -109,7 +114,7 @@ class Worker:
                 return await self._channel.result(call_id, left_s)
             except WorkerTimeout as e:
                 answer = await self.ask({"cancel": call_id}, EXIT_GRACE_S)
-                raise CallCancelled(str(e), answer.get("stalled_s", timeout_s)) from e
+                raise CallCancelled(e, answer.get("stalled_s", timeout_s)) from e
             except (EOFError, OSError) as e:
                 raise await self._death() from e
         finally:

@@ -109,7 +109,8 @@ def _settled(record: FaultRecord, now_mono_s: float) -> bool:
 def _fault(record: FaultRecord) -> Alert:
     data = {"role": record.role, "parts": list(record.parts), "nodes": list(record.nodes)}
     found = {"cause": record.cause, "symptom": record.symptom, "verdict": record.verdict}
-    severity = "error" if record.symptom == ev.Symptom.STORAGE else "warning"
+    job_waits = record.symptom in (ev.Symptom.STORAGE, ev.Symptom.SERVICE)
+    severity = "error" if job_waits else "warning"
     text = f"fault in step {record.step}: {record.line()}"
     return Alert("fault", severity, text, record.step, {**data, **found})
 

@@ -1,0 +1,195 @@
+"""What a call's trace sees of real clients, against servers on the loopback interface."""
+
+import asyncio
+import contextlib
+import multiprocessing
+import socket
+import subprocess
+import threading
+import time
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+
+import aiohttp
+import httpx
+import openai
+import pytest
+import requests
+from local_service import Service
+
+from torchtitan_rl_ft.plugins import network
+from torchtitan_rl_ft.plugins.network import Contact, Trace
+from torchtitan_rl_ft.plugins.workers.child import failure
+
+
+@pytest.fixture(scope="module", params=["http", "https"])
+def service(request, tmp_path_factory):
+    """The first part of a path is the status."""
+    network.install(is_worker=False)
+    folder = tmp_path_factory.mktemp("tls") if request.param == "https" else None
+    with Service(lambda path: int(path.split("/")[1]), tls_folder=folder) as service:
+        yield service
+
+
+@pytest.fixture(autouse=True)
+def no_proxy(monkeypatch):
+    monkeypatch.setenv("no_proxy", "*")
+
+
+def traced(function):
+    """The contact of a call, as its pool would see it."""
+    with contextlib.closing(Trace()) as trace, trace.running():
+        try:
+            function()
+        except Exception as e:
+            return Contact.of(failure(e))
+    return trace.contact
+
+
+async def with_aiohttp(url, tls):
+    async with aiohttp.ClientSession() as session:
+        await (await session.get(url, ssl=tls)).json()
+
+
+async def with_async_httpx(url, tls):
+    async with httpx.AsyncClient(verify=tls) as client:
+        await client.get(url)
+
+
+def with_openai(url, tls):
+    inner = httpx.Client(verify=tls)
+    with openai.OpenAI(base_url=url, api_key="none", max_retries=0, http_client=inner) as client:
+        client.models.list()
+
+
+def in_pool(url, tls):
+    with ThreadPoolExecutor() as pool:
+        pool.submit(httpx.get, url, verify=tls).result()
+
+
+def in_thread(url, tls):
+    thread = threading.Thread(target=httpx.get, args=[url], kwargs={"verify": tls})
+    thread.start()
+    thread.join()
+
+
+CLIENTS = {
+    "httpx": lambda url, tls: httpx.get(url, verify=tls),
+    "urllib": lambda url, tls: urllib.request.urlopen(url, context=tls).close(),
+    "aiohttp": lambda url, tls: asyncio.run(with_aiohttp(url, tls)),
+    "async httpx": lambda url, tls: asyncio.run(with_async_httpx(url, tls)),
+    "openai": with_openai,
+    "pool": in_pool,
+    "thread": in_thread,
+}
+
+
+@pytest.mark.parametrize("client", CLIENTS)
+def test_the_status_is_seen_even_if_the_client_ignores_it(service, client):
+    def call(status):
+        with contextlib.suppress(Exception):
+            CLIENTS[client](f"{service.url}/{status}", service.trust)
+
+    for status in (200, 400, 404, 429, 500, 522):
+        found = traced(lambda status=status: call(status))
+        assert found == Contact((service.address,), status)
+        assert found.failed == (status > 404) and found.denied == (status == 404)
+
+
+def test_a_connection_that_was_opened_earlier_is_seen(service):
+    with requests.Session() as session:
+        for status in (200, 500, 200):
+            url = f"{service.url}/{status}"
+            found = traced(lambda url=url: session.get(url, verify=service.certificate))
+            assert found == Contact((service.address,), status)
+    assert service.connections_of_last(3) == 1
+
+
+def test_a_failure_is_not_hidden_by_a_later_response(service):
+    urls = [f"{service.url}/{status}" for status in (200, 503, 200)]
+    assert traced(lambda: [httpx.get(url, verify=service.trust) for url in urls]).status == 503
+
+
+async def test_overlapping_calls_of_one_session_keep_their_own_evidence(service):
+    async def call(session, status):
+        with contextlib.closing(Trace()) as trace, trace.running():
+            if status:
+                await (await session.get(f"{service.url}/{status}", ssl=service.trust)).read()
+            await asyncio.sleep(0.01)
+        return trace.contact.status, trace.contact.used
+
+    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=2)) as session:
+        statuses = [200, 0, 500, 429] * 5
+        found = await asyncio.gather(*(call(session, status) for status in statuses))
+    assert found == [(status, bool(status)) for status in statuses]
+
+
+def test_a_request_without_a_response_and_a_refused_connection_are_failures():
+    network.install(is_worker=False)
+
+    def hides_the_error(port):
+        with contextlib.suppress(requests.RequestException):
+            requests.get(f"http://127.0.0.1:{port}", timeout=0.05)
+        raise KeyError("score")
+
+    with socket.socket() as deaf:
+        deaf.bind(("127.0.0.1", 0))
+        port = deaf.getsockname()[1]
+        name = (f"127.0.0.1:{port}",)
+        assert traced(lambda: hides_the_error(port)) == Contact(name, unreachable=True)
+        deaf.listen()
+        assert traced(lambda: hides_the_error(port)) == Contact(name, unanswered=True)
+
+
+def pool_timeout():
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        pool.apply_async(time.sleep, [60]).get(0.05)
+
+
+def closed_pipe():
+    with subprocess.Popen(["true"], stdin=subprocess.PIPE, bufsize=0) as child:
+        child.wait()
+        child.stdin.write(b"1")
+
+
+async def closed_async_pipe():
+    child = await asyncio.create_subprocess_exec("true", stdin=subprocess.PIPE)
+    await child.wait()
+    child.stdin.write(b"1")
+    await child.stdin.drain()
+
+
+async def silent_child():
+    child = await asyncio.create_subprocess_exec("sleep", "60", stdout=subprocess.PIPE)
+    try:
+        await asyncio.wait_for(child.stdout.readline(), 0.05)
+    finally:
+        child.kill()
+        await child.wait()
+
+
+def dead_peer():
+    ours, theirs = multiprocessing.Pipe()
+    with ours:
+        ours.send(1)
+        theirs.close()
+        ours.recv()
+
+
+def wrapped_timeout():
+    raise RuntimeError("the program is too slow") from TimeoutError()
+
+
+@pytest.mark.parametrize(
+    "function",
+    [pool_timeout, closed_pipe, closed_async_pipe, silent_child, dead_peer, wrapped_timeout],
+)
+def test_local_failures_are_no_contact(function):
+    network.install(is_worker=False)
+
+    def call():
+        with pytest.raises(Exception) as raised:
+            asyncio.run(function()) if asyncio.iscoroutinefunction(function) else function()
+        raise raised.value
+
+    assert traced(call) == Contact()
