@@ -13,7 +13,8 @@ from compat.harness import unpack
 from compat.releases import RELEASES
 from waiting import until
 
-from torchtitan_rl_ft.config.resolve import AS_JSON, resolve
+from torchtitan_rl_ft.config.derived.source_json import AS_JSON
+from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt

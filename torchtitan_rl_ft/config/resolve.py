@@ -17,7 +17,11 @@ import msgspec
 from torchtitan_rl_ft.compat.released_recipes import released_values
 from torchtitan_rl_ft.config.derived import decay, mirror
 from torchtitan_rl_ft.config.derived.homes import Home, former_homes, on_its_own
-from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
+from torchtitan_rl_ft.config.derived.source_json import (
+    AS_JSON,
+    KEPT_JSON,
+    sends_own_prompts_to_workers,
+)
 from torchtitan_rl_ft.config.derived.start_state import StartOptions, holds_run
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading import limit_order
@@ -48,8 +52,6 @@ from torchtitan_rl_ft.run_folder import RunFolder
 
 _CLIP_AGAINST = "rl.clip_against"
 _KEPT_LOSS = "the run keeps the loss that it began with"
-AS_JSON = "rl.data_source_as_json"
-_KEPT_JSON = "the run began in a release that gave workers JSON values"
 
 
 @dataclass(frozen=True)
@@ -275,8 +277,8 @@ class Resolved:
         is_released = "data.chat_template" not in origins  # that key came with the implied decay
         if is_released and decay.named_by(job) and job.get(decay.RATIO) == 0:
             job = job.with_choice(decay.RATIO, 0.0, decay.KEPT)
-        if is_released and _sends_own_prompts_to_workers(job):
-            job = job.with_choice(AS_JSON, True, _KEPT_JSON)
+        if is_released and sends_own_prompts_to_workers(job.sections):
+            job = job.with_choice(AS_JSON, True, KEPT_JSON)
         if _CLIP_AGAINST not in origins and job.can_clip_against_engine:
             return job.with_choice(_CLIP_AGAINST, "engine", _KEPT_LOSS)
         return job
@@ -334,14 +336,6 @@ def resolve_overrides(
     return _with_json_of_run(_with_named_decay(_with_loss_of_run(on_its_own(draft.finish()))))
 
 
-def _sends_own_prompts_to_workers(job: Resolved) -> bool:
-    """A reward that ran inside the rollout role has always got a source's own types."""
-    rl = job.sections.rl
-    is_own = not (job.sections.data.path or rl.data_source.startswith("torchtitan_rl_ft."))
-    in_file = any(PluginSpec.parse(spec).is_file for spec in reward_specs(rl.reward))
-    return is_own and (in_file or rl.isolate_rewards or bool(job.sections.environment.key))
-
-
 def _with_json_of_run(job: Resolved) -> Resolved:
     """A resumed run's rewards keep the types that they were written for, unless the job says
     otherwise."""
@@ -349,8 +343,8 @@ def _with_json_of_run(job: Resolved) -> Resolved:
         return job
     with contextlib.suppress(ConfigError):  # no run is there
         origin = Resolved.read(job.run_folder.path, only_to_look=True).origins[AS_JSON]
-        if origin.detail == _KEPT_JSON and (holds_run(job) or StartOptions.of(job).debugging):
-            return job.with_choice(AS_JSON, True, _KEPT_JSON)
+        if origin.detail == KEPT_JSON and (holds_run(job) or StartOptions.of(job).debugging):
+            return job.with_choice(AS_JSON, True, KEPT_JSON)
     return job
 
 

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, cast
 
 from torchtitan_rl_ft.config.derived.model_folder import model_errors
 from torchtitan_rl_ft.config.derived.plugin_spec import BUILT_IN_REWARDS, reward_specs
+from torchtitan_rl_ft.config.derived.source_json import AS_JSON
 from torchtitan_rl_ft.config.loading.command_line import Override
-from torchtitan_rl_ft.config.resolve import AS_JSON, Resolved
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.data.rendering import Renderer
 from torchtitan_rl_ft.images.marks import Mark, marks_in
@@ -41,6 +41,7 @@ from torchtitan_rl_ft.rollout.reward_probe import (
 from torchtitan_rl_ft.rollout.source_types import WatchedSource, type_warning
 
 if TYPE_CHECKING:
+    from torchtitan_rl_ft.config.resolve import Resolved
     from torchtitan_rl_ft.data.prompt_source import DatasetSource
     from torchtitan_rl_ft.rollout.episode_state import EpisodeStart
 

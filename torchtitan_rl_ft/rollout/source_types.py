@@ -13,15 +13,18 @@ import json
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import is_dataclass, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from torchtitan_rl_ft.config.resolve import AS_JSON, Resolved
+from torchtitan_rl_ft.config.derived.source_json import AS_JSON
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.plugins.protocols import DataSource, Prompt, describe_prompt
 from torchtitan_rl_ft.plugins.typed_json import plain
 from torchtitan_rl_ft.rewards.functions import RewardFailed
 from torchtitan_rl_ft.rewards.weighted import WeightedRewards
 from torchtitan_rl_ft.rollout.reward_probe import reward_of, right_and_wrong
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.config.resolve import Resolved
 
 
 class WatchedSource:
@@ -65,11 +68,19 @@ async def type_warning(
         f"{describe_prompt(prompt)} has {_difference(prompt)}. Your code gets {names[0]}, and with "
         f"{AS_JSON} = {json.dumps(not job.get(AS_JSON))} it would get {names[1]}"
     )
-    suits = False
+
+    async def reward(form: Prompt, text: str) -> float:
+        assert rewards is not None
+        try:
+            return reward_of(await rewards.judge(form, [codec.as_sampled(text)]))
+        except RewardFailed:  # such as a KeyError for a key of the other form
+            return -math.inf
+
+    suits = False  # it has told a right answer from a wrong one, equally in both forms
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(job.sections.rl.reward_timeout_s):
             for right, wrong in right_and_wrong(prompt, texts) if rewards else ():
-                now, other = [await _reward(rewards, codec, form, right) for form in forms]
+                now, other = [await reward(form, right) for form in forms]
                 if other > now:
                     shown = "no reward" if now == -math.inf else f"{now:g}"
                     return (
@@ -78,20 +89,13 @@ async def type_warning(
                     )
                 if now > other:
                     return None
-                suits = suits or -math.inf < await _reward(rewards, codec, forms[0], wrong) < now
+                suits = suits or -math.inf < await reward(forms[0], wrong) < now
     if suits or job.given(AS_JSON):
         return None
     return (
         f"{fact}. Releases differ in this, so check which your code expects, and set that key to "
         "true or false to end this warning"
     )
-
-
-async def _reward(rewards: WeightedRewards, codec: Codec, prompt: Prompt, text: str) -> float:
-    try:
-        return reward_of(await rewards.judge(prompt, [codec.as_sampled(text)]))
-    except RewardFailed:  # such as a KeyError for a key of the other form
-        return -math.inf
 
 
 def _in_json(prompt: Prompt) -> Prompt:
