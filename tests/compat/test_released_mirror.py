@@ -5,8 +5,11 @@ import sys
 
 import pytest
 
+from torchtitan_rl_ft.rollout.dumps import load_dump
+
 from .harness import Workspace, unpack_mirror
-from .releases import FOURTH
+from .releases import FIFTH, FOURTH
+from .script_run import assert_rewards_are_the_scripts
 from .stored_mirror import manifest_of
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
@@ -48,6 +51,20 @@ def test_the_killed_run_continues_and_is_uploaded(workspace, tmp_path_factory, s
     assert (uploaded["run"], uploaded["step"]) == (released["run"], 8)
     (export,) = mirror.glob("export-step-8-*")
     assert content(export) == content(workspace.run / "export")
+
+
+def test_the_unchanged_script_continues_its_run_at_another_path(tmp_path, tmp_path_factory):
+    lost = Workspace(tmp_path_factory.mktemp("lost"), FIFTH).restore()
+    if not lost.has_usable_objects():
+        pytest.skip("under another minor version of Python, the script is another experiment")
+    with Workspace(tmp_path, FIFTH) as workspace:
+        released = manifest_of(mirror := unpack_mirror(tmp_path, FIFTH))
+        workspace.start_job("--training.steps", 5)
+        assert workspace.exit_code() == 0, workspace.log()
+    before, after = (load_dump(w.run / "rollouts/5.safetensors") for w in (lost, workspace))
+    assert [s.prompt_ids for s in after.samples()] == [s.prompt_ids for s in before.samples()]
+    assert_rewards_are_the_scripts(after)
+    assert (manifest_of(mirror)["run"], manifest_of(mirror)["step"]) == (released["run"], 5)
 
 
 def test_another_experiment_is_refused(workspace):
