@@ -58,6 +58,8 @@ QUIET_EXIT := PYTHONWARNINGS="ignore:builtin type swig:DeprecationWarning"
 PYTEST := $(QUIET_EXIT) $(BIN)/python -m pytest -q
 REGULAR := not soak and not slurm and not cluster
 PARALLEL := -n $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart 0
+# Naming them spares each worker the import of all other test files.
+CI_FILES = $(sort $(shell grep -rlw --include='test_*.py' 'pytest\.mark\.ci' tests))
 
 test-fast: environment
 	@$(PYTEST) $(PARALLEL) -m "$(REGULAR) and not extended and not alone" --ignore tests/jobs \
@@ -73,13 +75,13 @@ test-extended: environment
 	@$(PYTEST) $(PARALLEL) -m "$(REGULAR) and extended" $(ARGS)
 
 test-ci: environment
-	@$(PYTEST) $(PARALLEL) -m ci $(ARGS)
+	@$(PYTEST) $(PARALLEL) -m ci $(CI_FILES) $(ARGS)
 
 test-left-out: environment
 	@$(PYTEST) $(PARALLEL) -m "$(REGULAR) and extended and not ci" $(ARGS)
 
 ci-plan: environment
-	@$(PYTEST) -m ci --collect-only --disable-warnings $(ARGS)
+	@$(PYTEST) -m ci --collect-only --disable-warnings $(CI_FILES) $(ARGS)
 
 soak: environment
 	@mkdir -p benchmarks/results

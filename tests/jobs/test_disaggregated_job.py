@@ -11,7 +11,7 @@ from job_run import CONFIG
 from torchtitan_rl_ft.events.log import Kind
 
 pytest.importorskip("nixl_cu13", reason="the KV transfer needs the extra ucx")
-pytestmark = [pytest.mark.extended, pytest.mark.ci, pytest.mark.alone, pytest.mark.timeout(480)]
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(480)]
 
 PREFILL, DECODE = "engine-0", "engine-1"
 KEYS = """

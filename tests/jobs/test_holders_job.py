@@ -22,7 +22,7 @@ from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.weights.manifest import MANIFEST_FILE
 
 pytest.importorskip("nixl_cu13", reason="weights over UCX need the extra ucx")
-pytestmark = [pytest.mark.extended, pytest.mark.ci, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
 LIMIT_S = 90.0
 START_LIMIT_S = 240.0

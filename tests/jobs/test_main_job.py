@@ -4,6 +4,7 @@ all sides."""
 from __future__ import annotations
 
 import asyncio
+import json
 import math
 import os
 import subprocess
@@ -22,12 +23,16 @@ from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 from grafana_dashboard import ALERTS, metric_names, queries
 from job_run import COMMAND, CONFIG, Job
+from otlp_receiver import OtlpReceiver
 from prometheus_client.parser import text_string_to_metric_families
 from run_events import read_jsonl
+from shown_responses import saved_data
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from trace_events import check, load
 
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.events.log import EventList, Kind
+from torchtitan_rl_ft.events.types import decode
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.journal.drop_kinds import KINDS, PREFIX
@@ -40,7 +45,7 @@ from torchtitan_rl_ft.run_folder import SECRET_ENV
 from torchtitan_rl_ft.serving.service import ServingService
 from torchtitan_rl_ft.trainer.train_dumps import load_train_dump
 
-pytestmark = [pytest.mark.extended, pytest.mark.ci, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.extended, pytest.mark.ci, pytest.mark.timeout(300)]
 
 STEPS = 8
 GROUPS_PER_STEP = 4  # as in rl_ft_debug.toml
@@ -49,9 +54,14 @@ DUMPS = (
     *("--rollout.save_debug_rollout_data", "rollouts/{rollout_id}.safetensors"),
     *("--rollout.save_debug_train_data", "trained/{rollout_id}.safetensors"),
 )
+OBSERVERS = (
+    *("--metrics.enable_tensorboard", "--metrics.enable_wandb", "--otel.export_interval_s", "0.5"),
+    *("--observability.profile_steps", "6-7", "--observability.profile_engines"),
+)
 ENGINES = ("engine-0", "engine-1")
 RELAY = "relay-0"
 ROLES = ("lighthouse", "serving", "rollout", "trainer-0", "trainer-1")
+EXPORTING = {"supervisor", *ROLES}
 METRICS = (
     "step",
     "loss",
@@ -105,6 +115,7 @@ class Done:
     job: Job
     exit_code: int
     live: Live
+    collector: OtlpReceiver
 
 
 @pytest.fixture(scope="session")
@@ -117,11 +128,14 @@ def routes(tmp_path_factory) -> dict[str, list[tuple[str, str]]]:
 @pytest.fixture(scope="session")
 def done(tmp_path_factory, routes) -> Iterator[Done]:
     path = tmp_path_factory.mktemp("main-job") / "run"
-    with Job(path) as job:
+    with OtlpReceiver() as collector, Job(path) as job:
+        job.env.pop("WANDB_MODE", None)
         job.start_holdable(
             "--training.steps",
             str(STEPS),
             *DUMPS,
+            *OBSERVERS,
+            *("--otel.endpoint", collector.endpoint),
             "--observability.on_event",
             "tee -a alerts.jsonl",
         )
@@ -131,7 +145,7 @@ def done(tmp_path_factory, routes) -> Iterator[Done]:
         live = look(job, routes)
         assert job.process_of("trainer-0").alive(), "the job was over before all was seen"
         job.release_rewards()
-        yield Done(job, job.end(), live)
+        yield Done(job, job.end(), live, collector)
 
 
 def look(job: Job, routes: dict[str, list[tuple[str, str]]]) -> Live:
@@ -451,6 +465,77 @@ def test_every_train_record_has_its_rollout_twin(done):
         gap = record.arrays["policy_logprobs"] - twin.batch.arrays["logprobs"]
         assert np.abs(gap[trained]).max() < 1e-3
         assert np.abs(record.arrays["ratio"][trained] - 1).max() < 1e-3
+
+
+# What it exported ---------------------------------------------------------------------------
+
+
+def test_each_role_exports_its_events_and_spans(done):
+    job, receiver = done.job, done.collector
+    told = {(r.resource["rl_ft.name"], r.attributes["kind"]) for r in receiver.logs if _ours(r)}
+    assert {name for name, _ in told} == EXPORTING
+    written = {(e.name, str(e.kind)) for e in job.events() if e.name in EXPORTING}
+    assert told == written
+    spans = {(s.resource["rl_ft.name"], s.name) for s in receiver.spans}
+    assert {("rollout", "step"), ("rollout", "rollout"), ("trainer-0", "train")} <= spans
+    assert {("trainer-0", "publish"), ("serving", "install")} <= spans
+    steps = {s.attributes["step"]: s.raw for s in receiver.spans if s.name == "step"}
+    assert sorted(steps) == list(range(1, STEPS + 1))
+    losses = {p.attributes["step"]: p.raw for p in receiver.points if p.name == "rl_ft_loss"}
+    assert {step: p.as_double for step, p in losses.items()} == {
+        line["step"]: line["loss"] for line in job.metrics()
+    }
+
+
+def test_every_event_of_the_job_fits_its_type(done):
+    job = done.job
+    assert [decode(event) for event in job.events()]
+
+
+def _ours(record) -> bool:
+    return record.name.startswith("rl_ft.")
+
+
+def test_the_token_of_the_run_is_not_exported(done):
+    for secret in (done.live.token.encode(), b"Bearer"):
+        assert not any(secret in body for body in done.collector.bodies)
+
+
+def test_tensorboard_and_wandb_hold_each_step_once(done):
+    job = done.job
+    shown = EventAccumulator(str(job.folder.path / "tb"), size_guidance={"scalars": 0})
+    shown.Reload()
+    rewards = [(s.step, s.value) for s in shown.Scalars("reward/mean")]
+    expected = [(m["step"], m["reward/mean"]) for m in job.metrics()]
+    assert [s for s, _ in rewards] == [s for s, _ in expected]
+    assert [v for _, v in rewards] == pytest.approx([v for _, v in expected])
+    assert len(list((job.folder.path / "wandb").glob("offline-run-*/run-*.wandb"))) == 1
+    assert not [e for e in job.events(Kind.WARN) if "cannot write metrics" in str(e.cause)]
+
+
+def test_wandb_and_the_saved_page_have_the_responses_of_each_step(done):
+    job = done.job
+    run = job.folder.path
+    assert job.command("report", str(run), "--html").returncode == 0
+    data = saved_data(run / "report.html")
+    assert data["api/status"]["outcome"] == "complete"
+    (curve,) = data["api/status"]["reward_curves"].values()
+    assert [y for _, y in curve] == pytest.approx([m["reward/mean"] for m in job.metrics()])
+    assert [each["step"] for each in data["responses"]] == list(range(1, STEPS + 1))
+    for each in data["responses"]:
+        (file,) = run.glob(f"wandb/offline-*/files/media/table/responses_{each['step']}_*")
+        best = each["best"][0]
+        first = json.loads(file.read_text())["data"][0]
+        assert first[:3] == [each["step"], best["row"], best["prompt"]]
+
+
+def test_trainer_and_engine_are_profiled_in_these_steps(done):
+    job = done.job
+    found = [p.relative_to(job.folder.profiles) for p in job.folder.profiles.rglob("*.json.gz")]
+    trainers = sorted(str(p) for p in found if p.parts[0].startswith("step_"))
+    assert trainers == [f"step_{k}/trainer-{n}.0.json.gz" for k in (6, 7) for n in (0, 1)]
+    engines = sorted(p.name for p in found if p.parts[0] == "engines_6-7")
+    assert engines == [f"{name}-TP-0.trace.json.gz" for name in ENGINES]
 
 
 # Who may ask --------------------------------------------------------------------------------

@@ -1,7 +1,9 @@
 """One real job with a user's data file and reward file, from the CSV to the exported model. The
-reward kills its worker on one prompt, and the rollout role is killed during an evaluation."""
+reward kills its worker on one prompt. During an evaluation, the user's code and data are changed,
+and then a trainer and the rollout role are killed."""
 
 import json
+import shutil
 
 import pytest
 import torch
@@ -23,7 +25,8 @@ def closeness(data_source, solution_str, ground_truth, extra_info):
     if extra_info["Note"] == "crash":
         os._exit(41)
     seen.append(solution_str)
-    return sum(a == b for a, b in zip(solution_str, ground_truth)) / 2
+    from base import BASE
+    return {"score": sum(a == b for a, b in zip(solution_str, ground_truth)) / 2, "base": BASE}
 
 def digits(completions, Note, trainer_state, **_):
     if Note[0] == "eval" and trainer_state.global_step == 2 and not os.path.exists("evaluating"):
@@ -33,6 +36,19 @@ def digits(completions, Note, trainer_state, **_):
         open("out of order", "w").close()
     return [sum(c.isdigit() for c in text) / 2 for text in completions]
 """
+CODE = {
+    "task/mine.py": REWARDS,
+    "task/base.py": "BASE = 1",
+    "own/learning.py": "from .terms import loss\nadvantages = lambda rewards: rewards - 0.5",
+    "own/terms.py": "def loss(t): return -t.ratio * t.advantage",
+}
+EDITS = {"task/mine.py": "def (", "task/base.py": "BASE = 9", "train.csv": "x"}
+
+
+def write(folder, files):
+    for name, text in files.items():
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_text(text)
 
 
 def write_rows(path, numbers, note):
@@ -45,15 +61,25 @@ def job(tmp_path_factory):
     folder = tmp_path_factory.mktemp("own")
     write_rows(folder / "train.csv", range(20, 40), "train")  # five steps of four
     write_rows(folder / "eval.csv", range(50, 56), "eval")
-    (folder / "mine.py").write_text(REWARDS)
+    write(folder, CODE)
     with Job(folder / "run") as job:
         job.start(
             *("--data.path", "train.csv", "--data.eval_path", "eval.csv", "--export.best"),
-            *("--rl.reward", "mine.py:closeness,mine.py:digits", "--rl.reward_weights", "1,0.5"),
+            *("--rl.reward", "task/mine.py:closeness,task/mine.py:digits"),
+            *("--rl.reward_weights", "1,0.5", "--rl.reward_timeout_s", "300"),
+            *("--rl.loss_function", "own.learning:loss"),
+            *("--rl.advantage_function", "own.learning:advantages"),
             *("--training.steps", "5", "--rl.eval_interval", "2", "--rollout.engines", "1"),
             *("--rollout.temperature", "0.6", "--rl.kl_coef", "0.01"),
         )
         job.wait_for((folder / "evaluating").exists, "the evaluation of step 2", 180)
+        write(folder, EDITS)
+        shutil.rmtree(folder / "own")
+        (folder / "eval.csv").unlink()
+        job.wait_until_ready()
+        job.strike("trainer-1")
+        job.wait_event(Kind.SPAWN, 2, subject="trainer-1")
+        job.wait_until_ready()
         process.kill(job.process_of("rollout"))
         assert job.end(timeout_s=120) == 0, job.story()
         job.assert_whole()
@@ -63,6 +89,12 @@ def job(tmp_path_factory):
 def test_the_ledger_is_clean_and_nothing_is_left(job):
     assert job.audit().ok and job.attempts("rollout") == 2
     assert job.left(within_s=10) == []
+
+
+def test_restarted_roles_run_what_the_job_started_with(job):
+    assert [row["rewards/closeness/base"] for row in job.metrics()] == [1] * 5
+    assert job.attempts("trainer-1") == 2
+    assert job.folder.inputs.stat().st_mode & 0o077 == 0
 
 
 def test_log_probs_agree_below_temperature_one(job):

@@ -119,7 +119,6 @@ def test_kills_of_a_group_of_its_standby_of_both_and_of_the_supervisor(tmp_path)
         assert not job.left(within_s=10.0)
 
 
-@pytest.mark.ci
 def test_a_group_is_replaced_in_the_place_of_an_engine_which_comes_back(tmp_path):
     with Job(tmp_path / "run") as job:
         job.start("--training.steps", "100000", "--recovery.standby", "from_rollout")

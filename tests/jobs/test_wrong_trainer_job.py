@@ -70,7 +70,6 @@ def test_a_batch_that_gives_nan_everywhere_is_dropped_by_the_key_that_the_error_
         job.assert_whole()
 
 
-@pytest.mark.ci
 def test_a_lone_group_takes_its_successor_as_the_second_opinion(tmp_path):
     keys = """
         --training.steps 7 --checkpoint.interval 7 --fault_tolerance.replica_groups 1
