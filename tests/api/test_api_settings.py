@@ -80,7 +80,7 @@ def project(tmp_path):
 
 
 OPTIONS = """
-import argparse, collections, dataclasses, enum, functools, os, re, sys
+import argparse, collections, dataclasses, enum, re, threading
 import pydantic
 
 parser = argparse.ArgumentParser()
@@ -109,6 +109,7 @@ class Rules:
 SHAPING, MODEL, MODE, OLD = Shaping(), Model(), Mode.EASY, Shaping()
 WEIGHTS, ORDER, WORDS, SEEN = dict(a=1, gone=2), dict(x=1, y=2), ["a"], {"a"}
 COUNTS, PATTERN, LIMIT, REGISTRY = collections.Counter(), re.compile("a"), 1, {}
+PAIR = collections.namedtuple("Pair", "lock size")(threading.Lock(), 1)
 
 def configure(limit):
     global LIMIT
@@ -137,7 +138,7 @@ def score():
     return dict(
         flags=[FLAGS.bonus, options.DOUBLE, FLAGS.added],
         objects=[SHAPING.penalty, SHAPING.inner.scale, MODEL.limit, Rules.strict],
-        mode=options.MODE.name,
+        others=[options.MODE.name, options.PAIR.size],
         containers=[WEIGHTS, list(ORDER), WORDS, sorted(SEEN), COUNTS, options.PATTERN.pattern],
         rebound=[LIMIT, options.LIMIT, OLD.penalty, default(), options.OLD.penalty, late.VALUE],
         same=[SHAPING is options.SHAPING, WORDS is options.WORDS, SEEN is options.SEEN],
@@ -166,6 +167,7 @@ options.SEEN.add("b")
 options.COUNTS["a"] += 1
 options.PATTERN, options.OLD, late.VALUE = re.compile("b"), options.Shaping(9), 8
 options.configure(7)
+options.PAIR = options.PAIR._replace(size=2)
 options.REGISTRY["own"] = own
 scoring.parse, scoring.base = lambda: "new", plus_one(scoring.base)
 scoring.closure = scoring.scaled(10)
@@ -238,7 +240,7 @@ API_KEY = os.environ["JUDGE_API_KEY"]
 CLIENT = httpx.Client(base_url="http://127.0.0.1:1", headers={"key": API_KEY})
 DB, OUT, JOBS = sqlite3.connect(":memory:"), sys.stderr, queue.Queue()
 PID, START, RNG, SCRATCH = os.getpid(), time.time(), random.Random(), tempfile.TemporaryDirectory()
-lazy, is_ready, clients = None, False, {}
+lazy, is_ready, clients, BY_TYPE = None, False, {}, {int: LOCK, str: 1}
 
 @functools.lru_cache
 def square(n):
@@ -255,7 +257,7 @@ def connect():
 def score():
     with LOCK:
         log.info("scoring at %s in %s", START, SCRATCH.name)
-        console.log(RNG.random(), DB, OUT, JOBS)
+        console.log(RNG.random(), DB, OUT, JOBS, BY_TYPE)
         return [square(3), PID == os.getpid(), CLIENT.headers["key"], connect().is_closed]
 """
 
@@ -278,13 +280,15 @@ def test_what_cannot_be_sent_is_refused_by_name(project):
         import httpx, judged
         judged.CLIENT = httpx.Client(base_url="http://127.0.0.1:2", headers=judged.CLIENT.headers)
         judged.lazy, judged.JOBS.maxsize = httpx.Client(), 1
+        judged.BY_TYPE = judged.BY_TYPE | {str: 2}
         setattr(judged, "START", open("log", "w"))
         send({"rl.reward": judged.score})
     """
     project.script(script, code=1, JUDGE_API_KEY="first-secret")
     problems = project.said.partition("ConfigError: ")[2].splitlines()
     names = {line.partition(" is not what an import gives it")[0] for line in problems}
-    assert names == {"judged.lazy", "judged.START", "judged.JOBS.maxsize", "judged.CLIENT.base_url"}
+    expected = ["lazy", "START", "JOBS.maxsize", "CLIENT.base_url", f"BY_TYPE[{str(str)!r}]"]
+    assert names == {f"judged.{name}" for name in expected}
 
 
 def test_a_seed_of_the_script_replaces_a_random_one(project):

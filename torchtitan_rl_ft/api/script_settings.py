@@ -210,7 +210,7 @@ class ScriptSettings:
 
 def _name_of_script(plugins: list[Plugin]) -> str:
     """The name under which the job imports the script itself, if a spec names it. Else empty."""
-    own = os.path.realpath(getattr(sys.modules[SCRIPT], "__file__", ""))
+    own = os.path.realpath(vars(sys.modules[SCRIPT]).get("__file__") or "")
     for plugin in plugins:
         if own in map(os.path.realpath, plugin.sources.named[plugin.spec.key][:1]):
             name = Path(own).stem if plugin.spec.is_file else plugin.spec.location

@@ -20,6 +20,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+from collections import deque
 from dataclasses import dataclass, field, is_dataclass
 from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
@@ -170,7 +171,7 @@ def _parts(node: Node, value: Any, graph: Graph) -> dict[Step, Any] | None:
     if cls in _FIXED_ATTRIBUTES:
         node.kind = Kind.FIXED
         return {(ATTRIBUTE, name): getattr(value, name) for name in _FIXED_ATTRIBUTES[cls]}
-    if cls is tuple and len(value) <= MAX_ITEMS:
+    if issubclass(cls, tuple) and len(value) <= MAX_ITEMS:
         node.kind, node.label = Kind.FIXED, str(len(value))
         return {(ITEM, n): item for n, item in enumerate(value)}
     is_definition = cls in (FunctionType, CACHED) or issubclass(cls, type)
@@ -231,6 +232,9 @@ def _attributes(value: Any) -> dict[Step, Any]:
 def _public_attributes(resource: Any) -> dict[Step, Any]:
     """What it was configured with. `_base_url` counts if `base_url` is a property."""
     cls, found = type(resource), {}
+    if issubclass(cls, dict | list | tuple | deque):  # it holds a resource
+        items = resource.items() if isinstance(resource, dict) else enumerate(resource)
+        found = {(ITEM, str(key)): item for key, item in items}
     for (_, name), each in _attributes(resource).items():
         public = name.lstrip("_")
         declared = getattr(cls, public, None)
