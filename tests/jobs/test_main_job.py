@@ -56,7 +56,7 @@ DUMPS = (
 )
 OBSERVERS = (
     *("--metrics.enable_tensorboard", "--metrics.enable_wandb", "--otel.export_interval_s", "0.5"),
-    *("--observability.profile_steps", "6-7", "--observability.profile_engines"),
+    *("--observability.profile_steps", "6-7"),
 )
 ENGINES = ("engine-0", "engine-1")
 RELAY = "relay-0"
@@ -529,13 +529,10 @@ def test_wandb_and_the_saved_page_have_the_responses_of_each_step(done):
         assert first[:3] == [each["step"], best["row"], best["prompt"]]
 
 
-def test_trainer_and_engine_are_profiled_in_these_steps(done):
-    job = done.job
-    found = [p.relative_to(job.folder.profiles) for p in job.folder.profiles.rglob("*.json.gz")]
-    trainers = sorted(str(p) for p in found if p.parts[0].startswith("step_"))
-    assert trainers == [f"step_{k}/trainer-{n}.0.json.gz" for k in (6, 7) for n in (0, 1)]
-    engines = sorted(p.name for p in found if p.parts[0] == "engines_6-7")
-    assert engines == [f"{name}-TP-0.trace.json.gz" for name in ENGINES]
+def test_trainers_are_profiled_in_these_steps(done):
+    profiles = done.job.folder.profiles
+    found = sorted(str(p.relative_to(profiles)) for p in profiles.rglob("*.json.gz"))
+    assert found == [f"step_{k}/trainer-{n}.0.json.gz" for k in (6, 7) for n in (0, 1)]
 
 
 # Who may ask --------------------------------------------------------------------------------

@@ -1,4 +1,5 @@
-"""A whole job whose OpenTelemetry collector is not there. test_main_job.py has one that is."""
+"""A whole job with a fake engine that is profiled, and an OpenTelemetry collector that is not
+there. test_main_job.py tests what a job exports."""
 
 import pytest
 from job_run import Job
@@ -13,15 +14,27 @@ STEPS = 4
 ROLES = {"supervisor", "lighthouse", "serving", "rollout", "trainer-0"}
 
 
-def test_a_collector_that_is_not_there_costs_a_warning_and_nothing_else(tmp_path):
-    with Job(tmp_path / "run") as job:
+@pytest.fixture(scope="module")
+def job(tmp_path_factory):
+    path = tmp_path_factory.mktemp("observed")
+    with Job(path / "run") as job:
         job.start(
-            *("--rollout.engines", "1", *fake_engine_flags(tmp_path)),
+            *("--rollout.engines", "1", *fake_engine_flags(path)),
             *("--fault_tolerance.replica_groups", "1", "--training.steps", str(STEPS)),
             *("--otel.endpoint", f"http://127.0.0.1:{free_port()}"),
             *("--otel.export_interval_s", "0.5"),
+            *("--observability.profile_steps", "2-3", "--observability.profile_engines"),
         )
         assert job.end(timeout_s=180) == 0, job.err()
+    return job
+
+
+def test_the_engine_is_profiled_in_these_steps(job):
+    [profile] = (job.folder.profiles / "engines_2-3").rglob("*.json.gz")
+    assert profile.name == "engine-0-TP-0.trace.json.gz"
+
+
+def test_a_collector_that_is_not_there_costs_a_warning_and_nothing_else(job):
     assert len(job.metrics()) == STEPS and job.audit().ok
     warnings = [e.name for e in job.events(Kind.WARN) if "OpenTelemetry" in str(e.cause)]
     assert "supervisor" in warnings and len(warnings) == len(set(warnings))
