@@ -21,6 +21,12 @@ from .releases import FIRST, RELEASES, THIRD
 KEYS = [row for release in RELEASES for row in release.pinned("keys").items()]
 CONFIGS = [(release, file) for release in RELEASES for file in release.configs]
 
+NEW_DEFAULTS = {
+    # A job only waits longer for a service, and then exits as before.
+    ("environment.outage_timeout_s", "300.0"): "1800.0",
+}
+"""The only defaults that may differ, by key and released default."""
+
 
 @pytest.fixture
 def output(capsys):
@@ -65,7 +71,7 @@ def test_keys_keep_their_defaults_and_types(output, section):
     found = surface.keys(output, section)
     for key, (default, kind) in KEYS:
         if key.startswith(f"{section}."):
-            assert found[key][0] == default, key
+            assert found[key][0] == NEW_DEFAULTS.get((key, default), default), key
             accepted = alternatives(found[key][1])
             for lost in alternatives(kind) - accepted:
                 assert lost.startswith("'") and "str" in accepted, f"{key} no longer takes {lost}"
@@ -75,6 +81,7 @@ def test_keys_keep_their_defaults_and_types(output, section):
 def test_released_files_resolve_as_before(tmp_path, release, file):
     column = release.configs.index(file)
     released = {key: row[column] for key, row in release.pinned("values").items()}
+    released = {key: NEW_DEFAULTS.get((key, value), value) for key, value in released.items()}
     if released.get("rollout.placement") == "colocated" and "async_mode" not in file.read_text():
         released["checkpoint.async_mode"] = "async"  # the same checkpoints, in the background
     found = surface.values(InProcessWorkspace(tmp_path), file)
