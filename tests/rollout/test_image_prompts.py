@@ -231,6 +231,15 @@ def test_one_image_has_one_grid_and_a_column_of_that_name_wins(job, tmp_path, mo
     assert columns["seen_sizes"] == "own" and columns["image_grid_thw"].tolist() == [1, 10, 22]
 
 
+def test_a_text_jobs_reward_gets_stored_images_and_other_files_as_they_are(tmp_path):
+    PICTURES[0].save(path := str(tmp_path / "a.png"))
+    others = [{"bytes": 9, "path": path}, {"bytes": None, "path": "a.mp4"}, {"bytes": "12 kB"}]
+    prompt = Prompt("q", columns={"files": others, "image": {"bytes": None, "path": path}})
+    columns = RewardImages(None, tmp_path).fill(prompt, native=False).columns
+    assert list(map(type, columns["files"])) == [dict] * 3 and len(columns) == 2
+    assert columns["image"].tobytes() == PICTURES[0].tobytes() and columns["image"]["path"] == path
+
+
 @pytest.fixture
 def screens(job, tmp_path, models):
     """A job with default limits, whose model takes large images."""

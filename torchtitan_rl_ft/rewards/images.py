@@ -22,6 +22,8 @@ from torchtitan_rl_ft.plugins.protocols import Prompt
 if TYPE_CHECKING:
     from torchtitan_rl_ft.rewards.lazy_images import Pixels
 
+_SUFFIXES = (".png", ".jpg", ".jpeg", ".webp", ".gif", ".bmp", ".tif", ".tiff", ".avif")
+
 
 class RewardImages:
     def __init__(self, folder: Path | None, model: Path) -> None:
@@ -104,10 +106,14 @@ class RewardImages:
             return list(map(self._stored, value))
         if type(value) is not dict or value.keys() - {"path"} != {"bytes"}:
             return value
+        data, path = value["bytes"], str(value.get("path"))
+        is_image_file = data is None and path.lower().endswith(_SUFFIXES)
+        if not (is_image_file or isinstance(data, str | bytes)):
+            return value
         from torchtitan_rl_ft.rewards.lazy_images import ImageWithFields
 
-        with contextlib.suppress(OSError, TypeError, ValueError):  # it is another kind of file
-            data = value["bytes"] or Path(value.get("path") or "").read_bytes()
+        with contextlib.suppress(OSError, ValueError):  # it is another kind of file
+            data = Path(path).read_bytes() if data is None else data
             if isinstance(data, str):  # the readers take bytes for text if they are valid UTF-8
                 data = data.encode() if "\0" in data else base64.b64decode(data)
             return ImageWithFields(_as_stored(data), value)
