@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dis
+import inspect
 import pathlib
 import sys
 import traceback
@@ -39,7 +40,7 @@ def stores_items(code: CodeType) -> bool:
 
 def of_script(without: Collection[str]) -> list[CodeType]:
     """The script or the notebook's cells, and the user's imported modules `without` those named."""
-    stack = traceback.walk_stack(sys._getframe())
+    stack = traceback.walk_stack(inspect.currentframe())
     found = [frame.f_code for frame, _ in stack if frame.f_globals.get("__name__") == SCRIPT]
     cells = vars(sys.modules[SCRIPT]).get("_ih", ())  # IPython's history
     files = [m.__file__ for n, m in [*sys.modules.items()] if n not in without and is_own_module(m)]

@@ -55,7 +55,6 @@ class Pickler(cloudpickle.Pickler):
         self._sources: dict[str, list[str]] = {}
         self._cells: dict[int, CellType] = {}
 
-    @override
     def persistent_id(self, obj: Any) -> Any:
         path = self._shared.get(id(obj))
         return path and (objects.PLACE, path)

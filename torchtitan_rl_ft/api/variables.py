@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import atexit
 import contextlib
-import copyreg
 import enum
 import functools
 import io
@@ -22,7 +21,14 @@ import sys
 import tempfile
 from collections import deque
 from dataclasses import dataclass, field, is_dataclass
-from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import (
+    CodeType,
+    FunctionType,
+    MemberDescriptorType,
+    MethodType,
+    ModuleType,
+    SimpleNamespace,
+)
 from typing import Any
 
 from torchtitan_rl_ft.api.contents import Contents
@@ -221,8 +227,10 @@ def _parts_of_definition(node: Node, value: Any) -> dict[Step, Any]:
 
 
 def _attributes(value: Any) -> dict[Step, Any]:
+    classes = (vars(cls) for cls in type(value).__mro__ if "__slots__" in vars(cls))
+    slots = [name for own in classes for name in own if type(own[name]) is MemberDescriptorType]
     found = {}
-    for name in (*copyreg._slotnames(type(value)), "__dict__"):  # pyrefly: ignore
+    for name in (*slots, "__dict__"):
         with contextlib.suppress(AttributeError):
             each = object.__getattribute__(value, name)
             found |= each if name == "__dict__" else {name: each}
