@@ -57,7 +57,7 @@ def test_every_changed_behavior_has_a_program_or_a_reason():
         *changed_behavior.PROGRAMS_OF_ROW,
         *changed_behavior.CANNOT_BE_NOTICED,
         *changed_behavior.NEEDS_OTHER_MACHINES,
-        *changed_behavior.NEEDS_A_LONG_JOB,
+        *changed_behavior.NOT_PINNED,
     ]
     assert [row for row in rows if sum(map(row.startswith, openings)) != 1] == []
     assert [words for words in openings if sum(row.startswith(words) for row in rows) != 1] == []

@@ -20,7 +20,6 @@ PROGRAMS_OF_ROW = {
     ],
     "A run keeps up to 256 MB": ["job_with_own_code"],
     "Through a proxy": ["preempted_job"],
-    "A job takes no code from a mirror": ["lost_machine"],
     "`time lost` leaves out": ["time_between_two_jobs"],
     "`run` no longer prints": ["preempted_job"],
     "After `lr_scheduler.total_steps`": ["preempted_job"],
@@ -53,7 +52,9 @@ NEEDS_OTHER_MACHINES = {
     "`run` exits with 1 if other processes": "It takes a GPU that another process fills.",
     "The image caches kernels": "It takes the Docker image and a GPU.",
 }
-NEEDS_A_LONG_JOB = {
-    "`recovery.calc_ft_timeouts` stores": "One micro-batch has to take over 10 minutes.",
-    "A part that keeps failing without": "Its failures have to be over 10 minutes apart.",
+# A program could notice these on one CPU, but none is recorded.
+NOT_PINNED = {
+    "A job takes no code from a mirror": "It takes a mirror with episodes between two turns.",
+    "`recovery.calc_ft_timeouts` stores": "By default, it takes a micro-batch of 10 minutes.",
+    "A part that keeps failing without": "By default, it takes failures 10 minutes apart.",
 }

@@ -62,7 +62,10 @@ class User:
             try:
                 self.torchtitan("stop", "run")
             finally:
-                self.kill()
+                for process in self.processes:
+                    with contextlib.suppress(psutil.NoSuchProcess):
+                        process.kill()
+                self.job.wait()
 
     def write(self, name, text):
         (self.path / name).parent.mkdir(parents=True, exist_ok=True)
@@ -141,13 +144,6 @@ class User:
     def run(self, *words):
         self.start(*words)
         return self.wait()
-
-    def kill(self):
-        """End every process of the jobs at once, as the loss of the machine would."""
-        for process in self.processes:
-            with contextlib.suppress(psutil.NoSuchProcess):
-                process.kill()
-        self.job.wait()
 
     def metric(self, name):
         """Its value in each step."""
