@@ -66,7 +66,9 @@ def test_plain_rows_are_stored_as_a_files_are(opened, tmp_path):
     rows = [row | {"types": ["dict", {"x": ["tuple", {}]}], "x": [1]} for row in sums(9)]
     file = source(write(tmp_path / "a.jsonl", jsonl(*rows)))
     assert opened(rows).state_dict() == file.state_dict()
-    assert json.dumps(file.row(0).to_json()) == json.dumps(dataclasses.asdict(file.row(0)))
+    fields = dataclasses.asdict(file.row(0))
+    assert (fields.pop("seen_sizes"), fields.pop("image_paths")) == ([], {})
+    assert json.dumps(file.row(0).to_json()) == json.dumps(fields)
     assert journaled(file.row(0)).columns == rows[0]
 
 

@@ -24,7 +24,7 @@ def warnings(tmp_path, item, answered, **keys):
     ],
 )
 def test_an_object_with_the_answer(tmp_path, item, answered):
-    assert r'"{prompt}\n{item.story}"' in warnings(tmp_path, item, answered)
+    assert "but not 'item.story';" in warnings(tmp_path, item, answered)
     shown = warnings(tmp_path, item, answered, prompt_template="{prompt} {item}")
     assert "shows the model the answer 'item'" in shown
     for template in ("{prompt} {item.story}", "{prompt} {item:shown}"):

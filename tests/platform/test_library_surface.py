@@ -41,7 +41,7 @@ models.wrapper:WrappedDecoder train verify_module_protocol init_states forward
 models.wrapper:WrappedAdapter to_hf from_hf
 platform.packed_attention:BlockwiseAttention forward
 reports.prometheus:_One collect
-rewards.lazy_images:LazyImage load
+rewards.lazy_images:LazyImage __eq__ load
 rpc.json_body:JsonBody decode write
 rpc.limited_runner:LimitedRunner server
 trainer.checkpoint.manager:RLCheckpointManager.Config __post_init__

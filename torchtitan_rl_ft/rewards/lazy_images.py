@@ -41,7 +41,6 @@ class LazyImage(Image.Image):
     def __deepcopy__(self, memo: object) -> Image.Image:
         return type(self)(self._unread or self._pixels(), *self._details)
 
-    @override
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._pixels(), *self._details)
 
