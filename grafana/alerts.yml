@@ -29,6 +29,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is paused, because its storage fails or is full."
 
+      - alert: RLServiceDown
+        expr: rl_ft_faults_lasting{symptom="service"} > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} waits for the service of a reward or its environment."
+
       - alert: RLEvaluationFell
         expr: rl_ft_evaluation_fallen == 1
         labels: {severity: critical}
@@ -59,7 +66,7 @@ groups:
           summary: "{{ $labels.instance }} lacks a trainer group or an engine."
 
       - alert: RLFaultLasts
-        expr: rl_ft_faults_lasting{symptom!="storage"} > 0
+        expr: rl_ft_faults_lasting{symptom!~"storage|service"} > 0
         for: 30m
         labels: {severity: warning}
         annotations:

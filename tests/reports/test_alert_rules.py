@@ -44,6 +44,7 @@ CASES = [  # the alert, the minute from which it fires, and what differs from th
     ("RLJobGone", 75, ENDS | {"step": "5x59 stale"}),
     ("RLJobStalled", 65, {"healthy": "1x59 0x60"}),
     ("RLStorageFails", 61, {STORAGE: "0x59 1x60"}),
+    ("RLServiceDown", 62, {STORAGE.replace("storage", "service"): "0x59 1x60"}),
     ("RLEvaluationFell", 60, {"evaluation_fallen": "0x59 1x60"}),
     ("RLPartParked", 70, {"degraded": "0x59 1x60"}),
     ("RLMirrorLags", 75, {"mirror_trouble": "0x59 1x60"}),

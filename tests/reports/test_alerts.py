@@ -79,6 +79,18 @@ class TestSelection:
         self.add(Kind.COMMIT, 900, step=2)
         assert [self.due(at_s) for at_s in (901, 902)] == [["recovered"], []]
 
+    def test_a_services_outage_is_one_fault_and_no_stall(self):
+        service = {"phase": "service", "parts": ["service of rl.reward"]}
+        self.add(Kind.FAULT, verdict="persistent_error", **service)
+        assert [(a.event, a.severity) for a in self.selection.due(1700)] == [("fault", "error")]
+        self.add(Kind.FAULT, verdict="cleared", **service)
+        assert self.due(0) == ["recovered"] and self.model.faults.count == 1
+
+    def test_a_services_outage_ends_with_the_role_that_has_reported_it(self):
+        self.add(Kind.FAULT, verdict="persistent_error", phase="service", parts=["service of f"])
+        self.add(Kind.SPAWN, subject="rollout")
+        assert not self.model.faults.lasting
+
     def test_a_pause_ends_no_stall(self, monkeypatch):
         assert self.due(601) == ["stall"]
         monkeypatch.setattr(pause, "cause", lambda: "the storage fails")

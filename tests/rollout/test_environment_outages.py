@@ -21,7 +21,8 @@ import builtins, os, socket
 
 def use(where):
     # Its protocol is not HTTP, so only the error shows how a call has ended.
-    socket.create_connection(("127.0.0.1", int(os.environ["SANDBOX_PORT"]))).close()
+    if port := os.environ.get("SANDBOX_PORT"):
+        socket.create_connection(("127.0.0.1", int(port))).close()
     try:
         error, *places = (HERE / "down").read_text().split()
     except (FileNotFoundError, ValueError):
@@ -213,13 +214,16 @@ async def test_a_permanent_outage_ends_the_job_and_a_resume_waits(sandbox, where
         await whole_batch(host, {3, 4})
 
 
+@pytest.mark.parametrize("is_local", [False, True])
 @pytest.mark.parametrize("how", [("reset-q1", "KeyError"), ("step-q1", "ConnectionError")])
-async def test_a_prompt_that_breaks_its_environment_is_dropped(sandbox, how):
+async def test_a_prompt_that_breaks_its_environment_is_dropped(sandbox, monkeypatch, how, is_local):
+    if is_local:
+        monkeypatch.delenv("SANDBOX_PORT")
     job = sandbox(environment__workers=1, environment__outage_timeout_s=0.5)
     async with job.running(steps=2) as host:
         await fail_in_step_2(job, host, *how)
         await whole_batch(host, {3}, dropped=1)
-    assert bool(job.pauses) == ("ConnectionError" in how)
+    assert bool(job.pauses) == ("ConnectionError" in how or not is_local)
 
 
 async def test_a_first_prompt_that_never_connects_is_dropped_at_the_limit(sandbox):

@@ -50,8 +50,8 @@ FEW = 1 / 8
 BLIP_S, RESTART_S = 10.0, 300.0
 """How long calls wait if no evidence can come: for a passing error, and for a service's restart."""
 
-NEVER_WORKED_S = 90.0
-"""The wait for an error that is more likely a bug: it has met every call of the service so far."""
+DOUBT_S = 90.0
+"""The same for an error that does not say that a service has failed."""
 
 KEPT_SERVICES = 256
 """Each episode may have a sandbox with its own address."""
@@ -173,6 +173,11 @@ class Outages:
         """The number of calls that wait for a service."""
         return sum(len(operation.failing) for operation in self._operations.values())
 
+    @property
+    def running(self) -> int:
+        """The number of callers that do not wait."""
+        return max(0, len(self.callers) - self.waits)
+
     @contextlib.contextmanager
     def expecting(self) -> Generator[None]:
         self.callers.add(caller := object())
@@ -232,6 +237,8 @@ class Call:
 
     def succeeded(self, contact: Contact, control: Control | None = None) -> None:
         operation = self._operation
+        if self.has_worked and self not in operation.failing:
+            return  # a replayed turn says nothing about the turn that has failed
         operation.add_success(contact, self._tried_s, control)
         if contact.used and not contact.failed and self._tried_s >= operation.worked_s:
             operation.worked_s, operation.worked_prompt = self._tried_s, self._prompt
@@ -289,16 +296,15 @@ class Call:
             if operation.recovered_s > self._tried_s:  # the service has failed for others too
                 await self.pause()
                 return Verdict.RETRY
-            if operation.up_s(failure.contact) > self._failed_s and self._may_count(certain):
+            if self._others_get_through() and self._may_count(certain):
                 self.saw_service_up = True
                 outages._is_over(self._name, operation)
                 return await self._count(tries)
 
             waited_s, to_test = self._waited_s(), operation.to_test(failure.contact)
-            # Calls that are still to come may wait for the workers that the failing ones hold.
-            overdue = waited_s >= min(RESTART_S, outages.limit_s)
-            all_wait = overdue or len(outages.callers) <= outages.waits
-            if all_wait and not (to_test or certain):
+            # Calls that are still to come may need the workers that the failing ones hold.
+            is_stuck = not outages.running or waited_s >= RESTART_S
+            if is_stuck and not (to_test or certain):
                 if self._is_own_error():
                     return await self._count(tries)
                 if waited_s >= self._patience_s():
@@ -306,19 +312,22 @@ class Call:
             if not self._may_count(certain):
                 to_test = None
             if to_test is None or operation.control_failed_s > clock.now() - waited_s:
-                if waited_s >= outages.limit_s:
+                if waited_s >= outages.limit_s and (is_stuck or to_test or certain):
                     raise self._down()
                 outages._still_down(self._name, operation, waited_s, failure.error)
 
             if harmful:
-                may_try = certain or (all_wait and len(operation.failing) > outages.few)
+                lasts = failure.by_service and waited_s >= BLIP_S
+                may_try = certain or (is_stuck and (lasts or len(operation.failing) > outages.few))
             else:
-                may_try = bool(to_test) or failure.by_service or all_wait
+                may_try = bool(to_test) or failure.by_service or is_stuck
             if not may_try:
                 operation.line.pop(self, None)
-            elif self._has_turn(waited_s):
-                if to_test is None or not await self._passes_control(to_test):
-                    return Verdict.RETRY
+                continue
+            if not self._has_turn(waited_s):
+                continue
+            if to_test is None or not await self._passes_control(to_test):
+                return Verdict.RETRY
 
     async def _count(self, tries: int) -> Verdict:
         """Count the failure against the sample, and end the call if it is the last of `tries`."""
@@ -335,6 +344,14 @@ class Call:
             return Verdict.UNSCORED
         operation.own_errors.add(self._failure.kind)
         return Verdict.MODEL
+
+    def _others_get_through(self) -> bool:
+        """Whether a call has reached the same services since this one failed. If a repeated try
+        has waited for a service in vain, a call beside that try is enough."""
+        is_repeat = self._failed_s > self._first_failed_s
+        beside = is_repeat and self._failure.by_service
+        since_s = self._tried_s if beside else self._failed_s
+        return self._operation.up_s(self._failure.contact) > since_s
 
     def _may_count(self, certain: bool) -> bool:
         """Whether the failure can be specific to the sample."""
@@ -391,12 +408,15 @@ class Call:
         has_worked = operation.worked_s > -math.inf if contact.services else operation.has_worked
         was_up = operation.up_s(contact) > -math.inf
         turned_away = contact.status in _TURNS_AWAY or (was_up and contact.unreachable)
-        if has_worked and len(operation.failing) <= self._outages.few:
+        is_last, is_unclear = not self._outages.running, not self._failure.by_service
+        if has_worked and is_last and len(operation.failing) <= self._outages.few:
             return min(RESTART_S if turned_away else BLIP_S, limit_s)
-        if not has_worked and not self._failure.by_service:
-            return 0.0 if operation.seems_broken else min(NEVER_WORKED_S, limit_s)
+        if is_unclear and not has_worked:  # more likely a bug, so it is waited for only once
+            return 0.0 if operation.seems_broken else min(DOUBT_S, limit_s)
         if self._is_one_prompt() and operation.given_up in (None, self._prompt):
-            return limit_s if turned_away else min(RESTART_S, limit_s)
+            if is_unclear:
+                return min(DOUBT_S, limit_s)
+            return min(RESTART_S, limit_s) if is_last and not turned_away else limit_s
         return math.inf
 
     def _give_up(self) -> Verdict:
