@@ -8,6 +8,11 @@ SINCE = "0.4.0"
 """The tables of this version and of all later ones are covered."""
 
 PROGRAMS_OF_ROW = {
+    # 0.5.0
+    "A job waits 30 minutes": ["judge_is_away_for_a_while", "judge_stays_broken"],
+    "`rl.isolate_rewards` gives each": ["isolated_arguments", "isolated_variable"],
+    "A retry repeats only": ["paid_judge_beside_a_parser", "variable_of_one_file"],
+    # 0.4.0
     "A job runs its own copy": ["job_with_own_code", "preempted_job"],
     "The rewards of one file": [
         *("variable_of_one_file", "arguments_of_one_file", "variable_of_a_common_import"),
@@ -54,6 +59,8 @@ NEEDS_OTHER_MACHINES = {
 }
 # A program could notice these on one CPU, but none is recorded.
 NOT_PINNED = {
+    "A script is refused if": "Such a script got wrong rewards. tests/api has the refusals.",
+    "`/health?strict` answers 503": "It takes a real job that waits 15 s for its service.",
     "A job takes no code from a mirror": "It takes a mirror with episodes between two turns.",
     "`recovery.calc_ft_timeouts` stores": "By default, it takes a micro-batch of 10 minutes.",
     "A part that keeps failing without": "By default, it takes failures 10 minutes apart.",
