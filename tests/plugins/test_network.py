@@ -18,6 +18,7 @@ import requests
 from local_service import Service
 
 from torchtitan_rl_ft.plugins import network
+from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.plugins.network import Contact, Trace
 from torchtitan_rl_ft.plugins.workers.child import failure
 
@@ -193,3 +194,12 @@ def test_local_failures_are_no_contact(function):
         raise raised.value
 
     assert traced(call) == Contact()
+
+
+def test_an_error_names_the_line_that_has_connected():
+    network.install(is_worker=False)
+    with socket.socket() as deaf, socket.socket() as client:
+        deaf.bind(("127.0.0.1", 0))
+        with pytest.raises(ConnectionRefusedError) as raised:
+            client.connect(deaf.getsockname())
+    assert "(test_network.py:" in describe_error(raised.value)

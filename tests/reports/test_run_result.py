@@ -98,6 +98,16 @@ def test_a_reward_is_not_called_accuracy(run):
     assert run.row("held-out").endswith("step 2, on 100 held-out prompts (0 and 2 unscored)")
 
 
+def test_unscored_samples_are_counted_over_all_steps(run):
+    run.steps(3)
+    assert run.row("unscored") is None
+    rows = [{"step": step, "reward/missing": n} for step, n in enumerate((2, 0, 3), start=1)]
+    run.folder.metrics.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    summary = summary_of(run.resolved, "ended")
+    assert summary.unscored == 5
+    assert "unscored   5 of the samples got no reward" in "".join(render_brief(summary, "run"))
+
+
 def test_a_fault_is_survived_once_its_process_works_again(run):
     run.steps(4)
     run.rollout(2.0)

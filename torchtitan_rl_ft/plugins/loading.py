@@ -20,7 +20,7 @@ from typing import Any
 
 from torchtitan_rl_ft.config.derived.plugin_spec import FORMS, PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
-from torchtitan_rl_ft.plugins import kept_code, objects, settings
+from torchtitan_rl_ft.plugins import kept_code, network, objects, settings
 from torchtitan_rl_ft.plugins.protocols import PluginContext
 from torchtitan_rl_ft.plugins.sources import Sources
 from torchtitan_rl_ft.plugins.stacks import wrap_exit
@@ -71,6 +71,7 @@ def describe_error(error: BaseException) -> str:
     """The error, with the file and line that raised it."""
     text = f"{type(error).__name__}: {error}"
     frames = traceback.extract_tb(error.__traceback__)
+    frames = [f for f in frames if f.filename != network.__file__]  # its wrappers around sockets
     if not frames or frames[-1].filename.startswith("<"):  # the import machinery
         return text
     return f"{text} ({Path(frames[-1].filename).name}:{frames[-1].lineno})"

@@ -230,7 +230,7 @@ class Reward(Protocol):
 
     A reward named `file.py:name` runs in worker processes. One named `module:name` runs in the
     rollout process unless `rl.isolate_rewards` is set. A response on which it keeps raising gets
-    `environment.error_reward`, and after a failed connection the job waits and calls it again.
+    `environment.error_reward`. If its service has failed, the job waits and calls it again.
 
     Example:
         ```python
