@@ -1,12 +1,15 @@
-"""A real job whose sandbox is away for a minute, and whose grader refuses every third call."""
+"""Real jobs whose sandbox or judge is away, or limits its rate."""
 
 import itertools
+import json
 import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from job_run import Job
+from local_service import Service as LocalService
+from weight_distance import load_weights, share_of_update
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
@@ -69,7 +72,73 @@ def test_an_outage_and_a_rate_limit_cost_no_sample_and_repeat_no_finished_call(t
         finally:
             server.shutdown()
         job.assert_whole()
-        assert "environment.factory has been unavailable" in job.out()
+        assert "fault: service of environment.factory: it has been unavailable" in job.out()
         assert len(runs) == STEPS * EPISODES and not job.audit().dropped
         lost = [(row["error_reward/fraction"], row["reward/missing"]) for row in job.metrics()]
         assert lost == [(0, 0)] * STEPS and job.attempts("rollout") == 1
+
+
+JUDGED = """
+import requests
+
+session = requests.Session()
+session.trust_env = False
+
+def graded(prompt, response):
+    if sum(response.token_ids) % 4 == 0:  # a malformed answer does not reach the judge
+        return 0.1
+    return session.get(f"{URL}/{sum(response.token_ids)}", verify=CERTIFICATE).json()["score"]
+"""
+JUDGED_JOB = (
+    *("--rl.reward=task.py:graded", "--training.steps=5", "--rl.eval_prompts=0", "--rl.mode=sync"),
+    *("--rl.groups_per_step=4", "--rl.samples_per_prompt=4", "--rollout.engines=1"),
+    *("--fault_tolerance.replica_groups=1", "--recovery.auto_continue_train"),
+)
+
+
+@pytest.mark.timeout(900)
+def test_a_judge_that_answers_500_leaves_no_trace_in_the_weights(tmp_path):
+    """First for three minutes, and then for longer than the job waits."""
+    outage = {"after": 10**9, "seconds": 0, "since_s": None}
+
+    def answer(path):
+        if len(judge.requests) > outage["after"]:
+            outage["since_s"] = outage["since_s"] or time.monotonic()
+            if time.monotonic() < outage["since_s"] + outage["seconds"]:
+                return 500
+        return 200, {"score": int(path[1:]) % 7 / 7}
+
+    def fail(after, seconds):
+        outage.update(after=len(judge.requests) + after, seconds=seconds, since_s=None)
+
+    with LocalService(answer, tls_folder=tmp_path) as judge:
+        source = f"URL, CERTIFICATE = {judge.url!r}, {judge.certificate!r}{JUDGED}"
+        (tmp_path / "task.py").write_text(source)
+        with Job(tmp_path / "calm") as calm:
+            assert calm.start(*JUDGED_JOB).end(timeout_s=200) == 0, calm.story()
+        with Job(tmp_path / "run") as job:
+            fail(after=17, seconds=180)
+            alerts = '--observability.on_event=["sh", "-c", "cat >> alerts.jsonl"]'
+            job.start(*JUDGED_JOB, alerts, "--recovery.batch_wait_timeout_s=60")
+            job.wait_for(lambda: "fault: service of rl.reward" in job.out(), "the fault", 200)
+            assert "waiting for the service" in job.command("status", str(job.folder.path)).stdout
+            assert job.end(timeout_s=300) == 0, job.story()
+            job.assert_whole()
+            assert job.attempts("rollout") == job.attempts("trainer-0") == 1
+        with Job(tmp_path / "ended") as ended:
+            fail(after=30, seconds=9999)
+            ended.start(*JUDGED_JOB, "--environment.outage_timeout_s=5")
+            assert ended.end(timeout_s=200) == 1, ended.story()
+            assert "catch it in your code" in ended.err()
+            assert ended.newest_checkpoint() == ended.step() > 0
+            fail(after=0, seconds=0)
+            assert ended.start(*JUDGED_JOB).end(timeout_s=200) == 0, ended.story()
+
+    sent = map(json.loads, (tmp_path / "alerts.jsonl").read_text().splitlines())
+    about_it = [(a["event"], a["severity"]) for a in sent if "service of" in a["text"]]
+    assert about_it == [("fault", "error"), ("recovered", "info")]
+    start, end = (load_weights(calm.folder.path / name) for name in ("model", "export"))
+    for run in (job, ended):
+        assert share_of_update(start, end, load_weights(run.folder.path / "export")) == 0
+        lost = [(row["error_reward/fraction"], row["reward/missing"]) for row in run.metrics()]
+        assert lost == [(0, 0)] * 5 and not run.audit().dropped
