@@ -15,6 +15,7 @@ import httpx
 import openai
 import pytest
 import requests
+import uvloop
 from local_service import Service
 
 from torchtitan_rl_ft.plugins import network
@@ -142,6 +143,48 @@ def test_a_request_without_a_response_and_a_refused_connection_are_failures():
         assert traced(lambda: hides_the_error(port)) == Contact(name, unanswered=True)
 
 
+def test_credentials_that_follow_a_401_clear_it(service):
+    urls = [f"{service.url}/{status}" for status in (401, 200)]
+    assert traced(lambda: [httpx.get(url, verify=service.trust) for url in urls]).status == 200
+
+
+def test_a_service_behind_a_proxy_has_its_own_name():
+    network.install(is_worker=False)
+    with Service(lambda path: 503) as proxy:
+        found = traced(lambda: httpx.get("http://judge.invalid/1", proxy=proxy.url))
+    assert found == Contact((proxy.address, "judge.invalid:80"), 503)
+
+
+@pytest.mark.parametrize(
+    ("response", "is_complete"),
+    [
+        (b"", False),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n|12", False),
+        (b"HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\n1|23", True),
+        (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n|2\r\n10\r\n", False),
+        (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n0|\r\n\r\n", True),
+        (b"HTTP/1.1 204 No Content\r\n\r\n", True),
+    ],
+)
+def test_a_hang_is_the_services_until_its_response_is_complete(response, is_complete):
+    network.install(is_worker=False)
+    with socket.create_server(("127.0.0.1", 0)) as server, contextlib.closing(Trace()) as trace:
+        with trace.running():
+            client = socket.create_connection(server.getsockname())
+            assert trace.contact.at_timeout().failed  # as in a handshake
+            client.sendall(b"GET / HTTP/1.1\r\n\r\n")
+        with client, server.accept()[0] as theirs:
+            for part in filter(None, response.split(b"|")):
+                theirs.sendall(part)
+                assert client.recv(len(part), socket.MSG_WAITALL) == part
+        assert trace.contact.at_timeout().failed != is_complete
+
+
+def test_a_call_under_uvloop_is_no_failure(service):
+    found = traced(lambda: uvloop.run(with_aiohttp(f"{service.url}/200", service.trust)))
+    assert found.used and not found.failed
+
+
 def pool_timeout():
     with multiprocessing.get_context("spawn").Pool(1) as pool:
         pool.apply_async(time.sleep, [60]).get(0.05)
@@ -156,8 +199,9 @@ def closed_pipe():
 async def closed_async_pipe():
     child = await asyncio.create_subprocess_exec("true", stdin=subprocess.PIPE)
     await child.wait()
-    child.stdin.write(b"1")
-    await child.stdin.drain()
+    while True:  # the stream learns of the closed pipe a few turns of the loop later
+        child.stdin.write(b"1")
+        await child.stdin.drain()
 
 
 async def silent_child():

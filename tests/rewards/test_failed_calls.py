@@ -245,6 +245,54 @@ def test_an_error_that_meets_every_call_from_the_start_is_waited_for_once(job):
     assert job.batch([*groups, [1]]) == [*scored(groups), [1]]
 
 
+@each_form
+def test_a_gateway_that_answers_old_requests_from_its_cache_hides_no_outage(job, form):
+    job.batch(GOOD, form)
+    first = next(job.prompts)
+
+    async def group(prompt):
+        async def score(positions):
+            await asyncio.sleep(0.01)
+            return [HTTP_500 if job.now_s < 200 else Score(1, contact=ANSWERED)] * len(positions)
+
+        return await getattr(GroupScoring(score, job.outages, "f", prompt, 3, job.now_s), form)(4)
+
+    async def batch():
+        return await asyncio.gather(*map(group, range(first, first + 4)))
+
+    found = job.loop.run_until_complete(batch())
+    assert [each.value for group in found for each in group] == [1] * 16 and job.faults
+
+
+def test_sandboxes_with_their_own_addresses_count_as_one_service(job):
+    ports = itertools.count()
+
+    async def score(positions):
+        await asyncio.sleep(0.01)
+        results = (WRONG if i % 2 else Score(1) for i in positions)
+        return [replace(r, contact=Contact((f"box:{next(ports)}",), 200)) for r in results]
+
+    async def batch():
+        groups = (GroupScoring(score, job.outages, "f", n, 3, job.now_s) for n in range(4))
+        return await asyncio.gather(*(group.each(4) for group in groups))
+
+    found = job.loop.run_until_complete(batch())
+    assert [each.cause for group in found for each in group] == ["", "response"] * 8
+    assert job.now_s < 10
+
+
+def test_a_call_that_queues_behind_hanging_requests_waits_with_them(job):
+    assert job.batch([[1, LOOPS]]) == [[1, "response"]]
+    job.service = lambda: next(errors) if job.now_s < 300 else None
+    errors = itertools.cycle([LOOPS, LOOPS, HUNG, HUNG])
+    assert job.batch(GOOD) == GOOD
+
+
+def test_calls_that_are_still_to_come_are_awaited_without_a_fault(job):
+    groups = [[WRONG], *[[SKIPS]] * 40, [1], [1]]
+    assert job.batch(groups) == scored(groups) and not job.faults and not job.warnings
+
+
 def scoring(job, score):
     return GroupScoring(score, job.outages, "f", 0, 3, job.now_s)
 
@@ -257,9 +305,22 @@ def test_a_function_that_compares_responses_gets_the_working_ones_together(job):
     assert [each.value for each in found] == [3, None, 3, 3]
 
 
-def test_a_function_that_refuses_a_group_of_one_waits_as_a_group(job):
+@pytest.mark.parametrize(("error", "reward"), [(HTTP_500, None), (WRONG, None), (HTTP_429, 1)])
+def test_only_a_rate_limit_leaves_the_scores_of_single_responses(job, error, reward):
     async def score(positions):
-        result = MALFORMED if len(positions) == 1 else job.service() or Score(1, contact=ANSWERED)
+        return [Score(1, contact=ANSWERED) if len(positions) == 1 else error] * len(positions)
+
+    found = job.loop.run_until_complete(scoring(job, score).together(4))
+    assert [(each.value, each.cause == "response") for each in found] == [(reward, False)] * 4
+    assert any("got alone" in text for text in job.warnings) == bool(reward)
+
+
+@pytest.mark.parametrize("refusal", [MALFORMED, WRONG])
+def test_a_function_that_refuses_a_group_of_one_waits_as_a_group(job, refusal):
+    async def score(positions):
+        result = refusal if len(positions) == 1 else Score(1, contact=ANSWERED)
+        if result.contact.used:
+            result = job.service() or result
         return [result] * len(positions)
 
     job.away(HTTP_500, 200)

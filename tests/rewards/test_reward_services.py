@@ -17,7 +17,7 @@ from torchtitan_rl_ft.rewards.weighted import open_rewards
 
 SOURCE = """
 import json, os, time, urllib.error, urllib.request
-import asyncio
+import asyncio, functools, multiprocessing.pool, sys
 
 def ask(text):
     try:
@@ -44,6 +44,21 @@ async def waits(prompt, response):
 
 def batched(completions):
     return [0.1 if text == "skips" else check(text, ask(text)) for text in completions]
+
+remembered, threads = functools.cache(ask), multiprocessing.pool.ThreadPool(2)
+
+def caches(prompt, response):
+    return 0.1 if response.text == "skips" else check(response.text, remembered(response.text))
+
+def in_a_pool(prompt, response):
+    text = response.text
+    return 0.1 if text == "skips" else check(text, threads.apply(ask, [text]))
+
+def exits(prompt, response):
+    try:
+        return plain(prompt, response)
+    except KeyError:
+        sys.exit("the judge has failed")
 """
 
 WORKERS = ["grading.py:plain", "grading.py:waits", "grading.py:batched"]
@@ -82,7 +97,8 @@ async def load(judge, tmp_path, monkeypatch):
             return rewards, faults
 
         yield load
-    sys.modules.pop("grading", None)
+    if module := sys.modules.pop("grading", None):
+        module.threads.terminate()
 
 
 async def score(rewards, *texts):
@@ -108,6 +124,18 @@ async def test_a_services_failure_is_never_the_models(load, judge, spec):
     rewards, faults = await load(spec)
     assert await score(rewards, "right", "500", "wrong") == [1, "service", "response"]
     await through_an_outage(judge, rewards, faults, 500)
+
+
+@pytest.mark.parametrize("spec", ["grading.py:caches", "grading.py:exits", "grading:in_a_pool"])
+async def test_an_outage_behind_a_cache_an_exit_or_a_lasting_thread(load, judge, spec):
+    rewards, faults = await load(spec)
+    assert await score(rewards, "first") == [1]
+    judge.down = 500
+    scoring = asyncio.create_task(score(rewards, "skips", "right", "right", "other"))
+    while not (faults or scoring.done()):
+        await asyncio.sleep(0.05)
+    judge.down = None
+    assert await scoring == [0.1, 1, 1, 1]
 
 
 @pytest.mark.extended

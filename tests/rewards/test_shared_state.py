@@ -30,9 +30,13 @@ LINKED = {
     "a module": "import state\ndef a(x): state.left.append(x)\ndef b(x): return state.left",
     "a late import": "def a(x):\n    import absent\n    absent.left.append(x)\ndef b(x): pass",
     "the environment": "def a(x): os.environ['N'] = x\ndef b(x): return os.getenv('N')",
+    "a file": "def a(x): open('f', 'w').write(x)\ndef b(x): return open('f').read()",
+    "a program": "from pathlib import Path\nfrom subprocess import run\nF = Path('f')\n"
+    "def a(x): F.write_bytes(x)\ndef b(x): return run(['sh', 'f'])",
     "globals()": "def a(x): globals()['n'] = x\ndef b(x): return n",
 }
 APART = {
+    "one's own log": "def a(x): open('f', 'a').write(x)\ndef b(x): return json.loads(x)",
     "constants": "def a(x): return clean(x)\ndef b(x): return WORDS[clean(x)[0]]",
     "libraries": "def a(x): return numpy.mean(json.loads(x))\ndef b(x): return numpy.mean(x)",
     "own objects": "import openai\nclient = openai.OpenAI(api_key='k')\n"

@@ -70,7 +70,7 @@ class InstanceLost(Exception):
     def contact(self) -> Contact:
         """What the failed call has met on the network."""
         cause = self.__cause__
-        return cause.contact if isinstance(cause, WorkerRefused | WorkerTimeout) else Contact()
+        return cause.contact if isinstance(cause, WorkerDied | WorkerTimeout) else Contact()
 
     @property
     def blameless(self) -> bool:
@@ -214,7 +214,7 @@ class Instance:
                 call = Call(outages, f"rl.reward = {spec!r}", prompt.index) if outages else None
                 scores[spec] = await self._score(call, limit_s, spec=spec, request=request)
             except CallTimeout as e:
-                if outages and e.contact.failed:  # the episode waits, and gets a new instance
+                if outages and e.contact.used:  # the episode decides, with a new instance
                     raise
                 scores[spec] = Score(error=f"timed out after {limit_s:g} s (rl.reward_timeout_s)")
                 break

@@ -21,7 +21,7 @@ _CLIENT_ERRORS = {
     "aiohttp": {"ClientConnectionError", "ClientPayloadError"},
     "botocore": {"HTTPClientError"},
     "curl_cffi": {"CurlError"},
-    "http": {"IncompleteRead"},
+    "http": {"ImproperConnectionState", "IncompleteRead"},
     "httpx": {"NetworkError", "RemoteProtocolError", "TimeoutException"},
     "psycopg": {"OperationalError"},
     "psycopg2": {"OperationalError"},

@@ -4,7 +4,7 @@
 enough: a client that ignores an HTTP 500 fails with a KeyError, just as a parser does.
 
 `install` wraps the methods of Python's sockets, also above TLS. The wrappers note the peers of TCP
-connections, the first word of an HTTP request and the status of its response, and keep no data.
+connections, the host of an HTTP request, and the status and end of its response. They keep no data.
 They cannot see compiled clients or child processes. `connections.py` recognizes their exceptions.
 
 An environment's interpreter imports this module, so it must work on Python 3.10 without libraries.
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import os
 import re
 import socket
@@ -22,13 +23,16 @@ import threading
 from collections.abc import Callable, Generator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any
 from weakref import WeakKeyDictionary
 
 _REQUEST = re.compile(rb"(GET|POST|PUT|PATCH|DELETE|HEAD|OPTIONS|CONNECT) ")
+_HOST = re.compile(rb"(?:^CONNECT|\r\nhost:) ?(\S+?)(?::(\d+))?\s", re.IGNORECASE)
 _RESPONSE = re.compile(rb"HTTP/1\.\d (\d{3})")
-_HEAD_BYTES = len("HTTP/1.1 200")
+_LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
+_LAST_CHUNK = b"0\r\n\r\n"
+_HEAD_BYTES = 8192
 _DENIED = (403, 404)
 
 
@@ -53,8 +57,15 @@ class Contact:
     unanswered: bool = False
     """An HTTP request has got no response, or a client has raised an error that says so."""
 
+    indirect: bool = False
+    """A lasting thread or task has made the traffic, and may have done so for its own purposes."""
+
     shared: bool = False
-    """The traffic may have been that of another call in the same process."""
+    """It may also have done so for another call that was running."""
+
+    unfinished: bool = field(default=False, compare=False)
+    """No complete HTTP response has followed a connection or a request. That only matters if the
+    call then hangs, because a client need not read a response to its end."""
 
     @classmethod
     def of(cls, answer: Mapping[str, Any]) -> Contact:
@@ -67,6 +78,10 @@ class Contact:
         if answer.get("disconnected"):
             seen["unanswered"] = True
         return cls(**seen)
+
+    def at_timeout(self) -> Contact:
+        """The contact of a try that hangs, as in a TLS handshake or in a stream that stalls."""
+        return replace(self, unanswered=self.unanswered or self.unfinished)
 
     @property
     def used(self) -> bool:
@@ -83,6 +98,32 @@ class Contact:
         return self.status in _DENIED
 
 
+@dataclass
+class _Exchange:
+    """An HTTP request whose response is not yet complete."""
+
+    traces: list[Trace]
+    service: str
+    answered: bool = False
+    missing: float = math.inf  # bytes of the body, if the headers have given its length
+    tail: bytes = b""  # enough of the body to recognize its last chunk
+
+    def read_head(self, head: bytes, status: int) -> None:
+        headers, ends, _ = head.partition(b"\r\n\r\n")
+        if status in (204, 304):
+            self.missing = 0
+        elif ends and (length := _LENGTH.search(headers)):
+            self.missing = len(headers + ends) + int(length[1])
+        self.answered = True
+
+    def ends_with(self, data: memoryview) -> bool:
+        """Count more bytes of the response. No bytes mean that the peer has hung up."""
+        self.missing -= len(data)
+        self.tail = (self.tail + bytes(data[-8:]))[-8:]
+        is_last_chunk = self.missing == math.inf and self.tail.endswith(b"\n" + _LAST_CHUNK)
+        return not data or self.missing <= 0 or is_last_chunk
+
+
 class Trace:
     """Collects the `Contact` of one try."""
 
@@ -90,16 +131,18 @@ class Trace:
         """`on_change` lets a worker tell its pool early, since a call that hangs never answers."""
         self._on_change, self._pid = on_change, os.getpid()
         self._services: dict[str, None] = {}
-        self._requests: set[int] = set()  # the ids of the connections that await a response
-        self._status, self._connecting, self._shared = 0, False, False
+        self._exchanges: dict[int, _Exchange] = {}  # by the id of their connection
+        self._status, self._status_of = 0, ""  # with the service that gave it
+        self._connecting = self._has_new_connection = self._indirect = self._shared = False
         self.contact = Contact()
 
     def close(self) -> None:
         """End the try. Later traffic of its threads and tasks is no longer its own."""
         with _lock:
             _open.pop(self, None)
-            for connection in self._requests:
-                if self in _awaiting.get(connection, ()):
+            for connection, exchange in self._exchanges.items():
+                is_orphan = not any(trace in _open for trace in exchange.traces)
+                if is_orphan and _awaiting.get(connection) is exchange:
                     del _awaiting[connection]
 
     @contextlib.contextmanager
@@ -113,15 +156,25 @@ class Trace:
         finally:
             _current.set(before)
 
+    def _add_status(self, status: int, service: str) -> None:
+        """A failure stays, except a request for credentials that the client has then met."""
+        is_authorized = self._status == 401 and service == self._status_of
+        if is_failure(status) or is_authorized or not is_failure(self._status):
+            self._status, self._status_of = status, service
+        self._has_new_connection = False
+
     def _update(self) -> None:
+        is_other_protocol = bool(self._services) and not self._status
         contact = Contact(
             tuple(self._services),
             self._status,
-            self._connecting,
-            bool(self._requests),
-            self._shared,
+            unreachable=self._connecting,
+            unanswered=not all(each.answered for each in self._exchanges.values()),
+            indirect=self._indirect,
+            shared=self._shared,
+            unfinished=bool(self._exchanges) or self._has_new_connection or is_other_protocol,
         )
-        if contact != self.contact and self in _open:
+        if vars(contact) != vars(self.contact) and self in _open:
             self.contact = contact
             self._on_change(contact)
 
@@ -129,7 +182,7 @@ class Trace:
 _current: ContextVar[Trace | None] = ContextVar("trace", default=None)
 _started_by: WeakKeyDictionary[threading.Thread, Trace] = WeakKeyDictionary()
 _open: dict[Trace, None] = {}
-_awaiting: dict[int, list[Trace]] = {}  # by the id of a connection with an HTTP request
+_awaiting: dict[int, _Exchange] = {}  # by the id of their connection
 _hosts: dict[str, str] = {}  # by IP address, because a service may have several
 _services: dict[tuple[str, int], str] = {}  # by each address that this process has connected to
 _lock = threading.RLock()
@@ -152,30 +205,51 @@ def current_contact() -> Contact:
     return trace.contact if trace else Contact()
 
 
+@contextlib.contextmanager
+def importing() -> Generator[None]:
+    """Mark the threads that the block starts as the user's, in a process that also has others."""
+    with contextlib.closing(Trace()) as trace, trace.running():
+        yield
+
+
+def _origin() -> Trace | None:
+    """The try that has started the running thread or task, even if it has ended."""
+    return _current.get() or _started_by.get(threading.current_thread())
+
+
 def _traces() -> list[Trace]:
-    """The tries to which the running code may belong. In a worker, a lasting thread or task of the
-    user's may work for any of them."""
+    """The tries to which the running code may belong. A lasting thread or task of the user's may
+    work for any of them."""
     if not _open:
         return []
     own = _own_trace()
-    found = [own] if own else list(_open) if _is_worker else []
+    found = [own] if own else list(_open) if _is_worker or _origin() else []
     return [trace for trace in found if trace._pid == os.getpid()]
 
 
-def _note(service: str | None, connecting: bool, request_on: int | None = None) -> None:
-    traces = _traces()
-    if not traces:
-        return
+@contextlib.contextmanager
+def _noting(*services: str) -> Generator[list[Trace]]:
+    """Add services to the tries of the running code. The block may note more."""
     with _lock:
-        if request_on is not None:
-            _awaiting[request_on] = traces
+        traces = _traces()
+        yield traces
         for trace in traces:
-            if service:
-                trace._services[service] = None
-            if request_on is not None:
-                trace._requests.add(request_on)
-            trace._connecting = connecting
+            trace._services |= dict.fromkeys(services)
+            trace._indirect |= trace is not _own_trace()
             trace._shared |= len(traces) > 1
+            trace._update()
+
+
+def _connects(service: str) -> None:
+    with _noting(service) as traces:
+        for trace in traces:
+            trace._connecting = trace._has_new_connection = True
+
+
+def _has_connected() -> None:
+    with _lock:
+        for trace in _traces():
+            trace._connecting = False
             trace._update()
 
 
@@ -197,37 +271,64 @@ def _name(host: str, port: int) -> str:
     return f"{_hosts.get(host, host)}:{port}"
 
 
+def _host_of(request: bytes, is_secure: bool) -> str | None:
+    """The service that a request names. Its peer may be a proxy, or serve several hosts."""
+    if found := _HOST.search(request):
+        port = int(found[2] or (443 if is_secure else 80))
+        return f"{found[1].decode(errors='replace').strip('[]')}:{port}"
+    return None
+
+
 def _sends(connection: socket.socket | ssl.SSLObject, data: Any) -> None:
-    """An SSLObject has no peer. The socket below it sends next, and names the service."""
+    """An SSLObject has no peer. The socket below it sends next, and names that."""
     if not _traces():
         return
-    request_on = id(connection) if _REQUEST.match(_head(data)) else None
+    head = bytes(_view(data)[:_HEAD_BYTES])
+    is_request, peer = bool(_REQUEST.match(head)), None
     if isinstance(connection, ssl.SSLObject):
-        if request_on:
-            _note(None, connecting=False, request_on=request_on)
-    elif service := _service_of(connection, bool(request_on)):
-        _note(service, connecting=False, request_on=request_on)
-
-
-def _receives(connection: object, head: bytes) -> None:
-    """`head` begins the response, unless the peer has hung up."""
-    found = _RESPONSE.match(head)
-    status = int(found[1]) if found else 0
-    if not head or status == 100:
+        if not is_request:
+            return
+    elif not (peer := _service_of(connection, is_request)):
         return
+    is_secure = isinstance(connection, (ssl.SSLObject, ssl.SSLSocket))
+    host = _host_of(head, is_secure) if is_request else None
+    with _noting(*filter(None, (peer, host))) as traces:
+        for trace in traces:
+            trace._connecting = False
+        if is_request:
+            exchange = _awaiting[id(connection)] = _Exchange(traces, host or peer or "")
+            for trace in traces:
+                trace._exchanges[id(connection)] = exchange
+
+
+def _receives(connection: object, data: memoryview) -> None:
     with _lock:
-        for trace in _awaiting.pop(id(connection), ()):
-            trace._requests.discard(id(connection))
-            if is_failure(status) or not is_failure(trace._status):
-                trace._status = status
-            trace._update()
+        exchange = _awaiting.get(id(connection))
+        if exchange is None:
+            return
+        is_first = not exchange.answered
+        if is_first:
+            found = _RESPONSE.match(head := bytes(data[:_HEAD_BYTES]))
+            status = int(found[1]) if found else 0
+            if not data or status == 100:
+                return
+            exchange.read_head(head, status)
+            for trace in exchange.traces:
+                trace._add_status(status, exchange.service)
+        if is_complete := exchange.ends_with(data):
+            del _awaiting[id(connection)]
+            for trace in exchange.traces:
+                trace._exchanges.pop(id(connection), None)
+        if is_first or is_complete:
+            for trace in exchange.traces:
+                trace._update()
 
 
-def _head(data: Any) -> bytes:
+def _view(data: Any) -> memoryview:
     try:
-        return bytes(memoryview(data).cast("B")[:_HEAD_BYTES])
+        return memoryview(data).cast("B")
     except TypeError:  # the library reports a wrong argument
-        return b""
+        return memoryview(b"")
 
 
 # Each of these takes a library's function, followed by that function's own arguments.
@@ -238,7 +339,7 @@ def _getaddrinfo(plain: Any, host: Any, port: Any, *more: Any, **options: Any) -
     try:
         found = plain(host, port, *more, **options)
     except socket.gaierror:
-        _note(f"{name}:{port}", connecting=True)
+        _connects(f"{name}:{port}")
         raise
     for *_, address in found:
         _hosts.setdefault(address[0], name)
@@ -251,13 +352,21 @@ def _connect(plain: Any, connection: socket.socket, address: Any) -> Any:
         return plain(connection, address)
     host, port = address[:2]
     service = _services[host, port] = _name(host, port)
-    _note(service, connecting=True)
+    _connects(service)
     error = plain(connection, address)  # a socket that does not block connects later
     if not error:
         with contextlib.suppress(OSError):
             _services[connection.getpeername()[:2]] = service  # `host` may be a name
-        _note(service, connecting=False)
+        _has_connected()
     return error
+
+
+def _getsockopt(plain: Any, connection: socket.socket, *option: Any) -> Any:
+    """An event loop asks for the result of `connect` in this way. uvloop shows nothing after it."""
+    value = plain(connection, *option)
+    if option == (socket.SOL_SOCKET, socket.SO_ERROR) and not value:
+        _has_connected()
+    return value
 
 
 def _send(plain: Any, connection: Any, data: Any, *more: Any, **options: Any) -> Any:
@@ -278,20 +387,20 @@ def _receive(plain: Any, connection: Any, *arguments: Any, **options: Any) -> An
         if isinstance(result, int):
             given = (*arguments, *options.values())
             buffer = next(each for each in given if not isinstance(each, int))
-            _receives(connection, _head(buffer)[:result])
+            _receives(connection, _view(buffer)[:result])
         else:
-            _receives(connection, _head(result))
+            _receives(connection, _view(result))
     return result
 
 
 def _start_thread(plain: Any, thread: threading.Thread) -> None:
-    if trace := _own_trace():
+    if trace := _own_trace() or _origin():
         _started_by[thread] = trace
     plain(thread)
 
 
 def _submit(plain: Any, executor: Any, function: Any, /, *arguments: Any, **options: Any) -> Any:
-    trace = _own_trace()
+    trace = _own_trace() or _origin()
 
     def traced() -> Any:
         _current.set(trace)
@@ -317,6 +426,7 @@ def _wrap_libraries() -> None:
     wrappers = [
         (socket, "getaddrinfo", _getaddrinfo),
         (socket.socket, "connect connect_ex", _connect),
+        (socket.socket, "getsockopt", _getsockopt),
         (socket.socket, "send sendall", _send),
         (socket.socket, "sendmsg", _sendmsg),
         (socket.socket, "recv recv_into", _receive),

@@ -21,11 +21,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import enum
+import functools
 import math
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Generator, Hashable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from torchtitan_rl_ft.concurrency.repeats import doubling
 from torchtitan_rl_ft.liveness import clock
@@ -55,6 +56,9 @@ DOUBT_S = 90.0
 
 KEPT_SERVICES = 256
 """Each episode may have a sandbox with its own address."""
+
+_OWN_SANDBOX = ""
+"""Stands for all addresses that only one prompt has used, which no other call could test."""
 
 _TURNS_AWAY = (401, 402, 429, 503, 529)
 
@@ -86,6 +90,9 @@ class Result:
     hung: bool = False
     """The job has ended the try at its time limit."""
 
+    is_inferred: bool = False
+    """The try has used no network, and has the contact of a failure that explains it."""
+
     @property
     def kind(self) -> str:
         """The exception's class and line, without its message, which may quote the sample."""
@@ -104,6 +111,8 @@ class _Service:
     """When the newest try began that has got through."""
 
     control: Control | None
+    owner: Hashable = None
+    """The prompt that has used it, as long as there is only one."""
 
 
 @dataclass
@@ -124,28 +133,37 @@ class _Operation:
     seems_broken: bool = False  # an error of the code's own has outlasted its wait
     given_up: Hashable = None  # the prompt left unscored without evidence since the last success
 
-    def add_success(self, contact: Contact, began_s: float, control: Control | None) -> None:
+    refused: Counter[Hashable] = field(default_factory=Counter)
+    """By prompt, the calls that a service has failed since a new call last got through."""
+
+    def add_success(
+        self, contact: Contact, prompt: Hashable, began_s: float, control: Control | None
+    ) -> None:
         self.has_worked, self.given_up = True, None
-        if contact.failed or contact.denied or contact.shared:  # the code may have caught the error
+        if contact.failed or contact.denied:  # the code has caught the error
             return
-        for name in contact.services:
-            known = self.services.pop(name, None)
-            self.services[name] = _Service(max(began_s, known.worked_s if known else 0), control)
+        worked_s = -math.inf if contact.shared else began_s  # its control, alone, may show more
+        names = list(contact.services)
+        for name in names:
+            known = self.services.pop(name, _Service(worked_s, control, prompt))
+            owner = prompt if known.owner == prompt else None
+            self.services[name] = _Service(max(worked_s, known.worked_s), control, owner)
+            if owner is not None and _OWN_SANDBOX not in names:
+                names.append(_OWN_SANDBOX)
         while len(self.services) > KEPT_SERVICES:
             del self.services[next(iter(self.services))]
 
-    def up_s(self, contact: Contact) -> float:
-        """The last time at which all services of `contact` are known to have worked."""
-        known = [self.services.get(name) for name in contact.services]
-        return min((each.worked_s if each else -math.inf for each in known), default=-math.inf)
-
-    def to_test(self, contact: Contact) -> _Service | None:
-        """The service of `contact` with the oldest evidence, if all of them have a control."""
-        known = [self.services.get(name) for name in contact.services]
-        testable = [each for each in known if each and each.control]
-        if not known or len(testable) < len(known):
-            return None
-        return min(testable, key=lambda each: each.worked_s)
+    def known(self, contact: Contact, prompt: Hashable) -> list[_Service]:
+        """What is known about each service of a failed call."""
+        unknown, found = _Service(-math.inf, None, prompt), []
+        for name in contact.services:
+            service = self.services.get(name, unknown)
+            sandboxes = self.services.get(_OWN_SANDBOX, unknown)
+            if service.owner == prompt and sandboxes.worked_s > service.worked_s:
+                users = (call for call in self.failing if name in call._failure.contact.services)
+                service = sandboxes if all(call._prompt == prompt for call in users) else service
+            found.append(service)
+        return found
 
 
 class Outages:
@@ -160,7 +178,8 @@ class Outages:
     ) -> None:
         """`report` gets the name of the waiting code and a sentence when an outage begins, and also
         its duration when it ends."""
-        self.limit_s, self._warn, self._report = limit_s, warn, report
+        self.limit_s, self.batch_samples = limit_s, batch_samples
+        self._warn, self.warn_once, self._report = warn, functools.cache(warn), report
         self.few = max(1, int(FEW * batch_samples))
         self.callers: set[object] = set()
         """All that may still make a call, and so bring evidence. Includes those that wait."""
@@ -219,18 +238,25 @@ class Call:
         prompt: Hashable,
         operation: str = "",
         began_s: float | None = None,
+        part_of: Result | None = None,
     ) -> None:
-        """`name` is the key that names the code. `began_s` is for a first try that is under way."""
+        """`name` is the key that names the code. `began_s` is for a first try that is under way.
+        `part_of` is the failure of a call that had this sample among others."""
         self._outages, self._name, self._prompt = outages, name, prompt
         self._operation = outages._operations[operation or name]
         self._began_s = self._tried_s = clock.now() if began_s is None else began_s
         self._first_failed_s = self._failed_s = self._counted_s = -math.inf
-        self._failure = Result()
+        self._failure, self._part_of = Result(), part_of or Result()
         self._pauses = doubling(FIRST_PAUSE_S, LONGEST_PAUSE_S)
         self._counted = 0  # failures that count against the sample
         self.has_worked = False
         self.saw_service_up = False
         """Whether another call has got through after a failure of this one."""
+
+    @property
+    def others_worked(self) -> bool:
+        """Whether a call that began after this one has got through to the same services."""
+        return self._up_s() > self._began_s
 
     def begin(self) -> None:
         self._tried_s = clock.now()
@@ -239,9 +265,10 @@ class Call:
         operation = self._operation
         if self.has_worked and self not in operation.failing:
             return  # a replayed turn says nothing about the turn that has failed
-        operation.add_success(contact, self._tried_s, control)
+        operation.add_success(contact, self._prompt, self._tried_s, control)
         if contact.used and not contact.failed and self._tried_s >= operation.worked_s:
             operation.worked_s, operation.worked_prompt = self._tried_s, self._prompt
+            operation.refused.clear()
         if self in operation.failing:
             operation.recovered_s = clock.now()
             self._outages._is_over(self._name, operation)
@@ -266,13 +293,18 @@ class Call:
         Raises:
             ServiceDown: The outage has lasted for the job's limit.
         """
-        self._failure, self._failed_s = failure, clock.now()
+        self._failed_s = clock.now()
+        if not (failure.by_service or failure.contact.used):
+            failure = await self._explain(failure)
+        self._failure = failure
         if not (failure.by_service or failure.contact.used):
             self.close()
             return await self._count(tries)
         if self not in self._operation.failing:
             self._operation.failing[self] = None
             self._first_failed_s = self._failed_s
+            if failure.by_service and self._began_s > self._operation.worked_s:
+                self._operation.refused[self._prompt] += 1
         try:
             return await self._wait(tries, harmful, certain)
         finally:
@@ -286,6 +318,18 @@ class Call:
 
     async def pause(self) -> None:
         await asyncio.sleep(next(self._pauses))
+
+    async def _explain(self, failure: Result) -> Result:
+        """A try without traffic can still fail because of a service. It may have got an error's
+        body from a cache, or have queued behind requests that hang. So it is the service's failure
+        if that has failed this call's last try, or gives another call the same error."""
+        if failure.hung:  # calls that began together reach their limits together
+            await asyncio.sleep(FIRST_PAUSE_S)
+        others = (self._part_of, *(call._failure for call in self._operation.failing))
+        for known in (self._failure, *(each for each in others if each.error == failure.error)):
+            if known.by_service and known.contact.services and not known.contact.indirect:
+                return replace(failure, contact=known.contact, by_service=True, is_inferred=True)
+        return failure
 
     async def _wait(self, tries: int, harmful: bool, certain: bool) -> Verdict:
         """Wait for evidence, or for a turn to try again."""
@@ -301,7 +345,7 @@ class Call:
                 outages._is_over(self._name, operation)
                 return await self._count(tries)
 
-            waited_s, to_test = self._waited_s(), operation.to_test(failure.contact)
+            waited_s, to_test = self._waited_s(), self._to_test()
             # Calls that are still to come may need the workers that the failing ones hold.
             is_stuck = not outages.running or waited_s >= RESTART_S
             if is_stuck and not (to_test or certain):
@@ -314,13 +358,14 @@ class Call:
             if to_test is None or operation.control_failed_s > clock.now() - waited_s:
                 if waited_s >= outages.limit_s and (is_stuck or to_test or certain):
                     raise self._down()
-                outages._still_down(self._name, operation, waited_s, failure.error)
+                if failure.by_service or is_stuck or to_test:  # or evidence is still to come
+                    outages._still_down(self._name, operation, waited_s, failure.error)
 
             if harmful:
                 lasts = failure.by_service and waited_s >= BLIP_S
                 may_try = certain or (is_stuck and (lasts or len(operation.failing) > outages.few))
             else:
-                may_try = bool(to_test) or failure.by_service or is_stuck
+                may_try = any((to_test, failure.by_service, is_stuck, failure.contact.indirect))
             if not may_try:
                 operation.line.pop(self, None)
                 continue
@@ -346,12 +391,30 @@ class Call:
         return Verdict.MODEL
 
     def _others_get_through(self) -> bool:
-        """Whether a call has reached the same services since this one failed. If a repeated try
-        has waited for a service in vain, a call beside that try is enough."""
-        is_repeat = self._failed_s > self._first_failed_s
-        beside = is_repeat and self._failure.by_service
-        since_s = self._tried_s if beside else self._failed_s
-        return self._operation.up_s(self._failure.contact) > since_s
+        """Whether another call has got through to the same services since this one failed.
+
+        A request may hang for minutes. So when a service fails a retry, a success since the start
+        of that retry is enough.
+        """
+        is_retry = self._failed_s > self._first_failed_s
+        since_s = self._tried_s if is_retry and self._failure.by_service else self._failed_s
+        return self._up_s() > since_s
+
+    def _up_s(self) -> float:
+        """The last time at which all services of the failed try are known to have worked."""
+        known = self._operation.known(self._failure.contact, self._prompt)
+        return min((each.worked_s for each in known), default=-math.inf)
+
+    def _to_test(self) -> _Service | None:
+        """The failed try's service with the oldest evidence, if all of them have a control."""
+        failure, refused = self._failure, self._operation.refused
+        new_calls_fail = len(refused) > 2 and refused.total() > self._outages.batch_samples / 2
+        if failure.by_service and new_calls_fail and not failure.is_inferred:
+            return None  # a gateway may answer a control from its cache
+        known = self._operation.known(failure.contact, self._prompt)
+        if not known or not all(each.control for each in known):
+            return None
+        return min(known, key=lambda each: each.worked_s)
 
     def _may_count(self, certain: bool) -> bool:
         """Whether the failure can be specific to the sample."""
@@ -364,8 +427,7 @@ class Call:
         """For how long calls have been failing, and none has got through."""
         operation = self._operation
         oldest = next(iter(operation.failing), self)
-        up_s = operation.up_s(self._failure.contact)
-        return clock.now() - max(oldest._first_failed_s, operation.recovered_s, up_s)
+        return clock.now() - max(oldest._first_failed_s, operation.recovered_s, self._up_s())
 
     def _has_turn(self, waited_s: float) -> bool:
         """While nothing works, calls try one at a time, so that few are repeated."""
@@ -387,10 +449,11 @@ class Call:
             return False
         service.control = None  # unless it gets through: the code may have a cache, or state
         if not result.error:
-            operation.add_success(result.contact, began_s, control)
+            operation.add_success(result.contact, prompt=object(), began_s=began_s, control=control)
         return True
 
-    # The rest decides when no evidence can come: all other calls wait too, and there is no control.
+    # The methods below are the last resort. They decide if no other call can run and there is no
+    # control, so that waiting would bring no evidence.
 
     def _is_own_error(self) -> bool:
         """Whether earlier evidence shows that a sample causes this error."""
@@ -406,14 +469,16 @@ class Call:
         """After how long the sample is left unscored. Infinite if this is surely an outage."""
         operation, contact, limit_s = self._operation, self._failure.contact, self._outages.limit_s
         has_worked = operation.worked_s > -math.inf if contact.services else operation.has_worked
-        was_up = operation.up_s(contact) > -math.inf
+        was_up = self._up_s() > -math.inf
         turned_away = contact.status in _TURNS_AWAY or (was_up and contact.unreachable)
         is_last, is_unclear = not self._outages.running, not self._failure.by_service
         if has_worked and is_last and len(operation.failing) <= self._outages.few:
+            # A batch's last few calls must not hold up the step for long.
             return min(RESTART_S if turned_away else BLIP_S, limit_s)
         if is_unclear and not has_worked:  # more likely a bug, so it is waited for only once
             return 0.0 if operation.seems_broken else min(DOUBT_S, limit_s)
         if self._is_one_prompt() and operation.given_up in (None, self._prompt):
+            # This prompt may be the cause. If the next one fails too, it is an outage.
             if is_unclear:
                 return min(DOUBT_S, limit_s)
             return min(RESTART_S, limit_s) if is_last and not turned_away else limit_s

@@ -11,6 +11,11 @@ from torchtitan_rl_ft.plugins.outages import NETWORK_TRIES, Call, Outages, Resul
 from torchtitan_rl_ft.rewards.functions import RewardFailed
 from torchtitan_rl_ft.rewards.scores import Score
 
+SCORED_ALONE = (
+    "its service refuses a whole group, so each response keeps the score that it got alone. That "
+    "is wrong if the function compares responses. Have it wait and retry after a rate limit"
+)
+
 
 @dataclass(frozen=True)
 class GroupScoring:
@@ -34,35 +39,49 @@ class GroupScoring:
         return await _gather([self._settle([i], calls[i], [first[i]]) for i in range(count)])
 
     async def together(self, count: int) -> list[Score]:
-        """For a function that takes the group. It may compare the responses, so those that work
-        alone are scored together again, unless a rate limit lets only single ones through."""
+        """For a function that takes the group. If that fails, it gets each response alone."""
         group = range(count)
-        scores = await self._try_together(group, self._call(self.began_s))
-        if not scores[0].error:
-            return scores
-        scores = await _gather([self._settle([i], self._call()) for i in group])
+        whole = await self._try_together(group, self._call(self.began_s))
+        if not whole[0].error:
+            return whole
+        failure = result_of(whole[0])
+        scores = await _gather([self._settle([i], self._call(part_of=failure)) for i in group])
         working = [i for i in group if not scores[i].error]
         if len(working) > 1:
-            rescored = await self._try_together(working, self._call())
-            for i, again in zip(working, rescored, strict=True):
-                if not (again.error and again.contact.used):  # or it keeps its own score
-                    scores[i] = replace(again, cause="")
-        elif not working and not any(each.contact.used for each in scores):
+            for i, score in zip(working, await self._regroup(working), strict=False):
+                scores[i] = score
+        elif not working and not any(_is_like(each, failure) for each in scores):
             again = await self._settle(group, self._call())  # it may refuse a group of one
             if again[0].cause != "response":
                 return again
         return scores
 
-    def _call(self, began_s: float | None = None) -> Call:
-        return Call(self.outages, self.name, self.prompt, began_s=began_s)
+    async def _regroup(self, working: Sequence[int]) -> list[Score]:
+        """Score the responses that work alone together again, because the function may compare
+        them. Returns nothing if a rate limit lets only single ones through."""
+        scores = await self._try_together(working, call := self._call())
+        contact = scores[0].contact
+        if scores[0].cause == "service" and (contact.status == 429 or not contact.services):
+            self.outages.warn_once(f"{self.name}: {SCORED_ALONE}")
+            return []
+        if scores[0].cause == "service":
+            scores = await self._settle(working, call, scores)
+        return [each if each.cause == "service" else replace(each, cause="") for each in scores]
+
+    def _call(self, began_s: float | None = None, part_of: Result | None = None) -> Call:
+        return Call(self.outages, self.name, self.prompt, began_s=began_s, part_of=part_of)
 
     async def _try_together(self, positions: Sequence[int], call: Call) -> list[Score]:
+        """Try a few times, without waiting out an outage."""
         scores = await self._try(positions)
-        for _ in range(self.tries if scores[0].contact.status else 1):  # timeouts take long
+        retries = self.tries if scores[0].contact.status else 1  # one without may be a long timeout
+        for _ in range(retries):
             if scores[0].cause == "service":
                 await call.pause()
                 call.begin()
-                scores = await self._try(positions)
+                again = await self._try(positions)
+                if not again[0].error or again[0].contact.used:  # or the error came from a cache
+                    scores = again
         if not scores[0].error:
             self._succeeded(call, positions, scores[0])
         return scores
@@ -112,6 +131,11 @@ class GroupScoring:
 def result_of(score: Score) -> Result:
     by_service, hung = score.cause == "service", score.cause == "timeout"
     return Result(score.contact, score.error or "", by_service, hung)
+
+
+def _is_like(score: Score, failure: Result) -> bool:
+    """Whether a call with a service has failed in the same way."""
+    return score.contact.used and result_of(score).kind == failure.kind
 
 
 async def _gather(calls: Sequence[Awaitable[list[Score]]]) -> list[Score]:

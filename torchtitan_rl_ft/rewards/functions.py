@@ -111,7 +111,8 @@ class InProcessReward:
             scores = await with_judges(functools.partial(run, prompt, responses, traces))
         except TimeoutError:
             # The limit is the group's, so only a call of its own shows that a response hangs.
-            contact = max((each.contact for each in traces), key=lambda c: (c.failed, c.used))
+            contacts = (each.contact.at_timeout() for each in traces)
+            contact = max(contacts, key=lambda each: (each.failed, each.used))
             error = f"no reward within {self._timeout_s:g} s"
             scores = [Score.failed(error, contact, hung=len(responses) == 1)] * len(responses)
         finally:
@@ -276,7 +277,7 @@ class PluginWorkers:
         except WorkerRefused as e:  # no response can make an import fail
             answers.append({"error": str(e), "disconnected": True})
         except WorkerDied as e:
-            answers.append({"error": str(e), "crashed": True})
+            answers.append({"error": str(e), "crashed": True, "contact": vars(e.contact)})
         for (spec, _), answer in zip(questions, answers, strict=False):
             if answer.get("lost"):
                 raise ImageLost(answer["lost"])
@@ -389,6 +390,6 @@ def _scores_in(answer: dict[str, Any], count: int) -> list[Score]:
     contact = Contact.of(answer)
     if "error" not in answer:
         return [Score(**score, contact=contact) for score in answer["scores"]]
-    if answer.get("crashed"):
+    if answer.get("crashed") and not (contact.failed or contact.denied):
         return [Score(error=answer["error"], cause="response")] * count
     return [Score.failed(answer["error"], contact, hung="hung" in answer)] * count

@@ -48,7 +48,8 @@ class WorkerPool:
 
     A worker prints a greeting (an object; with "error" if it cannot work), then answers each line
     on its stdin with one on its stdout, and exits when its stdin closes. A late worker is killed
-    with its subprocesses and replaced: a user's code cannot be trusted to interrupt itself.
+    with its subprocesses and replaced: a user's code cannot be trusted to interrupt itself. So is
+    one whose answer says that it is "stale", after its other calls.
 
     `concurrency` limits the calls of all workers together. If it exceeds `size`, the workers must
     use `plugins/workers/overlap.py`. A call that may have failed because of others in its worker is
@@ -158,6 +159,8 @@ class WorkerPool:
                 self._offer(worker)
             for task in tasks:
                 answers.append(await task)
+                if isinstance(answers[-1], dict) and answers[-1].get("stale"):
+                    self._leaving.add(worker)
         except BaseException:
             self._leaving.add(worker)
             raise
@@ -184,7 +187,10 @@ class WorkerPool:
                 if len(self._calls) + self._spawning < self._size:
                     break
                 await self._changed.wait()
-        return (await self._start())[0]
+        try:
+            return (await self._start())[0]
+        except WorkerDied as e:  # it has not seen the question
+            raise WorkerRefused(str(e)) from e
 
     def _has_room(self, worker: Worker, call: _Call) -> bool:
         calls = self._calls[worker]

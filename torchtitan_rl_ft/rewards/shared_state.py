@@ -1,4 +1,4 @@
-"""Finds out whether one reward function can leave a result for another in memory.
+"""Finds out whether one reward function can leave a result for another, in memory or in a file.
 
 The job repeats a failed call. If an earlier function has left a result for it, that one must be
 repeated first, and it may be a paid judge. So a worker lists what each function's code can reach.
@@ -32,6 +32,13 @@ _ASSIGNMENTS = ("STORE_GLOBAL", "STORE_ATTR", "STORE_DEREF", "DELETE_GLOBAL", "D
 _ANY_VARIABLE = {"globals", "setattr", "modules", "__dict__", "import_module", "putenv"}
 """Names through which code reaches variables that it does not name."""
 
+_FILE_NAMES = {"open", "read_text", "write_text", "load", "save", "system", "popen", "exec"}
+_FILE_LIBRARIES = {
+    *("asyncio.subprocess", "concurrent.futures.process", "importlib", "multiprocessing"),
+    *("pathlib", "pytest", "runpy", "shutil", "sqlite3", "subprocess", "tempfile", "unittest"),
+}
+"""Code with one of these may use any file, also through another process."""
+
 
 class _Reach:
     """The changeable objects and the names that a function can use, with all that it calls."""
@@ -40,7 +47,7 @@ class _Reach:
         self.objects: dict[int, Any] = {}
         self.names: set[str] = set()
         self.assigned: set[str] = set()
-        self.is_complete = True
+        self.is_complete, self.uses_files = True, False
         module = getattr(function, "__module__", None) or ""
         self._package = module.partition(".")[0]  # it may be installed, like a library
         self._left, self._seen = [function], {}
@@ -55,11 +62,12 @@ class _Reach:
                 self._left = [each for each in found if id(each) not in self._seen]
             self.is_complete &= len(self._seen) < MAX_OBJECTS
         self.is_complete &= not self.names & _ANY_VARIABLE
+        self.uses_files |= any(name in _FILE_NAMES or "subprocess" in name for name in self.names)
         if self.names & {"environ", "getenv"}:
             self.objects[id(os.environ)] = os.environ
 
     def meets(self, other: _Reach) -> bool:
-        if not (self.is_complete and other.is_complete):
+        if not (self.is_complete and other.is_complete) or (self.uses_files and other.uses_files):
             return True
         names = (self.assigned & other.names) | (other.assigned & self.names)
         return bool(names or self.objects.keys() & other.objects.keys())
@@ -68,6 +76,7 @@ class _Reach:
         if id(value) in self._seen:
             return
         self._seen[id(value)] = value
+        self.uses_files |= _is_for_files(value)
         if isinstance(value, _NO_STATE) or inspect.isbuiltin(value):
             owner = getattr(value, "__self__", None)  # as of `results.append`
             self._left += [] if isinstance(owner, ModuleType) else [owner]
@@ -111,6 +120,14 @@ class _Reach:
         if module.partition(".")[0] == self._package:
             return True
         return file is not None and not file.startswith("<frozen") and is_users(file, module)
+
+
+def _is_for_files(value: Any) -> bool:
+    if isinstance(value, ModuleType):
+        module = value.__name__
+    else:
+        module = (value if isinstance(value, (FunctionType, type)) else type(value)).__module__
+    return not _FILE_LIBRARIES.isdisjoint((module, str(module).partition(".")[0]))
 
 
 def _is_record(name: str, member: Any) -> bool:

@@ -334,7 +334,8 @@ async def open_rewards(
 
 def load_reward(spec: str, context: PluginContext) -> Reward:
     """A `(prompt, response)` plug-in. Raises ConfigError."""
-    reward = loading.load("rl.reward", spec, context)
+    with network.importing():
+        reward = loading.load("rl.reward", spec, context)
     if not callable(reward):
         raise ConfigError(f"rl.reward = {spec!r} cannot be called")
     return reward
@@ -344,7 +345,8 @@ def runs_in_process(spec: str) -> bool:
     """True for a `module:name` plug-in in this package's own form."""
     if not _is_module(spec):
         return False
-    found = loading.find("rl.reward", spec)
+    with network.importing():
+        found = loading.find("rl.reward", spec)
     if swift.is_for_swift(found, spec):
         return False
     return inspect.isclass(found) or detect(found) in (NATIVE, None)

@@ -9,6 +9,7 @@ import inspect
 import json
 import os
 import sys
+from collections import deque
 from collections.abc import Awaitable
 from dataclasses import replace
 from pathlib import Path
@@ -18,7 +19,7 @@ from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.plugins import loading, network
 from torchtitan_rl_ft.plugins.awaiting import awaited, event_loop, is_async
-from torchtitan_rl_ft.plugins.network import Trace
+from torchtitan_rl_ft.plugins.network import Contact, Trace
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.plugins.stacks import log_stack_on_signals, logging_stack_on_exit
 from torchtitan_rl_ft.plugins.workers.child import failure
@@ -36,6 +37,7 @@ _images: RewardImages | None = None
 """None in an environment's worker, whose rows stay as they are."""
 
 _called: set[object] = set()
+_service_errors: deque[str] = deque(maxlen=1000)
 
 
 class RewardWorker:
@@ -162,7 +164,7 @@ def _answer(
         found["arguments_changed"] = worker.arguments_changed()
     if not inspect.isawaitable(answer):
         trace.close()
-        return answer | found | _used(ticket, trace)
+        return answer | found | _used(ticket, trace) | _staleness(answer)
     call = _finish(answer, ticket, trace, found)
     return awaited(call) if call_id is None else calls.start(call_id, call)
 
@@ -176,7 +178,20 @@ async def _finish(
                 answer = await pending
         except (Exception, SystemExit, asyncio.CancelledError) as e:  # the user's code
             answer = failure(e)
-    return answer | found | _used(ticket, trace)
+    return answer | found | _used(ticket, trace) | _staleness(answer)
+
+
+def _staleness(answer: dict[str, Any]) -> dict[str, bool]:
+    """Ask for a new worker if this one repeats a service's failure without asking the service. A
+    cache may hold the error's body, or a client a broken connection."""
+    if "error" not in answer:
+        return {}
+    contact = Contact.of(answer)
+    if contact.services:
+        if contact.failed or contact.denied:
+            _service_errors.append(answer["error"])
+        return {}
+    return {"stale": answer["error"] in _service_errors or bool(contact.failed and _service_errors)}
 
 
 def _used(ticket: Ticket | None, trace: Trace) -> dict[str, Any]:

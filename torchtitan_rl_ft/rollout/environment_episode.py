@@ -184,7 +184,8 @@ class EnvironmentEpisode(Episode):
         # Starting over repeats side effects, so "abandon" does it only for a service that is away.
         abandons = self._environment.pool.recovery == "abandon" and operation != RESET
         malformed = any(f"raised {each.__name__}:" in str(error) for each in PARSING_ERRORS)
-        if error.worker_ended or (abandons and malformed and not by_service):
+        crashed = error.killed or (error.worker_ended and not contact.failed)
+        if crashed or (abandons and malformed and not by_service):
             call.close()
             return Verdict.MODEL
         hung = isinstance(error, CallTimeout)
@@ -395,8 +396,9 @@ class EnvironmentEpisode(Episode):
 
     async def _after_timeout(self, error: CallTimeout) -> None:
         verdict = await self._judge(error)
+        has_reward = self._config.environment.timeout_reward is not None
         if verdict is Verdict.MODEL or (
-            verdict is Verdict.UNSCORED and self._config.environment.timeout_reward is not None
+            verdict is Verdict.UNSCORED and has_reward and self._calls[self._last].others_worked
         ):
             await self._end("timeout", str(error))
         elif verdict is Verdict.UNSCORED:

@@ -72,6 +72,10 @@ class Channel:
         """The second answer to a request. Raises as `ask` does."""
         return await self._wait(self._pending[call_id], timeout_s, call_id)
 
+    def contact(self, call_id: int | None) -> Contact:
+        """What a call without an answer has met on the network so far."""
+        return Contact.of(self._so_far.get(call_id, {}))
+
     def forget(self, call_id: int) -> None:
         self._pending.pop(call_id).cancel()
         self._so_far.pop(call_id, None)
@@ -90,7 +94,7 @@ class Channel:
             if not answer.done():
                 await asyncio.wait([answer], timeout=LAST_LOOK_S)
             if not answer.done():
-                contact = Contact.of(self._so_far.get(call_id, {}))
+                contact = self.contact(call_id).at_timeout()
                 raise WorkerTimeout(f"no answer within {timeout_s:g} s", contact)
             return answer.result()
         finally:

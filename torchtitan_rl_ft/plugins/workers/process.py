@@ -23,6 +23,11 @@ EXIT_GRACE_S = 2.0
 class WorkerDied(Exception):
     """The worker ended instead of answering."""
 
+    def __init__(self, message: str = "", contact: Contact | None = None) -> None:
+        super().__init__(message)
+        self.contact = contact or Contact()
+        """What the call had met on the network until then."""
+
 
 class CallCancelled(WorkerTimeout):
     """A late call was cancelled, and its worker goes on with the others."""
@@ -33,11 +38,7 @@ class CallCancelled(WorkerTimeout):
 
 
 class WorkerRefused(WorkerDied):
-    """The worker cannot work, and said why."""
-
-    def __init__(self, message: str = "", contact: Contact | None = None) -> None:
-        super().__init__(message)
-        self.contact = contact or Contact()
+    """The worker cannot work. The message says why."""
 
 
 class StackLog:
@@ -94,7 +95,8 @@ class Worker:
             await self._once(self._kill_late)
             raise
         except (EOFError, OSError) as e:
-            raise await self._death() from e
+            call_id = request.get("id") if isinstance(request, dict) else None
+            raise await self._death(call_id) from e
         self._unanswered -= 1
         return answer
 
@@ -116,13 +118,13 @@ class Worker:
                 answer = await self.ask({"cancel": call_id}, EXIT_GRACE_S)
                 raise CallCancelled(e, answer.get("stalled_s", timeout_s)) from e
             except (EOFError, OSError) as e:
-                raise await self._death() from e
+                raise await self._death(call_id) from e
         finally:
             self._channel.forget(call_id)
 
-    async def _death(self) -> WorkerDied:
+    async def _death(self, call_id: int | None) -> WorkerDied:
         await self._once(self.stop)  # its subprocesses must not run beside a recovery
-        return died(self._exit.result() if self.ended else None)
+        return died(self._exit.result() if self.ended else None, self._channel.contact(call_id))
 
     async def _kill_late(self) -> None:
         children = await asyncio.to_thread(process.descendants, self.id)
@@ -145,9 +147,9 @@ class Worker:
             await kill([self])
 
 
-def died(returncode: int | None) -> WorkerDied:
+def died(returncode: int | None, contact: Contact | None = None) -> WorkerDied:
     how = "" if returncode is None else f" ({process.describe(returncode)})"
-    return WorkerDied(f"its process ended{how}")
+    return WorkerDied(f"its process ended{how}", contact)
 
 
 async def kill(workers: Collection[Worker], others: Collection[ProcessId] = ()) -> None:
