@@ -256,7 +256,8 @@ def caused(cause):
         (httpx.HTTPStatusError("", request=None, response=httpx.Response(429)), False),
         (ConnectionResetError(), False),
         (caused(httpx.RemoteProtocolError("no answer")), False),
-        (caused(ExceptionGroup("tasks", [KeyError(), caused(TimeoutError())])), False),
+        (caused(ExceptionGroup("tasks", [KeyError(), caused(httpx.ReadTimeout(""))])), False),
+        (caused(ExceptionGroup("tasks", [caused(TimeoutError())])), True),  # without a network
     ],
 )
 @pytest.mark.parametrize("at_limit", [False, True])

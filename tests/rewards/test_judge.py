@@ -207,7 +207,7 @@ async def test_a_bad_question_fails_only_its_response_and_is_named_once(job):
 async def test_a_reward_that_asks_without_end_is_late(job, monkeypatch):
     monkeypatch.setattr(questions, "MAX_QUESTIONS", 5)
     source = "def f(p, r):\n    for i in range(10**9): grade(str(i))"
-    limits = "--rl.reward_timeout_s=1", "--environment.outage_timeout_s=0.1"
+    limits = "--rl.reward_timeout_s=1", "--rl.max_prompt_failures=1"
     judged = await job.score(job.resolved(source, "graded.py:f", *limits), "a")
     assert "timed out" in judged.scores["f"][0].error and len(job.serving.requests) <= 5
 
