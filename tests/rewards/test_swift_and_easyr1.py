@@ -66,6 +66,7 @@ class Derived(ORM):
         assert kwargs["trainer_state"].global_step == 9 and self.args.num_generations == 8
         return [c == s for c, s in zip(completions, solution)]
 instance = Derived(type("Args", (), {{"num_generations": 8}}))
+bound = instance.__call__
 class Async(ORM):
     async def __call__(self, texts, answer): return [t == a for t, a in zip(texts, answer)]
 class Configured(ORM):
@@ -89,6 +90,7 @@ def trl(completions, convention): return [c[0][convention] == "3" for c in compl
     [
         "Derived",
         "instance",
+        "bound",
         "Async",
         "Configured?sum=2",
         "ByName?wanted=3",
@@ -156,6 +158,19 @@ EASYR1 = {
     "declared": """
 REWARD_TYPE = "sequential"
 async def f(reward_inputs, bonus): return score(reward_inputs, bonus)""",
+    "partial": """
+import functools
+REWARD_TYPE = "sequential"
+def g(reward_inputs, bonus): return score(reward_inputs, bonus)
+f = functools.partial(g, bonus=9)""",
+    "early batch": """
+def f(predicts, ground_truths, bonus):
+    ones = [{"response": p, "ground_truth": g} for p, g in zip(predicts, ground_truths)]
+    return [score(one | {"response_length": 2}, bonus) for one in ones]""",
+    "early sequential": """
+def f(predict, ground_truth, bonus):
+    return score({"response": predict, "ground_truth": ground_truth, "response_length": 2}, bonus)
+""",
 }
 
 

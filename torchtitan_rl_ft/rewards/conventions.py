@@ -83,12 +83,19 @@ def detect(function: Function) -> Convention | None:
         return TRL
     if names and names[0] in ("reward_input", "reward_inputs") and "response" not in names:
         return EASYR1 if _takes_a_batch(function, names[0]) else EASYR1_SEQUENTIAL
+    if names[:2] == ["predicts", "ground_truths"]:
+        return EARLY_EASYR1
+    if names[:2] in (["predict", "ground_truth"], ["predict_str", "ground_truth"]):
+        return EARLY_EASYR1_SEQUENTIAL
     return None
 
 
 def _takes_a_batch(function: Function, parameter: str) -> bool:
     """EasyR1 reads REWARD_TYPE in the function's file. Files that are older lack it."""
-    declared = getattr(inspect.unwrap(function), "__globals__", {}).get("REWARD_TYPE")
+    while isinstance(function := inspect.unwrap(function), functools.partial):
+        function = function.func
+    routine = function if inspect.isroutine(function) else inspect.unwrap(function.__call__)
+    declared = getattr(routine, "__globals__", {}).get("REWARD_TYPE")
     return declared == "batch" or (declared != "sequential" and parameter == "reward_inputs")
 
 
@@ -201,7 +208,7 @@ def _trl(function: Function, call: RewardCall) -> Any:
         if chat and re.search(r"^'list' object has no attribute|got 'list'$", str(error)):
             error.args = (
                 f"{error}. As in TRL, each completion is a list of messages. For strings, as in "
-                f"ms-swift, add the option ?{swift.OPTION} to the reward",
+                f"ms-swift, name the reward by its file, as in file.py:name?{swift.OPTION}",
             )
         if chat or not _read_text_as_messages(error):
             raise error
@@ -218,7 +225,8 @@ def _swift(function: Function, call: RewardCall) -> Any:
     asked = raw if isinstance(raw, list) else [{"role": "user", "content": raw}]
     asked = [message | {"content": _as_text(message.get("content"))} for message in asked]
     replies = [r.messages or [{"role": "assistant", "content": r.text}] for r in responses]
-    own = {
+    images = swift.image_columns(call.prompt.columns)
+    own = {name: _copied([value] * len(responses)) for name, value in images.items()} | {
         "completions": [r.text for r in responses],
         "messages": [_copied([*asked, *reply]) for reply in replies],
         "response_token_ids": [list(r.token_ids) for r in responses],
@@ -334,6 +342,21 @@ def _easyr1_sequential(function: Function, call: RewardCall) -> Any:
     return _then(function(_easyr1_input(call.prompt, call.responses[0]), **call.options), _overall)
 
 
+def _early_easyr1(function: Function, call: RewardCall) -> Any:
+    def with_lists(inputs: list[dict[str, Any]], **options: Any) -> Any:
+        texts, answers = ([one[key] for one in inputs] for key in ("response", "ground_truth"))
+        return function(texts, answers, **options)
+
+    return _easyr1(with_lists, call)
+
+
+def _early_easyr1_sequential(function: Function, call: RewardCall) -> Any:
+    """The earliest functions return a number."""
+    one = _easyr1_input(call.prompt, call.responses[0])
+    result = function(one["response"], one["ground_truth"], **call.options)
+    return _then(result, lambda score: _overall(score) if isinstance(score, Mapping) else score)
+
+
 def _easyr1_input(prompt: Prompt, response: Response) -> dict[str, Any]:
     return {
         "response": response.transcript or response.text,
@@ -418,3 +441,5 @@ SLIME = Convention("slime", _slime)
 SWIFT = Convention("ms-swift", _swift, batched=True)
 EASYR1 = Convention("EasyR1", _easyr1, batched=True)
 EASYR1_SEQUENTIAL = Convention("EasyR1", _easyr1_sequential)
+EARLY_EASYR1 = Convention("EasyR1", _early_easyr1, batched=True)
+EARLY_EASYR1_SEQUENTIAL = Convention("EasyR1", _early_easyr1_sequential)

@@ -54,6 +54,11 @@ CHANGES_ARGUMENTS = (
     "a function changes its arguments, and as in TRL the later ones see that. If they should not, "
     "set rl.isolate_rewards = true"
 )
+MISLEADING_PATHS = (
+    "a function uses the text of a relative image path, which does not open from the working "
+    "folder. That is right if it adds its own folder. Otherwise, open os.path.abspath(path), or "
+    "start the job in the folder where the paths start (docs/reference/images.md#relative-paths)"
+)
 
 Start = Callable[[Prompt, Launch], Awaitable[asyncio.Future[Any]]]
 """Starts an in-process call: `CallGuard.start` for one function, or `unguarded`."""
@@ -285,6 +290,8 @@ class PluginWorkers:
                 logger.info("%s = %r:\n%s", self._key, spec, answer["traceback"])
             if answer.get("on_gpu"):
                 self._warn_once(f"{self._name}: {ON_GPU}")
+            if answer.get("misleading_paths"):
+                self._warn_once(f"{self._name}: {MISLEADING_PATHS}")
             if answer.get("arguments_changed"):
                 self.arguments_change = True
                 self._warn_once(f"{self._name}: {CHANGES_ARGUMENTS}")

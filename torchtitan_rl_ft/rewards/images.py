@@ -49,6 +49,15 @@ class RewardImages:
             raw = [m | {"content": list(map(self._part, split(m["content"])))} for m in raw]
         return replace(prompt, columns=self._sizes(prompt) | columns, raw=raw)
 
+    @property
+    def has_misleading_paths(self) -> bool:
+        """Whether a reward has used the text of a path that starts at another folder."""
+        if self._folder is None:
+            return False
+        from torchtitan_rl_ft.rewards.lazy_images import misleading_paths
+
+        return bool(misleading_paths)
+
     def _sizes(self, prompt: Prompt) -> dict[str, Any]:
         """VLM-R1 passes the grid of patches of its one image."""
         found: dict[str, Any] = {"seen_sizes": prompt.seen_sizes}
@@ -66,7 +75,7 @@ class RewardImages:
         return {"type": "image", "image": self._image(part, None, is_seen=True)}
 
     def _filled(self, value: Any, prompt: Prompt, native: bool, paths: list[Any] | None) -> Any:
-        """`paths` has an entry for each mark in `value`."""
+        """`paths` has an entry for each item of `value`."""
         if type(value) in (list, tuple):
             each = [[path] for path in paths] if paths else [None] * len(value)
             pairs = zip(value, each, strict=True)
@@ -81,11 +90,11 @@ class RewardImages:
         return self._image(marks_in(value)[0], paths and paths[0], is_seen)
 
     def _image(self, mark: Mark, path: Any, is_seen: bool) -> Any:
-        from torchtitan_rl_ft.rewards.lazy_images import ImageWithPath, LazyImage
+        from torchtitan_rl_ft.rewards.lazy_images import ImageFromDict, ImageWithPath
 
         pixels = self._pixels(mark, is_seen)
-        if not path:
-            return LazyImage(pixels)
+        if not path or isinstance(path, dict):
+            return ImageFromDict(pixels, path or {}, functools.partial(self._read, mark))
         stored, file = path
         return ImageWithPath(
             pixels, stored, file if os.path.exists(file) else self._copy(mark, file)

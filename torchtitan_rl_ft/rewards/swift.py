@@ -19,8 +19,30 @@ def is_for_swift(reward: Any, spec: str) -> bool:
     if _asks_for_swift(spec):
         return True
     reward = reward.func if isinstance(reward, functools.partial) else reward
+    if inspect.ismethod(reward) and reward.__name__ == "__call__":
+        reward = reward.__self__
     bases = (reward if inspect.isclass(reward) else type(reward)).__mro__
     return any(b.__module__.startswith("swift.") and b.__name__.endswith("ORM") for b in bases)
+
+
+def image_columns(columns: dict[str, Any]) -> dict[str, Any]:
+    """ms-swift calls the column `image` `images`, and passes lists of dicts with `bytes` and
+    `path`."""
+
+    def as_dict(item: Any) -> Any:
+        if isinstance(item, str):
+            return {"bytes": None, "path": item}
+        return item.as_dict() if hasattr(item, "as_dict") else item
+
+    found = {
+        "images": columns.get("images", columns.get("image")),
+        "rejected_images": columns.get("rejected_images"),
+    }
+    return {
+        name: list(map(as_dict, value if isinstance(value, list | tuple) else [value]))
+        for name, value in found.items()
+        if value is not None
+    }
 
 
 def own_options(spec: str) -> dict[str, Any]:

@@ -104,7 +104,7 @@ class RewardWorker:
         for each in (new, replace(new, prompt=as_chat)):
             TRL.call(lambda **_: [None] * len(call.responses), each)
         try:
-            return any(lists != new.lists[chat] for chat, lists in call.lists.items())
+            return any(not _same(lists, new.lists[chat]) for chat, lists in call.lists.items())
         except Exception:  # a function has added something that cannot be compared
             return True
 
@@ -124,6 +124,19 @@ class FilterWorker:
     def start(self, request: dict[str, Any]) -> Any:
         reason = awaited(self.function(Prompt.from_json(request["prompt"]), request["rewards"]))
         return {"reason": None if reason is None else str(reason)}
+
+
+def _same(a: Any, b: Any) -> bool:
+    """Like `==`, but it also compares arrays, and NaN equals itself."""
+    if type(a) is not type(b):
+        return False
+    if type(a) in (list, tuple):
+        return len(a) == len(b) and all(map(_same, a, b))
+    if type(a) is dict:
+        return a.keys() == b.keys() and all(_same(a[key], b[key]) for key in a)
+    if getattr(a, "ndim", 0):
+        return a.shape == b.shape and (bool((a == b).all()) or _same(a.tolist(), b.tolist()))
+    return bool(a == b or (a != a and b != b))
 
 
 def _takes_keywords(function: Any) -> bool:
@@ -196,13 +209,14 @@ def _staleness(answer: dict[str, Any]) -> dict[str, bool]:
 
 def _used(ticket: Ticket | None, trace: Trace) -> dict[str, Any]:
     """What the call has met on the network, whether it has asked a judge, and whether this process
-    holds GPU memory or has failed to read an image."""
+    holds GPU memory, has failed to read an image, or has used the text of a relative path."""
     on_gpu = getattr(sys.modules.get("torch.cuda"), "is_initialized", bool)()
     return {
         "contact": vars(trace.contact),
         "asked": bool(ticket and ticket.asked),
         "on_gpu": on_gpu,
         "lost": _images and _images.lost,
+        "misleading_paths": _images and _images.has_misleading_paths,
     }
 
 

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
-from torchtitan_rl_ft.config.derived.plugin_spec import BUILT_IN_REWARDS, SCRIPT
+from torchtitan_rl_ft.config.derived.plugin_spec import BUILT_IN_REWARDS, PluginSpec
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.data.thinking import END_TAGS, THINK, Thinking
 from torchtitan_rl_ft.plugins.protocols import Prompt, describe_prompt
@@ -125,13 +125,18 @@ async def _needing_strings(
 
 
 def _ask_for_strings(terms: Sequence[Term]) -> str:
-    # Only a reward in a file or module takes options, not a script's object.
-    specs = [term.spec.replace(f"{SCRIPT}:", "FILE.py:") for term in terms]
-    specs = [f"{spec}{'&' if '?' in spec else '?'}{swift.OPTION}" for spec in specs]
+    def remedy(term: Term) -> str:
+        if PluginSpec.parse(term.spec).is_object:  # it takes no options
+            return (
+                f"define {term.name} in a file of its own, and pass the text "
+                f"'file.py:name?{swift.OPTION}' with its file and name instead of the object"
+            )
+        return f"write '{term.spec}{'&' if '?' in term.spec else '?'}{swift.OPTION}'"
+
     return (
         f"{', '.join(term.name for term in terms)} in rl.reward: right and wrong answers get the "
         "same score as lists of messages, which TRL passes for this data. Their scores differ as "
-        f"strings, which ms-swift passes. For strings, write {' and '.join(map(repr, specs))}"
+        f"strings, which ms-swift passes. For strings, {' and '.join(map(remedy, terms))}"
     )
 
 
