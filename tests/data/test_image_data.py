@@ -159,7 +159,10 @@ def test_pil_images_keep_their_file_or_their_edits():
         ({"prompt": "q<image>", "image": b64(BLUE), "mask": "r.png"}, {}, f"q{B}", "'mask'"),
         (asked(SLOT | {"image": b64(BLUE)}, Q) | {"mask": "r.png"}, {}, f"{B}q", "'mask'"),
         ({"x": b64(BLUE), "y": "r.png"}, {"prompt_template": "{prompt}{y}"}, f"q{R}", "'x'"),
-        ({"x": b64(BLUE), "y": "r.png"}, {}, "q", "'x' and 'y'"),
+        ({"image_a": b64(BLUE), "image_b": "r.png"}, {}, f"{B}{R}q", ""),
+        ({"viewL": b64(BLUE), "viewR": "r.png"}, {}, f"{B}{R}q", ""),
+        ({"img_a": b64(BLUE), "img_b": "r.png", "mask": "r.png"}, {}, f"{B}{R}q", "'mask'"),
+        ({"image": b64(BLUE), "image_m": "r.png"}, {}, f"{B}q", "'image_m'"),
         ({"x": b64(BLUE), "y": "r.png"}, {"ignore_columns": ["y"]}, f"{B}q", ""),
         ({"view_1": b64(BLUE), "view_2": "r.png"}, {}, f"{B}{R}q", ""),
         ({"image": b64(BLUE), "y": "r.png"}, {"prompt_template": "{prompt}{y}"}, f"{B}q{R}", ""),
@@ -171,6 +174,55 @@ def test_which_columns_the_model_sees(row, keys, text, for_rewards, name):
     if for_rewards:
         assert f"only rewards get the images in {for_rewards}," in source.warnings[0]
         assert "data.prompt_template" in source.warnings[0] and "{" not in source.warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("row", "problem"),
+    [
+        ({"input_image": "r.png", "output_image": "r.png"}, "'input_image' and 'output_image'"),
+        ({"prompt": "<image>q", "shot": b64(BLUE), "mask": "r.png"}, "'shot' and 'mask'"),
+        ({"shot": "gone.png", "mask": "r.png"}, "'mask', because the image files in 'shot'"),
+        ({"prompt": "<image>q", "shot": ["gone.png"], "mask": b64(RED)}, "'shot' were not found"),
+    ],
+)
+def test_a_model_that_would_see_no_image_gets_one_error(row, problem):
+    for keys in ({}, {"skip_bad_rows": True}):
+        with pytest.raises(ConfigError, match=f"would see no image: .*{problem}") as error:
+            opened(stored(row, row), **keys)
+        assert "\n" not in str(error.value) and "{" not in str(error.value)
+    assert opened(stored(row), ignore_columns=[list(row)[-2]]).image_count == 1
+
+
+@pytest.mark.parametrize("note", ["file_name", "shot_path", "answer"])
+def test_a_note_of_its_origin_leaves_the_only_image_column_seen(note):
+    assert question(opened(stored({"shot": b64(RED), note: "gone.png"}))) == f"{R}q"
+
+
+def test_blank_items_keep_their_positions_except_in_a_released_run():
+    data = DataSection(path=stored({"images": ["", "r.png"]}), shuffle=False)
+    source = DatasetSource(data, CONTEXT, 0)
+    assert (question(source), source.row(0).columns["images"]) == (f"{R}q", [None, R])
+    assert question(opened(data.path, prompt_template="{prompt}{images}")) == f"q{R}"
+    source.load_state_dict(released_position({"prompt": "q", "images": [R]}) | {"position": 0})
+    assert source.row(0).columns["images"] == [R]
+
+
+@pytest.mark.parametrize("form", ["object", "parquet", "disk"])
+def test_a_declared_mode_applies_except_in_a_released_run(form):
+    grey = datasets.Image(mode="L")
+    features = {"image": datasets.Image(mode="RGB"), "masks": datasets.List(grey)}
+    data = datasets.Dataset.from_dict(
+        {"prompt": ["q"], "image": [BLUE], "masks": [[RED, os.path.abspath("in/r.png")]]},
+        datasets.Features({"prompt": datasets.Value("string")} | features),
+    )
+    data.to_parquet("parquet")
+    data.save_to_disk("disk")
+    source = opened(data if form == "object" else form, shuffle=False)
+    found = marks_in(str(source.row(0).columns["masks"]))
+    masks = [decoding.decode_as_stored(source.image(each.digest)).tobytes() for each in found]
+    assert masks == [each.tobytes() for each in data[0]["masks"]] and question(source) == f"{B}q"
+    released = released_position({"prompt": "q", "image": B, "masks": [R, R]})
+    source.load_state_dict(released | {"position": 0})
 
 
 def test_placeholders_place_a_second_column_only_if_every_prompt_asks_for_it():

@@ -5,8 +5,10 @@ import json
 import os
 import shutil
 from dataclasses import replace
+from pathlib import Path
 from unittest import mock
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -33,6 +35,7 @@ from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.preflight.inputs import check_data, check_inputs, opened, preview
 from torchtitan_rl_ft.preflight.rows import model_and_data, settling
 from torchtitan_rl_ft.preflight.start import Command, Start
+from torchtitan_rl_ft.rewards import worker
 from torchtitan_rl_ft.rewards.images import RewardImages
 from torchtitan_rl_ft.rewards.weighted import open_rewards
 from torchtitan_rl_ft.rollout.dump_writer import DumpSettings
@@ -69,11 +72,27 @@ def as_path(completions, images):
         assert path == "0.png" == f"{path}" == "".join(path.split("/")) == path.lower()
         assert path.endswith(".png") and "a/" + path + "x" == "a/0.pngx" and path[:-4] == "0"
         assert {"0.png": 1}[path] and ".png" in path and Path(path).stem == "0"
-        assert os.path.basename(path) == "0.png" and os.path.isfile(os.path.join("in", path))
+        assert os.path.basename(path) == "0.png" and os.path.isfile(os.path.abspath(path))
+        assert os.path.join("/in", path) == str(Path("/in") / path) == "/in/0.png"
+        assert os.path.splitext(path)[0] == "0" and os.path.exists(path)
         with open(path, "rb") as file:
             assert Image.open(file).tobytes() == Image.open(path).tobytes() == path.tobytes()
         assert isinstance(path, Image.Image) and len(path.split()) == 3
     return [np.asarray(path).shape[1]]
+
+def opens(completions, images):
+    return [Image.open(images[0][0]).width]
+
+def as_text(completions, images):
+    return [str(images[0][0]) == "../0.png"]
+
+def fields(completions, images):
+    (image,) = pickle.loads(pickle.dumps(images[0]))
+    size = len(image["bytes"]) if image.get("bytes") else os.path.getsize(image["path"])
+    return [size * ("path" in image and image["path"] == "0.png" and image.width == 200)]
+
+def swift_fields(completions, images):
+    return fields(completions, images) if isinstance(images[0][0], dict) else [0]
 
 def masked(completions, mask):
     (mask,) = pickle.loads(pickle.dumps(mask))
@@ -168,14 +187,55 @@ def rewarded(job, *names):
     return [found["rewards"][name]["reward"] for name in names]
 
 
+@pytest.mark.parametrize(("name", "reward", "warns"), [("opens", 200, 0), ("as_text", 1, 1)])
+def test_the_text_of_a_path_that_starts_elsewhere_gets_a_warning(
+    job, tmp_path, caplog, name, reward, warns
+):
+    (tmp_path / "in").mkdir()
+    (tmp_path / "in/a.jsonl").write_text(json.dumps({"prompt": "?", "images": ["../0.png"]}))
+    elsewhere = job("--data.path=in/a.jsonl", f"--rl.reward=rewards.py:{name}")
+    assert preview(elsewhere, ["a"], pytest.fail)["reward"] == reward
+    assert caplog.text.count("os.path.abspath(path)") == warns
+
+
+@pytest.mark.parametrize(
+    ("name", "row"),
+    [
+        ("fields", {"images": [{"bytes": None, "path": "0.png"}]}),
+        ("fields", {"images": [{"bytes": png(PICTURES[0]), "path": "0.png"}]}),
+        (
+            "swift_fields?convention=swift",
+            {"images": [{"bytes": png(PICTURES[0]), "path": "0.png"}]},
+        ),
+        ("swift_fields?convention=swift", {"image": "0.png"}),
+    ],
+)
+def test_an_image_has_the_fields_of_its_dict(job, name, row):
+    pq.write_table(pa.Table.from_pylist([row | {"prompt": "?"}]), "a.parquet")
+    stored = job("--data.path=a.parquet", f"--rl.reward=rewards.py:{name}")
+    assert preview(stored, ["a"], pytest.fail)["reward"] == len(png(PICTURES[0]))
+
+
+def test_comparing_arguments_reads_no_image_and_sees_only_real_changes(job, tmp_path, monkeypatch):
+    model = job().get("model.hf_assets_path")
+    monkeypatch.setattr(worker, "_images", RewardImages(tmp_path, Path(model)))  # it has no pack
+    monkeypatch.setattr(worker.loading, "find", lambda *_: lambda completions, **_: [1])
+    columns = {"image": MARK, "x": float("nan"), "box": np.array([1.0, np.nan])}
+    prompt = Prompt(MARK, columns=columns, seen_sizes=[(88, 40)]).to_json()
+    reward, lists = worker.RewardWorker("f.py:f", 0, model, {}), {}
+    call = {"prompt_ids": [], "sample": 0, "step": 0, "lists": lists, "prompt": prompt}
+    reward.start(call | {"responses": [{"text": "a", "token_ids": [], "finish_reason": "stop"}]})
+    assert not reward.arguments_changed()
+    lists[False]["image_grid_thw"][0][1] += 1
+    assert reward.arguments_changed()
+
+
 async def test_a_path_is_also_an_image_even_after_its_file_is_gone(job, tmp_path, monkeypatch):
     freeze(run := job("--rl.reward=rewards.py:as_path"))
     (tmp_path / "elsewhere").mkdir()
     monkeypatch.chdir(tmp_path / "elsewhere")
     with opened(run.with_overrides([Override("job.dump_folder", "other")])) as inputs:
-        rewards = await open_rewards(
-            run, inputs.context, pytest.fail, images=tmp_path / "run/images"
-        )
+        rewards = await open_rewards(run, inputs.context, print, images=tmp_path / "run/images")
     arguments = inputs.prompts(1)[0], [inputs.codec.as_sampled("a")]
     try:
         assert (await rewards.judge(*arguments)).rewards == [200]

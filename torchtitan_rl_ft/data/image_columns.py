@@ -46,7 +46,7 @@ _MEDIA_FIELDS = frozenset((*_FIELDS, *_MESSAGE_MEDIA))
 _SIZES = ("min_pixels", "max_pixels", "resized_height", "resized_width")  # of qwen-vl-utils
 _PARTS = ("image", "image_url", "input_image")
 
-ImagePaths = dict[str, list[tuple[str, str] | None]]
+ImagePaths = dict[str, list[tuple[str, str] | dict[str, Any] | None]]
 """The value of `Prompt.image_paths`."""
 
 
@@ -88,6 +88,10 @@ class ImageColumns:
                 )
         return data, types, self._paths
 
+    def is_for_rewards(self, column: str) -> bool:
+        """Whether it is an answer or is ignored, so that the scan leaves it as it is."""
+        return self._fold(column) in self._for_rewards
+
     def _changes(self, row: Row, file: DataFile) -> Row:
         changes = {}
         for column, value in row.items():
@@ -96,7 +100,7 @@ class ImageColumns:
             name = self._fold(column)
             if column not in (self.found or ()) and not MEDIA_NAME.fullmatch(name):
                 self._plain.add(column)
-            if value is None or name in self._for_rewards:
+            if value is None or self.is_for_rewards(column):
                 continue
             try:
                 if (marked := self._cell(column, value, row, file)) is not value:
@@ -140,8 +144,10 @@ class ImageColumns:
             self._plain.discard(column)
             if _is_named(name, file):
                 self.named.add(column)
-        items = [item for item in items if not blank(_source(item))]
-        marks = [self._mark(item, file) for item in items]
+        items = [None if blank(_source(item)) else item for item in items]
+        if not self._is_current:
+            items = [item for item in items if item is not None]
+        marks = [None if item is None else self._mark(item, file) for item in items]
         if any(paths := [self._path(item, file) for item in items]):
             self._paths[column] = paths
         return marks if isinstance(value, list) else next(iter(marks), None)
@@ -157,7 +163,9 @@ class ImageColumns:
             for column, value in row.items()
         )
 
-    def _path(self, item: Any, file: DataFile) -> tuple[str, str] | None:
+    def _path(self, item: Any, file: DataFile) -> tuple[str, str] | dict[str, Any] | None:
+        if isinstance(item, dict):
+            return {key: field for key, field in item.items() if not _is_content(key, field)}
         if not isinstance(item, str) or is_embedded(source := _source(item)):
             return None
         return item, os.path.abspath(path_of(source, self._folder(file)))
@@ -262,6 +270,19 @@ class ImageColumns:
         if not isinstance(source := _source(item), str | bytes):
             raise BadRow(f"{excerpt(source)} is neither an image nor a path")
         return self._files.add(source, self._folder(file))
+
+
+def is_image_path(value: Any) -> bool:
+    """Whether a value, or a list's first one, is written like the path or URL of an image."""
+    source = _source(next(filter(None, _items(value)), None))
+    return isinstance(source, str) and bool(_IMAGE_PATH.search(source[-16:]))
+
+
+def _is_content(key: str, field: Any) -> bool:
+    source = _source(field)
+    if key == "bytes":
+        return bool(source)
+    return isinstance(source, bytes) or (isinstance(source, str) and is_embedded(source))
 
 
 def _is_named(name: str, file: DataFile) -> bool:

@@ -14,12 +14,14 @@ import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
+from pathlib import Path
 from typing import Any
 
 import xxhash
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.data.cache import cache_path, new_entry
+from torchtitan_rl_ft.data.image_modes import columns_with_modes, in_declared_modes
 from torchtitan_rl_ft.data.records import BadRow, DataError, DataFile, excerpt
 from torchtitan_rl_ft.data.splits import SplitChoice
 from torchtitan_rl_ft.data.values import decode, encode
@@ -29,8 +31,6 @@ PREFIX = "rows:data."
 BATCH_ROWS = 256
 MAX_ROWS = 10**9 - 1
 """A generated data set that claims more rows is meant to be endless."""
-
-_LOSSLESS = dict.fromkeys(("1", "L", "LA", "P", "RGBA", "I;16"), "PNG") | {"I": "TIFF", "F": "TIFF"}
 
 
 def stored_values(key: str, value: Any) -> dict[str, Any]:
@@ -103,6 +103,8 @@ def _write(lines: Iterable[bytes]) -> str:
 def _lines(name: str, rows: Any) -> Iterator[bytes]:
     number = 1
     try:
+        is_dataset = _is(rows, "datasets", "Dataset") and rows.format["type"] != "custom"
+        declared = columns_with_modes(rows.features.to_dict()) if is_dataset else {}
         for row in _rows(name, rows):
             if not isinstance(row, Mapping):
                 raise BadRow(
@@ -110,7 +112,10 @@ def _lines(name: str, rows: Any) -> Iterator[bytes]:
                     f'{excerpt(row)}; pass rows such as [{{"prompt": "1+1=", "answer": 2}}]'
                 )
             cells = {str(c): cell for c, cell in row.items()}
-            yield encode(_forms(cells)) + b"\n"
+            forms = _forms(cells)
+            if declared:
+                forms = (*_forms(in_declared_modes(cells, declared, Path()))[:2], *forms[-2:])
+            yield encode(forms) + b"\n"
             number += 1
     except ConfigError:
         raise
@@ -140,7 +145,7 @@ def _with_image_files(value: Any, modes: list[str] | None) -> Any:
         return type(value)(_with_image_files(item, modes) for item in value)
     if not _is(value, "PIL.Image", "Image"):
         return value
-    from torchtitan_rl_ft.images.decoding import FORMATS, as_shown
+    from torchtitan_rl_ft.images.decoding import FORMATS, LOSSLESS, as_shown
 
     # An image that is not loaded yet equals its file. Once loaded, it would stay in memory.
     if value.format in (*FORMATS, "MPO") and value._im is None and not value.tell():
@@ -149,9 +154,9 @@ def _with_image_files(value: Any, modes: list[str] | None) -> Any:
         if isinstance(value.fp, io.BytesIO):
             return {"bytes": value.fp.getvalue(), "path": None}
     file = io.BytesIO()
-    if modes is not None and value.mode in _LOSSLESS:
+    if modes is not None and value.mode in LOSSLESS:
         modes.append(value.mode)
-        value.save(file, _LOSSLESS[value.mode], compress_level=1, exif=value.info.get("exif", b""))
+        value.save(file, LOSSLESS[value.mode], compress_level=1, exif=value.info.get("exif", b""))
     else:
         as_shown(value).save(file, "PNG", compress_level=1)
     return {"bytes": file.getvalue(), "path": None}

@@ -27,7 +27,7 @@ from torchtitan_rl_ft.data.records import (
     Record,
     origin,
 )
-from torchtitan_rl_ft.data.seen_images import with_image_columns
+from torchtitan_rl_ft.data.seen_images import require_seen_images, with_image_columns
 from torchtitan_rl_ft.data.template_arguments import row_arguments
 from torchtitan_rl_ft.data.values import decode, encode
 from torchtitan_rl_ft.images.marks import marks_in
@@ -75,7 +75,10 @@ def scan(
     images = ImageColumns(image_files := ImageFiles(pack), options)
     sample = _first_rows(name, files, options, images)
     layout = with_image_columns(detect_layout(name, sample, options), images, sample)
-    summary = _Scan(files, options, layout, sample, images).run(name, out)
+    try:
+        summary = _Scan(files, options, layout, sample, images).run(name, out)
+    finally:  # this error also explains the rows whose placeholders got no image
+        require_seen_images(name, layout, images, sample)
     final = with_image_columns(detect_layout(name, sample, options), images, sample)
     if final != layout:  # a column appeared late
         final = replace(

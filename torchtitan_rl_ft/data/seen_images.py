@@ -1,19 +1,26 @@
 """Which image columns the model sees. The others go only to rewards.
 
 It sees the columns that are named like images or that the prompt places, or else the only one.
+Data of which it would see no image is refused.
 """
 
 from __future__ import annotations
 
 import contextlib
+import re
+from collections.abc import Sequence
 from dataclasses import replace
 
+from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.data.columns import Row, fold
-from torchtitan_rl_ft.data.image_columns import ImageColumns
+from torchtitan_rl_ft.data.image_columns import IMAGE_NAME, ImageColumns, is_image_path
 from torchtitan_rl_ft.data.layout import Layout
 from torchtitan_rl_ft.data.messages import count_places
-from torchtitan_rl_ft.data.records import BadRow, ImageRule
+from torchtitan_rl_ft.data.records import BadRow, DataError, ImageRule, excerpt
 from torchtitan_rl_ft.images.marks import marks_in
+
+_LETTERED = re.compile(r"(.+?)(?:[\s_-][A-Za-z]|(?<=[a-z])[A-Z])")
+_ORIGIN = re.compile(r"((orig(inal)?|source|src|file|path|name|id|key|ur[li]|link)s?)+")
 
 
 def with_image_columns(layout: Layout, images: ImageColumns, sample: list[Row]) -> Layout:
@@ -22,17 +29,75 @@ def with_image_columns(layout: Layout, images: ImageColumns, sample: list[Row]) 
     layout = replace(layout, images=None, reward_images=())
     if not found or images.options.rule is ImageRule.ALL_COLUMNS:
         return replace(layout, images=found)
-    seen = [c for c in found if c in images.named or c in layout.prompt_columns]
+    named = images.named | _lettered_images(found)
+    seen = [c for c in found if c in named or c in layout.prompt_columns]
     is_only_one = len(set(map(series_of, found))) == 1 and not (seen or images.in_messages)
     others = tuple(c for c in found if c not in seen)
-    if not others or is_only_one or _has_places_for_all(layout, found, others, sample):
+    if not others or (
+        (is_only_one or _has_places_for_all(layout, found, others, sample))
+        and not _unresolved(layout, images, sample)
+    ):
         return replace(layout, images=found)
     return replace(layout, images=tuple(seen), reward_images=others)
 
 
+def require_seen_images(name: str, layout: Layout, images: ImageColumns, sample: list[Row]) -> None:
+    """Raises DataError if the data has image columns, but no prompt would have an image."""
+    layout = with_image_columns(layout, images, sample)
+    if layout.images or not layout.reward_images or images.in_messages or images.options.text_model:
+        return
+    problem = f"cannot tell whether the model should see {_quoted(layout.reward_images)}"
+    remedy = "Rename the model's column to 'image', or several to 'image_1', 'image_2' and so on"
+    if missing := _unresolved(layout, images, sample):
+        problem += f", because the image files in {_quoted(missing)} were not found"
+        remedy = (
+            "Correct those paths or set data.image_folder; if they are not needed, list their "
+            f"column in data.ignore_columns. {remedy}"
+        )
+    raise DataError(
+        f"{name}: the model would see no image: {problem}. {remedy}, or list the columns that "
+        "are only for rewards in data.ignore_columns"
+    )
+
+
 def series_of(column: str) -> str:
-    """`view_1` and `view_2` count as one column."""
+    """`view_1` and `view_2` count as one column, and so do `view_a` and `view_b`."""
+    if lettered := _LETTERED.fullmatch(column):
+        return f"{fold(lettered[1])}_"
     return fold(column).rstrip("s0123456789")
+
+
+def _lettered_images(found: tuple[str, ...]) -> set[str]:
+    """`image_a` and `image_b`. A single letter, as in `image_m`, may stand for anything."""
+    series = list(map(series_of, found))
+    return {
+        column
+        for column, own in zip(found, series, strict=True)
+        if own.endswith("_") and IMAGE_NAME.fullmatch(own[:-1]) and series.count(own) > 1
+    }
+
+
+def _unresolved(layout: Layout, images: ImageColumns, sample: list[Row]) -> list[str]:
+    """The columns that name image files which the scan did not find. One of them may be the
+    model's, unless it only tells where an image came from, as `file_name` or `scan_path` beside
+    `scan` does."""
+
+    def is_origin(name: str) -> bool:
+        rests = [name, *(name.removeprefix(fold(column)) for column in found)]
+        return bool(IMAGE_NAME.fullmatch(name)) or any(map(_ORIGIN.fullmatch, rests))
+
+    found, unresolved = images.found or (), []
+    for column in dict.fromkeys(column for row in sample for column in row):
+        if column in (*found, *layout.inputs) or images.is_for_rewards(column):
+            continue
+        values = [row[column] for row in sample if row.get(column)]
+        if values and all(map(is_image_path, values)) and not is_origin(fold(column)):
+            unresolved.append(column)
+    return unresolved
+
+
+def _quoted(columns: Sequence[str]) -> str:
+    return listed(list(map(excerpt, columns)))
 
 
 def _has_places_for_all(

@@ -99,7 +99,7 @@ def unseen_warnings(
 def _image_warnings(data: Dataset) -> Iterator[str]:
     layout = data.layout
     if layout.reward_images:
-        sees = f"those in {_quoted(layout.images)}" if layout.images else "no column's images"
+        sees = f"those in {_quoted(layout.images) if layout.images else 'the messages'}"
         yield (
             f"{data.name}: only rewards get the images in {_quoted(layout.reward_images)}, as they "
             f"are stored, and the model sees {sees}; to show it such a column, write its name in "

@@ -13,6 +13,9 @@ MAX_PIXELS = 80_000_000
 FORMATS = ("PNG", "JPEG", "WEBP", "GIF", "BMP", "TIFF", "AVIF")
 """Pillow's other readers are less tested, and the one for EPS runs a program."""
 
+LOSSLESS = dict.fromkeys(("1", "L", "LA", "P", "RGBA", "I;16"), "PNG") | {"I": "TIFF", "F": "TIFF"}
+"""The format that keeps the values of a mask or the like, by its mode."""
+
 _TOO_LARGE = f"it has more than the limit of {MAX_PIXELS:,} pixels; scale it down"
 _UPRIGHT = {
     2: Image.Transpose.FLIP_LEFT_RIGHT,
@@ -39,6 +42,20 @@ def decode_as_stored(data: bytes) -> Image.Image:
     image = _open(data)
     turn = _stated_orientation(image)
     return image.copy() if turn == 1 else image.transpose(_UPRIGHT[turn])
+
+
+def in_mode(data: bytes, mode: str) -> bytes | None:
+    """A file with the image converted to `mode`. None if it has that mode, or is unreadable.
+    Raises OSError or ValueError if no file can hold the mode."""
+    try:
+        if _open(data).mode == mode:
+            return None
+        image = decode_as_stored(data)
+    except Exception:  # `checked_size` tells why
+        return None
+    file = io.BytesIO()
+    image.convert(mode).save(file, (LOSSLESS | {"RGB": "PNG"}).get(mode, "TIFF"), compress_level=1)
+    return file.getvalue()
 
 
 def stored_form(data: bytes) -> tuple[str, tuple[int, int]]:

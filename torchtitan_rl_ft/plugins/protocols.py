@@ -36,7 +36,8 @@ class Prompt:
         origin: Where the row is, for error messages, such as `"train.jsonl, line 13"`.
         seen_sizes: The width and height at which the model sees each image of the prompt.
         image_paths: For each column that names image files, one pair per image: the path as
-            stored, and the absolute path. An embedded image has `None` instead.
+            stored, and the absolute path. An embedded image has `None` instead, and one that is
+            stored as a dict has that dict, without the image's content.
 
     Example:
         ```python
@@ -54,7 +55,9 @@ class Prompt:
     raw: str | list[dict[str, Any]] | None = field(default=None, hash=False)
     origin: str = ""
     seen_sizes: list[tuple[int, int]] = field(default_factory=list, hash=False)
-    image_paths: dict[str, list[tuple[str, str] | None]] = field(default_factory=dict, hash=False)
+    image_paths: dict[str, list[tuple[str, str] | dict[str, Any] | None]] = field(
+        default_factory=dict, hash=False
+    )
 
     @property
     def question(self) -> str:

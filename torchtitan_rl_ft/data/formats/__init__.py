@@ -69,7 +69,7 @@ def _read(file: DataFile, options: ReadOptions, warnings: list[str]) -> Iterator
     with open_bytes(file.path) as f:
         start = f.read(HEAD_BYTES)
     if start.startswith(MAGIC):
-        yield from read_arrow(file, start)
+        yield from read_arrow(file, start, options.images)
         return
     for pattern, what in _NOT_DATA.items():
         if re.match(pattern, start):

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import json
 import mmap
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
-from torchtitan_rl_ft.data.records import BadRow, DataFile, Record
+from torchtitan_rl_ft.data.image_modes import columns_with_modes, in_declared_modes
+from torchtitan_rl_ft.data.records import BadRow, DataFile, ImageOptions, ImageRule, Record
 from torchtitan_rl_ft.data.text import open_bytes
 
 PARQUET, ARROW_FILE, ARROW_STREAM = MAGIC = (b"PAR1", b"ARROW1", b"\xff\xff\xff\xff")
@@ -19,14 +22,28 @@ BATCH_ROWS = 256
 BATCH_BYTES = 32 << 20
 
 
-def read_arrow(file: DataFile, head: bytes) -> Iterator[Record]:
-    numbers = itertools.count(1)
+def read_arrow(file: DataFile, head: bytes, images: ImageOptions) -> Iterator[Record]:
+    numbers, folder = itertools.count(1), Path(images.folder or file.path.parent)
     with open(file.path, "rb") as opened:
         mapped = mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ)
     for batch in _batches(file, pa.BufferReader(mapped), head):
         batch.validate(full=True)  # damaged offsets would crash the interpreter
-        yield from (Record(next(numbers), row, "row") for row in _rows(batch))
+        declared = _declared_modes(batch.schema) if images.rule is ImageRule.CURRENT else {}
+        for row in _rows(batch):
+            if declared and isinstance(row, dict):
+                try:
+                    row = in_declared_modes(row, declared, folder)
+                except (OSError, ValueError) as e:
+                    row = BadRow(f"an image cannot be given the mode of its column: {e}")
+            yield Record(next(numbers), row, "row")
         mapped.madvise(mmap.MADV_DONTNEED)  # or the whole file would end up as resident memory
+
+
+def _declared_modes(schema: pa.Schema) -> dict[str, Any]:
+    """`datasets` writes its features into the schema."""
+    stored = (schema.metadata or {}).get(b"huggingface", b"")
+    info = json.loads(stored).get("info", {}) if b'"mode"' in stored else {}
+    return columns_with_modes(info.get("features") or {})
 
 
 def _batches(file: DataFile, source: Any, head: bytes) -> Iterator[pa.RecordBatch]:
