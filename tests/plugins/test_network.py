@@ -180,6 +180,27 @@ def test_a_hang_is_the_services_until_its_response_is_complete(response, is_comp
         assert trace.contact.at_timeout().failed != is_complete
 
 
+def test_a_child_can_connect_although_a_thread_was_noting_traffic_at_the_fork(service):
+    forked, holds = threading.Event(), threading.Event()
+
+    def hold():
+        with network._lock:
+            holds.set()
+            forked.wait()
+
+    (thread := threading.Thread(target=hold)).start()
+    holds.wait()
+    address = service.address.split(":")
+    child = multiprocessing.get_context("fork").Process(
+        target=socket.create_connection, args=[address], daemon=True
+    )
+    child.start()
+    forked.set()
+    thread.join()
+    child.join(30)
+    assert child.exitcode == 0
+
+
 def test_a_call_under_uvloop_is_no_failure(service):
     found = traced(lambda: uvloop.run(with_aiohttp(f"{service.url}/200", service.trust)))
     assert found.used and not found.failed

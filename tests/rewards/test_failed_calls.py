@@ -288,6 +288,12 @@ def test_a_call_that_queues_behind_hanging_requests_waits_with_them(job):
     assert job.batch(GOOD) == GOOD
 
 
+def test_a_loop_beside_one_slow_request_is_still_the_models(job):
+    job.batch(GOOD)
+    job.away(HUNG, 1)
+    assert job.batch([[LOOPS, 1, LOOPS]]) == [["response", 1, "response"]]
+
+
 def test_calls_that_are_still_to_come_are_awaited_without_a_fault(job):
     groups = [[WRONG], *[[SKIPS]] * 40, [1], [1]]
     assert job.batch(groups) == scored(groups) and not job.faults and not job.warnings
@@ -305,7 +311,13 @@ def test_a_function_that_compares_responses_gets_the_working_ones_together(job):
     assert [each.value for each in found] == [3, None, 3, 3]
 
 
-@pytest.mark.parametrize(("error", "reward"), [(HTTP_500, None), (WRONG, None), (HTTP_429, 1)])
+@pytest.mark.parametrize(
+    ("error", "reward"),
+    [
+        *((error, None) for error in (HTTP_500, WRONG, UNSEEN)),
+        *((error, 1) for error in (HTTP_429, replace(UNSEEN, error="raised RateLimitError: "))),
+    ],
+)
 def test_only_a_rate_limit_leaves_the_scores_of_single_responses(job, error, reward):
     async def score(positions):
         return [Score(1, contact=ANSWERED) if len(positions) == 1 else error] * len(positions)

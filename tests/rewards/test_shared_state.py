@@ -36,7 +36,7 @@ LINKED = {
     "globals()": "def a(x): globals()['n'] = x\ndef b(x): return n",
 }
 APART = {
-    "one's own log": "def a(x): open('f', 'a').write(x)\ndef b(x): return json.loads(x)",
+    "one's own log": "def a(x): open('f', 'a').write(x)\ndef b(x): return json.load(x)",
     "constants": "def a(x): return clean(x)\ndef b(x): return WORDS[clean(x)[0]]",
     "libraries": "def a(x): return numpy.mean(json.loads(x))\ndef b(x): return numpy.mean(x)",
     "own objects": "import openai\nclient = openai.OpenAI(api_key='k')\n"

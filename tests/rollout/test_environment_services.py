@@ -124,3 +124,12 @@ async def test_a_service_that_fails_for_a_few_episodes_leaves_them_unscored(
     np.testing.assert_equal(rewards(batch), [CALLS, np.nan, CALLS] * 2)
     if recovery == "abandon":
         assert set(Counter(path for _, path in sandbox.requests).values()) == {2}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("turn", [1, CALLS])
+async def test_programs_that_hang_a_healthy_sandbox_do_not_end_the_job(tmp_path, sandbox, turn):
+    """They are more than a few, and no other call is left when they time out."""
+    sandbox.answers[f"/1/{turn}"] = "hangs"
+    batch = await job_of(tmp_path, "Steps", environment__timeout_s=2).batch()
+    np.testing.assert_equal(rewards(batch), [CALLS, np.nan, CALLS] * 2)

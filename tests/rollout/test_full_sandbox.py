@@ -8,6 +8,7 @@ import pytest
 from episode_hosts import GAME, EpisodeJob
 
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.plugins import outages
 
 pytestmark = pytest.mark.extended
 
@@ -91,7 +92,8 @@ async def test_a_bad_row_and_a_crash_are_found_on_a_full_server(tmp_path):
     assert "a bad row" in drop["cause"] and batch.arrays["rewards"].tolist() == [3, 0, 9] * 2
 
 
-async def test_a_server_without_any_place_stops_the_job(tmp_path):
+async def test_a_server_without_any_place_stops_the_job(tmp_path, monkeypatch):
+    monkeypatch.setattr(outages, "DOUBT_S", 1)
     keys = {"rl__max_reward_failures": 2, "rl__max_prompt_failures": 1}
     async with served(tmp_path, "PerEpisode", 0, **keys) as job, job.running() as host:
         with pytest.raises(ConfigError, match="no free sandbox"):

@@ -40,10 +40,11 @@ _GRPC_STATUS = {
     "DEADLINE_EXCEEDED": 504,
 }
 _NETWORK_CODE = re.compile(r"ssl$|aiohttp|http|urllib3|openai|grpc|websockets")
+SAYS_RATE_LIMIT = re.compile(r"too many requests|rate.?limit|(http|status)\W{1,3}429\b", re.I)
 _SAYS_UNAVAILABLE = re.compile(
     r"(http|status|code|error|(judge|grader|sandbox|server|service) \w+)\W{1,3}(429|50[0234])\b"
-    r"|too many requests"
-    r"|rate.?limit|(service|statuscode).?unavailable|bad gateway|connection (refused|reset)",
+    rf"|{SAYS_RATE_LIMIT.pattern}"
+    r"|(service|statuscode).?unavailable|bad gateway|connection (refused|reset)",
     re.IGNORECASE,
 )
 PARSING_ERRORS = (

@@ -104,13 +104,14 @@ class _Exchange:
 
     traces: list[Trace]
     service: str
+    method: bytes
     answered: bool = False
     missing: float = math.inf  # bytes of the body, if the headers have given its length
     tail: bytes = b""  # enough of the body to recognize its last chunk
 
     def read_head(self, head: bytes, status: int) -> None:
         headers, ends, _ = head.partition(b"\r\n\r\n")
-        if status in (204, 304):
+        if status in (204, 304) or self.method in (b"HEAD", b"CONNECT"):
             self.missing = 0
         elif ends and (length := _LENGTH.search(headers)):
             self.missing = len(headers + ends) + int(length[1])
@@ -161,7 +162,6 @@ class Trace:
         is_authorized = self._status == 401 and service == self._status_of
         if is_failure(status) or is_authorized or not is_failure(self._status):
             self._status, self._status_of = status, service
-        self._has_new_connection = False
 
     def _update(self) -> None:
         is_other_protocol = bool(self._services) and not self._status
@@ -296,7 +296,8 @@ def _sends(connection: socket.socket | ssl.SSLObject, data: Any) -> None:
         for trace in traces:
             trace._connecting = False
         if is_request:
-            exchange = _awaiting[id(connection)] = _Exchange(traces, host or peer or "")
+            exchange = _Exchange(traces, host or peer or "", method=head.partition(b" ")[0])
+            _awaiting[id(connection)] = exchange
             for trace in traces:
                 trace._exchanges[id(connection)] = exchange
 
@@ -315,6 +316,7 @@ def _receives(connection: object, data: memoryview) -> None:
             exchange.read_head(head, status)
             for trace in exchange.traces:
                 trace._add_status(status, exchange.service)
+                trace._has_new_connection = exchange.method == b"CONNECT"  # a proxy's tunnel
         if is_complete := exchange.ends_with(data):
             del _awaiting[id(connection)]
             for trace in exchange.traces:
@@ -421,8 +423,15 @@ def install(*, is_worker: bool) -> None:
     _wrap_libraries()
 
 
+def _renew_lock() -> None:
+    """Another thread may have held it during a fork."""
+    global _lock
+    _lock = threading.RLock()
+
+
 @functools.cache
 def _wrap_libraries() -> None:
+    os.register_at_fork(after_in_child=_renew_lock)
     wrappers = [
         (socket, "getaddrinfo", _getaddrinfo),
         (socket.socket, "connect connect_ex", _connect),

@@ -114,6 +114,9 @@ class _Service:
     owner: Hashable = None
     """The prompt that has used it, as long as there is only one."""
 
+    answered_s: float = -math.inf
+    """When a try last ended that has got through, including a replayed turn."""
+
 
 @dataclass
 class _Operation:
@@ -147,7 +150,9 @@ class _Operation:
         for name in names:
             known = self.services.pop(name, _Service(worked_s, control, prompt))
             owner = prompt if known.owner == prompt else None
-            self.services[name] = _Service(max(worked_s, known.worked_s), control, owner)
+            self.services[name] = _Service(
+                max(worked_s, known.worked_s), control, owner, answered_s=clock.now()
+            )
             if owner is not None and _OWN_SANDBOX not in names:
                 names.append(_OWN_SANDBOX)
         while len(self.services) > KEPT_SERVICES:
@@ -264,7 +269,9 @@ class Call:
     def succeeded(self, contact: Contact, control: Control | None = None) -> None:
         operation = self._operation
         if self.has_worked and self not in operation.failing:
-            return  # a replayed turn says nothing about the turn that has failed
+            # The service may still fail the turn that the replay is for.
+            operation.add_success(contact, self._prompt, began_s=-math.inf, control=None)
+            return
         operation.add_success(contact, self._prompt, self._tried_s, control)
         if contact.used and not contact.failed and self._tried_s >= operation.worked_s:
             operation.worked_s, operation.worked_prompt = self._tried_s, self._prompt
@@ -322,11 +329,14 @@ class Call:
     async def _explain(self, failure: Result) -> Result:
         """A try without traffic can still fail because of a service. It may have got an error's
         body from a cache, or have queued behind requests that hang. So it is the service's failure
-        if that has failed this call's last try, or gives another call the same error."""
+        if the service failed this call's last try, or is failing another call in the same way."""
         if failure.hung:  # calls that began together reach their limits together
             await asyncio.sleep(FIRST_PAUSE_S)
+            if self._failure.is_inferred and self._tried_s > self._up_s() > self._first_failed_s:
+                return failure  # it hangs although the service works again
         others = (self._part_of, *(call._failure for call in self._operation.failing))
-        for known in (self._failure, *(each for each in others if each.error == failure.error)):
+        observed = (each for each in others if not (each.hung and each.is_inferred))
+        for known in (self._failure, *(each for each in observed if each.error == failure.error)):
             if known.by_service and known.contact.services and not known.contact.indirect:
                 return replace(failure, contact=known.contact, by_service=True, is_inferred=True)
         return failure
@@ -396,9 +406,11 @@ class Call:
         A request may hang for minutes. So when a service fails a retry, a success since the start
         of that retry is enough.
         """
-        is_retry = self._failed_s > self._first_failed_s
-        since_s = self._tried_s if is_retry and self._failure.by_service else self._failed_s
-        return self._up_s() > since_s
+        is_enough = self._has_failed_again() and self._failure.by_service
+        return self._up_s() > (self._tried_s if is_enough else self._failed_s)
+
+    def _has_failed_again(self) -> bool:
+        return self._failed_s > self._first_failed_s
 
     def _up_s(self) -> float:
         """The last time at which all services of the failed try are known to have worked."""
@@ -462,8 +474,16 @@ class Call:
             return False
         if self.saw_service_up or (self.is_usual(failure) and not failure.hung):
             return True
+        if not failure.hung and self._repeats_despite_answers(since_s=self._first_failed_s):
+            return True  # the episode's earlier turns have worked again
         beside_it = operation.worked_s > self._began_s or operation.worked_prompt == self._prompt
         return beside_it and (len(operation.failing) <= self._outages.few or self._is_one_prompt())
+
+    def _repeats_despite_answers(self, since_s: float) -> bool:
+        """Whether this call has never worked, although its services have answered others."""
+        known = self._operation.known(self._failure.contact, self._prompt)
+        answered_s = min((each.answered_s for each in known), default=-math.inf)
+        return self._has_failed_again() and not self.has_worked and answered_s > since_s
 
     def _patience_s(self) -> float:
         """After how long the sample is left unscored. Infinite if this is surely an outage."""
@@ -475,6 +495,12 @@ class Call:
         if has_worked and is_last and len(operation.failing) <= self._outages.few:
             # A batch's last few calls must not hold up the step for long.
             return min(RESTART_S if turned_away else BLIP_S, limit_s)
+        if is_last and self._repeats_despite_answers(since_s=self._began_s):
+            # Programs that loop in a sandbox end last, however many they are.
+            if self._failure.hung and len(operation.failing) <= self._outages.batch_samples / 2:
+                return 0.0
+            if is_unclear:
+                return min(DOUBT_S, limit_s)
         if is_unclear and not has_worked:  # more likely a bug, so it is waited for only once
             return 0.0 if operation.seems_broken else min(DOUBT_S, limit_s)
         if self._is_one_prompt() and operation.given_up in (None, self._prompt):

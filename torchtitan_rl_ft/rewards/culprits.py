@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from dataclasses import dataclass, replace
 
+from torchtitan_rl_ft.plugins.connections import SAYS_RATE_LIMIT
 from torchtitan_rl_ft.plugins.outages import NETWORK_TRIES, Call, Outages, Result, Verdict
 from torchtitan_rl_ft.rewards.functions import RewardFailed
 from torchtitan_rl_ft.rewards.scores import Score
@@ -60,8 +61,7 @@ class GroupScoring:
         """Score the responses that work alone together again, because the function may compare
         them. Returns nothing if a rate limit lets only single ones through."""
         scores = await self._try_together(working, call := self._call())
-        contact = scores[0].contact
-        if scores[0].cause == "service" and (contact.status == 429 or not contact.services):
+        if scores[0].cause == "service" and _is_rate_limit(scores[0]):
             self.outages.warn_once(f"{self.name}: {SCORED_ALONE}")
             return []
         if scores[0].cause == "service":
@@ -131,6 +131,10 @@ class GroupScoring:
 def result_of(score: Score) -> Result:
     by_service, hung = score.cause == "service", score.cause == "timeout"
     return Result(score.contact, score.error or "", by_service, hung)
+
+
+def _is_rate_limit(score: Score) -> bool:
+    return score.contact.status == 429 or bool(SAYS_RATE_LIMIT.search(score.error or ""))
 
 
 def _is_like(score: Score, failure: Result) -> bool:

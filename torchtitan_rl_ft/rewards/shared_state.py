@@ -32,7 +32,7 @@ _ASSIGNMENTS = ("STORE_GLOBAL", "STORE_ATTR", "STORE_DEREF", "DELETE_GLOBAL", "D
 _ANY_VARIABLE = {"globals", "setattr", "modules", "__dict__", "import_module", "putenv"}
 """Names through which code reaches variables that it does not name."""
 
-_FILE_NAMES = {"open", "read_text", "write_text", "load", "save", "system", "popen", "exec"}
+_FILE_NAMES = {"open", "read_text", "write_text", "save", "system", "popen", "exec"}
 _FILE_LIBRARIES = {
     *("asyncio.subprocess", "concurrent.futures.process", "importlib", "multiprocessing"),
     *("pathlib", "pytest", "runpy", "shutil", "sqlite3", "subprocess", "tempfile", "unittest"),
@@ -63,6 +63,7 @@ class _Reach:
             self.is_complete &= len(self._seen) < MAX_OBJECTS
         self.is_complete &= not self.names & _ANY_VARIABLE
         self.uses_files |= any(name in _FILE_NAMES or "subprocess" in name for name in self.names)
+        self.uses_files |= "load" in self.names and "json" not in self.names  # as NumPy's
         if self.names & {"environ", "getenv"}:
             self.objects[id(os.environ)] = os.environ
 

@@ -10,6 +10,7 @@ SINCE = "0.4.0"
 PROGRAMS_OF_ROW = {
     # 0.5.0
     "A job waits 30 minutes": ["judge_is_away_for_a_while", "judge_stays_broken"],
+    "A call that times out while": ["sandbox_times_out_on_a_few"],
     "`rl.isolate_rewards` gives each": ["isolated_arguments", "isolated_variable"],
     "A retry repeats only": ["paid_judge_beside_a_parser", "variable_of_one_file"],
     # 0.4.0

@@ -69,7 +69,8 @@ class EnvironmentSection:
 
     timeout_reward: Annotated[float | None, SHAPES_SAMPLES, SHAPES_SCORES] = None
     """The reward of an episode in which a call of the environment timed out. None: the turns so far
-    are scored, or the episode gets error_reward if scoring needs the killed environment."""
+    are scored, or the episode gets error_reward if scoring needs the killed environment, or no
+    reward if the call was waiting for a service."""
 
     recovery: Annotated[Literal["auto", "replay", "resume", "abandon"], MUTABLE] = "auto"
     """What happens to an episode that loses its worker. replay: repeat its actions on a new
