@@ -61,6 +61,7 @@ NEEDS_OTHER_MACHINES = {
 # A program could notice these on one CPU, but none is recorded.
 NOT_PINNED = {
     "A script is refused if": "Such a script got wrong rewards. tests/api has the refusals.",
+    "A new run is refused if its data": "The model could see a mask. tests/data has the refusals.",
     "`/health?strict` answers 503": "It takes a real job that waits 15 s for its service.",
     "A job takes no code from a mirror": "It takes a mirror with episodes between two turns.",
     "`recovery.calc_ft_timeouts` stores": "By default, it takes a micro-batch of 10 minutes.",
