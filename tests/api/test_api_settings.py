@@ -291,6 +291,209 @@ def test_what_cannot_be_sent_is_refused_by_name(project):
     assert names == {f"judged.{name}" for name in expected}
 
 
+STRICT = "import options\noptions.STRICT = True\nimport task"
+CACHED = "import functools, options\n@functools.lru_cache\ndef get(): return {}\n"
+FLAGS = "from absl import flags\nBONUS = flags.DEFINE_integer('bonus', 0, '')\n"
+RANDOM = "import random, types\nSEED = random.random()\nCFG = types.SimpleNamespace(seed=SEED)\n"
+
+# The module `task` without its `score`, what that returns, and the script. It must return 5.
+SENT = {
+    "a conditional function": (
+        """
+        import options
+        def load():
+            global VALUE
+            VALUE = 5
+        if options.STRICT:
+            def f(): return load() or VALUE
+        else:
+            def f(): return 0
+        """,
+        "f()",
+        STRICT,
+    ),
+    "one in a library's wrapper": (
+        """
+        import contextlib, options
+        @contextlib.contextmanager
+        def f(): yield 0
+        if options.STRICT:
+            @contextlib.contextmanager
+            def f(): yield 5
+        """,
+        "f().__enter__()",
+        STRICT,
+    ),
+    "an edit after the import": (
+        "def f(): return 0",
+        "f()",
+        "import pathlib, task\nfile = pathlib.Path(task.__file__)\n"
+        "file.write_text(file.read_text().replace('return 0', 'return NEW') + '\\nNEW = 5')",
+    ),
+    "a deleted variable": ("B = 1", "globals().get('B', 5)", "import task\ndel task.B"),
+    "a cached result": (
+        CACHED.format("{'b': 0}"),
+        "get()['b']",
+        "import task\ntask.get()['b'] = 5",
+    ),
+    "a result of an earlier setting": (
+        CACHED.format("options.LIMIT"),
+        "get()",
+        "import options, task\noptions.LIMIT = 5\ntask.get()\noptions.LIMIT = 6",
+    ),
+    "a result of the default": (
+        CACHED.format("options.LIMIT + 5"),
+        "get()",
+        "import options, task\ntask.get()\noptions.LIMIT = 6",
+    ),
+    "a result that needs a setting": (
+        CACHED.format("5 / options.LIMIT"),
+        "get()",
+        "import options, task\noptions.LIMIT = 1\ntask.get()",
+    ),
+    "a cleared cache": (
+        "import functools\nB = 0\n@functools.cache\ndef get(n): return B\nget(1)\nalias = get",
+        "get(1)",
+        "import task\ntask.B = 5\ntask.get.cache_clear()",
+    ),
+    "a cached client": (
+        "import httpx\n" + CACHED.format("httpx.Client(timeout=options.LIMIT)"),
+        "get().timeout.read",
+        "import options, task\noptions.LIMIT = 5\ntask.score()",
+    ),
+    "a cache of each thread": (
+        "import threading\nL = threading.local()\ndef get():\n L.parser = 5\n return L.parser",
+        "get()",
+        "import task\ntask.score()",
+    ),
+    "parsed flags": (FLAGS, "BONUS.value", "import task\ntask.flags.FLAGS(['', '--bonus=5'])"),
+    "a flag of the script": (
+        "from absl import flags",
+        "flags.FLAGS.bonus",
+        f"import task\n{FLAGS}flags.FLAGS(['', '--bonus=5'])",
+    ),
+    "a keyword": (
+        RANDOM + "def configure(**values): globals().update(values)",
+        "SEED",
+        "import task\ntask.configure(SEED=5)",
+    ),
+    "a computed name": (
+        RANDOM + "def override(name, value): setattr(CFG, name, value)",
+        "CFG.seed",
+        "import task\ntask.override('SEED'.lower(), 5)",
+    ),
+    "a seeded import": (
+        RANDOM,
+        "SEED / 0.8444218515250481 * 5",
+        "import random\nrandom.seed(0)\nimport task",
+    ),
+}
+
+
+def send_task(project, task, result, script, **options):
+    task = f"{textwrap.dedent(task)}\ndef score(): return {result}"
+    project.write(options="STRICT, LIMIT = False, 0", task=task)
+    project.script(script + "\nsend({'rl.reward': task.score})", **options)
+
+
+@pytest.mark.parametrize("case", SENT)
+def test_a_less_direct_setting_is_sent(project, case):
+    send_task(project, *SENT[case])
+    assert not project.said and project.worker() == [5]
+
+
+# Like SENT, by how the message begins.
+NAMED = {
+    "ConfigError: task.B.get() is not": (
+        "import contextvars\nB = contextvars.ContextVar('b', default=0)",
+        "B.get()",
+        "import task\ntask.B.set(5)",
+    ),
+    "ConfigError: task.L.b is not": (
+        "import threading\nL = threading.local()",
+        "L.b",
+        "import task\ntask.L.b = 5",
+    ),
+    "ConfigError: task cannot be imported in a new process: ZeroDivisionError": (
+        "import options\nB = 5 / options.STRICT",
+        "B",
+        STRICT,
+    ),
+    "warning: builtins.BONUS is": ("", "BONUS", "import builtins, task\nbuiltins.BONUS = 5"),
+    "warning: __main__.BONUS is": ("import __main__", "__main__.BONUS", "import task\nBONUS = 5"),
+    "warning: task.f.registry['str'] is": (
+        "import functools\n@functools.singledispatch\ndef f(x): return 0",
+        "f('a')",
+        "import task\ntask.f.register(str, len)",
+    ),
+    "warning: task.Base.__subclasses__()['Mine'] is": (
+        "class Base: pass",
+        "Base.__subclasses__()",
+        "import task\nclass Mine(task.Base): pass",
+    ),
+    "warning: task.DB.total_changes is": (
+        "import sqlite3\nDB = sqlite3.connect(':memory:')\nDB.execute('create table t(b)')",
+        "DB",
+        "import task\ntask.DB.execute('insert into t values(1)')",
+    ),
+    "warning: task.SEED differs": (RANDOM, "SEED", "import task\nsetattr(task, 'seed'.upper(), 5)"),
+    "warning: the script sets task.get().timeout": (
+        "import httpx\n" + CACHED.format("httpx.Client()"),
+        "get()",
+        "import task\ntask.get().timeout = 5",
+    ),
+}
+
+
+@pytest.mark.parametrize("message", NAMED)
+def test_what_is_seen_but_not_sent_is_named(project, message):
+    send_task(project, *NAMED[message], code=int(message.startswith("ConfigError")))
+    assert message in project.said and project.said.count("warning: ") <= 1
+
+
+def test_state_that_no_plugin_depends_on_is_not_named(project):
+    task = f"""
+        import builtins, functools, os, sqlite3
+        builtins.OWN, DB = 1, sqlite3.connect({str(project.folder / "db")!r})
+        class Base: pass
+        @functools.cache
+        def state(): return dict(pid=os.getpid())
+        @functools.cache
+        def model():
+            print("loaded", file=open("loads", "a"))
+            return bytes(2**21)
+    """
+    script = """
+        import task
+        class Mine(task.Base): pass
+        task.DB.executescript("create table t(b); insert into t values(1)")
+        task.score()
+    """
+    result = "[state()['pid'] == os.getpid(), OWN, len(model()), bool(Base and DB)]"
+    send_task(project, task, result, textwrap.dedent(script))
+    assert not project.said and (project.folder / "loads").read_text() == "loaded\n"
+    assert project.digests == [""] and project.worker() == [[True, 1, 2**21, True]]
+
+
+def test_only_a_changed_result_of_the_scripts_cached_function_is_sent(project):
+    project.script("""
+        import functools, os
+        config = functools.cache(lambda: {"bonus": 0})
+        own = functools.cache(lambda: {"pid": os.getpid()})
+        config()["bonus"], _ = 5, own()
+        send({"rl.reward": lambda: [config()["bonus"], own()["pid"] == os.getpid()]})
+    """)
+    assert project.worker() == [[5, True]]
+
+
+@pytest.mark.parametrize("others", [[], ["--steps", "3"]])
+def test_a_parser_that_the_script_has_not_imported_gets_its_arguments(project, others):
+    project.write(options=OPTIONS, task="def score():\n import options\n return options.DOUBLE")
+    project.script("send({'rl.reward': 'src/task.py:score'})", "--bonus", "5", *others)
+    assert project.worker() == [10]
+    assert ("skips the script's --steps" in project.said) == bool(others)
+
+
 def test_a_seed_of_the_script_replaces_a_random_one(project):
     project.write(task="import random\nRNG = random.Random()\ndef score(): return RNG.random()")
     project.script("import task\ntask.RNG.seed(0)\nsend({'rl.reward': task.score})")

@@ -2,6 +2,7 @@
 
 * A value that each import makes anew, such as a pid, stays the worker's own unless the script
   mentions it. Any other value is sent.
+* The result of a cached function is compared like a variable, unless it is a client or a model.
 * One that cannot be pickled is refused. It gets only a warning if the plug-in makes it on demand,
   or never mentions it.
 * A client or the like also changes when it is used. So a difference in one is refused only if the
@@ -12,17 +13,24 @@ from __future__ import annotations
 
 import functools
 import os
+import sys
+import threading
 from collections.abc import Callable
-from types import CodeType
+from types import CodeType, ModuleType
 from typing import IO
 
 from xxhash import xxh3_128
 
 from torchtitan_rl_ft.api import code_use
 from torchtitan_rl_ft.api.differences import Comparison, Difference, reached
-from torchtitan_rl_ft.api.pickling import ChangePickler
-from torchtitan_rl_ft.api.variables import Graph, Kind, Node
-from torchtitan_rl_ft.plugins.places import ABSENT, ITEM, Path, describe
+from torchtitan_rl_ft.api.library_state import CONTEXT_VALUE, SUBCLASSES
+from torchtitan_rl_ft.api.pickling import ChangePickler, result_of
+from torchtitan_rl_ft.api.variables import CACHED_RESULT, Graph, Kind, Node
+from torchtitan_rl_ft.config.derived.plugin_spec import SCRIPT
+from torchtitan_rl_ft.plugins.places import ABSENT, FLAG, ITEM, RESULT, Path, describe
+from torchtitan_rl_ft.plugins.settings import CALLED
+
+_OF_NOTEBOOKS = {"display", "get_ipython"}  # IPython adds these to `builtins`
 
 
 class Changes:
@@ -38,19 +46,43 @@ class Changes:
         self.problems: dict[str, str] = {}  # by variable, like the warnings
         self.warnings: dict[str, str] = {}
         self._left_to_job: set[str] = set()
-        for difference in found.differences:
+        for difference in filter(self._matters, found.differences):
             self._decide(difference)
+        for cached in found.cached:
+            self._decide_cache(cached)
+        for name in self._read_outside_modules():
+            self.warnings[name] = f"{name} is not a variable of a module that the job imports"
         for place in [place for place in self.sent if _names(place)[-1] in self._left_to_job]:
             del self.sent[place]  # a flag must not say that the missing client is ready
             self.digests.pop(place, None)
 
     def write(self, file: IO[bytes], secrets: dict[str, str]) -> None:
         values = {place: node.value if node else ABSENT for place, node in self.sent.items()}
-        self._pickler(file).write_changes(values, secrets)
+        results = ((*cached.path, CACHED_RESULT) for cached in self.found.cached if cached.is_read)
+        called = [path for path in results if self._script.at(path) and self._fresh.at(path)]
+        self._pickler(file).write_changes(values | ({CALLED: called} if called else {}), secrets)
 
     def _pickler(self, file: IO[bytes]) -> ChangePickler:
         paired = {id(node.value): path for node, path in self.found.paired.items()}
+        replaced = {self._script.at(c.path) for c in self.found.cached if c.place in self.sent}
+        for cached in self.found.cached:
+            if (node := self._script.at(cached.path)) and node not in replaced:
+                paired.setdefault(id(node.value), cached.path)
         return ChangePickler(file, paired, self.found.modules)
+
+    def _matters(self, difference: Difference) -> bool:
+        path = difference.path
+        (kind, key), ours, theirs = path[-1], self._script.at(path), self._fresh.at(path)
+        if len(path) == 2 and not ours:  # an edit of the file may have added it
+            return key in self._deleted_by_script
+        if kind == FLAG and not (ours and theirs):  # each library that is imported adds its own
+            return bool(ours) and key in self._mentioned_by_plugins
+        owner = self._script.at(path[:-1])
+        if owner and issubclass(type(owner.value), threading.local):  # often a cache of each thread
+            return key in self._assigned_by_script or key not in code_use.assigned(self.found.code)
+        if SUBCLASSES in path:
+            return "__subclasses__" in self._mentioned_by_plugins
+        return difference.is_read or CACHED_RESULT not in path
 
     def _decide(self, difference: Difference) -> None:
         path, place, names = difference.path, difference.place, _names(difference.path)
@@ -61,13 +93,19 @@ class Changes:
             return  # such as the job and its data
         if difference.in_resource or (node and node.kind is Kind.RESOURCE and is_same_type):
             if difference.is_read and not varies:
-                is_meant = self._assigned_by_script & {*names} or self._holds_setting(path)
+                is_set = CONTEXT_VALUE in path and names[0] in self._mentioned_by_script
+                is_meant = (
+                    is_set or self._assigned_by_script & {*names} or self._holds_setting(path)
+                )
                 cause = (
                     f"{describe(path)} is not what an import gives it, and {name} cannot be sent"
                 )
                 (self.problems if is_meant else self.warnings).setdefault(name, cause)
         elif varies and self._mentioned_by_script.isdisjoint(names):
-            return
+            if difference.is_read and len(path) == 2 and self._sets_any_variable(path[0][1]):
+                self.warnings[name] = (
+                    f"{name} differs at each import, but the script may have set it"
+                )
         elif error := self._pickling_error(node):
             is_optional = not difference.is_read or self._is_made_on_demand(place)
             cause = f"{name} is not what an import gives it, and cannot be pickled ({error})"
@@ -77,6 +115,40 @@ class Changes:
             is_steady = not varies or names[-1] in self._mentioned_by_script
             if is_steady and (difference.is_read or self._computes_names):
                 self.digests[place] = _digest_of(node)
+
+    def _decide_cache(self, cached: Difference) -> None:
+        """For what a comparison of results cannot show."""
+        function, name = self._script.at(cached.path), describe((*cached.path, CACHED_RESULT))
+        if not (
+            function and cached.is_read and function.value.__name__ in self._mentioned_by_script
+        ):
+            return
+        if "cache_clear" in self._mentioned_by_script:  # the import may have filled it
+            self.sent[cached.place] = self._script.at(cached.place)
+        if CACHED_RESULT not in function.parts:
+            attributes = getattr(result_of(function.value), "__dict__", ())
+            for each in sorted(self._assigned_by_script & {a.lstrip("_") for a in attributes}):
+                self.warnings[name] = f"the script sets {name}.{each}, but {name} cannot be sent"
+
+    def _read_outside_modules(self) -> list[str]:
+        """The variables of `builtins` and of the script that a module's function may read."""
+        roots = [self._script.modules[name] for name in self.found.modules]
+        variables = {step[1]: node.value for root in roots for step, node in root.parts.items()}
+        words = code_use.mentioned(self._functions & {*self.found.code})
+        names = {word for word in words - {*variables} if not word.startswith("_")}
+        added = names & (self._script.builtins - self._fresh.builtins - _OF_NOTEBOOKS)
+        found, script = [f"builtins.{name}" for name in added], sys.modules[SCRIPT]
+        if SCRIPT in words or any(variables.get(word) is script for word in words):
+            own = (name for name, value in vars(script).items() if type(value) is not ModuleType)
+            found += [f"{SCRIPT}.{name}" for name in own if name in names]
+        return sorted(found)
+
+    def _sets_any_variable(self, module: str) -> bool:
+        """Whether the script sets variables of `module` by computed names."""
+        if module.rpartition(".")[2] in code_use.opened([*self._script_code, *self._setters]):
+            return True
+        file = self._script.module(module).__file__
+        return "globals" in code_use.mentioned(c for c in self._setters if c.co_filename == file)
 
     def _holds_setting(self, path: Path) -> bool:
         """Whether it has a text that the script has set, such as a URL set before an import."""
@@ -111,22 +183,48 @@ class Changes:
     @functools.cached_property
     def _computes_names(self) -> bool:
         """Whether a plug-in may read a variable that it does not mention."""
-        return bool({"getattr", "globals", "vars"} & code_use.mentioned(self.found.code))
+        return bool({"getattr", "globals", "vars"} & self._mentioned_by_plugins)
+
+    @functools.cached_property
+    def _mentioned_by_plugins(self) -> set[str]:
+        return code_use.mentioned(self.found.code)
 
     @functools.cached_property
     def _script_code(self) -> list[CodeType]:
         return code_use.of_script(without=self.found.modules)
 
     @functools.cached_property
-    def _assigned_by_script(self) -> set[str]:
-        """Also by a function such as `configure`, which only the script can have called."""
+    def _functions(self) -> set[CodeType]:
         roots = (self._script.modules[name] for name in self.found.modules)
-        defined = {code for node in reached(roots, set()) for code in node.code}
-        return code_use.assigned([*self._script_code, *defined - {*self.found.code}])
+        return {code for node in reached(roots, set()) for code in node.code}
+
+    @functools.cached_property
+    def _other_functions(self) -> set[CodeType]:
+        """Those of the modules, such as `configure`, that only the script can have called."""
+        return self._functions - {*self.found.code}
+
+    @functools.cached_property
+    def _setters(self) -> list[CodeType]:
+        """Those of them that the script names, and that can store a value under any name."""
+        named = code_use.mentioned(self._script_code)
+        return [
+            code
+            for code in self._other_functions
+            if code.co_name in named
+            if {"setattr", "update"} & {*code.co_names} or code_use.stores_items(code)
+        ]
+
+    @functools.cached_property
+    def _assigned_by_script(self) -> set[str]:
+        return code_use.assigned([*self._script_code, *self._other_functions])
+
+    @functools.cached_property
+    def _deleted_by_script(self) -> set[str]:
+        return code_use.deleted([*self._script_code, *self._other_functions])
 
     @functools.cached_property
     def _mentioned_by_script(self) -> set[str]:
-        return code_use.mentioned(self._script_code) | self._assigned_by_script
+        return code_use.mentioned([*self._script_code, *self._setters]) | self._assigned_by_script
 
 
 def refusal(cause: str) -> str:
@@ -142,7 +240,7 @@ def digest(parts: object) -> str:
 
 def _names(path: Path) -> list[str]:
     """The variable, then its attributes."""
-    return [key for kind, key in path[1:] if kind != ITEM]
+    return [key for kind, key in path[1:] if kind not in (ITEM, RESULT)]
 
 
 def _same(one: Node | None, other: Node | None) -> bool:
@@ -151,5 +249,8 @@ def _same(one: Node | None, other: Node | None) -> bool:
 
 def _digest_of(node: Node | None) -> str:
     nodes = reached([node] if node else [], set())
-    parts = [(n.type_name, n.label, [(s, p.label) for s, p in n.parts.items()]) for n in nodes]
+    parts = [
+        (n.type_name, n.label + n.version, [(s, p.label) for s, p in n.parts.items()])
+        for n in nodes
+    ]
     return digest(parts)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import inspect
 import io
 import linecache
 import marshal
@@ -17,10 +19,13 @@ import cloudpickle
 from typing_extensions import override
 
 from torchtitan_rl_ft.config.derived.plugin_spec import SCRIPT
-from torchtitan_rl_ft.plugins import objects, places
+from torchtitan_rl_ft.plugins import objects, places, settings
 from torchtitan_rl_ft.plugins.sources import is_users
 
 CACHED = type(functools.cache(len))
+MAX_RESULT_BYTES = 2**20
+"""A cached function's result with a larger pickle, such as a model, is no setting."""
+
 _PER_PROCESS = ("os", "random", "numpy.random.mtrand", "dataclasses")
 """Their global instances, such as `environ` and the generator of `choice`, must not be copied."""
 
@@ -81,10 +86,25 @@ class Pickler(cloudpickle.Pickler):
         if isinstance(obj, FunctionType | type | CACHED) and obj.__module__ == SCRIPT:
             self._definitions.setdefault(getattr(obj, "__qualname__", ""), obj)
         if isinstance(obj, CACHED) and not importable(obj):  # it would go by its name
-            return objects.cached, (obj.__wrapped__, obj.cache_parameters()), vars(obj)
+            return self._cached(obj)
         reduced = super().reducer_override(obj)
         by_value = isinstance(obj, FunctionType) and reduced is not NotImplemented
         return self._function(obj, reduced) if by_value else reduced
+
+    def _cached(self, function: Any) -> Any:
+        arguments = function.__wrapped__, function.cache_parameters()
+        if self._keeps_result(function):
+            return settings.cached, (*arguments, function()), vars(function)
+        return objects.cached, arguments, vars(function)
+
+    def _keeps_result(self, function: Any) -> bool:
+        """Whether the script has changed the result. Only another call can show that."""
+        result = result_of(function)
+        if isinstance(result, str | bytes | int | float) or not (now := as_setting(result)):
+            return False
+        with contextlib.suppress(Exception):  # the user's code
+            return as_setting(function.__wrapped__()) != now
+        return True
 
     def _function(self, function: FunctionType, reduced: Any) -> Any:
         """Label its variables, add those of hints that are text, and keep `nonlocal` shared."""
@@ -114,6 +134,20 @@ class Pickler(cloudpickle.Pickler):
         return code.replace(co_filename=name, co_consts=tuple(inner))
 
 
+class _Trial(Pickler):
+    @override
+    def _keeps_result(self, function: Any) -> bool:
+        return False
+
+
+class _SmallFile(io.BytesIO):
+    @override
+    def write(self, data: Any, /) -> int:
+        if self.tell() + memoryview(data).nbytes > MAX_RESULT_BYTES:
+            raise OverflowError
+        return super().write(data)
+
+
 class ChangePickler(Pickler):
     """For the values that the script has given to variables of `modules`."""
 
@@ -141,7 +175,7 @@ class ChangePickler(Pickler):
         """After `task.score = retry(task.score)`, that name would give the job the old function."""
         if type(obj) in (FunctionType, CACHED) and obj.__module__ in self._modules:
             if type(obj) is CACHED:
-                return objects.cached, (obj.__wrapped__, obj.cache_parameters()), vars(obj)
+                return self._cached(obj)
             twin = FunctionType(
                 obj.__code__, obj.__globals__, None, obj.__defaults__, obj.__closure__
             )
@@ -150,6 +184,39 @@ class ChangePickler(Pickler):
                 setattr(twin, name, getattr(obj, name))
             obj = twin
         return super().reducer_override(obj)
+
+    @override
+    def _keeps_result(self, function: Any) -> bool:
+        if function.__module__ in self._modules:
+            return bool(as_setting(result_of(function)))
+        return super()._keeps_result(function)
+
+    @override
+    def _function(self, function: FunctionType, reduced: Any) -> Any:
+        """One of a module uses that module's variables in the job too, and no copy of them."""
+        make, (code, namespace, *arguments), state, *rest = super()._function(function, reduced)
+        name = function.__globals__.get("__name__", "")
+        if name in self._modules and function.__globals__ is vars(sys.modules[name]):
+            namespace, used = _Call(vars, sys.modules[name]), state[1]["__globals__"]
+            state[1]["__globals__"] = {k: v for k, v in used.items() if not k.isidentifier()}
+        return make, (code, namespace, *arguments), state, *rest
+
+
+def result_of(cached: Any) -> Any:
+    """What a cached function without parameters holds. Otherwise None. It computes nothing."""
+    function = cached.__wrapped__
+    has_result = cached.cache_info().currsize and inspect.isfunction(function)
+    return cached() if has_result and not inspect.signature(function).parameters else None
+
+
+def as_setting(result: Any) -> bytes:
+    """The pickle of a cached function's result. Empty for None, a client or a model, which each
+    worker makes itself."""
+    if result is not None:
+        with contextlib.suppress(Exception):  # the user's objects
+            _Trial(file := _SmallFile()).dump(result)
+            return file.getvalue()
+    return b""
 
 
 def is_tensor(value: Any) -> bool:

@@ -19,11 +19,11 @@ from typing import Any
 
 from torchtitan_rl_ft.api import code_use, script_environment
 from torchtitan_rl_ft.api.changes import Changes, digest, refusal
-from torchtitan_rl_ft.api.differences import Comparison, reached
+from torchtitan_rl_ft.api.differences import Comparison, Reading, reached
 from torchtitan_rl_ft.api.pickling import is_own_module
-from torchtitan_rl_ft.api.variables import Graph, Kind, Node, fresh_graph
+from torchtitan_rl_ft.api.variables import CACHED_RESULT, Graph, Kind, Node, fresh_graph
 from torchtitan_rl_ft.config.derived.plugin_spec import SCRIPT, PluginSpec
-from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.errors import ConfigError, listed
 from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.plugins import places
 from torchtitan_rl_ft.plugins.loading import is_built_in
@@ -59,6 +59,10 @@ class _Group:
     @property
     def code(self) -> list[CodeType]:
         return [code for plugin in self.plugins for code in plugin.code]
+
+    def reading(self, script: Graph) -> Reading:
+        names = {name for plugin in self.plugins for name in plugin.names}
+        return Reading(script, sorted(self.modules), names, self.code)
 
     def shares_with(self, plugin: Plugin, modules: set[str]) -> bool:
         beside = [other.spec for other in self.plugins if other.process == plugin.process]
@@ -133,11 +137,15 @@ class ScriptSettings:
             for plugin in group.plugins
             for file, source in plugin.sources.files.items()
         }
-        imported = (text for file, text in texts.items() if file in self._by_file)
-        arguments = script_environment.arguments_read_by(" ".join([words, *imported]))
+        text = " ".join([words, *texts.values()])
+        arguments = script_environment.arguments_read_by(text)
+        # The other files are guesses about an import by a computed name, such as the script itself.
+        lists = (files for plugin in group.plugins for files in plugin.sources.imported.values())
+        imported = {*self._by_file, *(os.path.realpath(file) for files in lists for file in files)}
+        certain = " ".join([words, *(texts[file] for file in texts.keys() & imported)])
         edits = [
-            *environment.read_by(" ".join([words, *texts.values()])),
-            *arguments[1:],
+            *environment.read_by(text),
+            *script_environment.arguments_read_by(certain)[1:],
             *sorted((places.describe(at), value) for at, value in changes.digests.items()),
         ]
         stems = (Path(plugin.spec.location).stem for plugin in group.plugins if plugin.spec.is_file)
@@ -187,18 +195,23 @@ class ScriptSettings:
     def _compare(self) -> list[Changes]:
         """For each group. Raises ConfigError."""
         script, files = self._graph, self._files(self._graph.modules)
-        fresh = fresh_graph(files, script.packages, quiet=True) if files else script
+        read = (node for group in self._groups for node in group.reading(script).nodes)
+        called = {node.label for node in read if CACHED_RESULT in node.parts}
+        # If the script seeds a generator, what an import draws from it is a setting.
+        seeded = code_use.seeded(code_use.of_script(without=files) if files else ())
+        imported = functools.partial(fresh_graph, files, script.packages, seeded, called)
+        fresh = imported(quiet=True) if files else script
         # This one prints, so that what depends on a terminal differs between the two.
-        again = functools.cache(lambda: fresh_graph(files, script.packages, quiet=False))
+        again = functools.cache(lambda: imported(quiet=False))
         found, problems = [], {}
         warnings = {
             name: f"{name} cannot be imported afresh ({e})" for name, e in fresh.errors.items()
         }
         for group in self._groups:
             group.modules -= fresh.errors.keys()
-            names = {name for plugin in group.plugins for name in plugin.names}
-            comparison = Comparison(script, fresh, sorted(group.modules), names, group.code)
+            comparison = Comparison(script, fresh, group.reading(script))
             found.append(Changes(comparison, script, fresh, again))
+            self._require_imports(group, found[-1], fresh.errors)
             warnings |= found[-1].warnings
             problems |= found[-1].problems
         if problems:
@@ -206,6 +219,18 @@ class ScriptSettings:
         for cause in warnings.values():
             say(f"warning: {cause}, so the job does not get the script's state of it")
         return found
+
+    def _require_imports(self, group: _Group, changes: Changes, errors: dict[str, str]) -> None:
+        """Raises ConfigError if a plug-in's module may need a setting while it is imported."""
+        needed = {m for p in group.plugins for m in (*p.modules, self._module_of(p.spec))}
+        failed = sorted(needed & errors.keys())
+        if failed and changes.sent:
+            names = sorted({places.describe(place[:2]) for place in changes.sent})
+            raise ConfigError(
+                f"{failed[0]} cannot be imported in a new process: {errors[failed[0]]}. A worker "
+                f"imports it before it gets the script's {listed(names)}. Read settings inside "
+                "your functions, or give them defaults with which the import works"
+            )
 
 
 def _name_of_script(plugins: list[Plugin]) -> str:

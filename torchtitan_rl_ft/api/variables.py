@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import argparse
 import atexit
+import builtins
 import contextlib
 import enum
 import functools
+import importlib
+import inspect
 import io
 import json
 import os
@@ -19,7 +22,9 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 from collections import deque
+from collections.abc import Collection
 from dataclasses import dataclass, field, is_dataclass
 from types import (
     CodeType,
@@ -31,18 +36,23 @@ from types import (
 )
 from typing import Any
 
+from torchtitan_rl_ft.api import library_state
 from torchtitan_rl_ft.api.contents import Contents
 from torchtitan_rl_ft.api.job_process import IN_JOB_ENV
-from torchtitan_rl_ft.api.pickling import CACHED, is_own_module
+from torchtitan_rl_ft.api.pickling import CACHED, as_setting, is_own_module, result_of
 from torchtitan_rl_ft.config.derived.plugin_spec import SCRIPT
 from torchtitan_rl_ft.config.errors import ConfigError, listed
 from torchtitan_rl_ft.plugins.loading import describe_error
-from torchtitan_rl_ft.plugins.places import ATTRIBUTE, CELL, ITEM, Path, Step
+from torchtitan_rl_ft.plugins.places import ATTRIBUTE, CELL, ITEM, RESULT, Path, Step
 from torchtitan_rl_ft.plugins.settings import import_as_script
 
 MAX_ITEMS = 1000
 """A larger list or dict is compared, and sent, as a whole."""
 
+CACHED_RESULT = (RESULT, "")
+"""The part of a cached function, if it holds a setting."""
+
+_SEED = 0x5EED_F00D  # no script's
 _ATOMS = (str, int, float, bool, bytes, type(None))
 _FIXED_ATTRIBUTES = {
     MethodType: ("__func__", "__self__"),
@@ -69,6 +79,9 @@ class Node:
     label: str = ""
     """With the type and the parts, it tells two values apart."""
 
+    version: str = ""
+    """The digest of a function's code."""
+
     parts: dict[Step, Node] = field(default_factory=dict)
     value: Any = None
     """This and the fields below exist only in the process that has built the graph."""
@@ -87,6 +100,7 @@ class Graph:
         self.packages, self.script_name = packages, script_name
         self.modules: dict[str, Node] = {}
         self.errors: dict[str, str] = {}  # by the module whose import has failed
+        self.builtins = set(vars(builtins))  # the names
         self._nodes: dict[int, Node] = {}  # each holds its value, so that no id is used again
 
     def module(self, name: str) -> Any:
@@ -122,19 +136,22 @@ class Graph:
             node = node and node.parts.get(step)
         return node
 
+    def cached(self) -> list[Node]:
+        return [node for node in self._nodes.values() if type(node.value) is CACHED]
+
     def __getstate__(self) -> Any:
         """Flat, because a chain of objects may be longer than the recursion limit."""
         nodes = [*self.modules.values(), *self._nodes.values()]
         number = {node: n for n, node in enumerate(nodes)}
         rows = [
-            (n.kind, n.type_name, n.label, {step: number[part] for step, part in n.parts.items()})
+            (n.kind, n.type_name, n.label, n.version, {s: number[p] for s, p in n.parts.items()})
             for n in nodes
         ]
-        return list(self.modules), self.errors, rows
+        return list(self.modules), self.errors, self.builtins, rows
 
     def __setstate__(self, state: Any) -> None:
-        names, self.errors, rows = state
-        nodes = [Node(*row[:3]) for row in rows]
+        names, self.errors, self.builtins, rows = state
+        nodes = [Node(*row[:4]) for row in rows]
         for node, (*_, parts) in zip(nodes, rows, strict=True):
             node.parts = {step: nodes[n] for step, n in parts.items()}
         self.modules = dict(zip(names, nodes, strict=False))
@@ -156,6 +173,11 @@ def _describe(value: Any, graph: Graph) -> tuple[Node, dict[Step, Any]]:
     node = Node(Kind.OPEN, f"{graph.home(cls.__module__)}.{cls.__qualname__}", value=value)
     if issubclass(cls, io.IOBase):
         return Node(Kind.RESOURCE, "file", value=value), {}  # a notebook has its own sys.stdout
+    if cls is library_state.Observed:
+        node.kind = Kind.RESOURCE
+        return node, {(ITEM, key): item for key, item in value.items.items()}
+    if (parts := library_state.settable(value)) is not None:
+        return node, parts
     if cls not in _ATOMS and _belongs_to_library(value, graph):
         return Node(Kind.RESOURCE, node.type_name, value=value), {}
     parts = _parts(node, value, graph)
@@ -165,7 +187,7 @@ def _describe(value: Any, graph: Graph) -> tuple[Node, dict[Step, Any]]:
         contents = Contents("", value)
     except pickle.PicklingError:
         node.kind = Kind.RESOURCE
-        return node, _public_attributes(value)
+        return node, _public_attributes(value) | library_state.of_resource(value)
     node.kind = Kind.ATOM if cls in _ATOMS else Kind.WHOLE
     node.label, node.modules, node.code = contents.digest, contents.modules, contents.code
     return node, {}
@@ -190,9 +212,17 @@ def _parts(node: Node, value: Any, graph: Graph) -> dict[Step, Any] | None:
         code_name = value.__code__.co_qualname if cls is FunctionType else ""  # of a wrapper
         node.label = f"{home}.{getattr(value, '__qualname__', '')} {code_name}"
         if cls is not CACHED and is_own(namespace):
-            return _parts_of_definition(node, value)
+            return _parts_of_definition(node, value) | library_state.of_definition(value)
+        if not is_own(home):
+            return None
+        # A library's decorator keeps its own state.
         wrapped = {step: v for step, v in _attributes(value).items() if step[1] == "__wrapped__"}
-        return wrapped if is_own(home) else None  # a library's decorator keeps its own state
+        if cls is not CACHED:
+            if code := getattr(inspect.unwrap(value), "__code__", None):
+                node.code, node.version = [code], Contents("", code).digest
+            return wrapped | library_state.of_definition(value)
+        node.kind, result = Kind.FIXED, result_of(value)
+        return wrapped | ({CACHED_RESULT: result} if as_setting(result) else {})
     if issubclass(cls, dict | list):
         keys = list(value) if isinstance(value, dict) else range(len(value))
         if len(keys) > MAX_ITEMS or any(type(key) not in _ATOMS for key in keys):
@@ -204,7 +234,7 @@ def _parts(node: Node, value: Any, graph: Graph) -> dict[Step, Any] | None:
         getattr(cls, name) not in (getattr(object, name), getattr(SimpleNamespace, name))
         for name in ("__reduce__", "__reduce_ex__")
     )
-    if not is_record or has_other_state:
+    if not is_record or has_other_state or issubclass(cls, threading.local):
         return None
     return _attributes(value) | ({(ATTRIBUTE, "__class__"): cls} if is_own(home) else {})
 
@@ -216,9 +246,9 @@ def _parts_of_definition(node: Node, value: Any) -> dict[Step, Any]:
             for name, each in vars(value).items()
             if not _is_special(name) or type(each) is FunctionType
         } | {(ATTRIBUTE, "__bases__"): value.__bases__}
-    node.code = [value.__code__]
+    node.code, node.version = [value.__code__], Contents("", value.__code__).digest
     if value.__code__.co_name == "<lambda>":
-        node.label += Contents("", value.__code__).digest
+        node.label += node.version
     parts = {(ATTRIBUTE, name): getattr(value, name) for name in ("__defaults__", "__kwdefaults__")}
     for name, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
         with contextlib.suppress(ValueError):  # it is empty
@@ -269,11 +299,21 @@ def _is_special(name: str) -> bool:
     return name.startswith("__") and name.endswith("__")
 
 
-def fresh_graph(modules: dict[str, str], packages: set[str], *, quiet: bool) -> Graph:
+def fresh_graph(
+    modules: dict[str, str],
+    packages: set[str],
+    seeded: Collection[str],
+    called: Collection[str],
+    *,
+    quiet: bool,
+) -> Graph:
     """Import `modules`, given with their files, in a new interpreter that has this one's arguments,
-    environment and search path. Raises ConfigError."""
+    environment and search path. It first seeds the generators of the modules `seeded`, always
+    alike, and afterwards calls the cached functions with the labels `called`. Raises ConfigError.
+    """
     with tempfile.NamedTemporaryFile() as out:
         request = dict(modules=modules, packages=[*packages], arguments=sys.argv, out=out.name)
+        request |= dict(seeded=[*seeded], called=[*called])
         output = subprocess.DEVNULL if quiet else None
         with subprocess.Popen(
             [sys.executable, "-c", _PROGRAM.format(search=list(map(str, sys.path)))],
@@ -299,16 +339,31 @@ def fresh_graph(modules: dict[str, str], packages: set[str], *, quiet: bool) -> 
 _PROGRAM = f"import sys; sys.path[:] = {{search}}; from {__name__} import main; main()"
 
 
+def _call_cached(graph: Graph, modules: Collection[str], labels: Collection[str]) -> None:
+    for name in modules:
+        graph.add(name)
+    for node in graph.cached():
+        if node.label in labels:
+            with contextlib.suppress(Exception, SystemExit):  # then the script's result is sent
+                node.value()
+
+
 def main() -> None:
     request = json.load(sys.stdin)
     graph = Graph(set(request["packages"]))
     sys.argv[:] = request["arguments"]
+    for module in map(importlib.import_module, request["seeded"]):
+        (module.manual_seed if module.__name__ == "torch" else module.seed)(_SEED)
     for name, file in request["modules"].items():
         try:
             import_as_script(name, file)
         except (Exception, SystemExit) as e:  # the user's code
             graph.errors[name] = describe_error(e)
-    for name in request["modules"].keys() - graph.errors.keys():
+    graph.builtins = set(vars(builtins))  # with those that the imports have added
+    imported = request["modules"].keys() - graph.errors.keys()
+    if request["called"]:
+        _call_cached(Graph(graph.packages), imported, request["called"])
+    for name in imported:
         graph.add(name)
     with open(request["out"], "wb") as out:
         pickle.dump(graph, out)

@@ -11,9 +11,10 @@ from types import GetSetDescriptorType, MemberDescriptorType
 from typing import Any
 
 MODULE, ATTRIBUTE, ITEM, CELL = "module", "attribute", "item", "cell"
+RESULT, FLAG = "result", "flag"  # of a cached function, which can only be read; of absl's FLAGS
 
 Step = tuple[str, Any]
-"""One of the four kinds, and a name, a key, or the name of a function's free variable."""
+"""One of these kinds, and a name, a key, or the name of a function's free variable."""
 
 Path = tuple[Step, ...]
 """Begins with a module."""
@@ -30,7 +31,8 @@ ABSENT = Absent.ABSENT
 
 def describe(path: Path) -> str:
     """As Python would write it, such as `settings.WEIGHTS['format']`."""
-    return "".join(f"[{key!r}]" if kind == ITEM else f".{key}" for kind, key in path)[1:]
+    forms = {ITEM: "[{!r}]", RESULT: "()"}
+    return "".join(forms.get(kind, ".{}").format(key) for kind, key in path)[1:]
 
 
 def value_at(path: Path) -> Any:
@@ -45,6 +47,9 @@ def value_at(path: Path) -> Any:
 def exchange(owner: Any, step: Step, value: Any) -> Any:
     """Store `value` and return the former one. A frozen dataclass or a validator has no say."""
     (kind, key), former = step, _read(owner, step)
+    if kind == FLAG:
+        _set_flag(owner, key, value)
+        return former
     if kind == CELL:
         owner, key = _cell(owner, key), "cell_contents"
     base = type if isinstance(owner, type) else object
@@ -67,12 +72,26 @@ def _read(owner: Any, step: Step) -> Any:
     kind, key = step
     if kind == ITEM:
         return owner[key] if not isinstance(owner, dict) or key in owner else ABSENT
+    if kind == RESULT:
+        return owner()
+    if kind == FLAG:
+        return owner[key].value if key in owner else ABSENT
     if kind == CELL:
         try:
             return _cell(owner, key).cell_contents
         except ValueError:  # it is empty
             return ABSENT
     return getattr(owner, key, ABSENT) if _is_slot(owner, key) else vars(owner).get(key, ABSENT)
+
+
+def _set_flag(flags: Any, name: str, value: Any) -> None:
+    if name not in flags:  # the script has defined it
+        absl = importlib.import_module("absl.flags")
+        absl.DEFINE(absl.ArgumentParser(), name, None, "", flags, allow_override=True)
+    if value is ABSENT:
+        delattr(flags, name)
+    else:
+        flags[name].value = value
 
 
 def _cell(function: Any, name: str) -> Any:

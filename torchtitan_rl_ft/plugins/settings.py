@@ -7,7 +7,9 @@ imports this module, so it must work on Python 3.10 without libraries.
 
 from __future__ import annotations
 
+import argparse
 import contextlib
+import functools
 import importlib
 import importlib.util
 import json
@@ -25,6 +27,7 @@ from torchtitan_rl_ft.run_folder import RunFolder
 
 MARK = "script_settings.json"
 LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
+CALLED: places.Path = ()  # in a file of changes, the key of the cached results to compute first
 
 _applied: set[str] = set()  # files of changes
 _replaced: list[tuple[Any, places.Step, Any]] = []  # each change's owner, place and former value
@@ -85,6 +88,7 @@ def applied(where: str, plugin: str) -> Generator[None]:
     own_arguments = sys.argv
     if group.get("arguments"):
         sys.argv = list(group["arguments"])
+        _tolerate(tuple(sys.argv))
     try:
         if group.get("file") and group["file"] not in _applied:
             _apply(where, plugin, group)
@@ -118,6 +122,36 @@ def import_as_script(name: str, file: str) -> ModuleType:
     return importlib.import_module(name)
 
 
+def cached(function: Any, parameters: dict[str, Any], result: Any) -> Any:
+    """An `lru_cache` of `function` that already holds `result`. Stored pickles call this."""
+    pending = [result]
+
+    @functools.wraps(function)
+    def compute(*args: Any, **kwargs: Any) -> Any:
+        return pending.pop() if pending else function(*args, **kwargs)
+
+    wrapper = functools.lru_cache(**parameters)(compute)
+    wrapper()
+    return wrapper
+
+
+@functools.cache
+def _tolerate(arguments: tuple[str, ...]) -> None:
+    """Let `parse_args()` skip those of the script's `arguments` that are for another parser. If the
+    script has never run a plug-in's parser, that parser need not know them."""
+    strict, warn = argparse.ArgumentParser.parse_args, functools.cache(logging.getLogger().warning)
+
+    def parse_args(self: argparse.ArgumentParser, args: Any = None, namespace: Any = None) -> Any:
+        if args is not None or tuple(sys.argv) != arguments:
+            return strict(self, args, namespace)
+        known, others = self.parse_known_args(None, namespace)
+        if options := " ".join(word.partition("=")[0] for word in others if word.startswith("--")):
+            warn("warning: a plug-in's parse_args() skips the script's %s", options)
+        return known
+
+    argparse.ArgumentParser.parse_args = parse_args
+
+
 def _apply(where: str, plugin: str, group: dict[str, Any]) -> None:
     """The changes are relative to a fresh import, so those of other plug-ins wait meanwhile."""
     objects.search_script_folders()
@@ -128,6 +162,8 @@ def _apply(where: str, plugin: str, group: dict[str, Any]) -> None:
             for name, file in group["modules"].items():
                 import_as_script(name, file)
             values = objects.read(where, group["file"])
+            for path in values.pop(CALLED, ()):
+                places.value_at(path)
             changes = [(places.value_at(path[:-1]), path, value) for path, value in values.items()]
         finally:
             _swap()
