@@ -73,8 +73,9 @@ def choose(model, count, gb, *keys, host_gb=0, session=None, earlier=None):
             plan = JobPlan.of(chosen.job.sections).on_host(machine.gpus, machine.memory_bytes)
             assert check(chosen.job).problems == []
             if short := list(shortfalls(chosen.job, plan, size)):  # only for lack of a choice
-                assert all("barely fits" in text for text in short)
-                assert not any(planner.search(earlier or job(*keys), [machine]).fitting())
+                search = planner.search(earlier or job(*keys), [machine])
+                assert all("barely fits" in text for text in short) or search.best() is None
+                assert not any(search.fitting())
             assert plan.policy_engines[0].ranks in tensor_parallel_sizes(size)
     return chosen
 

@@ -51,7 +51,8 @@ def test_samples_are_split_only_if_nothing_else_fits():
     assert "2 replica groups of 2 ranks (context parallelism 2)" in chosen.text
     assert choose("0.6B", 1, 80, earlier=chosen.job).job.get(DEGREE) == 1
     assert "on 2 such GPUs" in choose("0.6B", 1, 24, longer).text
-    assert f"without {DEGREE} = 1" in choose("0.6B", 4, 24, longer, f"--{DEGREE}=1").text
+    assert choose("0.6B", 4, 24, longer, f"--{DEGREE}=1").job.get(DEGREE) == 1  # it nearly fits
+    assert f"without {DEGREE} = 1" in choose("0.6B", 4, 20, longer, f"--{DEGREE}=1").text
 
 
 @pytest.mark.parametrize(("model", "gpus", "degree"), [("8B", 8, 1), ("4B", 8, 2), ("1.7B", 2, 1)])

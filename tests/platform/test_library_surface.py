@@ -71,6 +71,7 @@ trainer.sealed_batches:SealedBatchLoader __iter__ state_dict load_state_dict
 # A library's file, and its names that we replace or that are private. The files are searched, since
 # SGLang cannot be imported beside a trainer, and attributes of instances are in no class.
 USED = table("""
+absl/flags/_flagvalues.py _flagvalues
 ray/_private/worker.py _private print_to_stdstream
 setproctitle/__init__.py setproctitle
 sgl_kernel/__init__.py _load_architecture_specific_ops _preload_cuda_library
@@ -149,7 +150,7 @@ opentelemetry/exporter/otlp/proto/http/_log_exporter/__init__.py _log_exporter
 """)
 
 OF_PYTHON = {"_asdict", "_clear", "_exit", "_fields", "_lru_cache_wrapper", "_replace"}
-OF_PYTHON |= {"_current_frames", "_run_exitfuncs", "set_start_method"}
+OF_PYTHON |= {"_current_frames", "_getframe", "_run_exitfuncs", "set_start_method"}
 
 
 @pytest.fixture(scope="module")
