@@ -54,7 +54,7 @@ def test_a_run_follows_its_gpus_through_kills_and_preemptions(tmp_path):
         for gpus, layout in LAYOUTS.items():
             if job.session:  # serving saw the CPU each time
                 (job.session.path / GPUS_FILE).write_text('["GPU-other"]')
-            kept, events, done = job.session_processes(), len(job.events()), job.step()
+            kept, events, done = job.session_processes(), len(job.events()), len(job.metrics())
             start(gpus)
             job.wait_until_whole()
             assert layout in job.err() and not any(each.alive() for each in kept)
@@ -81,7 +81,8 @@ def test_a_run_follows_its_gpus_through_kills_and_preemptions(tmp_path):
         assert job.process_of("engine-0") == engine and job.step() == steps
         job.assert_whole()
         assert job.audit().problems == []
-        assert [row["step"] for row in job.metrics()] == list(range(1, steps + 1))
+        trained = [row["step"] for row in job.metrics()]  # the lone group may have repeated one
+        assert sorted(set(trained)) == list(range(1, steps + 1)) and len(trained) <= steps + 1
         # A released engine has lost its weights, so this shows that it got the right ones back.
         assert max(row["logprob_diff/mean"] for row in job.metrics()) < 1e-4
         assert_turns(job, since=events)

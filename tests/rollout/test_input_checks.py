@@ -122,6 +122,24 @@ async def test_a_job_checks_once_and_only_in_a_worker(tmp_path, monkeypatch, rew
     assert source.state_dict() == position
 
 
+async def test_the_check_lets_the_functions_of_a_file_share_their_state(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("pair.py").write_text(
+        "left = []\n"
+        "def parse(completions, answer, **_):\n"
+        "    left[:] = [text == right for text, right in zip(completions, answer)]\n"
+        "    return [0.0] * len(completions)\n"
+        "def correct(completions, **_):\n"
+        "    return left or [0.0] * len(completions)\n"
+    )
+    Path("sums.csv").write_text("question,answer\n1+2,3\n")
+    job = resolve(["--rl.reward", "pair.py:parse,pair.py:correct", "--data.path", "sums.csv"])
+    codec = Codec.of(model := make_tiny_model(tmp_path / "model", 0))
+    context = PluginContext(0, codec.tokenizer, model)
+    inputs = input_checks.Inputs(job, context, codec, open_source(job.sections, context))
+    await inputs.check_reward_in_worker(pytest.fail)
+
+
 async def test_checks_that_fail_say_so():
     inputs, warnings = mock.Mock(), []
     inputs.warnings.side_effect = KeyError("level")

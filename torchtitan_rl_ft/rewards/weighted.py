@@ -275,9 +275,11 @@ async def open_rewards(
     given: Collection[str] = (),
     epochs_per_step: float = 0.0,
     images: Path | None = None,
+    in_workers: bool = False,
 ) -> WeightedRewards:
     """Load `rl.reward`, except the specs whose scores are `given` by the environment's workers.
-    `warn` gets the failures of calls. Raises ConfigError."""
+    `warn` gets the failures of calls. With `in_workers`, no function runs in this process. Raises
+    ConfigError."""
     rl, rollout = resolved.sections.rl, resolved.sections.rollout
     specs = reward_specs(rl.reward)
     weights = rl.reward_weights or [1.0] * len(specs)
@@ -300,6 +302,9 @@ async def open_rewards(
     own = [spec for spec in specs if spec not in given]
     if rl.isolate_rewards:
         sharing = [[spec] for spec in own]
+        _warn_of_lost_sharing(own, advise)
+    elif in_workers:
+        sharing = _sharing_code(own)
     else:
         if any(map(_is_module, own)):
             network.install(is_worker=False)  # before a module is imported into this process
@@ -307,8 +312,6 @@ async def open_rewards(
     workers: dict[str, PluginWorkers] = {}
     for shared in sharing:
         workers |= dict.fromkeys(shared, PluginWorkers("rl.reward", shared, context, settings))
-    if rl.isolate_rewards:
-        _warn_of_lost_sharing(own, advise)
     try:
         for name, spec, weight in zip(_names(specs), specs, weights, strict=True):
             if spec in given:

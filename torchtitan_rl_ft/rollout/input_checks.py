@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, cast
 from torchtitan_rl_ft.config.derived.model_folder import model_errors
 from torchtitan_rl_ft.config.derived.plugin_spec import BUILT_IN_REWARDS, reward_specs
 from torchtitan_rl_ft.config.derived.source_json import AS_JSON
-from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.data.rendering import Renderer
 from torchtitan_rl_ft.images.marks import Mark, marks_in
@@ -171,8 +170,7 @@ class Inputs:
             return
         if not (self._probed or self._with_open_tag):
             return
-        isolated = self.resolved.with_overrides([Override("rl.isolate_rewards", True)])
-        async with self.rewards(isolated, logger.info) as rewards:
+        async with self.rewards(self.resolved, logger.info, in_workers=True) as rewards:
             await self.check_reward(rewards, warn)
 
     async def check_types(self, warn: Warn, texts: Sequence[str] = ()) -> None:
@@ -189,15 +187,15 @@ class Inputs:
         async with contextlib.AsyncExitStack() as stack:
             rewards = None
             if not (config.environment.key or in_process):
-                isolated = job.with_overrides([Override("rl.isolate_rewards", True)])
                 await stack.enter_async_context(answering(_refuse))
-                rewards = await stack.enter_async_context(self.rewards(isolated, logger.info))
+                opened = self.rewards(job, logger.info, in_workers=True)
+                rewards = await stack.enter_async_context(opened)
             if warning := await type_warning(job, prompt, rewards, self.codec, texts):
                 warn(warning)
 
     @contextlib.asynccontextmanager
     async def rewards(
-        self, job: Resolved, warn: Warn, given: Sequence[str] = ()
+        self, job: Resolved, warn: Warn, given: Sequence[str] = (), in_workers: bool = False
     ) -> AsyncIterator[WeightedRewards]:
         """They can read the images of the probed prompts, and of each set's first one."""
         async with contextlib.AsyncExitStack() as stack:
@@ -207,7 +205,9 @@ class Inputs:
                 await asyncio.to_thread(
                     write_pack, folder / f"probed{SUFFIX}", self._probed_images()
                 )
-            rewards = await open_rewards(job, self.context, warn, given=given, images=folder)
+            rewards = await open_rewards(
+                job, self.context, warn, given=given, images=folder, in_workers=in_workers
+            )
             stack.push_async_callback(rewards.close)
             yield rewards
 
