@@ -345,6 +345,22 @@ def test_a_released_run_keeps_its_prompts(family, rows, scanned, second, warning
         DatasetSource(data, CONTEXT, 0).load_state_dict(released_position(*scanned))
 
 
+def test_a_run_from_before_images_keeps_its_evaluation_prompts(monkeypatch):
+    """Its training rows are the same under every rule. Its first job here trains no step."""
+    write_model(Path("model"), "qwen3_5")
+    rows, held_out = [{"prompt": "a"}, {"prompt": "b"}], stored({"image": "r.png"}, name="e.jsonl")
+    keys = f"--data.path={stored(*rows)}", f"--data.eval_path={held_out}", "--job.dump_folder=run"
+    job = resolve([*keys, "--model.hf_assets_path=model"])
+    journal = Mock(cursor=lambda: json.dumps(released_position(*rows)))
+    monkeypatch.setattr("torchtitan_rl_ft.rollout.plugins.StoredRun", lambda _: journal)
+    job.write()
+    job.run_folder.resolved_config.write_text("{}")
+    for _ in range(2):
+        freeze(job)
+        job.write()
+        assert [each.raw for each in open_source(job.sections, CONTEXT).held_out(1)] == ["q"]
+
+
 def test_a_released_run_keeps_the_bytes_of_a_drawn_image():
     grey = Image.new("L", (8, 6), 7)
     shown = mark(saved(grey.convert("RGB"), compress_level=1))

@@ -33,6 +33,7 @@ LINKED = {
     "a file": "def a(x): open('f', 'w').write(x)\ndef b(x): return open('f').read()",
     "a program": "from pathlib import Path\nfrom subprocess import run\nF = Path('f')\n"
     "def a(x): F.write_bytes(x)\ndef b(x): return run(['sh', 'f'])",
+    "an array": "def a(x): numpy.save('f', x)\ndef b(x): return numpy.load('f')[json.loads(x)]",
     "globals()": "def a(x): globals()['n'] = x\ndef b(x): return n",
 }
 APART = {

@@ -1,6 +1,7 @@
 """Tools and environments whose real HTTP service fails, or refuses what the model asks."""
 
 import asyncio
+import threading
 from collections import Counter
 
 import numpy as np
@@ -133,3 +134,22 @@ async def test_programs_that_hang_a_healthy_sandbox_do_not_end_the_job(tmp_path,
     sandbox.answers[f"/1/{turn}"] = "hangs"
     batch = await job_of(tmp_path, "Steps", environment__timeout_s=2).batch()
     np.testing.assert_equal(rewards(batch), [CALLS, np.nan, CALLS] * 2)
+
+
+@pytest.mark.extended
+async def test_an_answer_from_before_an_outage_shows_nothing(tmp_path, sandbox):
+    """The first request is slow, and all later ones get an error in the body."""
+    first, is_over = threading.Lock(), threading.Event()
+
+    def answer(path):
+        if first.acquire(blocking=False):
+            is_over.wait(2)
+        elif not is_over.is_set():
+            return 200, {"error": "busy"}
+        return 200
+
+    sandbox.answer = answer
+    async with job_of(tmp_path, "Steps").running() as host:
+        await asyncio.sleep(10)
+        is_over.set()
+        assert rewards(await host.batch(60)) == [CALLS] * 6

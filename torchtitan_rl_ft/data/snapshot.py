@@ -105,6 +105,14 @@ def load(inputs: Path, request: str, rule: ImageRule = ImageRule.CURRENT) -> Dat
         return None
 
 
+def rule_of(inputs: Path) -> ImageRule | None:
+    """By which a job has read its data. None if it has kept none, or the copy is damaged."""
+    with contextlib.suppress(FileNotFoundError, ValueError):
+        for path in glob(inputs, "data/*.rows"):
+            return read_store(path).summary.image_rule
+    return None
+
+
 def _pack_path(run: RunFolder, pack: PackSummary) -> Path:
     return run.images / f"data-{pack.checksum}{SUFFIX}"
 

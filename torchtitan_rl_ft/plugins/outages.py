@@ -46,7 +46,7 @@ RATE_LIMIT_S = 90.0
 """Rate limits count per minute. For this long, HTTP 429 says nothing about a sample."""
 
 FEW = 1 / 8
-"""Of a batch. An outage that meets more calls always costs time, and no sample."""
+"""Of a batch. At its end, this many calls may be left unscored without any evidence."""
 
 BLIP_S, RESTART_S = 10.0, 300.0
 """How long calls wait if no evidence can come: for a passing error, and for a service's restart."""
@@ -115,7 +115,10 @@ class _Service:
     """The prompt that has used it, as long as there is only one."""
 
     answered_s: float = -math.inf
-    """When a try last ended that has got through, including a replayed turn."""
+    """When a try last ended that has got through."""
+
+    replayed_s: float = -math.inf
+    """When the newest try began that has got through for an episode's earlier turn."""
 
 
 @dataclass
@@ -140,8 +143,14 @@ class _Operation:
     """By prompt, the calls that a service has failed since a new call last got through."""
 
     def add_success(
-        self, contact: Contact, prompt: Hashable, began_s: float, control: Control | None
+        self,
+        contact: Contact,
+        prompt: Hashable,
+        began_s: float = -math.inf,
+        control: Control | None = None,
+        replayed_s: float = -math.inf,
     ) -> None:
+        """The try has begun at `began_s`, or at `replayed_s` if it repeats an earlier turn."""
         self.has_worked, self.given_up = True, None
         if contact.failed or contact.denied:  # the code has caught the error
             return
@@ -151,7 +160,11 @@ class _Operation:
             known = self.services.pop(name, _Service(worked_s, control, prompt))
             owner = prompt if known.owner == prompt else None
             self.services[name] = _Service(
-                max(worked_s, known.worked_s), control, owner, answered_s=clock.now()
+                max(worked_s, known.worked_s),
+                control,
+                owner,
+                answered_s=clock.now(),
+                replayed_s=max(replayed_s, known.replayed_s),
             )
             if owner is not None and _OWN_SANDBOX not in names:
                 names.append(_OWN_SANDBOX)
@@ -270,7 +283,7 @@ class Call:
         operation = self._operation
         if self.has_worked and self not in operation.failing:
             # The service may still fail the turn that the replay is for.
-            operation.add_success(contact, self._prompt, began_s=-math.inf, control=None)
+            operation.add_success(contact, self._prompt, replayed_s=self._tried_s)
             return
         operation.add_success(contact, self._prompt, self._tried_s, control)
         if contact.used and not contact.failed and self._tried_s >= operation.worked_s:
@@ -474,16 +487,17 @@ class Call:
             return False
         if self.saw_service_up or (self.is_usual(failure) and not failure.hung):
             return True
-        if not failure.hung and self._repeats_despite_answers(since_s=self._first_failed_s):
+        since_s = self._first_failed_s
+        if not failure.hung and self._repeats_despite(lambda each: each.replayed_s > since_s):
             return True  # the episode's earlier turns have worked again
         beside_it = operation.worked_s > self._began_s or operation.worked_prompt == self._prompt
         return beside_it and (len(operation.failing) <= self._outages.few or self._is_one_prompt())
 
-    def _repeats_despite_answers(self, since_s: float) -> bool:
-        """Whether this call has never worked, although its services have answered others."""
+    def _repeats_despite(self, has_worked: Callable[[_Service], bool]) -> bool:
+        """Whether this call has only failed, although each of its services `has_worked`."""
         known = self._operation.known(self._failure.contact, self._prompt)
-        answered_s = min((each.answered_s for each in known), default=-math.inf)
-        return self._has_failed_again() and not self.has_worked and answered_s > since_s
+        repeats = self._has_failed_again() and not self.has_worked
+        return repeats and bool(known) and all(map(has_worked, known))
 
     def _patience_s(self) -> float:
         """After how long the sample is left unscored. Infinite if this is surely an outage."""
@@ -495,9 +509,10 @@ class Call:
         if has_worked and is_last and len(operation.failing) <= self._outages.few:
             # A batch's last few calls must not hold up the step for long.
             return min(RESTART_S if turned_away else BLIP_S, limit_s)
-        if is_last and self._repeats_despite_answers(since_s=self._began_s):
-            # Programs that loop in a sandbox end last, however many they are.
-            if self._failure.hung and len(operation.failing) <= self._outages.batch_samples / 2:
+        is_part = is_last and len(operation.failing) <= self._outages.batch_samples / 2
+        if is_part and self._repeats_despite(lambda each: each.answered_s > self._began_s):
+            # Programs that loop in a sandbox end last, and may be more than a few.
+            if self._failure.hung:
                 return 0.0
             if is_unclear:
                 return min(DOUBT_S, limit_s)

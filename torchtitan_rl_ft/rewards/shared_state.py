@@ -12,6 +12,7 @@ import dis
 import functools
 import gc
 import inspect
+import itertools
 import logging
 import os
 import re
@@ -63,7 +64,6 @@ class _Reach:
             self.is_complete &= len(self._seen) < MAX_OBJECTS
         self.is_complete &= not self.names & _ANY_VARIABLE
         self.uses_files |= any(name in _FILE_NAMES or "subprocess" in name for name in self.names)
-        self.uses_files |= "load" in self.names and "json" not in self.names  # as NumPy's
         if self.names & {"environ", "getenv"}:
             self.objects[id(os.environ)] = os.environ
 
@@ -109,7 +109,9 @@ class _Reach:
             codes += filter(inspect.iscode, code.co_consts)
             self.names.update(code.co_names, function.__code__.co_freevars)
             self._left += map(function.__globals__.get, code.co_names)
-            for step in dis.get_instructions(code):
+            for before, step in itertools.pairwise(dis.get_instructions(code)):
+                # NumPy's `load` takes a path, whereas JSON's often reads a service's response.
+                self.uses_files |= step.argval == "load" and before.argval != "json"
                 is_local = step.argval in code.co_cellvars
                 if step.opname in _ASSIGNMENTS and not (step.opname == "STORE_DEREF" and is_local):
                     self.assigned.add(step.argval)
