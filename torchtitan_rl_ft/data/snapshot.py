@@ -7,6 +7,7 @@ that select it. Its images are a pack in `RUN/images/`. Only the latest job keep
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import logging
 import os
@@ -106,10 +107,11 @@ def load(inputs: Path, request: str, rule: ImageRule = ImageRule.CURRENT) -> Dat
 
 
 def rule_of(inputs: Path) -> ImageRule | None:
-    """By which a job has read its data. None if it has kept none, or the copy is damaged."""
+    """By which a job has read its data. None if it has kept none, or the copy is damaged.
+    Raises OSError."""
     with contextlib.suppress(FileNotFoundError, ValueError):
         for path in glob(inputs, "data/*.rows"):
-            return read_store(path).summary.image_rule
+            return patiently(path, functools.partial(read_store, path)).summary.image_rule
     return None
 
 

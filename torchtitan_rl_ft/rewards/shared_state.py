@@ -111,7 +111,8 @@ class _Reach:
             self._left += map(function.__globals__.get, code.co_names)
             for before, step in itertools.pairwise(dis.get_instructions(code)):
                 # NumPy's `load` takes a path, whereas JSON's often reads a service's response.
-                self.uses_files |= step.argval == "load" and before.argval != "json"
+                is_load = step.opcode in dis.hasname and step.argval == "load"
+                self.uses_files |= is_load and before.argval != "json"
                 is_local = step.argval in code.co_cellvars
                 if step.opname in _ASSIGNMENTS and not (step.opname == "STORE_DEREF" and is_local):
                     self.assigned.add(step.argval)
