@@ -1,53 +1,22 @@
-"""Virtual time: an event loop that jumps to its next timer, and threads that take turns with it."""
+"""Virtual time: threads that take turns with a `VirtualLoop`, and clocks that read it."""
 
-import asyncio
 import contextlib
 import gc
 import logging
 import secrets
 import threading
 import time
-from types import SimpleNamespace
 from unittest import mock
 
 import torch
 
+from simulation.virtual_loop import VirtualLoop as VirtualLoop
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.storage import pause
 
 
 class Died(BaseException):
     """Unwinds the thread of a killed process."""
-
-
-class VirtualLoop(asyncio.BaseEventLoop):
-    def __init__(self):
-        super().__init__()
-        self.now, self.pauses = 0.0, []  # when each storage pause begins and ends
-        self._selector = SimpleNamespace(select=self._skip)
-        self.turn = threading.Lock()
-        self.turn.acquire()
-
-    def time(self):
-        return self.now
-
-    def paused_s(self, now_s=None):
-        return sum(min(self.now, end) - start for start, end in self.pauses)
-
-    def pause_left_s(self):
-        return max(0.0, self.pauses[-1][1] - self.now) if self.pauses else 0.0
-
-    async def run_in_executor(self, executor, function, *args):
-        return function(*args)
-
-    def _skip(self, seconds):
-        self.now += seconds
-
-    def _process_events(self, events):
-        pass
-
-    def _write_to_self(self):
-        pass
 
 
 class Process(threading.Thread):

@@ -1,0 +1,1 @@
+"""The real router over modelled engines, in virtual time."""
