@@ -1,0 +1,50 @@
+"""The section on the placement of samples."""
+
+from __future__ import annotations
+
+from statistics import fmean
+
+from benchmarks.sections.result import Result
+from benchmarks.sections.text import count, markdown_table, span
+
+JOBS = {
+    "8B_8gpus": "8B, 8 GPUs, 16k tokens",
+    "8B_64gpus": "8B, 64 GPUs, 32k",
+    "32B_64gpus": "32B, 64 GPUs, 32k",
+    "short": "8k prompts, short answers",
+    "short_high_limit": "the same, with a limit of 16k",
+    "episodes": "episodes of 2 to 8 turns",
+    "async_2k": "async, 4B, 2k",
+    "async_16k": "async, 8B, 16k",
+}
+
+
+def placement(r: Result) -> list[str]:
+    rows, others = [], []
+    for case, arms in r.figures["trials"].items():
+        job, lengths, step = case.split("/")
+        if lengths != "alike":
+            others.append(r.value(f"{case}/over_bound"))
+            continue
+        times = [f"{fmean(arms[arm]['seconds']):,.1f}" for arm in ("before", "slime", "after")]
+        bounds = arms["after"].get("bound_s")
+        title = JOBS[job] if step == "first" else ""
+        rows.append([title, step, *times, f"{fmean(bounds):.1f}" if bounds else ""])
+    return [
+        f"""**The engines are a model** of SGLang on H100s, with a finite prefix cache and costs for
+        each pass and prefill. Requests take no time, and long answers stream every 256 tokens. The
+        router is real, and runs in virtual time. Lengths are assumed: log-normal, and alike within
+        a prompt group. The table gives the mean seconds of generation over
+        {count(r.figures["seeds"], "seed")} that the router was not tuned on. Each step has a new
+        batch.""",
+        "\n".join(markdown_table(("job", "step", "before", "slime's way", "now", "bound"), rows)),
+        f"""*Before* is commit {r.figures["before"]}, which gave each group to one engine. *Slime's
+        way* is our own code: it waits for all installs, and sends each sample to the engine with
+        the fewest requests. The *bound* assumes an even load, free prefill and no trouble. *Late*:
+        three quarters of the engines install 5 to 21 s late. *Killed*: an eighth are away for a
+        minute. *Slow*: one runs at half speed.""",
+        f"""Without trouble, 8B on 64 GPUs generates {r.value("8B_64gpus/speedup"):.2f} times as
+        fast as before ({r.verdict("8B_64gpus/speedup")}). With two other distributions of lengths,
+        the first three jobs take {span(others, ".2f")} times the bound, also with late or killed
+        engines.""",
+    ]
