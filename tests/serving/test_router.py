@@ -30,24 +30,29 @@ from torchtitan_rl_ft.serving.sampling.router import MAX_ABORTS, EngineGone, Rou
 
 
 @pytest.mark.parametrize(("peer_installs", "expected"), [(True, [2, 2]), (False, [4, 0])])
-async def test_a_burst_waits_briefly_for_an_installing_engine(peer_installs, expected) -> None:
+async def test_a_burst_leaves_a_share_for_an_installing_engine(peer_installs, expected) -> None:
     changes = Changes()
 
+    async def asked(requests: int) -> None:
+        assert await changes.wait_until(lambda: sum(len(e.asked) for e in engines) == requests, 30)
+
     async def answers_last(engine: ScriptedEngine, body: dict[str, Any], take: Take) -> None:
-        if peer_installs:
-            serving[:] = engines
         changes.notify()
-        assert await changes.wait_until(lambda: sum(len(e.asked) for e in engines) == 4, 30)
+        await asked(4)
         await answers(engine, body, take)
 
     engines = [ScriptedEngine(slot, answers_last) for slot in range(2)]
-    serving = engines[:1]
+    serving, late = engines[:1], engines[1:]
     pool: Any = SimpleNamespace(servers=lambda group: serving)
     router = Router(
-        pool, changes, EventList(), 60, 4, {"policy": {EOS}}, installing=lambda _: len(serving) < 2
+        pool, changes, EventList(), 60, 4, {"policy": {EOS}}, installing=lambda _: len(late)
     )
     request = GenerateRequest("r", [1, 1], 1, {"max_new_tokens": 2}, [1], 60.0)
-    await asyncio.gather(*(router.generate(request) for _ in range(4)))
+    burst = asyncio.gather(*(router.generate(request) for _ in range(4)))
+    await asked(2)
+    serving += [late.pop()] * peer_installs  # or its install fails
+    changes.notify()
+    await burst
     assert [len(e.asked) for e in engines] == expected
 
 
@@ -57,6 +62,7 @@ async def test_a_change_wakes_only_the_first_waiting_request() -> None:
     router = Router(pool, changes, EventList(), 60, 4, {"policy": {EOS}})
     request = GenerateRequest("r", [1, 1], 1, {"max_new_tokens": 2}, [1], 60.0)
     waiting = asyncio.gather(*(router.generate(request) for _ in range(20)))
+    await asyncio.sleep(0)
     for _ in range(5):
         await asyncio.sleep(0)
         changes.notify()
@@ -67,13 +73,10 @@ async def test_a_change_wakes_only_the_first_waiting_request() -> None:
     assert len(await waiting) == 20
 
 
-async def test_a_request_with_little_time_leaves_the_line(monkeypatch) -> None:
-    monkeypatch.setattr("torchtitan_rl_ft.serving.sampling.dispatch.INSTALL_GRACE_S", 60)
-    busy = ScriptedEngine(0, answers, in_flight=1)
+async def test_a_request_with_little_time_leaves_the_line() -> None:
+    busy = ScriptedEngine(0, answers, in_flight=2)
     pool: Any = SimpleNamespace(servers=lambda group: [busy])
-    router = Router(
-        pool, Changes(), EventList(), 60, 4, {"policy": {EOS}}, installing=lambda _: True
-    )
+    router = Router(pool, Changes(), EventList(), 60, 4, {"policy": {EOS}}, installing=lambda _: 1)
     patient, hurried = (
         asyncio.create_task(
             router.generate(GenerateRequest("r", [1, 1], 1, {"max_new_tokens": 2}, [1], timeout_s))

@@ -87,7 +87,7 @@ async def test_an_engine_continues_to_the_end_tag_of_its_own_model():
     sampling, held = {"max_new_tokens": 9, "stop": "ab"}, [Sample([1], [-0.5], [7], "stop")]
     request = GenerateRequest("r", [0], 1, sampling, [1], 60.0, held=held, stop_in_thinking=False)
     stopper, (draft,) = Stopper(request, tokenizer, {EOS}), Progress(request).drafts
-    await stopper.settle([draft])
+    await stopper.settle({0: draft})
     assert draft.finish_reason is None and stopper.for_engine(0) == ["[/THINK]"]
 
 

@@ -189,6 +189,10 @@ class EngineClient:
     async def resume(self, timeout_s: float) -> None:
         await self._json("POST", "/continue_generation", {}, timeout_s=timeout_s)
 
+    async def abort(self, request_id: str, timeout_s: float) -> None:
+        """End one sample, by the id in its messages. Its last message has its remaining tokens."""
+        await self._bytes("POST", "/abort_request", {"rid": request_id}, timeout_s)
+
     async def abort_all(self, timeout_s: float) -> None:
         """End all requests, running and waiting."""
         body = {"rid": "", "abort_all": True}

@@ -214,12 +214,12 @@ class EnginePool:
         whole = [e for e in ready if e.group.role in ("regular", "frozen")]
         return [*whole, *pairs(ready)]
 
-    def installing(self, name: str) -> bool:
-        """Whether an engine of group `name` is installing a version. Raises GroupUnknown."""
+    def installing(self, name: str) -> int:
+        """How many engines of group `name` are installing a version. A prefill engine does not
+        count, as it takes no samples of its own. Raises GroupUnknown."""
         names = {g.name for g in chosen(engine_groups(self._shared.rollout), name)}
-        return any(
-            e.group.name in names and e.state is EngineState.INSTALLING for e in self.engines
-        )
+        busy = (e.group for e in self.engines if e.state is EngineState.INSTALLING)
+        return sum(group.name in names and group.role != "prefill" for group in busy)
 
     @property
     def damaged(self) -> int | None:

@@ -74,6 +74,10 @@ class Leg:
         self._newest_text: object = object()
         self.ended = False
         """The engine has sent its last message, for a finished or an aborted sample."""
+        self.request_id = ""
+        """The engine's id of the sample, known from its first token."""
+        self.cached_tokens = 0
+        """The input tokens that the engine did not have to prefill."""
         self.times: LegTimes | None = None
         self.prompt_tokens = 0
         """The length of a prompt with images. An engine that counts another has rescaled them."""
@@ -121,6 +125,9 @@ class Leg:
             draft.versions.frombytes(_INT32(newest if newest < oldest else oldest) * new)
         else:
             self._correct(self._spanned(spans, self.tokens + new))
+        if new and len(draft.output_ids) == self._start:
+            cached, self.request_id = meta.get("cached_tokens"), str(meta.get("id") or "")
+            self.cached_tokens = cached if isinstance(cached, int) else 0
         draft.output_ids.frombytes(ids)
         draft.logprobs.frombytes(logprobs)
         draft.max_version, self._newest, self._newest_text = newest, newest, text

@@ -30,8 +30,10 @@ class EventSplitter:
 
 
 class _Meta(TypedDict, total=False):
+    id: Any
     finish_reason: Any
     prompt_tokens: Any
+    cached_tokens: Any
     completion_tokens: Any
     output_token_logprobs: list[tuple[Any, Any, Any]] | None
     weight_version: Any

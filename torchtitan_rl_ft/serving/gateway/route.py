@@ -74,7 +74,8 @@ class GatewayRoute(EngineClient):
 
     def end(self, samples: int) -> None:
         self._unrouted.discard(self)
-        if self._watch is not None:
+        self._samples -= samples
+        if self._watch is not None and not self._samples:
             self._watch.cancel()
         if self._chosen is not None:
             self._chosen.end(samples)

@@ -12,8 +12,8 @@ from torchtitan_rl_ft.samples import GenerateRequest
 MAX_PREFIXES = 2**15
 
 OVERLOAD_FACTOR, OVERLOAD_SAMPLES = 2, 16
-"""A prefix is given up if its engine has this many times the samples of another, and this many
-more."""
+"""A prefix is given up if its engine has this many times the load of another, and that of this
+many more samples."""
 
 
 def prefixes_of(request: GenerateRequest) -> list[int]:
@@ -36,13 +36,14 @@ class Affinity:
         servers: Sequence[Server],
         has_room: Callable[[Server], bool],
         load: Callable[[Server], float],
+        sample_load: float,
     ) -> Server | None:
         """The engine with the longest of the prefixes, or else the least busy one. Equally busy
         ones take turns, because episodes that are in their tools will come back."""
         if not (free := {(s.slot, s.version): s for s in servers if has_room(s)}):
             return None
         least = min(free.values(), key=lambda s: (load(s), self._chosen_at.get(s.slot, 0)))
-        limit = OVERLOAD_FACTOR * load(least) + OVERLOAD_SAMPLES
+        limit = OVERLOAD_FACTOR * load(least) + OVERLOAD_SAMPLES * sample_load
         for home in map(self._homes.get, prefixes):
             if home in free and load(free[home]) <= limit:
                 return free[home]

@@ -1,4 +1,4 @@
-"""Keeps requests in line until an engine has room for them."""
+"""Keeps requests in line until an engine has room for them, and chooses that engine."""
 
 from __future__ import annotations
 
@@ -12,13 +12,18 @@ from torchtitan_rl_ft.config.derived.groups import POLICY
 from torchtitan_rl_ft.engines.pair import Server
 from torchtitan_rl_ft.engines.pool import EnginePool
 from torchtitan_rl_ft.liveness.stall_limit import stall_limit
+from torchtitan_rl_ft.planning.sample_costs import pass_cost
 from torchtitan_rl_ft.serving.gateway.gateway import Gateway
 from torchtitan_rl_ft.serving.sampling.affinity import Affinity
+from torchtitan_rl_ft.serving.sampling.balancer import Balancer
+from torchtitan_rl_ft.serving.sampling.engine_pace import MAX_WEIGHT
 from torchtitan_rl_ft.serving.sampling.lanes import Destination, Lane, LaneRequest
+from torchtitan_rl_ft.serving.sampling.placement import EngineLoad
 from torchtitan_rl_ft.serving.sampling.suspects import Isolation, SuspectPrompt
+from torchtitan_rl_ft.serving.sampling.work import RoutedWork
 
-INSTALL_GRACE_S = 2.0
-"""How long requests for a new version may wait for more engines to install it."""
+REBALANCE_S = 0.25
+"""How often the loads are compared while samples are in flight."""
 
 
 def choose(
@@ -36,8 +41,7 @@ def choose(
 class Dispatcher:
     """Each engine group has one line per isolation, and a change wakes only the first in each.
 
-    `installing` tells whether an engine of a group is installing a version. `weight` is above 1
-    for a slow engine.
+    `installing` tells how many engines of a group are installing a version.
     """
 
     def __init__(
@@ -46,16 +50,19 @@ class Dispatcher:
         changes: Changes,
         gateway: Gateway | None,
         clock: Callable[[], float],
-        installing: Callable[[str], bool],
-        weight: Callable[[Server], float],
+        installing: Callable[[str], int],
+        balancer: Balancer,
     ) -> None:
         self._pool, self._changes, self._gateway, self._clock = pool, changes, gateway, clock
         self._wake = changes.scope().notify  # leaves the engines' own waiters asleep
-        self._installing, self._newest_version, self._grace_end = installing, 0, 0.0
+        self._installing, self._balancer = installing, balancer
         self._lines: dict[tuple[str, Isolation], asyncio.Lock] = defaultdict(asyncio.Lock)
         self._lanes: dict[int | None, Lane] = defaultdict(Lane)  # by unit; None is the gateway
         self._reserved: dict[str, Lane] = {}  # runs empty, for a suspect of that group
-        self._affinity, self._weight = Affinity(), weight
+        self._affinity, self._weight = Affinity(), balancer.weight
+        self._waiting_samples: Counter[str] = Counter()
+        self._held: set[str] = set()  # groups whose first request waits for an install
+        self._rebalancing: set[str] = set()
         self.waiting: Counter[tuple[str, Isolation]] = Counter()
         self.heard_s: dict[str, float] = defaultdict(float)
         """The time of the last token for each group."""
@@ -64,33 +71,30 @@ class Dispatcher:
     def idle(self) -> bool:
         return not (any(lane.attempts for lane in self._lanes.values()) or self.waiting.total())
 
-    async def admit(
-        self,
-        group: str,
-        samples: int,
-        suspect: SuspectPrompt | None,
-        prefixes: Sequence[int],
-        timeout_s: float,
-    ) -> LaneRequest | None:
-        """Wait for room for some of `samples`, which is taken until `release`. Returns None once
-        the group's engines have generated nothing for `timeout_s`."""
+    async def admit(self, work: RoutedWork, suspect: SuspectPrompt | None) -> LaneRequest | None:
+        """Wait for room for some of its unfinished samples, which is taken until `release`. Returns
+        None once the group's engines have generated nothing for the request's timeout."""
+        group, timeout_s, samples = work.request.group, work.request.timeout_s, len(work.missing)
         isolation = suspect.isolation if suspect else Isolation.NONE
         line = group, isolation
         self.waiting[line] += 1
+        self._waiting_samples[group] += samples
+        if group in self._held:  # every engine's share has grown
+            self._wake()
         try:
             async with stall_limit(timeout_s, lambda: self.heard_s[group]), self._lines[line]:
                 while True:
-                    servers = self._pool.servers(group)
-                    grace_s = self._grace_s(group, servers)
-                    if not grace_s and (
-                        found := self._place(line, servers, samples, suspect, prefixes)
+                    servers = self._servers(group)
+                    if (suspect or not self._hold(work, servers)) and (
+                        found := self._place(work, isolation, servers, suspect)
                     ):
                         return found
-                    await self._changes.next(grace_s or math.inf)
-        except TimeoutError:  # those before it may have had more time for the grace
-            return self._place(line, self._pool.servers(group), samples, suspect, prefixes)
+                    await self._changes.next(math.inf)
+        except TimeoutError:  # it cannot wait any longer for an install
+            return self._place(work, isolation, self._servers(group), suspect)
         finally:
             self.waiting[line] -= 1
+            self._waiting_samples[group] -= samples
             if isolation is not Isolation.NONE:
                 if not self.waiting[group, Isolation.ALONE]:
                     self._reserved.pop(group, None)
@@ -101,7 +105,7 @@ class Dispatcher:
         attempt.lane.started(attempt)
         if attempt.isolation is Isolation.APART:
             self.end_isolation(attempt)
-        elif attempt.lane.window(attempt.heard_s) is not None:
+        elif self._held or attempt.lane.window(attempt.heard_s) is not None:
             self._wake()
 
     def end_isolation(self, attempt: LaneRequest) -> None:
@@ -118,34 +122,58 @@ class Dispatcher:
         self._wake()
 
     def _remember(self, attempt: LaneRequest) -> None:
-        if attempt.prefixes and (engines := attempt.destination.engines):
-            self._affinity.remember(attempt.prefixes, engines[-1])  # a pair has its decode slot
+        if (prefixes := attempt.work.prefixes) and (engines := attempt.destination.engines):
+            self._affinity.remember(prefixes, engines[-1])  # a pair has its decode slot
+
+    def _servers(self, group: str) -> list[Server]:
+        servers = self._pool.servers(group)
+        if group == POLICY:
+            self._balancer.idle_time.servers = servers
+        return servers
 
     def _lane(self, destination: Destination) -> Lane:
         engines = destination.engines
         return self._lanes[engines[0].plan.unit if engines else None]
 
-    def _grace_s(self, group: str, servers: Sequence[Server]) -> float:
-        """How long to wait for the peers of busy engines. In sync mode all requests of a step
-        arrive when the first engine has the new version; it would get them all."""
-        now, version = self._clock(), max((e.version or 0 for e in servers), default=0)
-        if version > self._newest_version:
-            self._newest_version, self._grace_end = version, now + INSTALL_GRACE_S
-        busy = all(e.in_flight or self._weight(e) > 1 for e in servers)
-        if now < self._grace_end and busy and self._installing(group):
-            return self._grace_end - now
-        return 0.0
+    def _hold(self, work: RoutedWork, servers: Sequence[Server]) -> bool:
+        """Whether to keep the work for engines that are still installing a version.
+
+        In sync mode, a whole batch arrives when the first engine is ready. Each engine takes its
+        share at once. It takes more only while nothing waits in its queue, and only samples that
+        can move on later.
+        """
+        group = work.request.group
+        self._held.discard(group)
+        if work.target is not None or not (late := self._installing(group)):
+            return False
+        samples = sum(server.in_flight for server in servers) + self._waiting_samples[group]
+        share = samples / (len(servers) + late)
+        movable = work.streamed and work.interruptible and self._gateway is None
+        for server in servers:
+            if server.in_flight * self._weight(server) < share:
+                return False
+            if movable and not self._lane(server).queued:
+                return False
+        self._held.add(group)
+        return True
 
     def _place(
         self,
-        line: tuple[str, Isolation],
+        work: RoutedWork,
+        isolation: Isolation,
         servers: Sequence[Server],
-        samples: int,
         suspect: SuspectPrompt | None,
-        prefixes: Sequence[int],
     ) -> LaneRequest | None:
-        (group, isolation), now_s = line, self._clock()
-        avoid = suspect.slots if suspect else ()
+        if not servers:
+            return None
+        group, prefixes, now_s = work.request.group, work.prefixes, self._clock()
+        avoid, samples = suspect.slots if suspect else (), len(work.missing)
+        new = suspect is None and work.target is None
+        gateway = self._usable_gateway(group, servers, now_s) if new else None
+        if suspect is None and gateway is None and samples > 1:
+            engines = len(servers) + self._installing(group)
+            samples = self._balancer.samples_per_engine(work, engines)
+        added = pass_cost(samples, work.context_tokens(samples))
 
         def has_room(server: Server) -> bool:
             lane = self._lane(server)
@@ -158,15 +186,18 @@ class Dispatcher:
 
         def load(server: Server) -> float:
             """The new samples count too, so that a slow engine is not chosen for being idle."""
-            return (server.in_flight + samples) * self._weight(server) - samples
+            return (self._balancer.load(server) + added) * self._weight(server) - added
 
-        found: Destination | None
+        if gateway is not None:
+            listed = gateway.listed_of(e for server in servers for e in server.engines)
+            if not listed:
+                return None
+            return self._book(work, gateway.route(listed, *prefixes[-1:]), None, samples)
         if isolation is Isolation.NONE:
-            if suspect is None and (gateway := self._usable_gateway(group, servers, now_s)):
-                listed = gateway.listed_of(e for server in servers for e in server.engines)
-                found = gateway.route(listed, *prefixes[-1:]) if listed else None
+            if target := next((s for s in servers if s.slot == work.target and has_room(s)), None):
+                found = target
             elif prefixes and suspect is None:
-                found = self._affinity.choose(prefixes, servers, has_room, load)
+                found = self._affinity.choose(prefixes, servers, has_room, load, added / samples)
             else:
                 found = choose(servers, avoid, has_room, load) or choose(
                     servers, (), has_room, load
@@ -179,14 +210,48 @@ class Dispatcher:
             found = choose(self._emptied(group, servers, avoid), (), has_room)
         if found is None:
             return None
-        lane = self._lane(found)
-        n = lane.room(samples, now_s)
+        return self._book(work, found, found.slot, samples, suspect, isolation)
+
+    def _book(
+        self,
+        work: RoutedWork,
+        destination: Destination,
+        slot: int | None,
+        samples: int,
+        suspect: SuspectPrompt | None = None,
+        isolation: Isolation = Isolation.NONE,
+    ) -> LaneRequest:
+        """Take room on the destination for as many of `samples` as fit."""
+        lane, now_s = self._lane(destination), self._clock()
+        n, work.target = lane.room(samples, now_s), None
         attempt = LaneRequest(
-            found, lane, n, suspect, isolation, now_s, now_s, n, lane.queued, prefixes
+            work, destination, slot, lane, n, suspect, isolation, now_s, now_s, n, lane.queued
         )
         lane.add(attempt)
         self._remember(attempt)
+        self._rebalance_later(work.request.group)
         return attempt
+
+    def _rebalance_later(self, group: str) -> None:
+        if group not in self._rebalancing:
+            self._rebalancing.add(group)
+            asyncio.get_running_loop().call_later(REBALANCE_S, self._rebalance, group)
+
+    def _rebalance(self, group: str) -> None:
+        self._rebalancing.remove(group)
+        if not self.idle:
+            self._rebalance_later(group)
+            self._balancer.rebalance(group, [self._engine_load(s) for s in self._servers(group)])
+            self._balancer.idle_time.update()
+
+    def _engine_load(self, server: Server) -> EngineLoad:
+        """Nothing moves to an engine with a queue, because it may be full or hung. One that must
+        run empty for a suspect counts as very slow, so that its samples leave."""
+        lane, load = self._lane(server), self._balancer.load(server)
+        if lane in self._reserved.values():
+            return EngineLoad(server.slot, load, MAX_WEIGHT, receives=False)
+        receives = not (lane.queued or lane.trial) and lane.room(1, self._clock()) > 0
+        return EngineLoad(server.slot, load, self._weight(server), receives)
 
     def _usable_gateway(
         self, group: str, servers: Sequence[Server], now_s: float

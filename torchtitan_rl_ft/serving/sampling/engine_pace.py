@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import itertools
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
 
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.pair import Server
@@ -92,11 +91,9 @@ class EnginePace:
         sparing = self._meter(server.engines[-1]).sparing
         return sparing.weight if sparing and sparing.rounds_left else 1.0
 
-    def listen(
-        self, attempt: LaneRequest, prompt_tokens: int
-    ) -> Callable[[Leg, int, Mapping[str, Any]], None]:
+    def listen(self, attempt: LaneRequest, prompt_tokens: int) -> Callable[[Leg, int], None]:
         """Call this before a request is sent. Call the result for each message with new tokens,
-        with their number and the message's `meta_info`, once `attempt.heard_s` is its time."""
+        with their number, once `attempt.heard_s` is its time."""
         destination, first_pass = attempt.destination, dict[Leg, int]()
         if (version := destination.version or 0) > self._version:
             self._end_step()
@@ -104,7 +101,7 @@ class EnginePace:
         meters = [self._meter(e) for e in destination.engines] or self._meters.values()
         passes_before = {meter.number: meter.passes for meter in meters}
 
-        def heard(leg: Leg, new: int, meta: Mapping[str, Any]) -> None:
+        def heard(leg: Leg, new: int) -> None:
             meter = self._meter(destination.engines[-1])  # a pair's decode engine
             since_s, tokens = meter.heard_s, leg.tokens
             if attempt.sent_s > since_s:
@@ -114,8 +111,7 @@ class EnginePace:
             context = prompt_tokens + len(leg.draft.output_ids) - new
             if leg not in first_pass:  # it may have waited in the engine's queue
                 first_pass[leg] = max(passes_before.get(meter.number, 0), meter.passes - tokens)
-                cached = meta.get("cached_tokens")
-                prefilled = max(0, context - cached) if isinstance(cached, int) else context
+                prefilled = max(0, context - leg.cached_tokens)
                 meter.samples += 1
                 meter.prefilled += prefilled
                 meter.prefill_attended += prefilled * (context - prefilled // 2)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+import asyncio
+from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from torchtitan_rl_ft.concurrency.repeats import doubling
 from torchtitan_rl_ft.engines.pair import Server
+from torchtitan_rl_ft.engines.samples import Leg
 from torchtitan_rl_ft.serving.gateway.route import GatewayRoute
 from torchtitan_rl_ft.serving.sampling.suspects import Isolation, SuspectPrompt
+from torchtitan_rl_ft.serving.sampling.work import RoutedWork
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.05, 1.0
 """An engine gets no request for this long after a refusal. It doubles until a sample starts."""
@@ -19,11 +22,22 @@ RELAX_S, RELAX_STEPS = 2.0, 10
 Destination = Server | GatewayRoute
 
 
+class Move(NamedTuple):
+    """Samples with this `load` were asked to leave for the slot `target`."""
+
+    target: int
+    load: float
+    asked_s: float
+
+
 @dataclass(eq=False)
 class LaneRequest:
-    """Some samples of one request, on one destination."""
+    """An *attempt*: some samples of one request, on one destination."""
 
+    work: RoutedWork
     destination: Destination
+    slot: int | None
+    """None if the gateway chooses the engine."""
     lane: Lane
     samples: int
     suspect: SuspectPrompt | None
@@ -34,7 +48,20 @@ class LaneRequest:
     queued: int
     """Its samples without a token yet."""
     queued_ahead: int
-    prefixes: Sequence[int]
+    legs: dict[Leg, int] = field(default_factory=dict)
+    """Those that have not moved away, each with the index of its sample."""
+    in_flight: int = 0
+    context_tokens: int = 0
+    """Of the samples in flight, each with the prompt."""
+    streamed: bool = False
+    answer: asyncio.Task[None] | None = None
+    moves: dict[Leg | None, Move] = field(default_factory=dict)
+    """The legs that were asked to move. None stands for the whole attempt."""
+
+    def withdraw(self) -> None:
+        """Close the connection, which removes the request from the engine."""
+        if self.answer is not None:
+            self.answer.cancel()
 
 
 class Lane:

@@ -1,4 +1,9 @@
-"""Sends each request to an engine, and moves it to another one if that fails.
+"""Sends the samples of each request to engines, and continues them elsewhere after a move or fault.
+
+    request --> part --admit--> attempt on one engine --> finished
+                 ^                 |
+                 +-----------------+    a fault or an abort: the part tries again
+                 +-----------------+    a split or a move: those samples become a new part
 
 Only what a request does alone on a healthy engine counts against it (suspects.py). Overload makes
 it wait (lanes.py, dispatch.py).
@@ -8,17 +13,16 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.engines.client import EngineRefused, EngineTimeout, EngineUnreachable
-from torchtitan_rl_ft.engines.engine import Engine, source_of
+from torchtitan_rl_ft.engines.engine import source_of
 from torchtitan_rl_ft.engines.image_files import ImageFiles
 from torchtitan_rl_ft.engines.pool import EnginePool
 from torchtitan_rl_ft.engines.sample_times import LegTimes
-from torchtitan_rl_ft.engines.samples import AnswerInvalid, Draft, Leg, NotFinite
+from torchtitan_rl_ft.engines.samples import AnswerInvalid, Leg, NotFinite
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
@@ -29,10 +33,10 @@ from torchtitan_rl_ft.samples import (
     RequestFailed,
     RequestRejected,
     Sample,
-    count_tokens,
 )
 from torchtitan_rl_ft.serving.gateway.gateway import Gateway
 from torchtitan_rl_ft.serving.gateway.process import LONGEST_REQUEST_S
+from torchtitan_rl_ft.serving.sampling.balancer import Balancer
 from torchtitan_rl_ft.serving.sampling.continuation import (
     can_continue,
     finish_if_complete,
@@ -44,6 +48,7 @@ from torchtitan_rl_ft.serving.sampling.lanes import LaneRequest
 from torchtitan_rl_ft.serving.sampling.progress import Progress
 from torchtitan_rl_ft.serving.sampling.stopping import Stopper
 from torchtitan_rl_ft.serving.sampling.suspects import Isolation, SuspectPrompt, Suspects
+from torchtitan_rl_ft.serving.sampling.work import Parts, RoutedWork
 
 MAX_FAILURES = 4
 MAX_ABORTS = 16
@@ -64,57 +69,15 @@ class _Cleared(Exception):
     """A suspect was cleared, and leaves its engine to the next one."""
 
 
-@dataclass
-class RoutedWork:
-    """The state of one request across its attempts."""
-
-    request: GenerateRequest
-    progress: Progress
-    prompt: Hashable
-    prefixes: Sequence[int]
-    arrived_s: float
-    stopper: Stopper | None = None
-    images: Callable[[], ImageFiles] | None = None
-    failures: int = 0
-    aborts: int = 0
-    fault: str = "no engine serves, or none has room"
-    not_finite: list[Sequence[Engine]] = field(default_factory=list)
-    """The engines or pairs that have answered with such a log-prob."""
-
-    @property
-    def drafts(self) -> list[Draft]:
-        return self.progress.drafts
-
-    @property
-    def missing(self) -> list[int]:
-        """The indices of the unfinished samples."""
-        return [i for i, draft in enumerate(self.drafts) if draft.finish_reason is None]
-
-    @property
-    def tokens(self) -> int:
-        """The number of tokens in the unfinished samples."""
-        return sum(len(self.drafts[i].output_ids) for i in self.missing)
-
-    def restart(self) -> int:
-        """Discard the tokens of the unfinished samples and return their number."""
-        return sum(self.drafts[i].cut(0) for i in self.missing)
-
-    def error(self, *, tried: bool) -> RequestFailed:
-        request = self.request
-        waited = "" if tried else f"{request.timeout_s:g} s without progress, "
-        return RequestFailed(
-            f"request {request.request_id}: {len(self.missing)} of {request.n} samples not "
-            f"generated after {waited}{self.failures} failures and {self.aborts} aborts "
-            f"({self.fault})",
-            tried,
-        )
+class _Withdrawn(Exception):
+    """The attempt was still in its engine's queue, and moves to another engine."""
 
 
 class Router:
-    """Sends all samples of a request to one engine, so that they share its prefix cache.
+    """Completes the sample requests of the serving role.
 
-    `stops` holds the stop tokens of each engine group's model. `installing` tells whether an engine
-    of a group is installing a version.
+    `stops` holds the stop tokens of each engine group's model. `installing` tells how many engines
+    of a group are installing a version.
     """
 
     def __init__(
@@ -127,13 +90,15 @@ class Router:
         stops: Mapping[str, Collection[int]],
         gateway: Gateway | None = None,
         clock: Callable[[], float] = clock.now,
-        installing: Callable[[str], bool] = lambda group: False,
+        installing: Callable[[str], int] = lambda group: 0,
     ) -> None:
         self._pool, self._events, self._stops, self._clock = pool, events, stops, clock
         self._engine_timeout_s, self._interval_tokens = engine_timeout_s, interval_tokens
         self._pace = EnginePace(events, clock)
-        self._dispatcher = Dispatcher(pool, changes, gateway, clock, installing, self._pace.weight)
         self._suspects = Suspects()
+        self._balancer = Balancer(clock, self._pace.weight, self._suspects)
+        self._dispatcher = Dispatcher(pool, changes, gateway, clock, installing, self._balancer)
+        self.idle_time = self._balancer.idle_time
         self._reported_refusals, self._reported_s = 0, -math.inf
         self.refused_requests = 0
         """Refused by an overloaded engine, and sent again."""
@@ -142,7 +107,11 @@ class Router:
         self.wasted_tokens = 0
         """Received from engines and thrown away."""
         self.continued_tokens = 0
-        """Received from an engine that did not finish the sample, and kept."""
+        """Received from an engine that then failed or aborted the sample, and kept."""
+        self.moved_samples = 0
+        """Moved to an engine with less load."""
+        self.reprefilled_tokens = 0
+        """Prefilled although an engine had computed them before."""
 
     async def generate(
         self,
@@ -151,36 +120,53 @@ class Router:
         prefixes: Sequence[int] = (),
         stopper: Stopper | None = None,
         images: Callable[[], ImageFiles] | None = None,
+        *,
+        interruptible: bool = True,
     ) -> list[Sample]:
         """Return all samples in the order of the seeds. If an engine does not finish a sample,
-        another one resumes it. For `prefixes`, see affinity.py. Raises RequestRejected,
-        RequestFailed, ImageLost."""
-        prompt = request.group, hash(tuple(request.input_ids))
+        another one resumes it. Unless they are `interruptible`, running samples are not moved for
+        speed. For `prefixes`, see affinity.py. Raises RequestRejected, RequestFailed, ImageLost."""
+        rules = request.stop_rules()
+        # Only a stopper finds a stop string of which two engines have each written a part.
+        continues = can_continue(request.sampling) and bool(stopper or not rules.stop)
         work = RoutedWork(
-            request, progress or Progress(request), prompt, prefixes, self._clock(), stopper, images
+            request=request,
+            progress=progress or Progress(request),
+            parts=Parts(),
+            prompt=(request.group, hash(tuple(request.input_ids))),
+            request_prefixes=prefixes,
+            arrived_s=self._clock(),
+            max_new_tokens=rules.max_new_tokens,
+            stopper=stopper,
+            images=images,
+            streamed=rules.max_new_tokens > self._interval_tokens,
+            interruptible=interruptible and continues,
+            indices=list(range(request.n)),
         )
         try:
-            await self._complete(work)
+            self._start(work)
+            await work.parts.join()
         except BaseException as e:
             # A streaming caller still receives the unsent tokens of a failed request.
             if not (request.partial_interval_tokens and isinstance(e, RequestFailed)):
                 self.wasted_tokens += work.progress.unsent_tokens
             raise
+        self._suspects.finished(work.prompt)
         return [draft.sample() for draft in work.drafts]
+
+    def _start(self, work: RoutedWork) -> None:
+        work.parts.start(self._complete(work))
 
     async def _complete(self, work: RoutedWork) -> None:
         request, dispatcher = work.request, self._dispatcher
-        while missing := await self._count_missing(work):
+        while await self._count_missing(work):
             suspect = self._suspect(work)
             if work.aborts >= MAX_ABORTS:
                 raise work.error(tried=True)
             idle_s = self._clock() - max(work.arrived_s, dispatcher.heard_s[request.group])
             if idle_s >= request.timeout_s:
                 raise work.error(tried=False)
-            attempt = await dispatcher.admit(
-                request.group, missing, suspect, work.prefixes, request.timeout_s
-            )
-            if attempt is None:
+            if (attempt := await dispatcher.admit(work, suspect)) is None:
                 raise work.error(tried=False)
             try:
                 if await self._may_send(work, attempt):
@@ -188,11 +174,12 @@ class Router:
             finally:
                 dispatcher.release(attempt)
                 self._pace.request_ended(dispatcher.idle)
-        self._suspects.finished(work.prompt)
+        if work.failures:  # the samples that failed have finished
+            self._suspects.pop(work.prompt, None)
 
     async def _count_missing(self, work: RoutedWork) -> int:
         if work.stopper:
-            removed = await work.stopper.settle(work.drafts)
+            removed = await work.stopper.settle({i: work.drafts[i] for i in work.indices})
             self.wasted_tokens += removed
         return len(work.missing)
 
@@ -218,12 +205,14 @@ class Router:
         """Send unfinished samples to one engine. Raises RequestRejected, RequestFailed."""
         request, engine = work.request, attempt.destination
         stops = self._stops[engine.group.name]
-        for draft in work.drafts:  # held samples may be complete already
-            finish_if_complete(draft, request, stops)
+        for i in work.indices:  # held samples may be complete already
+            finish_if_complete(work.drafts[i], request, stops)
         if not (indices := work.missing[: attempt.samples]):
             return
         scored = request.score_from and len(request.input_ids) - request.score_from
-        legs = [Leg(work.drafts[i], engine.name, engine.version or 0, scored) for i in indices]
+        legs = attempt.legs = {
+            Leg(work.drafts[i], engine.name, engine.version or 0, scored): i for i in indices
+        }
         if request.trace:
             for leg in legs:
                 leg.times = LegTimes(self._clock())
@@ -235,20 +224,25 @@ class Router:
         # A scoring request has one token, and `decode_event` would skip its input's log-probs.
         if not scored and (images or attempt.suspect or attempt.lane.window(self._clock())):
             body["stream"] = True  # others wait for its first token, or for its upload
+        attempt.streamed = body["stream"]
         earlier, error = attempt.suspect.failures if attempt.suspect else 0, None
         try:
-            await self._ask(work, attempt, body, legs)
+            await self._ask(work, attempt, body)
             work.fault = f"{engine.name} aborted the request"
         except _Cleared:
-            return self._close_legs(work, attempt, legs, stops)
+            return self._close_legs(work, attempt)
+        except _Withdrawn:
+            self.moved_samples += len(legs)
+            work.target = attempt.moves[None].target
+            return self._close_legs(work, attempt)
         except (EngineRefused, EngineUnreachable, EngineGone, AnswerInvalid) as e:
             work.fault = f"{engine.name}: {e}" if isinstance(e, EngineRefused) else str(e)
             if isinstance(e, EngineRefused) and e.status in OVERLOAD_STATUSES:
-                self._close_legs(work, attempt, legs, stops)
+                self._close_legs(work, attempt)
                 return self._overloaded(work, attempt)
             error = type(e)
-            self._failed(work, attempt, legs, e, earlier)
-        self._close_legs(work, attempt, legs, stops)
+            self._failed(work, attempt, e, earlier)
+        self._close_legs(work, attempt)
         if all(leg.draft.finish_reason for leg in legs):
             return self._convict_others(work, attempt)
         ev.emit(
@@ -302,15 +296,10 @@ class Router:
             self._reported_refusals, self._reported_s = self.refused_requests, self._clock()
 
     def _failed(
-        self,
-        work: RoutedWork,
-        attempt: LaneRequest,
-        legs: Sequence[Leg],
-        error: Exception,
-        earlier: int,
+        self, work: RoutedWork, attempt: LaneRequest, error: Exception, earlier: int
     ) -> None:
         """Suspect the engine and the prompt, and discard bad tokens. Raises RequestRejected."""
-        engine, tokens = attempt.destination, count_tokens(work.drafts)
+        engine, lengths = attempt.destination, work.lengths
         if isinstance(error, EngineRefused):
             if 400 <= error.status < 500:
                 if not work.tokens:
@@ -320,7 +309,7 @@ class Router:
         elif type(error) is not EngineTimeout or work.request.timeout_s >= self._engine_timeout_s:
             engine.suspect(str(error))
         if isinstance(error, AnswerInvalid):
-            self.wasted_tokens += sum(leg.undo() for leg in legs)
+            self.wasted_tokens += sum(leg.undo() for leg in attempt.legs)
         if isinstance(error, NotFinite):
             work.not_finite.append(engine.engines)
         work.failures += 1
@@ -331,20 +320,22 @@ class Router:
                 earlier=earlier,
                 isolated=attempt.isolation is not Isolation.NONE,
                 was_read=attempt.queued < attempt.samples,
-                tokens=tokens,
+                lengths=lengths,
             )
 
-    async def _ask(
-        self, work: RoutedWork, attempt: LaneRequest, body: dict[str, Any], legs: Sequence[Leg]
-    ) -> None:
+    async def _ask(self, work: RoutedWork, attempt: LaneRequest, body: dict[str, Any]) -> None:
         """Stream the engine's messages into the legs until all have ended, the engine is retired,
         or nothing advances. Later messages of a retired engine are ignored."""
         engine, lane, progress = attempt.destination, attempt.lane, work.progress
         heard_s, group = self._dispatcher.heard_s, work.request.group
         measure = self._pace.listen(attempt, len(work.request.input_ids))
+        legs, balancer = list(attempt.legs), self._balancer
+        if read_before := work.prompt_was_read:
+            self._start_rest(work, attempt)
 
         def take(message: dict[str, Any]) -> None:
-            if engine.gone.is_set():
+            # A pair's stream outlasts the end of the attempt for a moment.
+            if engine.gone.is_set() or attempt.answer is None:
                 raise EngineGone(f"{engine.name} was retired: {engine.reason}")
             index = message.get("index", 0)
             if not isinstance(index, int) or not 0 <= index < len(legs):
@@ -355,12 +346,17 @@ class Router:
                 self.drawn_tokens += new
                 engine.made_progress()
                 heard_s[group] = lane.heard_s = attempt.heard_s = self._clock()
-                measure(leg, new, message["meta_info"])
+                measure(leg, new)
                 if attempt.queued and new == leg.tokens:
-                    self._dispatcher.started(attempt)
+                    self._first_token(work, attempt, leg, read_before=read_before)
+                balancer.grew(attempt, new)
             if leg.times is not None:
                 leg.times.record(self._clock(), message, leg.ended)
             progress.grew(leg.draft)
+            if leg.ended:
+                balancer.leg_ended(attempt, leg)
+                if leg in attempt.moves and leg.draft.finish_reason is None:
+                    self._move(work, attempt, leg)
             if attempt.suspect is not None:
                 self._clear_if_past(work, attempt, attempt.suspect)
 
@@ -374,28 +370,58 @@ class Router:
         limit_s = min(self._engine_timeout_s, work.request.timeout_s)
         answer = asyncio.create_task(engine.client.generate(body, take, LONGEST_REQUEST_S))
         gone = asyncio.create_task(engine.gone.wait())
-        engine.begin(len(legs))
+        attempt.answer = answer
+        balancer.begin(attempt)
         try:
             async with stall_limit(limit_s, advanced_s):
                 await asyncio.wait({answer, gone}, return_when=asyncio.FIRST_COMPLETED)
             if not answer.done():
                 raise EngineGone(f"{engine.name} was retired: {engine.reason}")
+            if answer.cancelled():
+                raise _Withdrawn
             answer.result()
         except TimeoutError:
             raise EngineTimeout(f"{engine.name} /generate: no answer in {limit_s:.3g} s") from None
         finally:
             gone.cancel()
             answer.cancel()
-            engine.end(len(legs))
+            attempt.answer = None
+            balancer.end(attempt)
         if not all(leg.ended for leg in legs):
             raise AnswerInvalid(f"{engine.name} did not answer all of {len(legs)} samples")
+
+    def _first_token(
+        self, work: RoutedWork, attempt: LaneRequest, leg: Leg, *, read_before: bool
+    ) -> None:
+        """The engine has prefilled the leg. `read_before` tells whether another had the prompt."""
+        prompt, first = len(work.request.input_ids), attempt.queued == attempt.samples
+        if earlier := len(leg.draft.output_ids) - leg.tokens:
+            self.reprefilled_tokens += max(0, prompt + earlier - leg.cached_tokens)
+        elif first and read_before:
+            self.reprefilled_tokens += prompt
+        if first:
+            self._start_rest(work, attempt)
+        self._dispatcher.started(attempt)
+
+    def _start_rest(self, work: RoutedWork, attempt: LaneRequest) -> None:
+        """Let the samples that the attempt has left out find other engines. Call this only once an
+        engine has read the prompt, or a deadly prompt would kill several engines at once."""
+        rest = sorted({*work.missing}.difference(attempt.legs.values()))
+        if rest and self._balancer.may_divide(work):
+            self._start(work.split_off(rest))
+
+    def _move(self, work: RoutedWork, attempt: LaneRequest, leg: Leg) -> None:
+        """Continue a sample on its target, now that its engine has aborted it."""
+        self._close_leg(work, attempt, leg)
+        self.moved_samples += 1
+        self._start(work.split_off([attempt.legs.pop(leg)], attempt.moves[leg].target))
 
     def _clear_if_past(
         self, work: RoutedWork, attempt: LaneRequest, suspect: SuspectPrompt
     ) -> None:
         """A failed engine may have been one message ahead on each sample. Raises _Cleared."""
-        unseen = self._interval_tokens * attempt.samples
-        if count_tokens(work.drafts) <= suspect.reached_tokens + unseen:
+        beyond = sum(n - suspect.reached_tokens[i] for i, n in work.lengths.items())
+        if beyond <= self._interval_tokens * attempt.samples:
             return
         attempt.suspect = None
         self._suspects.pop(work.prompt, None)
@@ -405,19 +431,21 @@ class Router:
                 raise _Cleared
             self._dispatcher.end_isolation(attempt)
 
-    def _close_legs(
-        self, work: RoutedWork, attempt: LaneRequest, legs: Sequence[Leg], stops: Collection[int]
-    ) -> None:
+    def _close_leg(self, work: RoutedWork, attempt: LaneRequest, leg: Leg) -> None:
+        """Record which engine wrote the leg's tokens, and when."""
+        engine = attempt.destination
+        leg.credit(source_of(engine.engines))
+        finish_if_complete(leg.draft, work.request, self._stops[engine.group.name])
+        if leg.times is not None:
+            trace = leg.times.to_json(leg.engine, leg.tokens, work.arrived_s, self._clock())
+            leg.draft.legs.append(trace)
+
+    def _close_legs(self, work: RoutedWork, attempt: LaneRequest) -> None:
         """Record the attempt. Keep the tokens of unfinished samples if they can be resumed."""
-        now_s, source = self._clock(), source_of(attempt.destination.engines)
-        for leg in legs:
-            leg.credit(source)
-            finish_if_complete(leg.draft, work.request, stops)
+        for leg in attempt.legs:
+            self._close_leg(work, attempt, leg)
             if leg.draft.finish_reason is None:
                 self.continued_tokens += leg.tokens
-            if leg.times is not None:
-                trace = leg.times.to_json(leg.engine, leg.tokens, work.arrived_s, now_s)
-                leg.draft.legs.append(trace)
         if not can_continue(work.request.sampling):
             self.continued_tokens -= work.tokens
             self.wasted_tokens += work.restart()

@@ -89,7 +89,11 @@ class Sampler:
             seeds = [self._random.randint(0, MAX_SEED) for _ in range(request.n)]
             request = replace(request, seeds=seeds)
         stopper = await self._stopper(request, groups[0].name)
-        return await self._router.generate(request, progress, prefixes, stopper, images)
+        # A GPU may round a prefill differently from decoding, which would spoil a seeded job.
+        seeded_gpu = not self._launcher.on_cpu and any(map(self._launcher.seeded, groups))
+        return await self._router.generate(
+            request, progress, prefixes, stopper, images, interruptible=not seeded_gpu
+        )
 
     async def images(
         self, ids: Sequence[int], group: str, score_from: int = 0
@@ -137,12 +141,16 @@ class Sampler:
             raise RequestFailed(f"stop strings need the model's tokenizer: {e}", tried=True) from e
         return Stopper(request, tokenizer, self._end_ids[group])
 
-    def status(self) -> dict[str, int]:
+    def status(self) -> dict[str, float]:
         return {
             "drawn_tokens": self._router.drawn_tokens,
             "wasted_tokens": self._router.wasted_tokens,
             "continued_tokens": self._router.continued_tokens,
             "refused_requests": self._router.refused_requests,
+            "moved_samples": self._router.moved_samples,
+            "reprefilled_tokens": self._router.reprefilled_tokens,
+            "engine_s": round(self._router.idle_time.engine_s, 6),
+            "idle_engine_s": round(self._router.idle_time.idle_engine_s, 6),
         }
 
 

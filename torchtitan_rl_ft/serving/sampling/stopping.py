@@ -8,7 +8,7 @@ whole text decides after each attempt: the sample is cut, or goes on.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from tokenizers import Tokenizer
 
@@ -43,10 +43,11 @@ class Stopper:
         opened = self._thinking.get(index)
         return [END_TAGS[opened]] if opened else self._stops.strings[:MAX_ENGINE_STRINGS]
 
-    async def settle(self, drafts: Sequence[Draft]) -> int:
-        """Correct where the drafts end, while no engine writes them. Returns the tokens removed."""
+    async def settle(self, drafts: Mapping[int, Draft]) -> int:
+        """Correct where the drafts with these indices end, while no engine writes them. Returns the
+        tokens removed."""
         removed = 0
-        for index, draft in enumerate(drafts):
+        for index, draft in drafts.items():
             if not draft.output_ids:
                 self._thinking.pop(index, None)
                 self._settled.pop(index, None)

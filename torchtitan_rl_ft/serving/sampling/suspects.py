@@ -14,8 +14,8 @@ finished before takes more deaths, and every verdict expires: the prompt then ge
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Hashable, Iterable, Sequence
+from collections import Counter, OrderedDict
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 
@@ -52,8 +52,8 @@ class SuspectPrompt:
     expires_at_refusals: int = FIRST_REFUSALS
     failures: int = 0
     isolation: Isolation = Isolation.NONE
-    reached_tokens: int = 0
-    """The most tokens that its samples had together at a failure."""
+    reached_tokens: Counter[int] = field(default_factory=Counter)
+    """The most tokens that each of its samples had at a failure, by index."""
     slots: set[int] = field(default_factory=set)
     incidents: set[Incident] = field(default_factory=set)
     trials: list[list[Incident]] = field(default_factory=list)
@@ -100,7 +100,7 @@ class Suspects(dict[Hashable, SuspectPrompt]):
         earlier: int,
         isolated: bool,
         was_read: bool,
-        tokens: int,
+        lengths: Mapping[int, int],
     ) -> None:
         """Record a failed attempt, which began after `earlier` failures. Concurrent attempts with
         the same prompt thus count once."""
@@ -108,7 +108,7 @@ class Suspects(dict[Hashable, SuspectPrompt]):
         suspect = self.setdefault(prompt, SuspectPrompt(deaths))
         incidents = [engine.incident for engine in engines]
         suspect.failures = max(suspect.failures, min(earlier, suspect.failures) + 1)
-        suspect.reached_tokens = max(suspect.reached_tokens, tokens)
+        suspect.reached_tokens |= Counter(lengths)
         suspect.slots.update(engine.slot for engine in engines)
         suspect.incidents.update(incidents)
         if suspect.failures > 1:

@@ -1,0 +1,98 @@
+"""Decides where a sample runs: on the engine with the least load, if that pays for its prefill.
+
+Load is counted in tokens (planning/sample_costs.py). A forward pass takes longer the more load an
+engine has, so a sample that moves gains a little on each of its remaining tokens, and pays once for
+the prefill of its context. Nothing here has effects; balancer.py applies the decisions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+from torchtitan_rl_ft.planning.sample_costs import prefill_cost
+
+T = TypeVar("T")
+
+IMBALANCE = 1.25
+"""Samples leave an engine only if it has this many times the load of another."""
+
+PAYBACK = 2.0
+"""A move must gain this many times its prefill, because the gain is only an estimate."""
+
+RECENT_ANSWERS = 2048
+
+
+class AnswerLengths:
+    """Estimates how long a sample will still run, from the answers that have finished."""
+
+    def __init__(self) -> None:
+        self._mean, self._answers = 0.0, 0
+
+    def add(self, tokens: int) -> None:
+        self._answers = min(self._answers + 1, RECENT_ANSWERS)
+        self._mean += (tokens - self._mean) / self._answers
+
+    def remaining(self, tokens: float, limit: int) -> float:
+        """The tokens still to come after `tokens`. Lengths have a long tail, so an answer that is
+        already long is expected to grow by another half."""
+        return min(limit - tokens, max(self._mean - tokens, tokens / 2))
+
+
+@dataclass(eq=False, slots=True)
+class EngineLoad:
+    slot: int
+    load: float
+    weight: float = 1.0
+    """How many times as long as its peers it takes for the same load."""
+    receives: bool = True
+    """Whether samples may move to it."""
+
+    def pass_time(self, added: float = 0.0) -> float:
+        """What its load, and the `added` one, add to the time of a forward pass."""
+        return (self.load + added) * self.weight
+
+
+@dataclass(eq=False, slots=True)
+class Movable(Generic[T]):
+    """A running sample, or the queued samples of one prompt."""
+
+    what: T
+    load: float
+    prefill_tokens: int
+    """Those that would be prefilled twice."""
+    remaining_tokens: float
+
+    def gains(self, source: EngineLoad, target: EngineLoad) -> bool:
+        gain = (source.pass_time() - target.pass_time(self.load)) * max(1, self.remaining_tokens)
+        return gain > PAYBACK * target.weight * prefill_cost(self.prefill_tokens)
+
+
+def plan_moves(
+    engines: Sequence[EngineLoad], movables_of: Callable[[int], Sequence[Movable[T]]]
+) -> Iterator[tuple[Movable[T], int]]:
+    """Yield what to move, and the slot of its target, and update the loads of `engines`.
+
+    The busiest engine gives first, beginning with what is cheapest to prefill. `movables_of` lists
+    what can leave a slot.
+    """
+    sources, targets = list(engines), [engine for engine in engines if engine.receives]
+    untried: dict[int, Iterator[Movable[T]]] = {}
+    while sources and targets:
+        sources.sort(key=EngineLoad.pass_time)
+        typical = sources[-1].load / 2  # so that a slow engine is not chosen for being idle
+        target = min(targets, key=lambda engine: engine.pass_time(typical))
+        while sources:
+            source = sources[-1]
+            if source.pass_time() <= IMBALANCE * target.pass_time():
+                return
+            if source.slot not in untried:
+                found = sorted(movables_of(source.slot), key=lambda m: m.prefill_tokens)
+                untried[source.slot] = iter(found)
+            if moved := next((m for m in untried[source.slot] if m.gains(source, target)), None):
+                source.load -= moved.load
+                target.load += moved.load
+                yield moved, target.slot
+                break
+            sources.pop()
