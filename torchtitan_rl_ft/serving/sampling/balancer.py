@@ -156,7 +156,7 @@ class Balancer:
                 tokens = len(leg.draft.output_ids)
                 context = len(work.request.input_ids) + tokens
                 remaining = self._remaining(work, tokens)
-                yield Movable((attempt, leg), pass_cost(1, context), context, remaining)
+                yield Movable((attempt, leg), 1, pass_cost(1, context), context, remaining)
 
     def _queued(self, attempt: LaneRequest, *, first: bool) -> Movable[Samples]:
         """Moving costs no prefill, unless the engine has begun it, as for the `first` in its queue,
@@ -165,7 +165,8 @@ class Balancer:
         tokens = sum(len(leg.draft.output_ids) for leg in attempt.legs)
         prefill = len(work.request.input_ids) + tokens if first or work.request.affinity else 0
         load = pass_cost(samples, attempt.context_tokens)
-        return Movable((attempt, None), load, prefill, self._remaining(work, tokens / samples))
+        remaining = self._remaining(work, tokens / samples)
+        return Movable((attempt, None), samples, load, prefill, remaining)
 
     def _remaining(self, work: RoutedWork, tokens: float) -> float:
         return self._lengths[work.request.group].remaining(tokens, work.max_new_tokens)

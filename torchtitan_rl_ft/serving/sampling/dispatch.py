@@ -249,9 +249,9 @@ class Dispatcher:
         run empty for a suspect counts as very slow, so that its samples leave."""
         lane, load = self._lane(server), self._balancer.load(server)
         if lane in self._reserved.values():
-            return EngineLoad(server.slot, load, MAX_WEIGHT, receives=False)
+            return EngineLoad(server.slot, server.in_flight, load, MAX_WEIGHT, receives=False)
         receives = not (lane.queued or lane.trial) and lane.room(1, self._clock()) > 0
-        return EngineLoad(server.slot, load, self._weight(server), receives)
+        return EngineLoad(server.slot, server.in_flight, load, self._weight(server), receives)
 
     def _usable_gateway(
         self, group: str, servers: Sequence[Server], now_s: float

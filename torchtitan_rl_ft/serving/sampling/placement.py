@@ -18,9 +18,6 @@ T = TypeVar("T")
 IMBALANCE = 1.25
 """Samples leave an engine only if it has this many times the load of another."""
 
-PAYBACK = 2.0
-"""A move must gain this many times its prefill, because the gain is only an estimate."""
-
 RECENT_ANSWERS = 2048
 
 
@@ -43,6 +40,7 @@ class AnswerLengths:
 @dataclass(eq=False, slots=True)
 class EngineLoad:
     slot: int
+    samples: int
     load: float
     weight: float = 1.0
     """How many times as long as its peers it takes for the same load."""
@@ -59,14 +57,16 @@ class Movable(Generic[T]):
     """A running sample, or the queued samples of one prompt."""
 
     what: T
+    samples: int
     load: float
     prefill_tokens: int
     """Those that would be prefilled twice."""
     remaining_tokens: float
 
     def gains(self, source: EngineLoad, target: EngineLoad) -> bool:
+        """Whether the shorter passes outweigh the prefill, which delays all samples there."""
         gain = (source.pass_time() - target.pass_time(self.load)) * max(1, self.remaining_tokens)
-        return gain > PAYBACK * target.weight * prefill_cost(self.prefill_tokens)
+        return gain > (target.samples + 1) * target.weight * prefill_cost(self.prefill_tokens)
 
 
 def plan_moves(
@@ -93,6 +93,7 @@ def plan_moves(
             if moved := next((m for m in untried[source.slot] if m.gains(source, target)), None):
                 source.load -= moved.load
                 target.load += moved.load
+                target.samples += moved.samples
                 yield moved, target.slot
                 break
             sources.pop()
