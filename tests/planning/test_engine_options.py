@@ -16,6 +16,7 @@ from torchtitan_rl_ft.engines.launch import SGLangCommands
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.models.size import ModelSize, read_dimensions
 from torchtitan_rl_ft.planning import engine_memory, memory
+from torchtitan_rl_ft.planning.concurrency import peak_load
 from torchtitan_rl_ft.planning.engine_options import (
     GIB,
     GRAPH_BATCH,
@@ -25,7 +26,6 @@ from torchtitan_rl_ft.planning.engine_options import (
     STATE_RATIO,
     STATIC_FRACTION,
     mean_context,
-    peak_load,
 )
 from torchtitan_rl_ft.planning.engine_sharding import tensor_parallel_sizes
 from torchtitan_rl_ft.planning.step_time import BYTES_PER_S, step_time
@@ -76,7 +76,7 @@ class Engine:
         usual += " --model.flavor=hf --rollout.engines=1 --rollout.max_prompt_tokens=512"
         own = [f"--model.hf_assets_path={folder}", f"--rollout.engine_args={json.dumps(given)}"]
         self.job = job = resolve([*usual.split(), "--rollout.max_response_tokens=512", *own, *keys])
-        rollout, load, self.gpu = job.sections.rollout, peak_load(job.sections), gib * GIB
+        rollout, load, self.gpu = job.sections.rollout, peak_load(job), gib * GIB
         self.size = ModelSize(**vars(read_dimensions(folder)), parameters=4 * 10**9)
         self.memory = engine_memory.engine(job, engine_groups(rollout)[0], self.size, on_gpu=True)
         commands = SGLangCommands(rollout, folder, job.run_folder, on_cpu=False, load=load)

@@ -274,8 +274,9 @@ asyncio.run(child.wait())"""
 def test_a_hard_limit_that_is_too_low_for_the_job_gets_a_warning():
     code = """from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.preflight.host_check import open_files_warning
-for groups in (64, 512):
+for groups in (64, 128, 512):
     keys = [f"--rl.groups_per_step={groups}", "--rollout.max_concurrent_groups=4096"]
-    print(open_files_warning(resolve(keys).sections))"""
-    few, many = limited(256, 1024, code).splitlines()
+    print(open_files_warning(resolve(keys)))"""
+    few, split, many = limited(256, 1024, code).splitlines()
+    assert split.startswith("128 concurrent")  # too many only with a connection for each sample
     assert few == "None" and many.startswith("512 concurrent") and "allows 1,024" in many

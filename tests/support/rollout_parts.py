@@ -41,6 +41,7 @@ from torchtitan_rl_ft.rollout.serving_client import ServedPolicy, ServingUnavail
 from torchtitan_rl_ft.rollout.tasks.sorting import SortDigits, reward
 from torchtitan_rl_ft.rollout.transcript_log import TranscriptLog
 from torchtitan_rl_ft.rollout.wrong_engines.guard import EngineGuard
+from torchtitan_rl_ft.rpc.serving import Usage
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.samples import GenerateRequest, Sample
 from torchtitan_rl_ft.version import Version
@@ -74,6 +75,7 @@ class ScriptedServing:
         self.checks: list[float] = []  # limits
         self.check_held: asyncio.Event | None = None
         self.check_fails: Exception | None = None
+        self.usage: Usage | Exception = Usage(0, 0.0, 0.0, 0, 0)
         self._changed = asyncio.Event()
 
     def serve(self, version: int, state: Version) -> None:
@@ -93,6 +95,11 @@ class ScriptedServing:
         if self.check_fails is not None:
             raise self.check_fails
         return []
+
+    async def take_usage(self) -> Usage:
+        if isinstance(self.usage, Exception):
+            raise self.usage
+        return self.usage
 
     async def generate(self, request: GenerateRequest, on_chunks=None) -> list[Sample]:
         self.requests.append(request)
@@ -149,6 +156,7 @@ class Host:
         config: Sections | None = None,
         codec: Codec = CODEC,
         exports=None,
+        limit_is_set: bool = True,
     ) -> None:
         """A whole `config` replaces the single settings."""
         self.serving = serving
@@ -188,7 +196,7 @@ class Host:
             observability=ObservabilitySection(trace_samples=trace),
         )
         self.context = shared = RolloutContext(
-            config, self.ledger, serving, codec, self.events, RunFolder(folder)
+            config, self.ledger, serving, codec, self.events, RunFolder(folder), limit_is_set
         )
         source = source or SortDigits(context())
         rollout = GroupRollout(shared, judge or judge_of(reward, group_filter, timeout_s=10.0))

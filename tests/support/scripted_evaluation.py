@@ -27,7 +27,7 @@ async def evaluate_sets(results, floor=0.0, request=None):
         for name, rows in results.items()
     ]
     answers = await sample_answers(
-        SimpleNamespace(run=_run), sets, 1, Sections(), EvaluationProbes()
+        SimpleNamespace(run=_run), sets, 1, Sections(), 64, EvaluationProbes()
     )
     return record_of(sets, answers, ServedPolicy(1, Version(0, "t")), floor, request)
 

@@ -123,7 +123,7 @@ def devices() -> Finding:
 
 
 def files(resolved: Resolved) -> Finding:
-    if warning := host_check.open_files_warning(resolved.sections):
+    if warning := host_check.open_files_warning(resolved):
         return Finding("open files", None, warning)
     return Finding("open files", True, f"up to {open_files.raise_limit():,} for each process")
 

@@ -73,6 +73,21 @@ class FunctionRewards:
             series.add(row)
 
 
+class EngineSums:
+    """The sums of the engines/* metrics. A step that is trained again counts once."""
+
+    def __init__(self) -> None:
+        names = "generation_s", "idle_s", "moved_samples", "reprefilled_tokens"
+        self._series = {name: Rewards(f"engines/{name}") for name in names}
+
+    def add(self, row: Row) -> None:
+        for series in self._series.values():
+            series.add(row)
+
+    def total(self, name: str) -> float:
+        return sum(self._series[name].values)
+
+
 class Segment:
     """What happened between one start of the supervisor and the next."""
 

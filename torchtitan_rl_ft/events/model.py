@@ -22,7 +22,7 @@ from torchtitan_rl_ft.events.bounded import Curve, Recent, StepSet
 from torchtitan_rl_ft.events.episodes import EpisodeSums, total
 from torchtitan_rl_ft.events.eval_trend import EvalTrend
 from torchtitan_rl_ft.events.faults import Faults
-from torchtitan_rl_ft.events.history import FunctionRewards, Rewards, Segment
+from torchtitan_rl_ft.events.history import EngineSums, FunctionRewards, Rewards, Segment
 from torchtitan_rl_ft.events.log import UPDATING, Event, Kind
 from torchtitan_rl_ft.events.metric_rows import Row
 from torchtitan_rl_ft.events.mirror_state import MirrorState
@@ -105,7 +105,7 @@ class RunModel:
         self.faults = Faults(self.outages, MAX_OUTAGES if detail_s is None else None)
         self.segments: list[Segment] = []
         self.rewards, self.functions = Rewards(), FunctionRewards()
-        self.unscored = Rewards("reward/missing")
+        self.unscored, self.engine_sums = Rewards("reward/missing"), EngineSums()
         self.whole: WholeRun | None = None
         self.gap_step: int | None = None  # the log lacked details up to this step
         self._accounts: Accounts | None = None
@@ -197,6 +197,7 @@ class RunModel:
             self.rewards.add(row)
             self.functions.add(row)
             self.unscored.add(row)
+            self.engine_sums.add(row)
         else:
             self.vitals.add(row)
         for segment in self.segments[-1:]:
@@ -290,6 +291,7 @@ class RunModel:
             self.step, self.published = step, None
             self.metrics, self.rewards, self.vitals = {}, Rewards(), Vitals()
             self.functions, self.unscored = FunctionRewards(), Rewards("reward/missing")
+            self.engine_sums = EngineSums()
             self.outcome = self.rollback = str(event.cause)
 
     def _remember(self, event: ev.TypedEvent) -> None:

@@ -10,6 +10,7 @@ role_types.py         one entry for each type of role
 job_plan.py           a job's roles, ranks and minimums, and their GPUs on one host
 placement.py          the ranks and positions that an engine's arguments give it
 engine_sharding.py    how SGLang splits a model over those ranks
+concurrency.py        how many prompt groups and samples are generated at a time
 engine_options.py     the SGLang options that follow from the job
 trainer_options.py    the same for a trainer's dtypes and the chunks of its loss
 cluster_placement.py  the roles' nodes on a cluster, solved with integer_program.py

@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import EngineGroup
 from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.planning.concurrency import peak_load
 from torchtitan_rl_ft.planning.engine_options import (
     GIB,
     GPU_CONTEXT,
     GPU_WORKSPACE,
     EngineOptions,
-    peak_load,
 )
 from torchtitan_rl_ft.planning.footprint import GPU_PROCESS, Memory
 from torchtitan_rl_ft.planning.model_sizes import image_tokens
@@ -76,7 +76,7 @@ class EngineMemory(Memory):
 def engine(job: Resolved, group: EngineGroup, model: ModelSize, *, on_gpu: bool) -> EngineMemory:
     """One engine with all its processes."""
     rollout, base = job.sections.rollout, () if on_gpu else sglang_cpu.ARGUMENTS
-    options = EngineOptions(rollout, group, model, peak_load(job.sections), base)
+    options = EngineOptions(rollout, group, model, peak_load(job), base)
     ranks = options.sharding.shards * options.sharding.copies
     weights = options.sharding.parameters(model) * options.item_bytes
     image = {}

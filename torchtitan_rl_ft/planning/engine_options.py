@@ -13,8 +13,7 @@ from collections.abc import Sequence
 
 from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
-from torchtitan_rl_ft.config.derived.windows import groups_per_batch
-from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection, Sections
+from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.models.size import Dimensions
 from torchtitan_rl_ft.planning.engine_buffers import MIB, EngineBuffers
 from torchtitan_rl_ft.planning.engine_sharding import Sharding
@@ -85,23 +84,6 @@ _OTHER_BUFFERS = (
     "--json-model-override-args",
 )
 """With these, an engine may allocate what `EngineBuffers` does not know."""
-
-
-def training_load(sections: Sections) -> int:
-    """The most training samples that are generated at a time."""
-    rl = sections.rl
-    batches = 1 if rl.mode == "sync" else 1 + rl.max_policy_age
-    groups = batches * groups_per_batch(rl, sections.fault_tolerance)
-    return min(groups, sections.rollout.max_concurrent_groups) * rl.samples_per_prompt
-
-
-def peak_load(sections: Sections) -> int:
-    """The same for training and for an evaluation."""
-    rl = sections.rl
-    group = min(rl.eval_samples_per_prompt, rl.samples_per_prompt)
-    answers = rl.eval_prompts * rl.eval_samples_per_prompt
-    evaluation = min(answers, sections.rollout.max_concurrent_groups * group)
-    return max(training_load(sections), evaluation)
 
 
 def mean_context(rollout: RolloutSection) -> float:

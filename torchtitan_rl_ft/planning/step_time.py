@@ -13,8 +13,9 @@ from torchtitan_rl_ft.config.derived.published import ITEM_BYTES
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.planning import engine_memory
+from torchtitan_rl_ft.planning.concurrency import training_groups
 from torchtitan_rl_ft.planning.context_degrees import DEGREE as CONTEXT_DEGREE
-from torchtitan_rl_ft.planning.engine_options import FILL, mean_context, training_load
+from torchtitan_rl_ft.planning.engine_options import FILL, mean_context
 from torchtitan_rl_ft.planning.job_plan import JobPlan, Nodes
 from torchtitan_rl_ft.planning.shared_memory import published_dtype
 from torchtitan_rl_ft.platform import fla_package
@@ -94,7 +95,7 @@ def _generation_s(
     samples, context = rl.groups_per_step * rl.samples_per_prompt / engines, mean_context(rollout)
     longest, weights = rollout.max_response_tokens, engine.device["weights"]
     room = min(engine.cache_tokens(gpu_bytes) / context, engine.most_requests(gpu_bytes))
-    running = max(1, min(training_load(job.sections) / engines, room))
+    running = max(1, min(training_groups(job) * rl.samples_per_prompt / engines, room))
     tokens = samples * FILL * longest
     passes, prefilled = tokens / running, FILL * rollout.max_prompt_tokens * rl.groups_per_step
     prefilled /= engines

@@ -11,13 +11,13 @@ from collections import defaultdict
 from pathlib import Path
 from shutil import disk_usage
 
-from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.engines import environment
 from torchtitan_rl_ft.host import open_files, process
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.planning.concurrency import peak_groups, peak_load
 from torchtitan_rl_ft.planning.disk import DiskUse, disk_uses
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.planning.text import amount, itemized
@@ -75,7 +75,7 @@ def _probe(python: str, *, colocated: bool) -> tuple[str | None, str | None]:
 
 def capacity_report(job: Resolved, model: ModelSize | None) -> CheckReport:
     """Whether the job has enough disk space and open files."""
-    report = CheckReport([], [warning] if (warning := open_files_warning(job.sections)) else [])
+    report = CheckReport([], [warning] if (warning := open_files_warning(job)) else [])
     volumes: dict[int, list[DiskUse]] = defaultdict(list)
     for use in disk_uses(job, model) if model else ():
         volumes[_existing(use.folder).stat().st_dev].append(use)
@@ -117,16 +117,15 @@ def _stored_bytes(folder: Path) -> int:
     return total
 
 
-def open_files_warning(sections: Sections) -> str | None:
-    """Serving holds two connections for each prompt group: from rollout, and to an engine."""
-    rl, ft = sections.rl, sections.fault_tolerance
-    ahead = groups_per_batch(rl, ft) * (1 if rl.mode == "sync" else 1 + rl.max_policy_age)
-    groups = min(sections.rollout.max_concurrent_groups, max(ahead, rl.eval_prompts))
-    needed = 2 * (groups + ft.replica_groups * ft.ranks_per_group) + OTHER_FILES
+def open_files_warning(job: Resolved) -> str | None:
+    """Serving holds a connection from rollout for each prompt group, and up to one to an engine
+    for each sample."""
+    groups, ft = peak_groups(job), job.sections.fault_tolerance
+    needed = groups + peak_load(job) + 2 * ft.replica_groups * ft.ranks_per_group + OTHER_FILES
     if (limit := open_files.raise_limit()) >= needed:
         return None
     return (
-        f"{groups:,} concurrent prompt groups need about {needed:,} open files, but this host "
+        f"{groups:,} concurrent prompt groups need up to {needed:,} open files, but this host "
         f"allows {limit:,}: raise the hard limit (`ulimit -Hn`), or lower "
         "rollout.max_concurrent_groups"
     )

@@ -16,6 +16,7 @@ from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.events.model import RunModel
 from torchtitan_rl_ft.events.outage import Outage
 from torchtitan_rl_ft.host.terminal import duration, part, printable
+from torchtitan_rl_ft.reports.engine_use import EngineUse
 from torchtitan_rl_ft.reports.episodes import episode_lines
 from torchtitan_rl_ft.reports.ettr_text import ettr_rows, labeled, longest_outages
 from torchtitan_rl_ft.reports.fault_count import FaultCount
@@ -76,6 +77,7 @@ class Summary:
     eval_sets: dict[str, list[Evaluation]]  # all evaluations of each named set
     task_changed: bool  # the evaluations belong to several series
     episodes: EpisodeSums
+    engine_use: EngineUse | None
     fault_count: FaultCount
     fault_records: list[dict[str, Any]]
     heals_without_restart: int
@@ -165,6 +167,7 @@ def summarise(
         eval_sets=eval_sets,
         task_changed=len({e.series for s in model.segments for e in s.evaluations}) > 1,
         episodes=model.episodes,
+        engine_use=EngineUse.of(model.engine_sums) if steps and model.job.engines else None,
         fault_count=FaultCount.of(model),
         fault_records=[record.to_json() for record in model.faults.records],
         heals_without_restart=sum(s.heals_without_restart for s in model.segments),
@@ -248,6 +251,7 @@ def render(summary: Summary, run_folder: str) -> list[str]:
     more = [
         *held_out_rows(summary.held_out)[1:],
         *([] if summary.only_rollouts else training),
+        ("engines", summary.engine_use.text() if summary.engine_use else ""),
         ("transport", summary.transport),
         ("dropped", _dropped_text(summary)),
         *labeled("healed", _some(heals[-LAST_RECOVERIES:], heals)),

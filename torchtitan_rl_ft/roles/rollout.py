@@ -41,6 +41,7 @@ from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.liveness import clock, phase_file
 from torchtitan_rl_ft.liveness.loop_beats import beating
+from torchtitan_rl_ft.planning import concurrency
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.preflight.rules.evaluation import require_context
 from torchtitan_rl_ft.reports.ettr_metrics import EttrMetrics
@@ -175,7 +176,8 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
             source.check(model_identity(resolved))
             driver = DumpReplay(ledger, source, events)
         else:
-            context = RolloutContext(sections, ledger, client, codec, events, folder)
+            is_set = resolved.is_set(concurrency.KEY)
+            context = RolloutContext(sections, ledger, client, codec, events, folder, is_set)
             judges = Judges(resolved, functools.partial(log.warn, events), context.frozen)
             await stack.enter_async_context(answering(judges.answer))
             driver = _loop(resolved, context, plugged, evaluations)

@@ -42,7 +42,7 @@ from torchtitan_rl_ft.job.session import claim_of, kept_after, record_gpus
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.liveness.loop_beats import beating
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
-from torchtitan_rl_ft.planning.engine_options import peak_load
+from torchtitan_rl_ft.planning.concurrency import peak_load
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.rpc import server
@@ -105,7 +105,7 @@ def main(resolved: Resolved) -> int:
         folder,
         on_cpu=not on_gpus,
         forked=sections.recovery.fork_server,
-        load=peak_load(sections),
+        load=peak_load(resolved),
     )
     problem = _problem(sections, commands)
     if problem is not None:

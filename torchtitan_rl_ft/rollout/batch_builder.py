@@ -48,7 +48,11 @@ class BatchBuilder:
         )
         colocated = rollout if rollout.placement == "colocated" else None
         self.engine_check = EngineCheck(
-            context.serving, context.events, rollout.health_check_timeout, colocated=colocated
+            context.serving,
+            context.events,
+            rollout.health_check_timeout,
+            colocated=colocated,
+            on_usage=context.note_usage,
         )
         self.accepted = {g.group_id: AcceptedGroup.restore(g) for g in self._journal.accepted()}
         """The groups that wait for a batch."""

@@ -9,6 +9,7 @@ from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.events.episodes import EpisodeSums
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.journal.ledger import Ledger
+from torchtitan_rl_ft.planning.concurrency import group_limit
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.rollout.background import Background
 from torchtitan_rl_ft.rollout.frozen_groups import FrozenGroups
@@ -16,6 +17,7 @@ from torchtitan_rl_ft.rollout.pipeline_metrics import PipelineMetrics
 from torchtitan_rl_ft.rollout.policy_watch import PolicyWatch
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy, ServingClient
 from torchtitan_rl_ft.rollout.starvation import Starvation
+from torchtitan_rl_ft.rpc.serving import Usage
 from torchtitan_rl_ft.run_folder import RunFolder
 
 
@@ -28,7 +30,11 @@ class RolloutContext:
         codec: Codec,
         events: EventSink,
         run: RunFolder,
+        limit_is_set: bool = True,
     ) -> None:
+        """Without `limit_is_set`, `rollout.max_concurrent_groups` grows with the engines."""
+        self._limit_is_set = limit_is_set
+        self.max_groups = group_limit(config.rollout, limit_is_set)
         self.config, self.ledger, self.journal = config, ledger, ledger.journal
         self.serving, self.codec, self.events, self.run = serving, codec, events, run
         self.trains = JobPlan.of(config).trains
@@ -47,6 +53,10 @@ class RolloutContext:
         if self.trains:
             self.journal.add_published(policy.number, policy.version)
         self.background.wake()
+
+    def note_usage(self, usage: Usage) -> None:
+        self.metrics.used(usage)
+        self.max_groups = group_limit(self.config.rollout, self._limit_is_set, usage.added_ranks)
 
     def drop_group(
         self,

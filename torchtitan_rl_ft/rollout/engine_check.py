@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from collections.abc import Callable
 
 from torchtitan_rl_ft.config.derived.handover import handover_timeout_s
 from torchtitan_rl_ft.config.sections import RolloutSection
@@ -15,6 +17,7 @@ from torchtitan_rl_ft.rollout.serving_client import (
     ServingClient,
     ServingUnavailable,
 )
+from torchtitan_rl_ft.rpc.serving import Usage
 
 VERDICT_S = 1.0
 """Added to the probes' timeout, for serving to retire the engines that failed."""
@@ -35,8 +38,10 @@ class EngineCheck:
         health_check_timeout_s: float,
         *,
         colocated: RolloutSection | None = None,
+        on_usage: Callable[[Usage], None] | None = None,
     ) -> None:
         self._serving, self._events, self._colocated = serving, events, colocated
+        self._on_usage = on_usage
         self._timeout_s = min(health_check_timeout_s + VERDICT_S, LONGEST_S)
         self._task: asyncio.Task[None] | None = None
         self.took_s = 0.0
@@ -46,6 +51,9 @@ class EngineCheck:
         started_s = clock.real()
         try:
             await self._serving.check(self._timeout_s)
+            if self._on_usage is not None:
+                with contextlib.suppress(GenerationFailed):  # serving of 0.4.0 lacks the route
+                    self._on_usage(await self._serving.take_usage())
         except (ServingUnavailable, GenerationFailed) as e:
             ev.emit(self._events, ev.Warn, cause=f"engines not checked: {e}")
         if (rollout := self._colocated) is not None:

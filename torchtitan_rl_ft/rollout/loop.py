@@ -112,7 +112,7 @@ class RolloutLoop:
         planned, policy, dumps = len(context.journal.plan), batches.policy(), batches.dumps
         return schedule.State(
             rules=batches.rules,
-            max_running=context.config.rollout.max_concurrent_groups,
+            max_running=context.max_groups,
             committed=context.journal.tip.step if context.trains else planned,
             planned=planned,
             policy_step=None if policy is None else policy.step,

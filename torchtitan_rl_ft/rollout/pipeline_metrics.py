@@ -1,4 +1,4 @@
-"""Measures the loop's phases, its failures and the weight transfers between two batches."""
+"""Measures the loop's phases, its failures, the engines' use and the weight transfers per batch."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any
 
 from torchtitan_rl_ft.events.episodes import EpisodeSums, total
 from torchtitan_rl_ft.liveness import clock
+from torchtitan_rl_ft.rpc.serving import Usage
 
 BLOCKED = frozenset({"waiting_for_policy", "waiting_for_trainers"})
 """Phases in which nothing can be rolled out."""
@@ -18,6 +19,7 @@ class PipelineMetrics:
         self.phase = ""
         self.failures = 0
         """Failed or crashed attempts to roll out a group since the last batch."""
+        self._usages: list[Usage] = []
         self._dropped: EpisodeSums = {}
         self._entered_s = self._counted_s = mono_s()
         self._blocked_s = 0.0
@@ -62,9 +64,26 @@ class PipelineMetrics:
             "logprob_diff/cleared_refusals": self.cleared_refusals,
             "rollout/blocked_s": round(self._blocked_s, 6),
             **self._weights,
+            **self._take_usage(),
         }
         self.failures, self.cleared_refusals, self._blocked_s = 0, 0, 0.0
         return values
+
+    def used(self, usage: Usage) -> None:
+        self._usages.append(usage)
+
+    def _take_usage(self) -> dict[str, float | None]:
+        usages, self._usages = self._usages, []
+        if not usages:
+            return {}
+        total_s, idle_s = sum(u.engine_s for u in usages), sum(u.idle_engine_s for u in usages)
+        return {
+            "engines/generation_s": round(total_s, 6),
+            "engines/idle_s": round(idle_s, 6),
+            "engines/idle_fraction": round(idle_s / total_s, 6) if total_s else None,
+            "engines/moved_samples": sum(u.moved_samples for u in usages),
+            "engines/reprefilled_tokens": sum(u.reprefilled_tokens for u in usages),
+        }
 
     def dropped(self, episodes: EpisodeSums) -> None:
         self._dropped = total([self._dropped, episodes])

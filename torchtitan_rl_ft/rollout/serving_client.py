@@ -29,7 +29,9 @@ from torchtitan_rl_ft.rpc.serving import (
     Profile,
     ReleaseRequest,
     RetireWrong,
+    TakeUsage,
     TimedRequest,
+    Usage,
 )
 from torchtitan_rl_ft.samples import (
     FROZEN_VERSION,
@@ -140,6 +142,9 @@ class ServingClient:
         """Probe the engines that have not just answered. Returns the slots of the dead ones."""
         request = TimedRequest(timeout_s, JUST_ANSWERED_S)
         return (await self._call(request, timeout_s + CHECK_GRACE_S)).retired
+
+    async def take_usage(self) -> Usage:
+        return await self._call(TakeUsage(), GRACE_S)
 
     async def examine(self, request: Examine) -> Examined:
         return await self._call(request, request.timeout_s + GRACE_S)

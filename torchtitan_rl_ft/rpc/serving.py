@@ -53,6 +53,25 @@ class TimedRequest(msgspec.Struct):
     """An engine that has sent a token within this time is not probed."""
 
 
+class Usage(msgspec.Struct):
+    added_ranks: int
+    """What scaling has added to the ranks of the policy's engines. Negative if it removed some."""
+
+    # The growth of these counters of /v1/status:
+    engine_s: float
+    idle_engine_s: float
+    moved_samples: int
+    reprefilled_tokens: int
+
+
+class TakeUsage(msgspec.Struct):
+    """What the engines have done since the job last asked. Serving keeps that mark with its
+    counters, so no restart of either role counts anything twice."""
+
+    route = "/v1/usage"
+    answer = Usage
+
+
 class Continuation(msgspec.Struct):
     source: str  # as in `Sample.sources`
     prompt: int

@@ -20,6 +20,7 @@ from torchtitan_rl_ft.rpc.serving import (
     WEIGHTS_ROUTE,
     ReleaseRequest,
     ScaleRequest,
+    TakeUsage,
     TimedRequest,
     VersionQuery,
 )
@@ -66,6 +67,7 @@ class Routes:
             web.post(GenerateRequest.route, self._generate.handle),
             web.get(STATUS_ROUTE, self.status),
             web.post(TimedRequest.route, self.check),
+            web.post(TakeUsage.route, self.usage),
             *wrong_engines.routes(self._service, self._generate.forget),
             web.post(ReleaseRequest.route, self.release),
             web.post(ScaleRequest.route, self.scale),
@@ -170,6 +172,9 @@ class Routes:
         """Probe all serving engines now, and retire those that fail."""
         body = await read_body(request, TimedRequest)
         return web.json_response(await self._service.check(body.timeout_s, body.recent_s))
+
+    async def usage(self, request: web.Request) -> web.Response:
+        return web.json_response(msgspec.to_builtins(self._service.take_usage()))
 
     async def release(self, request: web.Request) -> web.Response:
         """Have colocated engines free their device memory for the trainer."""

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import msgspec
 
 from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.config.derived.debug_mode import debug_mode
@@ -34,6 +35,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rpc import RouteRefusal
+from torchtitan_rl_ft.rpc.serving import Usage
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.serving.gateway.gateway import Gateway, GatewayProgram, smg_program
 from torchtitan_rl_ft.serving.policy.frozen import require_checkpoint
@@ -104,6 +106,7 @@ class ServingService:
         self.versions = PublishedVersions(self._shared, self.pool, self.weight_servers)
         self.gateway = self._make_gateway(gateway_program) if rollout.router == "smg" else None
         self.sampler = Sampler(self.pool, self._shared, self.gateway, randomness)
+        self._reported = self.sampler.status()
 
     def _installer(self, slot: int) -> Installer:
         servers, rollout = self.weight_servers, self._rollout
@@ -207,6 +210,7 @@ class ServingService:
         self._shared.highest_step, self._shared.progress = 0, self._shared.progress + 1
         await self._scaling.drained()
         self._scaling.reset(job_id)
+        self._reported = self.sampler.status()
         self._retry_parked()
 
     def judge_by(self, health: HealthTimes) -> None:
@@ -284,6 +288,14 @@ class ServingService:
             self._shared.progress += 1
         checked, retired = await self.pool.check(timeout_s, recent_s)
         return {"checked": checked, "retired": retired}
+
+    def take_usage(self) -> Usage:
+        """See `TakeUsage`."""
+        before, self._reported = self._reported, self.sampler.status()
+        growth = {name: count - before[name] for name, count in self._reported.items()}
+        added = sum(slot.plan.ranks for slot in self.pool.members)
+        added -= sum(plan.ranks for plan in slot_plans(self._rollout))
+        return msgspec.convert({"added_ranks": added, **growth}, Usage)
 
     def status(self) -> dict[str, Any]:
         target, current, servers = self.pool.target, self.versions.current, self.weight_servers

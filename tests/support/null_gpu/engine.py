@@ -38,7 +38,8 @@ from torchtitan_rl_ft.engines.launch import SGLangCommands
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.planning import engine_memory
-from torchtitan_rl_ft.planning.engine_options import GIB, GPU_CONTEXT, LARGE_GPU, MIB, peak_load
+from torchtitan_rl_ft.planning.concurrency import peak_load
+from torchtitan_rl_ft.planning.engine_options import GIB, GPU_CONTEXT, LARGE_GPU, MIB
 from torchtitan_rl_ft.planning.model_sizes import policy_size
 from torchtitan_rl_ft.platform import sglang_server
 from torchtitan_rl_ft.weights.engine_parameters import engine_parameters, known_family
@@ -107,10 +108,10 @@ class _Engine:
         outside = GPU_CONTEXT + needs.options.allowance(gpu_bytes)
         self.found = EngineTrace(text, gpu_bytes, needs, outside, set(names))
         limit = needs.options.running_requests(gpu_bytes)
-        self.requests = int(limit) if limit < math.inf else peak_load(job.sections)
+        self.requests = int(limit) if limit < math.inf else peak_load(job)
         self.chunk = needs.options.prefill_chunk(gpu_bytes)
         commands = SGLangCommands(
-            rollout, self.model, job.run_folder, on_cpu=False, load=peak_load(job.sections)
+            rollout, self.model, job.run_folder, on_cpu=False, load=peak_load(job)
         )
         with assume_gpus([Gpu("0", gpu_bytes)]), patch.dict(os.environ, self._host()):
             self.command = prepared(commands)

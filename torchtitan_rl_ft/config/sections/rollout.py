@@ -237,7 +237,8 @@ class RolloutSection:
     while other requests make progress. Also the timeout of a reward call in the rollout process."""
 
     max_concurrent_groups: PositiveInt = 64
-    """Maximum number of prompt groups that are generated at the same time."""
+    """Maximum number of prompt groups that are generated at the same time. If it is not set, it
+    grows to 32 for each GPU of the policy's engines, and for each external engine."""
 
     # Sampling ---------------------------------------------------------------------------
     temperature: Annotated[NonNegativeFloat, SHAPES_SAMPLES] = 1.0

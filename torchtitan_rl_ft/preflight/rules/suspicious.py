@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode, journaling
 from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.models.hub import is_hub_name
+from torchtitan_rl_ft.planning import concurrency
 from torchtitan_rl_ft.planning.layout.choices import GROUPS, is_planned
 from torchtitan_rl_ft.preflight.rules import engine_arguments
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob
@@ -178,9 +179,10 @@ def _serving(job: CheckedJob) -> Iterator[str]:
             "UCX has no authentication and will listen on all of this machine's networks",
             "weights.ucx_devices",
         )
-    if rollout.max_concurrent_groups < rollout.engines:
+    if concurrency.group_limit(rollout, job.resolved.is_set(concurrency.KEY)) < rollout.engines:
         yield job.broken(
-            "some engines will be idle, because there are fewer prompt groups in flight",
+            "some engines may be idle, because there are fewer prompt groups in flight, and not "
+            "every group is split",
             "rollout.max_concurrent_groups",
             "rollout.engines",
         )

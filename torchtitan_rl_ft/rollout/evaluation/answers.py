@@ -54,6 +54,7 @@ async def sample_answers(
     sets: Sequence[EvaluationSet],
     version_number: int,
     config: Sections,
+    max_groups: int,
     probes: EvaluationProbes,
     on_progress: Callable[[int], None] = lambda answered: None,
 ) -> list[Answer]:
@@ -82,7 +83,7 @@ async def sample_answers(
 
     # A greedy request changes what SGLang draws for the seeds in its batch.
     for sampling in dict.fromkeys(each.sampling for each in sets):
-        groups, workers = groups_of(sampling), range(config.rollout.max_concurrent_groups)
+        groups, workers = groups_of(sampling), range(max_groups)
         await asyncio.gather(*(work(groups, sampling) for _ in workers))
     return answers
 

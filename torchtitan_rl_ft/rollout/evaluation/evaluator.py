@@ -75,9 +75,9 @@ class Evaluator:
             ev.emit(events, ev.Warn, cause="no evaluation: the data source has no held_out(n)")
             return
         while True:
-            probes = EvaluationProbes()
+            probes, max_groups = EvaluationProbes(), self._context.max_groups
             answers = await sample_answers(
-                self._rollout, self._sets, policy.number, config, probes, self._progress
+                self._rollout, self._sets, policy.number, config, max_groups, probes, self._progress
             )
             if await self._guard.vouches_for(probes.specimens()):
                 break
