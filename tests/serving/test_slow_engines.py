@@ -16,6 +16,12 @@ BY_TOKEN, BY_PASS = (0.0, 0.05), (0.5, 0.0)
 """Seconds per pass and per token: a full device, and one with room in its batches."""
 
 
+@pytest.fixture(autouse=True)
+def no_moves(monkeypatch):
+    """Moves follow the loop's clock. test_moved_samples.py has slow engines with them."""
+    monkeypatch.setattr("torchtitan_rl_ft.serving.sampling.dispatch.REBALANCE_S", 1e6)
+
+
 class Engines(Bench):
     def __init__(self, prices, count=2, routing="direct"):
         super().__init__(*[self._generate] * count)

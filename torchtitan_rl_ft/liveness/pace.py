@@ -28,6 +28,9 @@ from torchtitan_rl_ft.liveness.thresholds import (
     SLOW_ROUNDS,
 )
 
+MAX_PEERS = 32
+"""A part is compared with at most this many others, so that a large job's rounds stay cheap."""
+
 
 class Effort(NamedTuple):
     """How long a part was busy, and what it did. The first unit of `work` is tokens."""
@@ -131,8 +134,9 @@ class Pace:
         if all(effort.seconds < ROUND_S for effort in self._pooled.values()):
             return None
         efforts, self._pooled, slowdowns = self._pooled, {}, {}
+        compared = list(efforts)[:: math.ceil(len(efforts) / MAX_PEERS)]
         for name, own in efforts.items():
-            if peers := [effort for peer, effort in efforts.items() if peer != name]:
+            if peers := [efforts[peer] for peer in compared if peer != name]:
                 slowdowns[name] = Slowdown.of(own, peers)
                 if name not in excused:
                     self._parts[name].weigh(own.seconds, slowdowns[name])

@@ -26,7 +26,17 @@ from torchtitan_rl_ft.storage import pause
 LONGEST_STEP_S = 600.0
 """Without new versions, a step is taken to last this long."""
 
+SLICE_S = 20.0
+"""While several engines work, a longer step counts as several of this length. Moves keep their
+loads alike over such a time, so they compare well, and a slow one is found within the step."""
+
 MAX_WEIGHT = 1e6
+
+SAMPLE_TOKENS = 256
+"""Starting and ending a sample costs at most as much as computing this many tokens."""
+
+_PASSES = 1
+"""The position of that unit in an engine's `Effort.work`."""
 
 
 @dataclass
@@ -43,9 +53,14 @@ class _Sparing:
                 self.rounds_left = self.rest = min(2 * self.rest, LONGEST_REST)
             return
         self.rounds_left = 0 if slowdown is not None and slowdown.normal else self.rounds_left - 1
-        if slow:  # If it still finishes last, a smaller batch has not made it faster.
-            others_s = max(e.seconds for peer, e in judged.efforts.items() if peer != name)
-            late = max(1.0, judged.efforts[name].seconds / others_s)
+        if slow:  # A smaller batch has not helped if it still finishes last, or has longer passes.
+            own = judged.efforts[name]
+            peers = [effort for peer, effort in judged.efforts.items() if peer != name]
+            late = max(
+                1.0,
+                own.seconds / max(peer.seconds for peer in peers),
+                _pass_s(own) / max(map(_pass_s, peers)),
+            )
             self.weight = min(self.weight * late, MAX_WEIGHT)
 
 
@@ -67,9 +82,11 @@ class _Meter:
     prefill_attended: int = 0
 
     def take(self) -> Effort:
-        """Prefill is no unit by itself: it can be 0, and costs no more per token than decoding."""
-        decode = self.tokens, self.attended, self.samples, self.passes - self.earlier_passes
-        both = self.tokens + self.prefilled, self.attended + self.prefill_attended
+        """Each unit weighs one kind of work as highly as is plausible. New samples and prefill are
+        no units by themselves, as they can be 0. Prefill costs no more per token than decoding."""
+        tokens, starts = self.tokens, SAMPLE_TOKENS * self.samples
+        decode = tokens, self.passes - self.earlier_passes, self.attended, tokens + starts
+        both = tokens + self.prefilled, self.attended + self.prefill_attended
         effort = Effort(self.busy_s, (*decode, *both))
         self.busy_s, self.earlier_passes = 0.0, self.passes
         self.tokens = self.samples = self.attended = self.prefilled = self.prefill_attended = 0
@@ -94,7 +111,7 @@ class EnginePace:
     def listen(self, attempt: LaneRequest, prompt_tokens: int) -> Callable[[Leg, int], None]:
         """Call this before a request is sent. Call the result for each message with new tokens,
         with their number, once `attempt.heard_s` is its time."""
-        destination, first_pass = attempt.destination, dict[Leg, int]()
+        destination, first_pass, steps = attempt.destination, dict[Leg, int](), dict[Leg, float]()
         if (version := destination.version or 0) > self._version:
             self._end_step()
             self._version, self._was_idle = version, False
@@ -115,9 +132,14 @@ class EnginePace:
                 meter.samples += 1
                 meter.prefilled += prefilled
                 meter.prefill_attended += prefilled * (context - prefilled // 2)
+            if steps.get(leg) != self._step_s:  # a full cache may have sent it back to the queue
+                steps[leg] = self._step_s
+                first_pass[leg] = max(first_pass[leg], meter.passes - tokens)
             meter.passes = max(meter.passes, first_pass[leg] + tokens)
             meter.tokens += new
             meter.attended += new * (context + new // 2)
+            if attempt.heard_s - self._step_s >= SLICE_S and self._peers_work(meter):
+                self._end_step()
 
         return heard
 
@@ -126,6 +148,11 @@ class EnginePace:
         if (idle and not self._was_idle) or self._clock() - self._step_s >= LONGEST_STEP_S:
             self._was_idle |= idle
             self._end_step()
+
+    def _peers_work(self, meter: _Meter) -> bool:
+        """The time that an engine works alone must be judged together with its peers' work."""
+        others = (other.engine for other in self._meters.values() if other is not meter)
+        return any(e.in_flight and e.group.name == meter.engine.group.name for e in others)
 
     def _meter(self, engine: Engine) -> _Meter:
         meter = self._meters.get(engine.name)
@@ -160,6 +187,10 @@ class EnginePace:
             meter.sparing = _Sparing(finding.factor)
         else:
             meter.sparing.update(finding.part, judged)
+
+
+def _pass_s(effort: Effort) -> float:
+    return effort.seconds / max(1, effort.work[_PASSES])
 
 
 def _busy_since_s(engine: Engine, attempt: LaneRequest) -> float:
