@@ -8,8 +8,9 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
 from dataclasses import asdict
+from typing import Any, TypeVar
 from unittest import mock
 
 from simulation.virtual_loop import VirtualLoop
@@ -19,6 +20,8 @@ from benchmarks.placement.loads import JOBS
 from benchmarks.placement.steps import ModelledJob, Outcome
 
 from torchtitan_rl_ft.liveness import clock
+
+T = TypeVar("T")
 
 ARMS = "before", "slime", "after"
 BEFORE = "e8fa3920"
@@ -45,12 +48,16 @@ def _run_here(job: str, lengths: str, steps: Steps, arm: str) -> list[Outcome]:
         modelled = ModelledJob(JOBS[job], lengths, arm)
         return [await modelled.step(*step) for step in steps]
 
+    return in_virtual_time(main())
+
+
+def in_virtual_time(main: Coroutine[Any, Any, T]) -> T:
     with (
         asyncio.Runner(loop_factory=VirtualLoop) as runner,
         mock.patch.object(clock, "source", runner.get_loop().time),
         mock.patch.object(clock, "_last", clock._Tick(0.0, 0.0, bool, None)),
     ):
-        return runner.run(main())
+        return runner.run(main)
 
 
 def _run_before(*arguments: object) -> list[Outcome]:

@@ -36,6 +36,7 @@ class ModelledPool:
         return sum(engine.state is EngineState.INSTALLING for engine in self.engines)
 
     async def alive(self, engines: Collection[Engine]) -> bool:
+        await asyncio.gather(*(e.gone.wait() for e in engines if not e.client.alive))
         return all(engine.client.alive for engine in engines)
 
     async def publish(self, install_s: list[float]) -> None:

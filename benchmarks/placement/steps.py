@@ -22,7 +22,7 @@ TROUBLES = "calm", "late", "killed", "slow"
 INSTALL_S, INSTALL_SPREAD_S = 1.0, 0.3
 LATE_S = 0.0, 5.3, 15.8, 21.0
 """For each quarter of the engines."""
-SLOWDOWN = 2.0
+SLOWDOWN = 3.0
 ARRIVAL_S = 0.001
 """Between two groups."""
 TOOL_S, TOOL_TOKENS = 1.0, 400

@@ -18,6 +18,10 @@ T = TypeVar("T")
 IMBALANCE = 1.25
 """Samples leave an engine only if it has this many times the load of another."""
 
+MAX_PREFILL = 4
+"""A move's prefill may cost at most this many times the decoding that it takes off the source.
+Otherwise the sample might gain, but the batch would not."""
+
 RECENT_ANSWERS = 2048
 
 
@@ -65,8 +69,11 @@ class Movable(Generic[T]):
 
     def gains(self, source: EngineLoad, target: EngineLoad) -> bool:
         """Whether the shorter passes outweigh the prefill, which delays all samples there."""
-        gain = (source.pass_time() - target.pass_time(self.load)) * max(1, self.remaining_tokens)
-        return gain > (target.samples + 1) * target.weight * prefill_cost(self.prefill_tokens)
+        passes = max(1, self.remaining_tokens)
+        prefill = prefill_cost(self.prefill_tokens) * target.weight
+        gain = (source.pass_time() - target.pass_time(self.load)) * passes
+        relief = self.load * source.weight * passes
+        return gain > (target.samples + 1) * prefill and prefill <= MAX_PREFILL * relief
 
 
 def plan_moves(

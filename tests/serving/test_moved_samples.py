@@ -1,0 +1,175 @@
+"""Splits and moves of the real router, over modelled engines in virtual time."""
+
+import asyncio
+import functools
+import itertools
+from dataclasses import replace
+
+import pytest
+
+from benchmarks.placement.arms import in_virtual_time
+from benchmarks.placement.loads import JOBS
+from benchmarks.placement.pool import ModelledPool
+from torchtitan_rl_ft.engines.client import EngineRefused
+from torchtitan_rl_ft.samples import GenerateRequest, RequestFailed
+from torchtitan_rl_ft.serving.sampling.affinity import prefixes_of
+from torchtitan_rl_ft.serving.sampling.router import Router
+
+
+def virtual(test):
+    return functools.wraps(test)(lambda *args, **keys: in_virtual_time(test(*args, **keys)))
+
+
+class Serving:
+    """A sample's seed is its length with the prompt, and each token is its position."""
+
+    def __init__(self, engines=2):
+        pool = self.pool = ModelledPool(
+            replace(JOBS["8B_8gpus"], engines=engines, interval_tokens=32),
+            lambda context, seed, weights: [*range(len(context), seed - 1), 0],
+        )
+        given = pool, pool.changes, pool.events, 600, 32, {"policy": {0}}
+        self.router = Router(*given, installing=pool.installing)
+        self._prompts = itertools.count(1)
+
+    async def publish(self, *install_s):
+        self._publishing = asyncio.create_task(self.pool.publish(install_s))
+        await asyncio.sleep(0.01)
+
+    async def ask(self, *lengths, prompt=20, affinity="", interruptible=True, **sampling):
+        """Returns, for each sample, the slots that have written it."""
+        ids, seeds = [next(self._prompts)] * prompt, [prompt + n for n in lengths]
+        sampling["max_new_tokens"] = 16384
+        request = GenerateRequest("r", ids, len(seeds), sampling, seeds, 600, affinity=affinity)
+        samples = await self.router.generate(
+            request, prefixes=prefixes_of(request), interruptible=interruptible
+        )
+        for seed, sample in zip(seeds, samples, strict=True):
+            assert sample.output_ids == [*range(prompt, seed - 1), 0]
+            starts, ends, _ = zip(*sample.sources, strict=True)
+            assert (*starts, seed - prompt) == (0, *ends)
+        return [[int(by[len("engine-")]) for _, _, by in s.sources] for s in samples]
+
+    @property
+    def troubles(self):
+        return [e for e in self.pool.events.events if e["kind"] in ("move", "fault", "warn")]
+
+
+@virtual
+async def test_a_late_engine_takes_over_running_samples_without_a_fault():
+    serving = Serving()
+    await serving.publish(0, 5)
+    slots = await serving.ask(*[2000] * 8)
+    assert (moved := slots.count([0, 1])) + slots.count([0]) == 8
+    router, (early, late) = serving.router, serving.pool.models
+    assert (router.moved_samples, router.continued_tokens, router.wasted_tokens) == (moved, 0, 0)
+    assert late.decoded_tokens > 3000
+    assert router.reprefilled_tokens == late.prefilled_tokens > 0
+    assert early.decoded_tokens + late.decoded_tokens == 8 * 2000
+    assert not (serving.troubles or early.running or late.running)
+    assert [router._balancer.load(engine) for engine in serving.pool.engines] == [0, 0]
+
+
+@pytest.mark.parametrize(
+    "reason", [{"frequency_penalty": 0.5}, {"stop": ["END"]}, {"interruptible": False}]
+)
+@virtual
+async def test_a_sample_that_would_change_is_not_moved(reason):
+    serving = Serving()
+    await serving.publish(0, 5)
+    assert await serving.ask(*[2000] * 8, **reason) == [[0]] * 8
+    assert serving.pool.models[0].aborts == 0
+
+
+@pytest.mark.parametrize(
+    ("length", "keys", "engines"),
+    [(2000, {}, 4), (50, {}, 1), (2000, {"prompt": 4000}, 1), (2000, {"affinity": "a"}, 1)],
+)
+@virtual
+async def test_a_group_is_split_only_if_decoding_outweighs_its_prompt(length, keys, engines):
+    serving = Serving(4)
+    await serving.publish(0, 0, 0, 0)
+    await serving.ask(length)
+    assert len({slots[0] for slots in await serving.ask(*[length] * 8, **keys)}) == engines
+
+
+@virtual
+async def test_queued_groups_move_whole_and_are_prefilled_once():
+    serving = Serving()
+    await serving.publish(0, 0)
+    serving.pool.engines[1].suspect("a probe failed")
+    asking = asyncio.gather(*(serving.ask(*[40] * 4, prompt=8000) for _ in range(16)))
+    await asyncio.sleep(0.5)
+    serving.pool.engines[1].clear_suspicion("it answers")
+    groups = await asking
+    assert groups.count([[0]] * 4) + groups.count([[1]] * 4) == 16
+    assert groups.count([[1]] * 4) >= 6
+    assert sum(model.prefilled_tokens for model in serving.pool.models) == 16 * (8000 + 3)
+    assert not serving.troubles
+
+
+@virtual
+async def test_a_sample_stays_if_its_engine_refuses_every_abort():
+    async def refuses(request_id, timeout_s):
+        asked.append(request_id)
+        raise EngineRefused(401, "Unauthorized")
+
+    serving, asked = Serving(), []
+    serving.pool.models[0].abort = refuses
+    await serving.publish(0, 5)
+    assert await serving.ask(*[2000] * 8) == [[0]] * 8
+    assert 4 <= len(asked) <= 16 and not serving.troubles
+
+
+@virtual
+async def test_a_prompt_that_hangs_its_engine_reaches_no_other():
+    serving = Serving(4)
+    await serving.publish(0, 0, 0, 0)
+    await serving.ask(2000)
+    for model in serving.pool.models:
+        model.paused = True
+    asking = asyncio.create_task(serving.ask(*[2000] * 8))
+    await asyncio.sleep(60)
+    assert [len(model.queue) for model in serving.pool.models] == [2, 0, 0, 0]
+    asking.cancel()
+
+
+@virtual
+async def test_a_deadly_sample_is_convicted_although_its_siblings_advance():
+    serving = Serving(8)
+    pool = serving.pool
+    await serving.publish(*[0] * 8)
+    await serving.ask(2000)
+    asking, replacements = asyncio.create_task(serving.ask(8001, 8000, 8000)), []
+    while not asking.done():
+        await asyncio.sleep(0.01)
+        for engine in pool.engines:
+            if any(a.end == 8021 and a.length > 500 for a in engine.client.running):
+                replacements.append(asyncio.create_task(pool.kill_and_replace(engine.slot, 0)))
+    with pytest.raises(RequestFailed, match="crashes or hangs"):
+        await asking
+    await asyncio.gather(*replacements)
+    assert len(replacements) == 4
+    assert not any(e.in_flight or e.client.running for e in pool.engines)
+
+
+@pytest.mark.parametrize("slowdown", [1, 3])
+@virtual
+async def test_a_slow_engine_is_named_and_emptied_within_a_long_step(slowdown):
+    serving = Serving(4)
+    await serving.publish(0, 0, 0, 0)
+    serving.pool.models[0].slowdown = slowdown
+    groups = await asyncio.gather(*(serving.ask(16000, 15000, 3000) for _ in range(4)))
+    assert {e["subject"] for e in serving.troubles} == ({"engine-0"} if slowdown > 1 else set())
+    assert any(slots[-1] == 0 for group in groups for slots in group[:2]) == (slowdown == 1)
+
+
+@virtual
+async def test_idle_time_counts_only_while_another_engine_generates():
+    serving = Serving(4)
+    await serving.publish(0, 0, 0, 0)
+    await asyncio.sleep(100)
+    await serving.ask(1000)
+    await asyncio.sleep(100)
+    idle, busy_s = serving.router.idle_time, serving.pool.models[0].busy_s
+    assert (idle.engine_s, idle.idle_engine_s) == pytest.approx((4 * busy_s, 3 * busy_s))
