@@ -1,20 +1,20 @@
-"""python tests/simulation FIRST [END]: run these seeds. A single one prints its events."""
+"""python tests/simulation [generation] FIRST [END]: run these seeds. One prints its events."""
 
 import sys
 import time
 import traceback
 from collections import Counter
+from importlib import import_module
 from pathlib import Path
 
 
-def main(first, end=None):
-    from simulation.scenario import Scenario
-    from simulation.world import World
-
+def main(package, first, end=None):
+    scenario_of = import_module(f"{package}.scenario").Scenario.of
+    world_of = import_module(f"{package}.world").World
     seeds, failed, seen = range(first, end or first + 1), [], Counter()
     began_s = time.process_time()
     for seed in seeds:
-        world, problem = World(Scenario.of(seed)), ""
+        world, problem = world_of(scenario_of(seed)), ""
         try:
             world.run()
         except Exception as error:
@@ -31,5 +31,7 @@ def main(first, end=None):
 
 
 if __name__ == "__main__":
-    sys.path[:1] = [str(Path(__file__).parents[1] / name) for name in ("", "support", "fakes")]
-    sys.exit(main(*map(int, sys.argv[1:])))
+    tests = Path(__file__).resolve().parents[1]
+    sys.path[:1] = map(str, (tests, tests / "support", tests / "fakes", tests.parent))
+    part = [sys.argv.pop(1)] if sys.argv[1:2] == ["generation"] else []
+    sys.exit(main(".".join(["simulation", *part]), *map(int, sys.argv[1:])))

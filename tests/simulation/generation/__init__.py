@@ -1,0 +1,1 @@
+"""Rollout and serving in virtual time. docs/internals/simulation.md describes it."""
