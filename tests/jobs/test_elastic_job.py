@@ -6,6 +6,7 @@ import httpx
 import pytest
 from job_run import Job
 
+from torchtitan_rl_ft.chaos.faults import slowed
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
@@ -16,6 +17,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 ENDLESS = ("--training.steps", "100000")
 ONLY_A_LAST_SAVE = ("--checkpoint.interval", "100000", "--rollout.retain_ttl", "0")
 ONE_ENGINE = ("--rollout.engines", "1")
+STREAMED = ("--rollout.max_response_tokens", "16", "--rollout.stream_interval_tokens", "2")
 
 SOURCES = """
 from torchtitan_rl_ft.rollout.tasks.sorting import SortDigits
@@ -89,7 +91,7 @@ def assert_last_commit_saved(job):
 
 @pytest.mark.ci
 def test_a_broken_group_is_parked_and_the_job_is_scaled(job):
-    job.start(*ENDLESS, *ONE_ENGINE, "--recovery.parked_retry_s", "3600")
+    job.start(*ENDLESS, *ONE_ENGINE, *STREAMED, "--recovery.parked_retry_s", "3600")
     wait_for_step_with(job, participants=2)
     kill_repeatedly(job, "trainer-1", 4)
     wait_for_step_with(job, participants=1, degraded=1)
@@ -108,6 +110,10 @@ def test_a_broken_group_is_parked_and_the_job_is_scaled(job):
     assert grown.stdout == "engines: 1 -> 2\nreplica groups: 2 -> 3\nretrying trainer-1\n"
     wait_for_step_with(job, participants=3, degraded=0)
     job.wait_event(Kind.TRANSITION, subject="engine-1", new="serving")
+    with slowed(job.process_of("engine-0"), 0.9):
+        job.wait_for(lambda: any(m.get("engines/moved_samples") for m in job.metrics()), "a move")
+    use = json.loads(job.command("report", str(job.folder.path), "--json").stdout)["engine_use"]
+    assert use["moved_samples"] and 0 < use["idle_fraction"] < 1
 
     faults = status(job)["faults"]
     assert scale(job, "--replica-groups", "1", "--engines", "1").returncode == 0
