@@ -16,7 +16,6 @@ nor the engine's weights gain less reward than with the release.
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -47,7 +46,7 @@ FILES = "--export.final false --rollout.weight_transport disk --rollout.retain_t
 def measure(folder: Path, arguments: Sequence[str], side: str) -> Run:
     from benchmarks.common.learning.sorting_scores import scores  # imports transformers
 
-    package = _release(folder / "release") if side == "before" else None
+    package = example_job.package_of(RELEASE, folder / "release") if side == "before" else None
     steps = example_job.resolved(arguments, CONFIG).get("training.steps")
     outputs = [*FILES.split(), f"--checkpoint.interval={steps}"]
     run = example_job.run(
@@ -56,13 +55,6 @@ def measure(folder: Path, arguments: Sequence[str], side: str) -> Run:
     if not run.problems:
         run.scores = scores(folder / "job" / "run", steps)
     return run
-
-
-def _release(folder: Path) -> Path:
-    folder.mkdir(parents=True)
-    command = ["git", "-C", str(series.ROOT), "archive", RELEASE, "torchtitan_rl_ft"]
-    subprocess.run(["tar", "-xC", folder], input=subprocess.check_output(command), check=True)
-    return folder
 
 
 def gain(run: Run, weights: str) -> float:

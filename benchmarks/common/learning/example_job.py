@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
+import subprocess
 import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from benchmarks import ROOT
 from benchmarks.common.learning.record import Evaluation, Kill, Run, Step
 from benchmarks.common.live.driver import PRETRAINED, SUPERVISOR, Job, TimedJob, injecting
 from benchmarks.common.live.trace import TraceFault
@@ -32,6 +34,14 @@ DEATH_S = 5.0
 def resolved(arguments: Sequence[str], config: str = PRETRAINED) -> Resolved:
     """The job's configuration with these arguments. Raises ConfigError."""
     return resolve(["--job.config_file", config, *arguments])
+
+
+def package_of(commit: str, folder: Path) -> Path:
+    """Extract torchtitan_rl_ft as of `commit` into the new `folder`, for `run`."""
+    folder.mkdir(parents=True)
+    command = ["git", "-C", str(ROOT), "archive", commit, "torchtitan_rl_ft"]
+    subprocess.run(["tar", "-xC", folder], input=subprocess.check_output(command), check=True)
+    return folder
 
 
 def run(
