@@ -3,7 +3,8 @@
 It prefills the first queued sample if that fits in the cache. Otherwise it decodes all running
 samples, and one timer covers all passes up to the next message. When the cache is full, the sample
 with the shortest output is retracted: it returns to the queue, and is prefilled again later.
-Requests and messages take no time. Images, scoring and stop strings are not modelled.
+Requests and messages take no time. Images, scoring, stop strings, and the separate prefill of a
+request for several unseeded samples are not modelled.
 """
 
 from __future__ import annotations

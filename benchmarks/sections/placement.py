@@ -34,17 +34,17 @@ def placement(r: Result) -> list[str]:
         f"""**The engines are a model** of SGLang on H100s, with a finite prefix cache and costs for
         each pass and prefill. Requests take no time, and long answers stream every 256 tokens. The
         router is real, and runs in virtual time. Lengths are assumed: log-normal, and alike within
-        a prompt group. The table gives the mean seconds of generation over
+        a prompt group, as they were when the router was tuned. The table gives the mean seconds of generation over
         {count(r.figures["seeds"], "seed")} that the router was not tuned on. Each step has a new
-        batch.""",
+        batch. An async job runs several batches, and is timed until its last group starts.""",
         "\n".join(markdown_table(("job", "step", "before", "slime's way", "now", "bound"), rows)),
         f"""*Before* is commit {r.figures["before"]}, which gave each group to one engine. *Slime's
         way* is our own code: it waits for all installs, and sends each sample to the engine with
         the fewest requests. The *bound* assumes an even load, free prefill and no trouble. *Late*:
         three quarters of the engines install 5 to 21 s late. *Killed*: an eighth are away for a
-        minute. *Slow*: one runs at half speed.""",
+        minute. *Slow*: one runs at a third of its speed.""",
         f"""Without trouble, 8B on 64 GPUs generates {r.value("8B_64gpus/speedup"):.2f} times as
         fast as before ({r.verdict("8B_64gpus/speedup")}). With two other distributions of lengths,
-        the first three jobs take {span(others, ".2f")} times the bound, also with late or killed
-        engines.""",
+        on which the router was not tuned, the first three jobs take {span(others, ".2f")}
+        times the bound, also with late or killed engines.""",
     ]

@@ -149,3 +149,9 @@ def test_a_job_that_uses_no_gpus_is_planned_for_the_cpu(capsys):
     assert "job.use_gpus is false" in check(capsys, "rl_ft.toml", "--quick", "--gpus=1")
     said = check(capsys, "rl_ft.toml", "--quick", "--gpus=1", "--job.use_gpus", code=2)
     assert "needs 4 GPUs" in said
+
+
+def test_check_names_a_limit_on_groups_that_has_grown(capsys):
+    job = "rl_ft.toml", "--rollout.engines=4", "--rl.groups_per_step=200"
+    assert "up to 128 prompt groups are generated at a time" in check(capsys, *job)
+    assert "at a time" not in check(capsys, *job, "--rollout.max_concurrent_groups=64")

@@ -292,3 +292,19 @@ def test_transfers_count_between_nodes():
     assert tcp.time(nodes).transfer_s == pytest.approx(2 * 8e9 * 8 / 25e9)
     assert rdma.time(nodes).transfer_s == pytest.approx(tcp.time(nodes).transfer_s / 8)
     assert tcp.time({"trainer-0": ["a"], "engine-0": ["a"]}).transfer_s == 0
+
+
+def test_more_engines_than_groups_help_only_if_samples_are_spread():
+    def seconds(engines, *keys):
+        sizes = "--rl.groups_per_step=2", f"--rollout.engines={engines}"
+        return Engine(*sizes, *keys, gib=80).time().generation_s
+
+    long, whole = "--rollout.max_response_tokens=16384", "--rollout.router=smg"
+    short = "--rollout.max_prompt_tokens=8192", "--rollout.max_response_tokens=64"
+    moved = "--rollout.max_prompt_tokens=2048", "--rollout.max_response_tokens=4096"
+    seeded = '--rollout.engine_args=["--enable-deterministic-inference"]'
+    assert seconds(8, *short) == pytest.approx(seconds(2, *short))
+    assert seconds(8, *moved) < seconds(2, *moved)
+    assert seconds(8, *moved, seeded) == pytest.approx(seconds(2, *moved, seeded))
+    assert seconds(8, long, whole) == pytest.approx(seconds(2, long, whole))
+    assert seconds(8, long) < seconds(2, long, whole) < seconds(2, long)  # the repeated prefill

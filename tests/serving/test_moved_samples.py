@@ -14,6 +14,7 @@ from torchtitan_rl_ft.engines.client import EngineRefused
 from torchtitan_rl_ft.samples import GenerateRequest, RequestFailed
 from torchtitan_rl_ft.serving.sampling.affinity import prefixes_of
 from torchtitan_rl_ft.serving.sampling.router import Router
+from torchtitan_rl_ft.serving.sampling.suspects import Isolation
 
 
 def virtual(test):
@@ -36,10 +37,10 @@ class Serving:
         self._publishing = asyncio.create_task(self.pool.publish(install_s))
         await asyncio.sleep(0.01)
 
-    async def ask(self, *lengths, prompt=20, affinity="", interruptible=True, **sampling):
+    async def ask(self, *lengths, prompt=20, affinity="", interruptible=True, **given):
         """Returns, for each sample, the slots that have written it."""
         ids, seeds = [next(self._prompts)] * prompt, [prompt + n for n in lengths]
-        sampling["max_new_tokens"] = 16384
+        sampling = {"max_new_tokens": 16384, **given}
         request = GenerateRequest("r", ids, len(seeds), sampling, seeds, 600, affinity=affinity)
         samples = await self.router.generate(
             request, prefixes=prefixes_of(request), interruptible=interruptible
@@ -134,23 +135,101 @@ async def test_a_prompt_that_hangs_its_engine_reaches_no_other():
     asking.cancel()
 
 
+@pytest.mark.parametrize(("engines", "siblings"), [(8, 2), (8, 7), (4, 7), (8, 15)])
 @virtual
-async def test_a_deadly_sample_is_convicted_although_its_siblings_advance():
-    serving = Serving(8)
+async def test_a_deadly_sample_is_convicted_although_its_siblings_advance(engines, siblings):
+    serving = Serving(engines)
     pool = serving.pool
-    await serving.publish(*[0] * 8)
+    await serving.publish(*[0] * engines)
     await serving.ask(2000)
-    asking, replacements = asyncio.create_task(serving.ask(8001, 8000, 8000)), []
+    asking, replacements = asyncio.create_task(serving.ask(8001, *[16000] * siblings)), []
     while not asking.done():
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(0.02)
         for engine in pool.engines:
             if any(a.end == 8021 and a.length > 500 for a in engine.client.running):
                 replacements.append(asyncio.create_task(pool.kill_and_replace(engine.slot, 0)))
     with pytest.raises(RequestFailed, match="crashes or hangs"):
         await asking
     await asyncio.gather(*replacements)
-    assert len(replacements) == 4
+    assert len(replacements) <= 4
     assert not any(e.in_flight or e.client.running for e in pool.engines)
+
+
+@virtual
+async def test_a_request_that_hangs_one_rank_of_each_engine_is_withdrawn_once():
+    def hanging(model):
+        async def generate(body, take, timeout_s):
+            if len(body["input_ids"][0]) != 21:
+                return await sound(body, take, timeout_s)
+            reached.append(model.name)
+            await asyncio.Event().wait()
+
+        sound, model.generate = model.generate, generate
+
+    serving, reached = Serving(4), []
+    await serving.publish(0, 0, 0, 0)
+    for model in serving.pool.models:
+        hanging(model)
+    on_other_ranks = asyncio.gather(*(serving.ask(4000, interruptible=False) for _ in range(4)))
+    await asyncio.sleep(0.1)
+    asking = asyncio.create_task(serving.ask(*[100] * 8, prompt=21))
+    await asyncio.sleep(0.01)
+    # Its engine always seems the slowest.
+    serving.router._dispatcher._weight = lambda e: 1 + 9 * (e.name == reached[-1])
+    await on_other_ranks
+    assert len(reached) == 2
+    asking.cancel()
+
+
+@virtual
+async def test_samples_that_move_to_a_hung_engine_are_retried_normally():
+    serving = Serving()
+    await serving.publish(0, 5)
+    asking = asyncio.gather(*(serving.ask(*[2000] * 4) for _ in range(4)))
+    await asyncio.sleep(4)
+    serving.pool.models[1].resume = lambda timeout_s: asyncio.sleep(0)
+    await asyncio.sleep(3)
+    assert serving.pool.models[1].queue
+    serving.pool.models[0].paused = True  # or the suspects would be cleared at once
+    replacing = asyncio.create_task(serving.pool.kill_and_replace(1, 0))
+    await asyncio.sleep(1)
+    assert {suspect.isolation for suspect in serving.router._suspects.values()} == {Isolation.NONE}
+    await serving.pool.models[0].resume(1)
+    await asyncio.gather(asking, replacing)
+
+
+@pytest.mark.parametrize(("length", "limit"), [(2000, 16384), (16384, 2000)])
+@virtual
+async def test_an_abort_in_a_speculative_pass_adds_nothing_beyond_the_end(length, limit):
+    """SGLang checks none of the tokens that it accepts in that pass."""
+
+    def overrun(rid, timeout_s):
+        answer = next(a for a in early.running if a.rid == rid)
+        answer._tokens.extend([7, 7])
+        answer.length, answer.aborted = answer.end + 1, True
+        early._wake()
+        return asyncio.sleep(0)
+
+    serving = Serving()
+    early, early.abort = serving.pool.models[0], overrun
+    await serving.publish(0, 5)
+    request = GenerateRequest("r", [1] * 20, 8, {"max_new_tokens": limit}, [20 + length] * 8, 600)
+    samples = await serving.router.generate(request)
+    assert serving.router.wasted_tokens
+    end = ("stop", 0) if length < limit else ("length", 2019)
+    assert {(s.finish_reason, s.output_ids[-1]) for s in samples} == {end}
+    assert {(len(s.output_ids), s.sources[-1][1]) for s in samples} == {(2000, 2000)}
+
+
+@virtual
+async def test_a_short_request_does_not_wait_for_a_slow_install():
+    serving = Serving()
+    await serving.publish(0, 120)
+    long = asyncio.create_task(serving.ask(*[8000] * 8))
+    await asyncio.sleep(1)
+    async with asyncio.timeout(1):
+        await asyncio.gather(serving.ask(16, max_new_tokens=16), serving.ask(40))
+    await long
 
 
 @pytest.mark.parametrize("slowdown", [1, 3])
@@ -173,3 +252,12 @@ async def test_idle_time_counts_only_while_another_engine_generates():
     await asyncio.sleep(100)
     idle, busy_s = serving.router.idle_time, serving.pool.models[0].busy_s
     assert (idle.engine_s, idle.idle_engine_s) == pytest.approx((4 * busy_s, 3 * busy_s))
+
+
+@virtual
+async def test_an_engine_that_installs_late_counts_as_idle():
+    serving = Serving()
+    await serving.publish(0, 100)
+    await serving.ask(1000)
+    idle, busy_s = serving.router.idle_time, serving.pool.models[0].busy_s
+    assert (idle.engine_s, idle.idle_engine_s) == pytest.approx((2 * busy_s, busy_s))

@@ -77,12 +77,8 @@ async def test_a_request_with_little_time_leaves_the_line() -> None:
     busy = ScriptedEngine(0, answers, in_flight=2)
     pool: Any = SimpleNamespace(servers=lambda group: [busy])
     router = Router(pool, Changes(), EventList(), 60, 4, {"policy": {EOS}}, installing=lambda _: 1)
-    patient, hurried = (
-        asyncio.create_task(
-            router.generate(GenerateRequest("r", [1, 1], 1, {"max_new_tokens": 2}, [1], timeout_s))
-        )
-        for timeout_s in (600.0, 0.5)
-    )
+    long = (GenerateRequest("r", [1, 1], 1, {"max_new_tokens": 8}, [1], s) for s in (600.0, 0.5))
+    patient, hurried = (asyncio.create_task(router.generate(r, interruptible=False)) for r in long)
     assert len(await hurried) == 1
     assert not patient.done()
     patient.cancel()

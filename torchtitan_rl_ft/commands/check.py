@@ -14,6 +14,7 @@ from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus, visible_gpus
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.job.transport import KEY as TRANSPORT
 from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.planning import concurrency
 from torchtitan_rl_ft.planning.disk import disk_uses
 from torchtitan_rl_ft.planning.engine_options import FILL
 from torchtitan_rl_ft.planning.fit import UNKNOWN_MEMORY
@@ -131,6 +132,11 @@ def _plan_text(start: Start) -> str:
 
 
 def _estimates(start: Start) -> Iterator[str]:
+    if (groups := concurrency.peak_groups(start.job)) > start.job.get(concurrency.KEY):
+        yield (
+            f"up to {groups:,} prompt groups are generated at a time, because {concurrency.KEY} "
+            "is not set and grows with the engines"
+        )
     if start.size is None:
         return
     layout = start.cluster

@@ -115,6 +115,7 @@ class EngineOptions:
         self._given = SGLangArguments.if_readable(words) or SGLangArguments([])
         self._colocated = rollout.placement == "colocated"
         self.neighbor_bytes = IDLE_TRAINER if self._colocated else 0
+        self.seeded = self._has(*_SEEDED)
         self.sharding = Sharding.of(words)
         self.item_bytes = item_bytes(self._given.value("--dtype"))
         self.token_bytes = self.sharding.token_values(model) * self.item_bytes if model else 0
@@ -124,7 +125,7 @@ class EngineOptions:
     def arguments(self, gpu_bytes: int) -> list[str]:
         found = []
         # The trainer's head is in float32 too, but SGLang has no batch-invariant kernel for it.
-        if not self._has(*_SEEDED):
+        if not self.seeded:
             found.append("--enable-fp32-lm-head")
         if self.releases_graphs and not self._has(*_PREFILL_GRAPHS):
             found.append("--disable-prefill-cuda-graph")  # these cannot be released

@@ -13,6 +13,10 @@ COMPUTED_TOKEN = 1000
 SPLIT_OVERHEAD = 0.03
 """The most that splitting a prompt group may add to the cost of its samples."""
 
+MAX_PREFILL = 4
+"""A move's prefill may cost at most this many times the decoding that it takes off the source.
+Otherwise the sample might gain, but the batch would not."""
+
 
 def pass_cost(samples: int, context_tokens: float) -> float:
     """What `samples` with `context_tokens` in all add to each forward pass: their *load*."""
@@ -27,3 +31,8 @@ def splitting_pays(prompt_tokens: float, answer_tokens: float) -> bool:
     """Whether to spread a prompt's samples over engines, although each must prefill the prompt."""
     decoding = answer_tokens * pass_cost(1, prompt_tokens + answer_tokens / 2)
     return prefill_cost(prompt_tokens) <= SPLIT_OVERHEAD * decoding
+
+
+def moving_pays(prompt_tokens: float, answer_tokens: float) -> bool:
+    """Whether a sample that has just begun would move from a crowded engine to an idle one."""
+    return prefill_cost(prompt_tokens) <= MAX_PREFILL * answer_tokens * pass_cost(1, prompt_tokens)

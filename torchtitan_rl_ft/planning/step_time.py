@@ -17,6 +17,8 @@ from torchtitan_rl_ft.planning.concurrency import training_groups
 from torchtitan_rl_ft.planning.context_degrees import DEGREE as CONTEXT_DEGREE
 from torchtitan_rl_ft.planning.engine_options import FILL, mean_context
 from torchtitan_rl_ft.planning.job_plan import JobPlan, Nodes
+from torchtitan_rl_ft.planning.model_sizes import image_tokens
+from torchtitan_rl_ft.planning.sample_costs import moving_pays, splitting_pays
 from torchtitan_rl_ft.planning.shared_memory import published_dtype
 from torchtitan_rl_ft.platform import fla_package
 
@@ -90,15 +92,19 @@ def _generation_s(
     gpu_bytes: int,
     engines: int,
 ) -> float:
-    """One engine's time for an even share of a batch."""
+    """The busiest engine's time for its share of a batch."""
     rl, rollout = job.sections.rl, job.sections.rollout
-    samples, context = rl.groups_per_step * rl.samples_per_prompt / engines, mean_context(rollout)
+    groups, (splits, moves) = training_groups(job), _spreading(job, model, engine.options.seeded)
+    parts = min(engines, rl.samples_per_prompt) if splits else 1  # each prefills the prompt
+    units = groups * (rl.samples_per_prompt if splits or moves else 1)
+    share = math.ceil(units / engines) / units
+    samples, context = rl.groups_per_step * rl.samples_per_prompt * share, mean_context(rollout)
     longest, weights = rollout.max_response_tokens, engine.device["weights"]
     room = min(engine.cache_tokens(gpu_bytes) / context, engine.most_requests(gpu_bytes))
-    running = max(1, min(training_groups(job) * rl.samples_per_prompt / engines, room))
+    running = max(1, min(groups * rl.samples_per_prompt * share, room))
     tokens = samples * FILL * longest
     passes, prefilled = tokens / running, FILL * rollout.max_prompt_tokens * rl.groups_per_step
-    prefilled /= engines
+    prefilled *= math.ceil(groups * parts / engines) / groups
     if rl.mode == "async":  # the longest response runs beside later batches, and through installs
         passes = max(passes, longest / max(1, rl.max_policy_age))
         prefilled += 0 if rollout.pause_mode == "in_place" else tokens / passes * context
@@ -108,6 +114,16 @@ def _generation_s(
     read += tokens * (context * engine.token_bytes + 2 * engine.options.state_bytes)
     prefill = 2 * model.used_by(1) * prefilled / engine.options.sharding.shards
     return read / BYTES_PER_S + prefill / FLOPS + weights / INSTALL_BYTES_PER_S
+
+
+def _spreading(job: Resolved, model: ModelSize, seeded: bool) -> tuple[bool, bool]:
+    """Whether serving splits a prompt group when it arrives, and whether it moves its samples."""
+    rollout = job.sections.rollout
+    if rollout.router == "smg" or rollout.max_response_tokens <= rollout.stream_interval_tokens:
+        return False, False
+    lengths = FILL * rollout.max_prompt_tokens, FILL * rollout.max_response_tokens
+    shares_more = job.sections.environment.key or image_tokens(job, model)
+    return not shares_more and splitting_pays(*lengths), not seeded and moving_pays(*lengths)
 
 
 def transfer_rounds(nodes: Nodes) -> int:

@@ -51,9 +51,6 @@ class EngineCheck:
         started_s = clock.real()
         try:
             await self._serving.check(self._timeout_s)
-            if self._on_usage is not None:
-                with contextlib.suppress(GenerationFailed):  # serving of 0.4.0 lacks the route
-                    self._on_usage(await self._serving.take_usage())
         except (ServingUnavailable, GenerationFailed) as e:
             ev.emit(self._events, ev.Warn, cause=f"engines not checked: {e}")
         if (rollout := self._colocated) is not None:
@@ -63,6 +60,10 @@ class EngineCheck:
                 )
             except (ServingUnavailable, GenerationFailed) as e:
                 ev.emit(self._events, ev.Warn, cause=f"memory of engines not released: {e}")
+        if self._on_usage is not None:
+            # Serving of 0.4.0 lacks the route. What a call misses counts toward the next batch.
+            with contextlib.suppress(ServingUnavailable, GenerationFailed):
+                self._on_usage(await self._serving.take_usage())
         self.took_s = clock.real() - started_s
 
     def poll(self, background: Background) -> bool:

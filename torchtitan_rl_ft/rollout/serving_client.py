@@ -144,7 +144,7 @@ class ServingClient:
         return (await self._call(request, timeout_s + CHECK_GRACE_S)).retired
 
     async def take_usage(self) -> Usage:
-        return await self._call(TakeUsage(), GRACE_S)
+        return await self._call(TakeUsage(), CHECK_GRACE_S)
 
     async def examine(self, request: Examine) -> Examined:
         return await self._call(request, request.timeout_s + GRACE_S)

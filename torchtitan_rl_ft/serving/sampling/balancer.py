@@ -5,7 +5,8 @@ the router continues the sample on the target. If the abort is lost, the sample 
 
 *Queued* samples have no id to abort, so their request is withdrawn by closing its connection. That
 waits for the engine's next token of any request. A prompt that has hung its engine thus stays there
-and is blamed, instead of hanging the next one.
+and is blamed, instead of hanging the next one. A data-parallel engine sends tokens although one of
+its ranks hangs, so a request is withdrawn only once.
 """
 
 from __future__ import annotations
@@ -145,9 +146,12 @@ class Balancer:
                 continue
             if not waits:
                 yield from self._running(attempt)
-            # A token of a pair says nothing about its prefill engine.
-            elif len(attempt.destination.engines) == 1 and (attempt, None) not in self._moving:
+            elif self._may_withdraw(attempt):
                 yield self._queued(attempt, first=queue == 1)
+
+    def _may_withdraw(self, attempt: LaneRequest) -> bool:
+        is_pair = len(attempt.destination.engines) > 1  # its tokens say nothing about its prefill
+        return not (is_pair or attempt.work.was_withdrawn or (attempt, None) in self._moving)
 
     def _running(self, attempt: LaneRequest) -> Iterator[Movable[Samples]]:
         work = attempt.work
@@ -159,11 +163,12 @@ class Balancer:
                 yield Movable((attempt, leg), 1, pass_cost(1, context), context, remaining)
 
     def _queued(self, attempt: LaneRequest, *, first: bool) -> Movable[Samples]:
-        """Moving costs no prefill, unless the engine has begun it, as for the `first` in its queue,
-        or has the earlier turns of an episode."""
+        """Moving costs no prefill, unless the engine may have begun it, as for the `first` in its
+        queue and for forked samples, or has the earlier turns of an episode."""
         work, samples = attempt.work, len(attempt.legs)
         tokens = sum(len(leg.draft.output_ids) for leg in attempt.legs)
-        prefill = len(work.request.input_ids) + tokens if first or work.request.affinity else 0
+        begun = first or attempt.forked or work.request.affinity
+        prefill = len(work.request.input_ids) + tokens if begun else 0
         load = pass_cost(samples, attempt.context_tokens)
         remaining = self._remaining(work, tokens / samples)
         return Movable((attempt, None), samples, load, prefill, remaining)

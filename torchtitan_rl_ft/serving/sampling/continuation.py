@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.engines.image_files import ImageFiles
+from torchtitan_rl_ft.engines.samples import Draft
 from torchtitan_rl_ft.models.served_model import text_config
 from torchtitan_rl_ft.samples import Column, GenerateRequest, Sample
 from torchtitan_rl_ft.serving.sampling.progress import stream_limits
@@ -46,12 +47,24 @@ def finish_if_complete(sample: Sample, request: GenerateRequest, stops: Collecti
     the length in the step in which it aborts a request."""
     if sample.finish_reason is not None or not sample.output_ids:
         return
-    rules = request.stop_rules()
-    ends = {*stops, *(rules.stop_token_ids or ())}
-    if not request.sampling.get("ignore_eos") and sample.output_ids[-1] in ends:
+    if sample.output_ids[-1] in _end_tokens(request, stops):
         sample.finish_reason = "stop"
-    elif len(sample.output_ids) >= rules.max_new_tokens:
+    elif len(sample.output_ids) >= request.stop_rules().max_new_tokens:
         sample.finish_reason = "length"
+
+
+def cut_at_end(draft: Draft, request: GenerateRequest, stops: Collection[int], new: int) -> int:
+    """Remove what lies beyond the end of an aborted sample, and return the number of those tokens.
+    With speculative decoding, the unchecked step adds several of the `new` tokens."""
+    ids, ends = draft.output_ids, _end_tokens(request, stops)
+    stopped = (at + 1 for at in range(len(ids) - new, len(ids)) if ids[at] in ends)
+    return draft.cut(min(next(stopped, len(ids)), request.stop_rules().max_new_tokens))
+
+
+def _end_tokens(request: GenerateRequest, stops: Collection[int]) -> Collection[int]:
+    if request.sampling.get("ignore_eos"):
+        return ()
+    return {*stops, *(request.stop_rules().stop_token_ids or ())}
 
 
 class _Input:

@@ -128,7 +128,8 @@ class Dispatcher:
     def _servers(self, group: str) -> list[Server]:
         servers = self._pool.servers(group)
         if group == POLICY:
-            self._balancer.idle_time.servers = servers
+            idle_time = self._balancer.idle_time
+            idle_time.servers, idle_time.installing = servers, self._installing(group)
         return servers
 
     def _lane(self, destination: Destination) -> Lane:
@@ -140,7 +141,7 @@ class Dispatcher:
 
         In sync mode, a whole batch arrives when the first engine is ready. Each engine takes its
         share at once. It takes more only while nothing waits in its queue, and only samples that
-        can move on later.
+        end soon or can move on later.
         """
         group = work.request.group
         self._held.discard(group)
@@ -148,11 +149,11 @@ class Dispatcher:
             return False
         samples = sum(server.in_flight for server in servers) + self._waiting_samples[group]
         share = samples / (len(servers) + late)
-        movable = work.streamed and work.interruptible and self._gateway is None
+        can_leave = (work.interruptible or not work.streamed) and self._gateway is None
         for server in servers:
             if server.in_flight * self._weight(server) < share:
                 return False
-            if movable and not self._lane(server).queued:
+            if can_leave and not self._lane(server).queued:
                 return False
         self._held.add(group)
         return True

@@ -54,6 +54,9 @@ class LaneRequest:
     context_tokens: int = 0
     """Of the samples in flight, each with the prompt."""
     streamed: bool = False
+    forked: bool = False
+    """Whether the prompt is sent once for all samples. SGLang then prefills it on its own, and
+    afterwards puts the samples at the end of its queue."""
     answer: asyncio.Task[None] | None = None
     moves: dict[Leg | None, Move] = field(default_factory=dict)
     """The legs that were asked to move. None stands for the whole attempt."""

@@ -11,16 +11,12 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from torchtitan_rl_ft.planning.sample_costs import prefill_cost
+from torchtitan_rl_ft.planning.sample_costs import MAX_PREFILL, prefill_cost
 
 T = TypeVar("T")
 
 IMBALANCE = 1.25
 """Samples leave an engine only if it has this many times the load of another."""
-
-MAX_PREFILL = 4
-"""A move's prefill may cost at most this many times the decoding that it takes off the source.
-Otherwise the sample might gain, but the batch would not."""
 
 RECENT_ANSWERS = 2048
 

@@ -39,6 +39,7 @@ from torchtitan_rl_ft.serving.gateway.process import LONGEST_REQUEST_S
 from torchtitan_rl_ft.serving.sampling.balancer import Balancer
 from torchtitan_rl_ft.serving.sampling.continuation import (
     can_continue,
+    cut_at_end,
     finish_if_complete,
     request_body,
 )
@@ -175,7 +176,7 @@ class Router:
                 dispatcher.release(attempt)
                 self._pace.request_ended(dispatcher.idle)
         if work.failures:  # the samples that failed have finished
-            self._suspects.pop(work.prompt, None)
+            self._suspects.clear_samples(work.prompt, work.indices)
 
     async def _count_missing(self, work: RoutedWork) -> int:
         if work.stopper:
@@ -184,12 +185,15 @@ class Router:
         return len(work.missing)
 
     def _suspect(self, work: RoutedWork) -> SuspectPrompt | None:
-        """The record of the request's prompt. Raises RequestFailed if the prompt is deadly."""
-        suspect = self._suspects.get(work.prompt)
-        if suspect is not None and suspect.deadly:
+        """The record of the request's prompt, unless only other parts of the request are
+        suspected. Raises RequestFailed if the prompt is deadly."""
+        if (suspect := self._suspects.get(work.prompt)) is None:
+            return None
+        if suspect.deadly:
             self._suspects.refused(suspect)
             raise RequestFailed("the prompt crashes or hangs its engine, also alone", tried=True)
-        return suspect
+        own = any(i in suspect.reached_tokens for i in work.indices)
+        return suspect if own or not work.prompt_was_read else None
 
     async def _may_send(self, work: RoutedWork, attempt: LaneRequest) -> bool:
         """Another request with the same prompt may have changed its isolation during the wait. An
@@ -225,6 +229,7 @@ class Router:
         if not scored and (images or attempt.suspect or attempt.lane.window(self._clock())):
             body["stream"] = True  # others wait for its first token, or for its upload
         attempt.streamed = body["stream"]
+        attempt.forked = len(legs) > 1 and isinstance(body["sampling_params"], dict)
         earlier, error = attempt.suspect.failures if attempt.suspect else 0, None
         try:
             await self._ask(work, attempt, body)
@@ -233,7 +238,7 @@ class Router:
             return self._close_legs(work, attempt)
         except _Withdrawn:
             self.moved_samples += len(legs)
-            work.target = attempt.moves[None].target
+            work.target, work.was_withdrawn = attempt.moves[None].target, True
             return self._close_legs(work, attempt)
         except (EngineRefused, EngineUnreachable, EngineGone, AnswerInvalid) as e:
             work.fault = f"{engine.name}: {e}" if isinstance(e, EngineRefused) else str(e)
@@ -299,7 +304,7 @@ class Router:
         self, work: RoutedWork, attempt: LaneRequest, error: Exception, earlier: int
     ) -> None:
         """Suspect the engine and the prompt, and discard bad tokens. Raises RequestRejected."""
-        engine, lengths = attempt.destination, work.lengths
+        engine, lengths, was_read = attempt.destination, work.lengths, work.prompt_was_read
         if isinstance(error, EngineRefused):
             if 400 <= error.status < 500:
                 if not work.tokens:
@@ -319,7 +324,7 @@ class Router:
                 engine.engines,
                 earlier=earlier,
                 isolated=attempt.isolation is not Isolation.NONE,
-                was_read=attempt.queued < attempt.samples,
+                was_read=was_read,
                 lengths=lengths,
             )
 
@@ -329,7 +334,7 @@ class Router:
         engine, lane, progress = attempt.destination, attempt.lane, work.progress
         heard_s, group = self._dispatcher.heard_s, work.request.group
         measure = self._pace.listen(attempt, len(work.request.input_ids))
-        legs, balancer = list(attempt.legs), self._balancer
+        legs, balancer = list(attempt.legs), self._balancer  # a copy, as a move removes a leg
         if read_before := work.prompt_was_read:
             self._start_rest(work, attempt)
 
@@ -355,8 +360,8 @@ class Router:
             progress.grew(leg.draft)
             if leg.ended:
                 balancer.leg_ended(attempt, leg)
-                if leg in attempt.moves and leg.draft.finish_reason is None:
-                    self._move(work, attempt, leg)
+                if leg.draft.finish_reason is None:
+                    self._aborted(work, attempt, leg, new)
             if attempt.suspect is not None:
                 self._clear_if_past(work, attempt, attempt.suspect)
 
@@ -398,7 +403,8 @@ class Router:
         if earlier := len(leg.draft.output_ids) - leg.tokens:
             self.reprefilled_tokens += max(0, prompt + earlier - leg.cached_tokens)
         elif first and read_before:
-            self.reprefilled_tokens += prompt
+            cached = 0 if attempt.forked else leg.cached_tokens  # a fork finds its own prefill
+            self.reprefilled_tokens += max(0, prompt - cached)
         if first:
             self._start_rest(work, attempt)
         self._dispatcher.started(attempt)
@@ -410,21 +416,26 @@ class Router:
         if rest and self._balancer.may_divide(work):
             self._start(work.split_off(rest))
 
-    def _move(self, work: RoutedWork, attempt: LaneRequest, leg: Leg) -> None:
-        """Continue a sample on its target, now that its engine has aborted it."""
-        self._close_leg(work, attempt, leg)
-        self.moved_samples += 1
-        self._start(work.split_off([attempt.legs.pop(leg)], attempt.moves[leg].target))
+    def _aborted(self, work: RoutedWork, attempt: LaneRequest, leg: Leg, new: int) -> None:
+        """The engine has aborted a sample, with `new` last tokens. If that was for a move, continue
+        the sample on its target."""
+        stops = self._stops[attempt.destination.group.name]
+        self.wasted_tokens += cut_at_end(leg.draft, work.request, stops, new)
+        if leg in attempt.moves:
+            self._close_leg(work, attempt, leg)
+            self.moved_samples += 1
+            self._start(work.split_off([attempt.legs.pop(leg)], attempt.moves[leg].target))
 
     def _clear_if_past(
         self, work: RoutedWork, attempt: LaneRequest, suspect: SuspectPrompt
     ) -> None:
         """A failed engine may have been one message ahead on each sample. Raises _Cleared."""
-        beyond = sum(n - suspect.reached_tokens[i] for i, n in work.lengths.items())
-        if beyond <= self._interval_tokens * attempt.samples:
+        reached = suspect.reached_tokens
+        beyond = [n - reached[i] for i, n in work.lengths.items() if i in reached]
+        if beyond and sum(beyond) <= self._interval_tokens * attempt.samples:
             return
         attempt.suspect = None
-        self._suspects.pop(work.prompt, None)
+        self._suspects.clear_samples(work.prompt, work.indices)
         if attempt.isolation is Isolation.ALONE:
             others = self._dispatcher.waiting[work.request.group, Isolation.ALONE]
             if others and can_continue(work.request.sampling):

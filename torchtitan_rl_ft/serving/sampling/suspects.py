@@ -4,9 +4,9 @@
     one failure, before any token         APART   from other suspects, until its first token
     more failures                         ALONE   on an engine that has just answered a probe
 
-A prompt is cleared when it finishes, or gets past the point of its failures. It is deadly once two
-engines have died while it was their only suspect, the last with nothing else to do. Engines that
-are killed at random hit different suspects, because these take turns.
+A prompt is cleared when it finishes, or when each of its samples that failed gets past that point.
+It is deadly once two engines have died while it was their only suspect, the last with nothing else
+to do. Engines that are killed at random hit different suspects, because these take turns.
 
 A verdict can be wrong, and all episodes of a game may begin with one prompt. So a prompt that has
 finished before takes more deaths, and every verdict expires: the prompt then gets one more trial.
@@ -14,7 +14,7 @@ finished before takes more deaths, and every verdict expires: the prompt then ge
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
@@ -52,8 +52,8 @@ class SuspectPrompt:
     expires_at_refusals: int = FIRST_REFUSALS
     failures: int = 0
     isolation: Isolation = Isolation.NONE
-    reached_tokens: Counter[int] = field(default_factory=Counter)
-    """The most tokens that each of its samples had at a failure, by index."""
+    reached_tokens: dict[int, int] = field(default_factory=dict)
+    """By the index of each sample that is not cleared: the most tokens that it had at a failure."""
     slots: set[int] = field(default_factory=set)
     incidents: set[Incident] = field(default_factory=set)
     trials: list[list[Incident]] = field(default_factory=list)
@@ -84,6 +84,15 @@ class Suspects(dict[Hashable, SuspectPrompt]):
         if len(self._finished) > FINISHED_PROMPTS:
             self._finished.popitem(last=False)
 
+    def clear_samples(self, prompt: Hashable, indices: Iterable[int]) -> None:
+        """These samples are harmless. Their siblings on other engines may not be."""
+        if (suspect := self.get(prompt)) is None:
+            return
+        for index in indices:
+            suspect.reached_tokens.pop(index, None)
+        if not suspect.reached_tokens:
+            del self[prompt]
+
     def refused(self, suspect: SuspectPrompt) -> None:
         """Record that a request was refused because its prompt is deadly."""
         self._excuse(suspect.incidents)
@@ -108,7 +117,8 @@ class Suspects(dict[Hashable, SuspectPrompt]):
         suspect = self.setdefault(prompt, SuspectPrompt(deaths))
         incidents = [engine.incident for engine in engines]
         suspect.failures = max(suspect.failures, min(earlier, suspect.failures) + 1)
-        suspect.reached_tokens |= Counter(lengths)
+        for index, tokens in lengths.items():
+            suspect.reached_tokens[index] = max(tokens, suspect.reached_tokens.get(index, 0))
         suspect.slots.update(engine.slot for engine in engines)
         suspect.incidents.update(incidents)
         if suspect.failures > 1:

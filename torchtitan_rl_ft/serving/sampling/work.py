@@ -66,6 +66,8 @@ class RoutedWork:
     """The samples of this part."""
     target: int | None = None
     """The slot to which it is moving."""
+    was_withdrawn: bool = False
+    """Whether it has moved from a queue before."""
     failures: int = 0
     aborts: int = 0
     fault: str = "no engine serves, or none has room"
