@@ -27,7 +27,7 @@ from benchmarks.placement.loads import JOBS, LENGTHS, LONG
 from benchmarks.placement.steps import TROUBLES
 from benchmarks.report import Aim, finish, options
 
-FIRST_SEED, SEEDS = 1000, 4
+FIRST_SEED, SEEDS = 1000, 3
 
 Trials = dict[str, dict[str, dict[str, list[float]]]]
 """By "job/lengths/step", arm and field of `Outcome`: a value for each seed."""
