@@ -14,7 +14,7 @@ from torchtitan_rl_ft.engines.client import EngineRefused
 from torchtitan_rl_ft.samples import GenerateRequest, RequestFailed
 from torchtitan_rl_ft.serving.sampling.affinity import prefixes_of
 from torchtitan_rl_ft.serving.sampling.router import Router
-from torchtitan_rl_ft.serving.sampling.suspects import Isolation
+from torchtitan_rl_ft.serving.sampling.suspects import Isolation, SuspectPrompt
 
 
 def virtual(test):
@@ -153,6 +153,43 @@ async def test_a_deadly_sample_is_convicted_although_its_siblings_advance(engine
     await asyncio.gather(*replacements)
     assert len(replacements) <= 4
     assert not any(e.in_flight or e.client.running for e in pool.engines)
+
+
+@virtual
+async def test_a_healthy_sample_that_is_hit_twice_does_not_wait_for_its_siblings():
+    async def seconds(kills):
+        serving, now = Serving(4), asyncio.get_running_loop().time
+        pool = serving.pool
+        await serving.publish(0, 0, 0, 0)
+        await serving.ask(2000)
+        began_s, asking = now(), asyncio.create_task(serving.ask(16001, *[16000] * 7))
+        await asyncio.sleep(5)
+        async with asyncio.TaskGroup() as replacements:
+            while kills:
+                await asyncio.sleep(0.02)
+                for engine in pool.servers("policy"):
+                    if any(a.end == 16021 for a in engine.client.running):
+                        replacements.create_task(pool.kill_and_replace(engine.slot, 0))
+                        kills -= 1
+            await asking
+            return now() - began_s
+
+    assert await seconds(kills=2) < 1.2 * await seconds(kills=0)
+
+
+@virtual
+async def test_a_trial_ends_when_the_suspected_sample_does():
+    serving = Serving()
+    await serving.publish(0, 0)
+    suspects = serving.router._suspects
+    suspect = SuspectPrompt(2, failures=2, isolation=Isolation.ALONE, reached_tokens={0: 480})
+    suspects["policy", hash((1,) * 20)] = suspect
+    asking = asyncio.create_task(serving.ask(100, *[8000] * 7))
+    await asyncio.sleep(0.5)
+    assert suspects
+    await asyncio.sleep(2)
+    assert not suspects
+    await asking
 
 
 @virtual

@@ -106,7 +106,7 @@ class Balancer:
 
     def may_divide(self, work: RoutedWork) -> bool:
         """Samples are neither split nor moved while they test a suspected prompt or engine."""
-        return not work.not_finite and work.prompt not in self._suspects
+        return not work.not_finite and self._suspects.about(work) is None
 
     def samples_per_engine(self, work: RoutedWork, engines: int) -> int:
         """How many of its unfinished samples should go to one of so many engines. Images and

@@ -185,15 +185,12 @@ class Router:
         return len(work.missing)
 
     def _suspect(self, work: RoutedWork) -> SuspectPrompt | None:
-        """The record of the request's prompt, unless only other parts of the request are
-        suspected. Raises RequestFailed if the prompt is deadly."""
-        if (suspect := self._suspects.get(work.prompt)) is None:
-            return None
-        if suspect.deadly:
+        """The record of the work's prompt. Raises RequestFailed if the prompt is deadly."""
+        suspect = self._suspects.about(work)
+        if suspect is not None and suspect.deadly:
             self._suspects.refused(suspect)
             raise RequestFailed("the prompt crashes or hangs its engine, also alone", tried=True)
-        own = any(i in suspect.reached_tokens for i in work.indices)
-        return suspect if own or not work.prompt_was_read else None
+        return suspect
 
     async def _may_send(self, work: RoutedWork, attempt: LaneRequest) -> bool:
         """Another request with the same prompt may have changed its isolation during the wait. An
@@ -430,8 +427,8 @@ class Router:
         self, work: RoutedWork, attempt: LaneRequest, suspect: SuspectPrompt
     ) -> None:
         """A failed engine may have been one message ahead on each sample. Raises _Cleared."""
-        reached = suspect.reached_tokens
-        beyond = [n - reached[i] for i, n in work.lengths.items() if i in reached]
+        reached, lengths = suspect.reached_tokens, work.lengths
+        beyond = [lengths[i] - reached[i] for i in work.missing if i in reached]
         if beyond and sum(beyond) <= self._interval_tokens * attempt.samples:
             return
         attempt.suspect = None

@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from torchtitan_rl_ft.engines.engine import Engine, Incident
+from torchtitan_rl_ft.serving.sampling.work import RoutedWork
 
 DEATHS = 2
 DEATHS_AFTER_FINISHING = 8
@@ -75,6 +76,13 @@ class Suspects(dict[Hashable, SuspectPrompt]):
     def __init__(self) -> None:
         self._excuses = 0
         self._finished: OrderedDict[int, None] = OrderedDict()
+
+    def about(self, work: RoutedWork) -> SuspectPrompt | None:
+        """The record of its prompt, unless only other parts of the request are suspected."""
+        suspect = self.get(work.prompt)
+        if suspect is None or suspect.deadly or not work.prompt_was_read:
+            return suspect
+        return suspect if any(i in suspect.reached_tokens for i in work.indices) else None
 
     def finished(self, prompt: Hashable) -> None:
         self._excuses = 0
