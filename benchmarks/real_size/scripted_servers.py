@@ -36,7 +36,7 @@ def _message_template(block: int) -> bytes:
     ids = list(CYCLE[block * STREAM_INTERVAL :][:STREAM_INTERVAL])
     logprobs = np.random.default_rng(block).exponential(0.5, len(ids)).astype(np.float32).tolist()
     meta = {
-        "id": secrets.token_hex(16),
+        "id": "%(id)b",
         "finish_reason": msgspec.Raw(b"%(finish)b"),
         "prompt_tokens": 3,
         "weight_version": "%(version)b",
@@ -54,14 +54,16 @@ def _message_template(block: int) -> bytes:
     return b"data: %b\n\n" % msgspec.json.encode(message | {"index": msgspec.Raw(b"%(index)d")})
 
 
-def _message(index: int, sampling: dict[str, Any], done: int, version: bytes) -> bytes:
+def _message(
+    rid: str, index: int, sampling: dict[str, Any], done: int, version: bytes, aborted: bool
+) -> bytes:
     left, finish = sampling["max_new_tokens"] - done, b"null"
-    if not left:
+    if aborted or not left:
         span = b'{"version":"%b","start":0,"end":%d}' % (version, done)
-        finish = b'{"type":"length"},"weight_versions":[%b]' % span
+        finish = b'{"type":"%b"},"weight_versions":[%b]' % (b"abort" if left else b"length", span)
     block = (sampling["sampling_seed"] - left // STREAM_INTERVAL) % (len(CYCLE) // STREAM_INTERVAL)
     values = {b"index": index, b"done": done, b"version": version, b"finish": finish}
-    return _message_template(block) % values
+    return _message_template(block) % (values | {b"id": rid.encode()})
 
 
 def _checksums(path: str) -> dict[str, str]:
@@ -77,6 +79,7 @@ class Engine:
 
     def __init__(self) -> None:
         self._version, self._path = "default", ""
+        self._aborted: set[str] = set()
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
         fields = msgspec.json.decode(
@@ -88,6 +91,8 @@ class Engine:
                 return await self._stream(request, body["sampling_params"])
             case "/generate":  # a probe
                 return web.json_response({"meta_info": {"id": body["rid"]}})
+            case "/abort_request":
+                self._aborted.add(body["rid"])
             case "/update_weights_from_disk":
                 await _delay(LOAD_S)
                 self._version, self._path = body["weight_version"], body["model_path"]
@@ -99,16 +104,17 @@ class Engine:
         """One write for each sample and message, as in SGLang."""
         period_s = current().samples * STREAM_INTERVAL / current().tokens_per_s
         due_s = time.monotonic() + random.uniform(0, period_s)
-        longest = max(sampling["max_new_tokens"] for sampling in samples)
+        running, done = {secrets.token_hex(16): sample for sample in enumerate(samples)}, 0
         response, version = web.StreamResponse(), self._version.encode()
         with contextlib.suppress(ConnectionError):  # serving has cancelled the request
             await response.prepare(request)
-            for done in range(STREAM_INTERVAL, longest + 1, STREAM_INTERVAL):
+            while running:
                 await asyncio.sleep(max(0.0, due_s - time.monotonic()))
-                due_s += period_s
-                for index, sampling in enumerate(samples):
-                    if done <= sampling["max_new_tokens"]:
-                        await response.write(_message(index, sampling, done, version))
+                due_s, done = due_s + period_s, done + STREAM_INTERVAL
+                for rid, (index, sampling) in list(running.items()):
+                    if (aborted := rid in self._aborted) or done >= sampling["max_new_tokens"]:
+                        del running[rid]
+                    await response.write(_message(rid, index, sampling, done, version, aborted))
             await response.write_eof(b"data: [DONE]\n\n")
         return response
 
