@@ -61,5 +61,5 @@ async def test_a_request_waits_between_the_engines_through_installs(tmp_path, mo
 
 def test_a_decoded_token_does_not_hide_a_hung_prefill_engine() -> None:
     prefill, decode = Mock(client=Mock(url="http://127.0.0.1")), Mock()
-    Pair(prefill, decode).made_progress()
+    Pair(prefill, decode).made_progress(0.0)
     assert decode.made_progress.called and not prefill.made_progress.called

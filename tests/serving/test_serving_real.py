@@ -310,7 +310,7 @@ def router_of_one(client: EngineClient, version: int, told: Callable[[], None]) 
         in_flight=0,
         begin=lambda samples: None,
         end=lambda samples: None,
-        made_progress=told,
+        made_progress=lambda now_s: told(),
         plan=SimpleNamespace(unit=0),
         state=None,
     )

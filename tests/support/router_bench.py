@@ -69,7 +69,7 @@ class ScriptedEngine:
     def end(self, samples: int) -> None:
         self.in_flight -= samples
 
-    def made_progress(self) -> None:
+    def made_progress(self, now_s) -> None:
         self.progress += 1
 
     def suspect(self, reason: str) -> None:

@@ -167,9 +167,9 @@ class Engine:
         self.convicted = True
         return self.mark_dead(reason)
 
-    def made_progress(self) -> None:
+    def made_progress(self, now_s: float) -> None:
         """A token, or a finished answer, of any request is proof of life."""
-        self.history.progress_mono_s = self.history.token_mono_s = clock.now()
+        self.history.progress_mono_s = self.history.token_mono_s = now_s
         self.progressed.set()
 
     def answered_within(self, seconds: float) -> bool:

@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 from torchtitan_rl_ft.config.sections import EngineGroup
 from torchtitan_rl_ft.engines.client import Take
 from torchtitan_rl_ft.engines.engine import Engine
+from torchtitan_rl_ft.liveness import clock
 
 LAST_ROOM = 2**63 - 1
 
@@ -50,9 +51,9 @@ class Pair:
         for engine in self.engines:
             engine.end(samples)
 
-    def made_progress(self) -> None:
+    def made_progress(self, now_s: float) -> None:
         """A decoded token says nothing about the prefill engine, which may have hung since."""
-        self._decode.made_progress()
+        self._decode.made_progress(now_s)
 
     def suspect(self, reason: str) -> None:
         """A failed request does not show which of the two is at fault."""
@@ -110,7 +111,7 @@ class PairedClient:
         body = with_rooms(body, str(self._host), self._port) | {"stream": True}
 
         def prefilled(message: dict[str, Any]) -> None:  # the decode engine repeats its token
-            self._prefill.made_progress()
+            self._prefill.made_progress(clock.now())
 
         def decoded(message: dict[str, Any]) -> None:
             _set_first_version(message["meta_info"], self._version)

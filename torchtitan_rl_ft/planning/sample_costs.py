@@ -6,6 +6,8 @@ context of each running sample and computes one token for it. A prefill computes
 
 from __future__ import annotations
 
+import math
+
 COMPUTED_TOKEN = 1000
 """The cost of computing one token. At the rates of step_time.py, it is about 400 for Qwen3-30B-A3B,
 700 for Qwen3-8B and 1,600 for Qwen3-32B."""
@@ -31,6 +33,12 @@ def splitting_pays(prompt_tokens: float, answer_tokens: float) -> bool:
     """Whether to spread a prompt's samples over engines, although each must prefill the prompt."""
     decoding = answer_tokens * pass_cost(1, prompt_tokens + answer_tokens / 2)
     return prefill_cost(prompt_tokens) <= SPLIT_OVERHEAD * decoding
+
+
+def part_size(samples: int, engines: int) -> int:
+    """How many samples of a split group go to one engine. Each part costs a prefill and a
+    connection, so none is a single sample; moves even out the rest."""
+    return max(2, math.ceil(samples / engines))
 
 
 def moving_pays(prompt_tokens: float, answer_tokens: float) -> bool:

@@ -18,7 +18,7 @@ from torchtitan_rl_ft.planning.context_degrees import DEGREE as CONTEXT_DEGREE
 from torchtitan_rl_ft.planning.engine_options import FILL, mean_context
 from torchtitan_rl_ft.planning.job_plan import JobPlan, Nodes
 from torchtitan_rl_ft.planning.model_sizes import image_tokens
-from torchtitan_rl_ft.planning.sample_costs import moving_pays, splitting_pays
+from torchtitan_rl_ft.planning.sample_costs import moving_pays, part_size, splitting_pays
 from torchtitan_rl_ft.planning.shared_memory import published_dtype
 from torchtitan_rl_ft.platform import fla_package
 
@@ -95,8 +95,9 @@ def _generation_s(
     """The busiest engine's time for its share of a batch."""
     rl, rollout = job.sections.rl, job.sections.rollout
     groups, (splits, moves) = training_groups(job), _spreading(job, model, engine.options.seeded)
-    parts = min(engines, rl.samples_per_prompt) if splits else 1  # each prefills the prompt
-    units = groups * (rl.samples_per_prompt if splits or moves else 1)
+    size = part_size(rl.samples_per_prompt, engines) if splits else rl.samples_per_prompt
+    parts = math.ceil(rl.samples_per_prompt / size)  # each prefills the prompt
+    units = groups * (rl.samples_per_prompt if moves else parts)
     share = math.ceil(units / engines) / units
     samples, context = rl.groups_per_step * rl.samples_per_prompt * share, mean_context(rollout)
     longest, weights = rollout.max_response_tokens, engine.device["weights"]

@@ -80,9 +80,9 @@ class GatewayRoute(EngineClient):
         if self._chosen is not None:
             self._chosen.end(samples)
 
-    def made_progress(self) -> None:
+    def made_progress(self, now_s: float) -> None:
         if self._chosen is not None:
-            self._chosen.made_progress()
+            self._chosen.made_progress(now_s)
 
     def suspect(self, reason: str) -> None:
         """Suspect the engine that answered, or the one that the gateway's error names. A lost

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 
@@ -22,7 +21,7 @@ from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.errors import ENGINE_ERRORS
 from torchtitan_rl_ft.engines.pair import Server
 from torchtitan_rl_ft.engines.samples import Leg
-from torchtitan_rl_ft.planning.sample_costs import pass_cost, splitting_pays
+from torchtitan_rl_ft.planning.sample_costs import part_size, pass_cost, splitting_pays
 from torchtitan_rl_ft.serving.sampling.idle_time import IdleTime
 from torchtitan_rl_ft.serving.sampling.lanes import LaneRequest, Move
 from torchtitan_rl_ft.serving.sampling.placement import (
@@ -116,7 +115,7 @@ class Balancer:
             return missing
         if not splitting_pays(len(request.input_ids), self._remaining(work, work.tokens / missing)):
             return missing
-        return min(missing, math.ceil(request.n / engines))
+        return min(missing, part_size(request.n, engines))
 
     def rebalance(self, group: str, engines: Sequence[EngineLoad]) -> None:
         """Start the moves that pay among the `engines` of a group."""

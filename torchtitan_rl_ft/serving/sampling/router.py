@@ -346,8 +346,8 @@ class Router:
             leg.engine = engine.name
             if new := leg.take(message):
                 self.drawn_tokens += new
-                engine.made_progress()
                 heard_s[group] = lane.heard_s = attempt.heard_s = self._clock()
+                engine.made_progress(attempt.heard_s)
                 measure(leg, new)
                 if attempt.queued and new == leg.tokens:
                     self._first_token(work, attempt, leg, read_before=read_before)
