@@ -37,7 +37,7 @@ def splitting_pays(prompt_tokens: float, answer_tokens: float) -> bool:
 
 def part_size(samples: int, engines: int) -> int:
     """How many samples of a split group go to one engine. Each part costs a prefill and a
-    connection, so none is a single sample; moves even out the rest."""
+    connection, so only the last may be a single sample. Moves even out the rest."""
     return max(2, math.ceil(samples / engines))
 
 

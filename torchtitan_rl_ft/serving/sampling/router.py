@@ -435,7 +435,7 @@ class Router:
         self._suspects.clear_samples(work.prompt, work.indices)
         if attempt.isolation is Isolation.ALONE:
             others = self._dispatcher.waiting[work.request.group, Isolation.ALONE]
-            if others and can_continue(work.request.sampling):
+            if others and work.missing and can_continue(work.request.sampling):
                 raise _Cleared
             self._dispatcher.end_isolation(attempt)
 
