@@ -100,6 +100,7 @@ SECTIONS: dict[str, Callable[[Result], list[str]]] = {
         weights.heal_speed,
         mirror_speed.mirror_speed,
         placement.placement,
+        placement.uneven_answers,
         scale.real_size,
         scale.data_loading,
         scale.waiting_rewards,

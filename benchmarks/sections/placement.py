@@ -1,4 +1,4 @@
-"""The section on the placement of samples."""
+"""The sections on the placement of samples."""
 
 from __future__ import annotations
 
@@ -47,4 +47,24 @@ def placement(r: Result) -> list[str]:
         fast as before ({r.verdict("8B_64gpus/speedup")}). With two other distributions of lengths,
         on which the router was not tuned, the first three jobs take {span(others, ".2f")}
         times the bound, also with late or killed engines.""",
+    ]
+
+
+def uneven_answers(r: Result) -> list[str]:
+    rows = []
+    for arm, title in ("before", "before"), ("after", "now"):
+        steps, metrics = r.figures["runs"][arm]["steps"], r.figures[arm][1:]
+        step_s = (steps[-1]["at_s"] - steps[0]["at_s"]) / len(metrics)
+        generation_s = fmean(row["rollout/span_s"] for row in metrics)
+        tokens = fmean(step["answer_tokens"] for step in steps[1:])
+        rows.append([title, f"{step_s:.1f}", f"{generation_s:.1f}", f"{tokens:,.0f}"])
+    moved = sum(row["engines/moved_samples"] for row in metrics)
+    return [
+        f"""SmolLM2-135M answers 4 questions 4 times each per step, on two real engines and in sync
+        mode. The answers end by themselves, or at 128 tokens. Each side is one job with the same
+        seeds, and *before* is the commit that [placement](#placement) compares with. The table has
+        the means of {count(len(metrics), "step")} after the first.""",
+        "\n".join(markdown_table(("router", "step, s", "generation, s", "answer tokens"), rows)),
+        f"""A step takes {r.value("step_after_over_before"):.2f} times as long as before
+        ({r.verdict("step_after_over_before")}), with {count(moved, "move")} in all.""",
     ]
