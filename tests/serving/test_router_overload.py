@@ -8,6 +8,7 @@ import time
 from typing import Any
 
 import pytest
+from jumping_clock import on_jumping_clock
 from router_bench import ABORT, Bench, Script, ScriptedEngine, Take, answers, say, whole
 
 from torchtitan_rl_ft.engines.client import EngineRefused, EngineUnreachable
@@ -91,6 +92,7 @@ async def test_a_full_queue_only_delays(n: int) -> None:
 
 
 @pytest.mark.parametrize("status", [429, 503])
+@on_jumping_clock
 async def test_endless_refusals_are_retried_slowly_and_blame_no_prompt(status: int) -> None:
     async def refuses(engine: ScriptedEngine, body: Body, take: Take) -> None:
         raise EngineRefused(status, "busy")
@@ -104,12 +106,14 @@ async def test_endless_refusals_are_retried_slowly_and_blame_no_prompt(status: i
 
 
 @pytest.mark.parametrize("queue", [1, 100], ids=["in our line", "in the engine"])
+@on_jumping_clock
 async def test_waiting_behind_requests_that_advance_is_no_timeout(queue: int) -> None:
     bench = Bench(queue_of(queue, work_s=0.02))
     assert not await failures(bench, range(40), timeout_s=0.5)
     assert len(bench.engines[0].asked) == 40 + bench.router.refused_requests
 
 
+@on_jumping_clock
 async def test_a_lost_request_is_sent_again_while_later_ones_advance() -> None:
     async def loses_the_first(engine: ScriptedEngine, body: Body, take: Take) -> None:
         await asyncio.sleep(60 if body is engine.asked[0] else 0.01)
