@@ -61,7 +61,7 @@ class Dispatcher:
         self._reserved: dict[str, Lane] = {}  # runs empty, for a suspect of that group
         self._affinity, self._weight = Affinity(), balancer.weight
         self._waiting_samples: Counter[str] = Counter()
-        self._held: set[str] = set()  # groups whose first request waits for an install
+        self._held: dict[str, bool] = {}  # by group: whether its first request waits for an install
         self._rebalancing: set[str] = set()
         self.waiting: Counter[tuple[str, Isolation]] = Counter()
         self.heard_s: dict[str, float] = defaultdict(float)
@@ -79,19 +79,21 @@ class Dispatcher:
         line = group, isolation
         self.waiting[line] += 1
         self._waiting_samples[group] += samples
-        if group in self._held:  # every engine's share has grown
+        if self._held.get(group):  # every engine's share has grown
             self._wake()
         try:
             async with stall_limit(timeout_s, lambda: self.heard_s[group]), self._lines[line]:
                 while True:
-                    servers = self._servers(group)
-                    if (suspect or not self._hold(work, servers)) and (
-                        found := self._place(work, isolation, servers, suspect)
+                    servers, installing = self._look_at_pool(group)
+                    if suspect is None:
+                        self._held[group] = self._should_hold(work, servers, installing)
+                    if (suspect or not self._held[group]) and (
+                        found := self._place(work, isolation, suspect, servers, installing)
                     ):
                         return found
                     await self._changes.next(math.inf)
         except TimeoutError:  # it cannot wait any longer for an install
-            return self._place(work, isolation, self._servers(group), suspect)
+            return self._place(work, isolation, suspect, *self._look_at_pool(group))
         finally:
             self.waiting[line] -= 1
             self._waiting_samples[group] -= samples
@@ -105,7 +107,7 @@ class Dispatcher:
         attempt.lane.started(attempt)
         if attempt.isolation is Isolation.APART:
             self.end_isolation(attempt)
-        elif self._held or attempt.lane.window(attempt.heard_s) is not None:
+        elif any(self._held.values()) or attempt.lane.window(attempt.heard_s) is not None:
             self._wake()
 
     def end_isolation(self, attempt: LaneRequest) -> None:
@@ -125,45 +127,45 @@ class Dispatcher:
         if (prefixes := attempt.work.prefixes) and (engines := attempt.destination.engines):
             self._affinity.remember(prefixes, engines[-1])  # a pair has its decode slot
 
-    def _servers(self, group: str) -> list[Server]:
-        servers = self._pool.servers(group)
+    def _look_at_pool(self, group: str) -> tuple[list[Server], int]:
+        """Return the group's serving engines and the number of installing ones. The idle time is
+        measured over the policy's engines as they were last seen here."""
+        servers, installing = self._pool.servers(group), self._installing(group)
         if group == POLICY:
             idle_time = self._balancer.idle_time
-            idle_time.servers, idle_time.installing = servers, self._installing(group)
-        return servers
+            idle_time.servers, idle_time.installing = servers, installing
+        return servers, installing
 
     def _lane(self, destination: Destination) -> Lane:
         engines = destination.engines
         return self._lanes[engines[0].plan.unit if engines else None]
 
-    def _hold(self, work: RoutedWork, servers: Sequence[Server]) -> bool:
+    def _should_hold(self, work: RoutedWork, servers: Sequence[Server], installing: int) -> bool:
         """Whether to keep the work for engines that are still installing a version.
 
         In sync mode, a whole batch arrives when the first engine is ready. Each engine takes its
         share at once. It takes more only while nothing waits in its queue, and only samples that
         end soon or can move on later.
         """
-        group = work.request.group
-        self._held.discard(group)
-        if work.target is not None or not (late := self._installing(group)):
+        if work.target is not None or not installing:
             return False
-        samples = sum(server.in_flight for server in servers) + self._waiting_samples[group]
-        share = samples / (len(servers) + late)
+        running = sum(server.in_flight for server in servers)
+        share = (running + self._waiting_samples[work.request.group]) / (len(servers) + installing)
         can_leave = (work.interruptible or not work.streamed) and self._gateway is None
         for server in servers:
             if server.in_flight * self._weight(server) < share:
                 return False
             if can_leave and not self._lane(server).queued:
                 return False
-        self._held.add(group)
         return True
 
     def _place(
         self,
         work: RoutedWork,
         isolation: Isolation,
-        servers: Sequence[Server],
         suspect: SuspectPrompt | None,
+        servers: Sequence[Server],
+        installing: int,
     ) -> LaneRequest | None:
         if not servers:
             return None
@@ -172,8 +174,7 @@ class Dispatcher:
         new = suspect is None and work.target is None
         gateway = self._usable_gateway(group, servers, now_s) if new else None
         if suspect is None and gateway is None and samples > 1:
-            engines = len(servers) + self._installing(group)
-            samples = self._balancer.samples_per_engine(work, engines)
+            samples = self._balancer.samples_per_engine(work, len(servers) + installing)
         added = pass_cost(samples, work.context_tokens(samples))
 
         def has_room(server: Server) -> bool:
@@ -242,7 +243,8 @@ class Dispatcher:
         self._rebalancing.remove(group)
         if not self.idle:
             self._rebalance_later(group)
-            self._balancer.rebalance(group, [self._engine_load(s) for s in self._servers(group)])
+            servers, _ = self._look_at_pool(group)
+            self._balancer.rebalance(group, [self._engine_load(server) for server in servers])
             self._balancer.idle_time.update()
 
     def _engine_load(self, server: Server) -> EngineLoad:
