@@ -148,6 +148,7 @@ def test_tokens_of_unknown_version_are_given_the_older_one() -> None:
         ({**message([8, 9], 2), "output_ids": [8, 10]}, "do not match"),
         (message([8], 2, output_token_logprobs=[[float("nan"), 8, None]]), "not finite"),
         (message([8], 2, output_token_logprobs=[[None, 8, None]]), "not finite"),
+        (message([8], 2, output_token_logprobs=[["-0.5", 8, None]]), "not understood"),
         (message([8], 2, finish_reason="length"), "not understood"),
         (message([8], 2, completion_tokens=None), "not understood"),
         ({"text": "x"}, "not understood"),

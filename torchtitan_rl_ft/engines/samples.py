@@ -165,7 +165,7 @@ class Leg:
             or given == [*self.draft.output_ids[self._start :], *ids]
         ):
             raise AnswerInvalid(f"{self.engine}: the log-probs do not match the output tokens")
-        if None in logprobs or not math.isfinite(sum(logprobs)):  # SGLang sends NaN as null
+        if not _all_finite(logprobs):
             raise NotFinite(f"{self.engine}: a log-prob is not finite")
         pack_ids, pack_logprobs = _packers(new)
         return new, pack_ids(*ids), pack_logprobs(*logprobs)
@@ -178,7 +178,7 @@ class Leg:
             raise AnswerInvalid(
                 f"{self.engine}: {self._scored} input tokens have {len(logprobs)} log-probs"
             )
-        if None in logprobs or not math.isfinite(sum(logprobs)):
+        if not _all_finite(logprobs):
             raise NotFinite(f"{self.engine}: a log-prob of the input is not finite")
         return Column("f", logprobs)
 
@@ -207,6 +207,16 @@ class Leg:
                 f"{self.engine}: weight version {text} is older than {self._oldest}"
             )
         return int(text)
+
+
+def _all_finite(logprobs: list[Any]) -> bool:
+    """SGLang sends NaN as null. Raises TypeError for any other value that is not a number."""
+    try:
+        return math.isfinite(sum(logprobs))
+    except TypeError:  # searching every message for None would take longer than the sum
+        if None in logprobs:
+            return False
+        raise
 
 
 @functools.lru_cache

@@ -21,11 +21,15 @@ class EventSplitter:
         self._rest = bytearray()
 
     def feed(self, data: bytes) -> list[bytes]:
-        self._rest += data
         if b"\n" not in data:
+            self._rest += data
             return []
-        lines = io.BytesIO(self._rest).readlines()  # SGLang sends an event as one line
-        self._rest[:] = b"" if data.endswith(b"\n") else lines.pop()
+        lines = io.BytesIO(data).readlines()  # SGLang sends an event as one line
+        if self._rest:
+            lines[0] = bytes(self._rest) + lines[0]
+            self._rest.clear()
+        if not data.endswith(b"\n"):
+            self._rest += lines.pop()
         return [line[6:-1] for line in lines if line[:6] == b"data: "]
 
 
