@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import threading
 import time
 
@@ -35,6 +36,22 @@ def board(tmp_path, monkeypatch):
 
 def resume(board):
     board.publish(board.state().with_cause(""))
+
+
+def test_the_sum_of_pauses_is_renewed_with_the_board(board, monkeypatch):
+    now_s = math.ceil(time.monotonic())
+    monkeypatch.setattr(time, "monotonic", lambda: now_s)
+    monkeypatch.setattr(pause, "STATE_AGE_S", 2)
+    resume(board)
+    first_s = pause.paused_s()
+    board.publish(board.state().with_cause("full"))
+    sums = []
+    for second in range(1, 7):
+        now_s += 1
+        if second == 4:
+            resume(board)
+        sums.append(pause.paused_s() - first_s)
+    assert sums == pytest.approx([0, 2, 3, 4, 4, 4])
 
 
 def test_a_timeout_expires_only_after_the_pause(board):

@@ -137,7 +137,7 @@ class EngineClient:
                 if response.status != 200:
                     raise EngineRefused(response.status, await _message(response))
                 events = EventSplitter()
-                async for data in response.content.iter_chunked(READ_BYTES):
+                while data := await response.content.read(READ_BYTES):
                     await turn(len(data) // BYTES_PER_TOKEN)
                     self._check_fence("/generate")
                     for event in events.feed(data):
