@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from jumping_clock import on_jumping_clock
 from router_bench import (
     ABORT,
     EOS,
@@ -73,6 +74,7 @@ async def test_a_change_wakes_only_the_first_waiting_request() -> None:
     assert len(await waiting) == 20
 
 
+@on_jumping_clock
 async def test_a_request_with_little_time_leaves_the_line() -> None:
     busy = ScriptedEngine(0, answers, in_flight=2)
     pool: Any = SimpleNamespace(servers=lambda group: [busy])
