@@ -47,11 +47,12 @@ class _View:
         read_s, total_s = self._last_sum
         if 0 <= now_s - read_s < STATE_AGE_S:
             return total_s
+        read_s = self._read_s  # before the state, as another thread may read the board meanwhile
         if (state := self.state()) is not None:
             self._paused_s[state.pid] = state.paused_s(now_s)
         total_s = sum(self._paused_s.values())
         if state is not None and not state.cause:
-            self._last_sum = self._read_s, total_s
+            self._last_sum = read_s, total_s
         return total_s
 
 
