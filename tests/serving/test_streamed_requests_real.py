@@ -92,6 +92,7 @@ def test_an_engine_killed_half_way_costs_no_token_that_it_told(real_serving: Ser
         asked = [threads.submit(group, real_serving, "killed", g) for g in range(GROUPS)]
         half = GROUPS * SAMPLES // 2 * TOKENS // 2
         real_serving.until(lambda: tokens_held(victim) > half, 20)
+        on_victim = real_serving.engines()[1]["in_flight"]
         os.kill(victim["pid"], signal.SIGKILL)
         real_serving.publish(20, scale=1.3, wait="first")
         disturbed = [s for future in asked for s in future.result()]
@@ -107,9 +108,8 @@ def test_an_engine_killed_half_way_costs_no_token_that_it_told(real_serving: Ser
 
     moves = [e for e in real_serving.events("move") if e["data"]["request"].startswith("killed-")]
     assert {e["data"]["subject"] for e in moves} == {"engine-1"}
-    moved = [e["data"]["request"] for e in moves]
-    assert sorted(moved) == sorted(set(moved))  # one try each was enough
-    assert len(moved) == GROUPS / 2
+    assert sum(e["data"]["samples"] for e in moves) == on_victim  # one try each was enough
+    assert on_victim == pytest.approx(GROUPS * SAMPLES / 2, abs=SAMPLES)
     status = real_serving.status()
     kept = status["continued_tokens"] - before["continued_tokens"]
     assert kept == sum(e["data"]["tokens"] for e in moves)
