@@ -437,8 +437,10 @@ async def test_thirty_kills_leave_nothing_behind(tmp_path: Path, model: Path) ->
         await pool.generate("warm")
         before = (me.num_fds(), me.num_threads(), shared_memory())
         trees: set[int] = set()
+        scratch = set()  # under the run folder only if its path is short enough for a socket
         for cycle in range(30):
             old = engine(pool, 0)
+            scratch |= {*old.process.scratch.values()}
             trees |= {m.pid for m in old.process.members}
             if cycle % 3:
                 os.kill(old.process.id.pid, signal.SIGKILL)
@@ -453,7 +455,9 @@ async def test_thirty_kills_leave_nothing_behind(tmp_path: Path, model: Path) ->
         assert me.num_fds() <= before[0] + 8
         assert me.num_threads() <= before[1] + 8
         assert shared_memory() == before[2]
-        assert len(list((tmp_path / "serving").glob("engine-*"))) == 1
+        (current,) = engine(pool, 0).process.scratch.values()
+        known = {current, *scratch, *(tmp_path / "serving").glob("engine-*")}
+        assert [folder for folder in known if folder.exists()] == [current]
 
 
 def living(pids: set[int]) -> set[int]:
