@@ -98,6 +98,7 @@ def test_the_plugin_history_is_read_and_written_as_before(killed):
 
 
 @pytest.mark.extended
+@pytest.mark.timeout(300)  # both commands import torch
 @of_the_episode_job
 def test_the_adapter_checkpoint_is_exported(killed):
     killed.output("export", "run", "adapter", "--adapter")

@@ -43,7 +43,8 @@ class Scene:
 
     def publish(self, **policy):
         self.step += 1
-        self.role.until_served(self.role.publish(self.step, **policy)["version"])
+        version = self.role.publish(self.step, **policy)["version"]
+        self.role.until_served(version, 300)  # the first includes the engine's start
 
     def ids(self, *parts, max_pixels=10**6):
         ids = Reference(self.role.model, max_pixels).inputs(*parts).input_ids[0].tolist()
@@ -100,7 +101,6 @@ def scene(request, tmp_path_factory):
             for image in PICTURES:
                 pack.add(png(image))
             pack.finish()
-        role.until(lambda: "starting" not in role.states(), 300)
         (scene := Scene(role, family)).publish()
         yield scene
 

@@ -108,10 +108,11 @@ class ServingRole:
             time.sleep(0.05)
         return time.monotonic() - start
 
-    def until_served(self, version: int) -> float:
-        return self.until(
-            lambda: all(e["state"] == "serving" and e["version"] == version for e in self.engines())
-        )
+    def until_served(self, version: int, timeout_s: float = 120.0) -> float:
+        def served() -> bool:
+            return all(e["state"] == "serving" and e["version"] == version for e in self.engines())
+
+        return self.until(served, timeout_s)
 
     def log(self) -> str:
         return (self.folder.path / "role.log").read_text()
