@@ -45,8 +45,11 @@ class RecordingEngine(ModelledEngine):
                 stint.loses_unsent = True
             raise
         except asyncio.CancelledError:
-            if self.alive and not (call.abandoned or any(stint.sent for stint in stints)):
-                self._moves("queued move", stints)
+            if self.alive and not any(stint.sent for stint in stints):
+                if not call.abandoned:
+                    self._moves("queued move", stints)
+                for stint in stints:  # serving moves it also until it notices a lost caller
+                    stint.moved = True
             raise
 
     async def abort(self, rid, timeout_s):
