@@ -34,7 +34,6 @@ class _View:
         self._state: State | None = None
         self._read_s = -math.inf
         self._paused_s: dict[int, float] = {}  # by supervisor, because serving outlives them
-        self._last_sum = -math.inf, 0.0  # when the board last showed no pause, and all pauses then
 
     def state(self) -> State | None:
         if self.board is not None and (now_s := time.monotonic()) - self._read_s >= STATE_AGE_S:
@@ -42,18 +41,9 @@ class _View:
         return self._state
 
     def paused_s(self, now_s: float) -> float:
-        """Every reading of the clock calls this. Outside a pause, the sum holds until the board
-        is read again."""
-        read_s, total_s = self._last_sum
-        if 0 <= now_s - read_s < STATE_AGE_S:
-            return total_s
-        read_s = self._read_s  # before the state, as another thread may read the board meanwhile
         if (state := self.state()) is not None:
             self._paused_s[state.pid] = state.paused_s(now_s)
-        total_s = sum(self._paused_s.values())
-        if state is not None and not state.cause:
-            self._last_sum = read_s, total_s
-        return total_s
+        return sum(self._paused_s.values())
 
 
 _view = _View(Board(Path(os.environ[BOARD_ENV])) if BOARD_ENV in os.environ else None)
@@ -63,7 +53,6 @@ _thread = threading.local()
 def follow(board: Board | None, *, waits: bool = True) -> None:
     """Use another board than that of the environment. Without `waits`, no call here blocks."""
     _view.board, _view.waits, _view._state, _view._read_s = board, waits, None, -math.inf
-    _view._last_sum = -math.inf, 0.0
 
 
 def board_for(run_folder: Path) -> Board | None:
