@@ -44,7 +44,8 @@ class Scene:
     def publish(self, **policy):
         self.step += 1
         version = self.role.publish(self.step, **policy)["version"]
-        self.role.until_served(version, 300)  # the first includes the engine's start
+        limit_s = 300 if self.step == 1 else 120  # the first includes the engine's start
+        self.role.until_served(version, limit_s)
 
     def ids(self, *parts, max_pixels=10**6):
         ids = Reference(self.role.model, max_pixels).inputs(*parts).input_ids[0].tolist()
