@@ -64,6 +64,7 @@ def test_a_run_follows_its_gpus_through_kills_and_preemptions(tmp_path):
                 starts = job.attempts(victim)
                 job.strike(victim)
                 job.wait_event(Kind.SPAWN, starts + 1, subject=victim)
+                job.wait_step(job.step() + 1)  # this batch may be from before the kill
                 job.wait_until_whole()
             assert job.events(Kind.COMMIT)[-1].data["participants"] == min(gpus, 2)
             job.processes[SUPERVISOR].send_signal(signal.SIGTERM)
