@@ -506,6 +506,32 @@ async def test_rewind_makes_the_next_policy_count(tmp_path):
         assert np.isfinite(batch.arrays["logprobs"]).all()
 
 
+async def test_a_request_after_a_rewind_cannot_join_the_cancelled_one(tmp_path):
+    """Serving joins requests by their id, and takes up to a second to notice a cancellation."""
+    asked, waiting = [], asyncio.Event()
+
+    class HoldsOneRequest(ScriptedServing):
+        async def generate(self, request, on_chunks=None):
+            if request.request_id.startswith("group-5."):  # of step 2
+                asked.append(request)
+                if not waiting.is_set():
+                    waiting.set()
+                    await asyncio.Future()
+            return await super().generate(request, on_chunks)
+
+    host = Host(tmp_path, HoldsOneRequest(), steps=5, groups=4)
+    async with Running(host):
+        host.publish()
+        await host.train()
+        await waiting.wait()
+        host.journal.rewind(0, reason="all holders died", member="uuid-0")
+        await settle()
+        await host.train()
+        await host.batch()
+    cancelled, repeated = asked
+    assert repeated.seeds == cancelled.seeds and repeated.request_id != cancelled.request_id
+
+
 async def test_finished_groups_are_accepted_while_another_is_slow(tmp_path):
     release = asyncio.Event()
 

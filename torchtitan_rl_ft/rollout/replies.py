@@ -77,6 +77,10 @@ class Replies:
             self._discard_if_too_old(partial)
             partial.grew = False
             request_id = f"{template.request_id}.{failures}"
+            if rewinds := context.journal.rewinds:
+                # Serving joins equal requests. It may still run the one that a rewind has
+                # cancelled, which has tokens of the rewound weights by now.
+                request_id += f".rewind-{rewinds}"
             request = replace(template, request_id=request_id, held=partial.held())
             try:
                 samples = await context.serving.generate(request, on_chunks)
