@@ -259,6 +259,25 @@ async def test_an_abort_in_a_speculative_pass_adds_nothing_beyond_the_end(length
 
 
 @virtual
+async def test_engines_whose_installs_end_close_together_start_equal_shares():
+    serving = Serving(4)
+    await serving.publish(0, 0.3, 0.6, 0.9)
+    groups = await asyncio.gather(*(serving.ask(*[2000] * 4) for _ in range(8)))
+    assert sorted(slots[0] for group in groups for slots in group) == sorted([0, 1, 2, 3] * 8)
+
+
+@pytest.mark.parametrize(("limit", "seconds"), [(1000, 1), (32768, 4)])
+@virtual
+async def test_the_share_of_a_very_late_engine_starts_on_another(limit, seconds):
+    serving = Serving()
+    await serving.publish(0, 120)
+    groups = asyncio.gather(*(serving.ask(*[900] * 4, max_new_tokens=limit) for _ in range(4)))
+    await asyncio.sleep(seconds)
+    assert serving.pool.engines[0].in_flight == 16
+    await groups
+
+
+@virtual
 async def test_a_short_request_does_not_wait_for_a_slow_install():
     serving = Serving()
     await serving.publish(0, 120)

@@ -18,7 +18,7 @@ from torchtitan_rl_ft.serving.sampling.affinity import Affinity
 from torchtitan_rl_ft.serving.sampling.balancer import Balancer
 from torchtitan_rl_ft.serving.sampling.engine_pace import MAX_WEIGHT
 from torchtitan_rl_ft.serving.sampling.lanes import Destination, Lane, LaneRequest
-from torchtitan_rl_ft.serving.sampling.placement import EngineLoad
+from torchtitan_rl_ft.serving.sampling.placement import EngineLoad, head_start_tokens
 from torchtitan_rl_ft.serving.sampling.suspects import Isolation, SuspectPrompt
 from torchtitan_rl_ft.serving.sampling.work import RoutedWork
 
@@ -144,18 +144,20 @@ class Dispatcher:
         """Whether to keep the work for engines that are still installing a version.
 
         In sync mode, a whole batch arrives when the first engine is ready. Each engine takes its
-        share at once. It takes more only while nothing waits in its queue, and only samples that
-        end soon or can move on later.
+        share at once. It takes more only once it has a head start, while nothing waits in its
+        queue, and only samples that end soon or can move on later.
         """
         if work.target is not None or not installing:
             return False
         running = sum(server.in_flight for server in servers)
         share = (running + self._waiting_samples[work.request.group]) / (len(servers) + installing)
         can_leave = (work.interruptible or not work.streamed) and self._gateway is None
+        head_start = head_start_tokens(work.request.n, work.max_new_tokens)
         for server in servers:
             if server.in_flight * self._weight(server) < share:
                 return False
-            if can_leave and not self._lane(server).queued:
+            lane = self._lane(server)
+            if can_leave and not lane.queued and lane.has_decoded(head_start):
                 return False
         return True
 
@@ -246,6 +248,8 @@ class Dispatcher:
             servers, _ = self._look_at_pool(group)
             self._balancer.rebalance(group, [self._engine_load(server) for server in servers])
             self._balancer.idle_time.update()
+            if self._held.get(group):  # an engine may have its head start now
+                self._wake()
 
     def _engine_load(self, server: Server) -> EngineLoad:
         """Nothing moves to an engine with a queue, because it may be full or hung. One that must

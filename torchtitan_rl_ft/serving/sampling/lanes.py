@@ -126,6 +126,10 @@ class Lane:
         if was_oldest and (oldest := self._oldest) is not None:
             oldest.heard_s = self.heard_s
 
+    def has_decoded(self, tokens: int) -> bool:
+        """Whether a sample of its attempts has got so many tokens here."""
+        return any(leg.tokens >= tokens for attempt in self.attempts for leg in attempt.legs)
+
     def progress_s(self, attempt: LaneRequest) -> float:
         """When the attempt last advanced. Only the oldest has nobody to wait for."""
         return attempt.heard_s if attempt is self._oldest else self.heard_s

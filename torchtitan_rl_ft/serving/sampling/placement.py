@@ -20,6 +20,18 @@ IMBALANCE = 1.25
 
 RECENT_ANSWERS = 2048
 
+HEAD_START_TOKENS, HEAD_START_FRACTION = 256, 0.03
+
+
+def head_start_tokens(samples: int, max_new_tokens: int) -> int:
+    """How far a ready engine decodes before it takes the share of one that is still installing.
+
+    Installs usually end close together. A prompt group that started on the first engine would then
+    only move again, sample by sample. The wait is short compared with `max_new_tokens`. A request
+    for one sample, such as a later turn of an episode, does not wait.
+    """
+    return min(HEAD_START_TOKENS, int(HEAD_START_FRACTION * max_new_tokens)) if samples > 1 else 0
+
 
 class AnswerLengths:
     """Estimates how long a sample will still run, from the answers that have finished."""
