@@ -23,7 +23,11 @@ async def turn(tokens: int) -> None:
     callers while the loop does its I/O."""
     if tokens <= FEW_TOKENS:
         return
-    async with (line := _line(asyncio.get_running_loop())):
+    line = _line(asyncio.get_running_loop())
+    if not line.locked() and line.tokens + tokens <= TOKENS_PER_ITERATION:
+        line.tokens += tokens  # the usual case, for which the lock would take most of the time
+        return
+    async with line:
         line.tokens += tokens
         if line.tokens > TOKENS_PER_ITERATION:
             line.tokens = tokens

@@ -41,7 +41,10 @@ class _View:
         return self._state
 
     def paused_s(self, now_s: float) -> float:
-        if (state := self.state()) is not None:
+        state = self.state()
+        if not (self._paused_s or (state and (state.cause or state.earlier_s))):
+            return 0.0  # most jobs never pause, and every reading of the clock comes here
+        if state is not None:
             self._paused_s[state.pid] = state.paused_s(now_s)
         return sum(self._paused_s.values())
 

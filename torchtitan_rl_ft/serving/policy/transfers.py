@@ -129,10 +129,11 @@ class Transfers:
     def _should_hold(self, server: WeightServer, manifest: Manifest) -> bool:
         if server.has_engines or self._is_cut_off(manifest):
             return True
+        if any(s.has_engines and s.responsive for s in self._servers):
+            return False
         # A version is verified on a complete copy, so one is assembled even without engines.
-        working = [s for s in self._servers if s.responsive]
-        writers = (s for s in working if s.copy_of(manifest.digest))
-        return not any(s.has_engines for s in working) and next(writers, None) is server
+        writers = (s for s in self._servers if s.responsive and s.copy_of(manifest.digest))
+        return next(writers, None) is server
 
     async def follow(self, receiver: WeightServer) -> None:
         """Keep one server up to date until cancelled. A transfer that has begun is finished even

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 
 from torchtitan_rl_ft.concurrency.tasks import in_background
@@ -52,7 +52,7 @@ class Balancer:
     ) -> None:
         self._clock, self.weight, self._suspects = clock, weight, suspects
         self._attempts: dict[int | None, dict[LaneRequest, None]] = defaultdict(dict)  # by slot
-        self._context_tokens: Counter[int | None] = Counter()  # by slot
+        self._context_tokens: dict[int | None, int] = defaultdict(int)  # by slot
         self._lengths: dict[str, AnswerLengths] = defaultdict(AnswerLengths)  # by engine group
         self._moving: dict[Samples, Move] = {}
         self._withdrawals: dict[int | None, list[LaneRequest]] = {}  # by slot

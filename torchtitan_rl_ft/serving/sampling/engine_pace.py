@@ -135,7 +135,8 @@ class EnginePace:
             if steps.get(leg) != self._step_s:  # a full cache may have sent it back to the queue
                 steps[leg] = self._step_s
                 first_pass[leg] = max(first_pass[leg], meter.passes - tokens)
-            meter.passes = max(meter.passes, first_pass[leg] + tokens)
+            if (passes := first_pass[leg] + tokens) > meter.passes:
+                meter.passes = passes
             meter.tokens += new
             meter.attended += new * (context + new // 2)
             if attempt.heard_s - self._step_s >= SLICE_S and self._peers_work(meter):

@@ -342,18 +342,18 @@ class Router:
             index = message.get("index", 0)
             if not isinstance(index, int) or not 0 <= index < len(legs):
                 raise AnswerInvalid(f"{engine.name}: sample {index!r} was not asked for")
-            leg = legs[index]
+            leg, now_s = legs[index], self._clock()
             leg.engine = engine.name
             if new := leg.take(message):
                 self.drawn_tokens += new
-                heard_s[group] = lane.heard_s = attempt.heard_s = self._clock()
-                engine.made_progress(attempt.heard_s)
+                heard_s[group] = lane.heard_s = attempt.heard_s = now_s
+                engine.made_progress(now_s)
                 measure(leg, new)
                 if attempt.queued and new == leg.tokens:
                     self._first_token(work, attempt, leg, read_before=read_before)
                 balancer.grew(attempt, new)
             if leg.times is not None:
-                leg.times.record(self._clock(), message, leg.ended)
+                leg.times.record(now_s, message, leg.ended)
             progress.grew(leg.draft)
             if leg.ended:
                 balancer.leg_ended(attempt, leg)
