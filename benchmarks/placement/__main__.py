@@ -29,6 +29,9 @@ from benchmarks.report import Aim, finish, options
 
 FIRST_SEED, SEEDS = 1000, 3
 
+SHORT_JOBS, SHORT_JOB_FACTOR = ("short", "short_high_limit"), 16
+"""Their steps last seconds and vary by more than their aim, so they get more seeds."""
+
 Trials = dict[str, dict[str, dict[str, list[float]]]]
 """By "job/lengths/step", arm and field of `Outcome`: a value for each seed."""
 
@@ -49,7 +52,8 @@ def run_all(jobs: list[str], seeds: int) -> Trials:
         futures = []
         for job, lengths, arm in cases:
             troubles = [step.replace("first", "calm") for step in steps_of(job, lengths, arm)]
-            for trial in range(seeds if troubles else 0):
+            runs = seeds * (SHORT_JOB_FACTOR if job in SHORT_JOBS else 1)
+            for trial in range(runs if troubles else 0):
                 steps = [(t, FIRST_SEED + 10 * trial + i) for i, t in enumerate(troubles)]
                 futures.append((job, lengths, arm, processes.submit(run, job, lengths, steps, arm)))
         for job, lengths, arm, future in futures:
@@ -90,7 +94,12 @@ def _over(top: list[float], bottom: list[float]) -> list[float]:
 def main() -> int:
     parser = options(__doc__, quick="one seed")
     parser.add_argument("--only", nargs="+", choices=JOBS, default=list(JOBS), help="these jobs")
-    parser.add_argument("--seeds", type=int, default=SEEDS, help="runs of each job")
+    parser.add_argument(
+        "--seeds",
+        type=int,
+        default=SEEDS,
+        help=f"runs of each job; short answers get {SHORT_JOB_FACTOR} times as many",
+    )
     args = parser.parse_args()
     if args.seeds < 1:
         parser.error("--seeds must be at least 1")

@@ -30,13 +30,15 @@ def placement(r: Result) -> list[str]:
         bounds = arms["after"].get("bound_s")
         title = JOBS[job] if step == "first" else ""
         rows.append([title, step, *times, f"{fmean(bounds):.1f}" if bounds else ""])
+    short_seeds = len(r.figures["trials"]["short/alike/first"]["after"]["seconds"])
     return [
         f"""**The engines are a model** of SGLang on H100s, with a finite prefix cache and costs for
         each pass and prefill. Requests take no time, and long answers stream every 256 tokens. The
         router is real, and runs in virtual time. Lengths are assumed: log-normal, and alike within
         a prompt group, as they were when the router was tuned. The table gives the mean seconds of
-        generation over {count(r.figures["seeds"], "seed")} that it was not tuned on. Each step has
-        a new batch. An async job runs several, and is timed until its last group starts.""",
+        generation over {count(r.figures["seeds"], "seed")} that it was not tuned on
+        ({short_seeds} for short answers). Each step has a new batch. An async job runs several, and
+        is timed until its last group starts.""",
         "\n".join(markdown_table(("job", "step", "before", "slime's way", "now", "bound"), rows)),
         f"""*Before* is commit {r.figures["before"]}, which gave each group to one engine. *Slime's
         way* is our own code: it waits for all installs, and sends each sample to the engine with
