@@ -51,6 +51,10 @@ class Replies:
         """The arguments are those of `GroupRollout.run`."""
         self._context, self._name, self._prompt, self._partial = context, name, prompt, partial
         self._why_too_old, self._evaluated = why_too_old, evaluated
+        # Serving joins requests with equal ids, and may still run one that a rewind has cancelled.
+        # That one has meanwhile got tokens from the older weights that the replay installed.
+        rewinds = context.journal.rewinds
+        self._id_suffix = f"-rewind{rewinds}" if rewinds else ""
         self.retries = 0
         self.asked_s = clock.real()
         """When the last request for a first reply was sent."""
@@ -76,11 +80,7 @@ class Replies:
                 self.asked_s = clock.real()
             self._discard_if_too_old(partial)
             partial.grew = False
-            request_id = f"{template.request_id}.{failures}"
-            if rewinds := context.journal.rewinds:
-                # Serving joins equal requests. It may still run the one that a rewind has
-                # cancelled, which has tokens of the rewound weights by now.
-                request_id += f".rewind-{rewinds}"
+            request_id = f"{template.request_id}.{failures}{self._id_suffix}"
             request = replace(template, request_id=request_id, held=partial.held())
             try:
                 samples = await context.serving.generate(request, on_chunks)
