@@ -92,7 +92,7 @@ def _over(top: list[float], bottom: list[float]) -> list[float]:
 
 
 def main() -> int:
-    parser = options(__doc__, quick="one seed")
+    parser = options(__doc__, quick="the same as --seeds 1")
     parser.add_argument("--only", nargs="+", choices=JOBS, default=list(JOBS), help="these jobs")
     parser.add_argument(
         "--seeds",

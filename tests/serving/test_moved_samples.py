@@ -278,6 +278,17 @@ async def test_the_share_of_a_very_late_engine_starts_on_another(limit, seconds)
 
 
 @virtual
+async def test_short_answers_under_a_high_limit_do_not_wait_for_late_engines():
+    """They end before the head start that their limit would give."""
+    serving = Serving(8)
+    for seconds in (4, 2.5):  # an answer takes 1.5 s, and the second batch knows that
+        await serving.publish(0, *[120] * 7)
+        async with asyncio.timeout(seconds):
+            await asyncio.gather(*(serving.ask(*[200] * 4) for _ in range(16)))
+        await asyncio.sleep(120)
+
+
+@virtual
 async def test_a_short_request_does_not_wait_for_a_slow_install():
     serving = Serving()
     await serving.publish(0, 120)

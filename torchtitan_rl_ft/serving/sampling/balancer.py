@@ -117,6 +117,11 @@ class Balancer:
             return missing
         return min(missing, part_size(request.n, engines))
 
+    def head_start(self, work: RoutedWork) -> int:
+        """See `AnswerLengths.head_start`. A single sample adds little load, and needs none."""
+        request = work.request
+        return self._lengths[request.group].head_start(work.max_new_tokens) if request.n > 1 else 0
+
     def rebalance(self, group: str, engines: Sequence[EngineLoad]) -> None:
         """Start the moves that pay among the `engines` of a group."""
         now_s, by_slot = self._clock(), {engine.slot: engine for engine in engines}

@@ -18,7 +18,7 @@ from torchtitan_rl_ft.serving.sampling.affinity import Affinity
 from torchtitan_rl_ft.serving.sampling.balancer import Balancer
 from torchtitan_rl_ft.serving.sampling.engine_pace import MAX_WEIGHT
 from torchtitan_rl_ft.serving.sampling.lanes import Destination, Lane, LaneRequest
-from torchtitan_rl_ft.serving.sampling.placement import EngineLoad, head_start_tokens
+from torchtitan_rl_ft.serving.sampling.placement import EngineLoad
 from torchtitan_rl_ft.serving.sampling.suspects import Isolation, SuspectPrompt
 from torchtitan_rl_ft.serving.sampling.work import RoutedWork
 
@@ -144,15 +144,15 @@ class Dispatcher:
         """Whether to keep the work for engines that are still installing a version.
 
         In sync mode, a whole batch arrives when the first engine is ready. Each engine takes its
-        share at once. It takes more only once it has a head start, while nothing waits in its
-        queue, and only samples that end soon or can move on later.
+        share at once. It takes more only after it has decoded a few tokens (its *head start*),
+        while nothing waits in its queue, and only samples that end soon or can move on later.
         """
         if work.target is not None or not installing:
             return False
         running = sum(server.in_flight for server in servers)
         share = (running + self._waiting_samples[work.request.group]) / (len(servers) + installing)
         can_leave = (work.interruptible or not work.streamed) and self._gateway is None
-        head_start = head_start_tokens(work.request.n, work.max_new_tokens)
+        head_start = self._balancer.head_start(work)
         for server in servers:
             if server.in_flight * self._weight(server) < share:
                 return False

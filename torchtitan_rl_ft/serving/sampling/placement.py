@@ -23,16 +23,6 @@ RECENT_ANSWERS = 2048
 HEAD_START_TOKENS, HEAD_START_FRACTION = 256, 0.03
 
 
-def head_start_tokens(samples: int, max_new_tokens: int) -> int:
-    """How far a ready engine decodes before it takes the share of one that is still installing.
-
-    Installs usually end close together. A prompt group that started on the first engine would then
-    only move again, sample by sample. The wait is short compared with `max_new_tokens`. A request
-    for one sample, such as a later turn of an episode, does not wait.
-    """
-    return min(HEAD_START_TOKENS, int(HEAD_START_FRACTION * max_new_tokens)) if samples > 1 else 0
-
-
 class AnswerLengths:
     """Estimates how long a sample will still run, from the answers that have finished."""
 
@@ -47,6 +37,16 @@ class AnswerLengths:
         """The tokens still to come after `tokens`. Lengths have a long tail, so an answer that is
         already long is expected to grow by another half."""
         return min(limit - tokens, max(self._mean - tokens, tokens / 2))
+
+    def head_start(self, limit: int) -> int:
+        """The tokens that a ready engine decodes before it takes an installing engine's share.
+
+        Installs usually end close together, and samples that started on the first engine would
+        only move again. The wait is a small part of the mean answer, or of the length `limit`
+        until one has finished.
+        """
+        expected = min(limit, self._mean) if self._answers else limit
+        return min(HEAD_START_TOKENS, int(HEAD_START_FRACTION * expected))
 
 
 @dataclass(eq=False, slots=True)
