@@ -507,7 +507,7 @@ async def test_rewind_makes_the_next_policy_count(tmp_path):
 
 
 async def test_a_request_after_a_rewind_cannot_join_the_cancelled_one(tmp_path):
-    """Serving joins requests by their id, and takes up to a second to notice a cancellation."""
+    """Serving joins equal requests, and takes up to a second to notice a cancellation."""
     asked, waiting = [], asyncio.Event()
 
     class HoldsOneRequest(ScriptedServing):

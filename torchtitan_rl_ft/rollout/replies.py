@@ -51,8 +51,9 @@ class Replies:
         """The arguments are those of `GroupRollout.run`."""
         self._context, self._name, self._prompt, self._partial = context, name, prompt, partial
         self._why_too_old, self._evaluated = why_too_old, evaluated
-        # Serving joins requests with equal ids, and may still run one that a rewind has cancelled.
-        # That one has meanwhile got tokens from the older weights that the replay installed.
+        # Serving joins equal requests, and may still run one that a rewind has cancelled. That one
+        # may have tokens from the older weights that the replay installed. The count is read once,
+        # so that a request between a rewind and this group's cancellation keeps the old id.
         rewinds = context.journal.rewinds
         self._id_suffix = f"-rewind{rewinds}" if rewinds else ""
         self.retries = 0

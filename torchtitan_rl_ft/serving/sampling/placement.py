@@ -43,7 +43,7 @@ class AnswerLengths:
 
         Installs usually end close together, and samples that started on the first engine would
         only move again. The wait is a small part of the mean answer, or of the length `limit`
-        until one has finished.
+        until an answer has finished.
         """
         expected = min(limit, self._mean) if self._answers else limit
         return min(HEAD_START_TOKENS, int(HEAD_START_FRACTION * expected))
