@@ -28,7 +28,8 @@ def real_size(r: Result) -> list[str]:
         {load["ranks_per_group"]} ranks resumes a journal of {load["finished_steps"]:,} steps of 8
         prompt groups, and trains one batch. The engines can generate {load["tokens_per_s"]:,.0f}
         tokens per second. All samples are in flight together, and rollout is killed after three
-        quarters of the tokens.""",
+        quarters of the tokens. Serving splits prompt groups only from then on, because no answer
+        has finished yet. Later batches are split from their start, and cost it more CPU time.""",
         "\n".join(markdown_table(head, rows)),
         f"""A stall is the slowest answer to a request that is sent ten times a second. Bytes per
         token count the peak memory above that of the idle role; the aim applies to their sum over
