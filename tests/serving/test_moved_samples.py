@@ -289,6 +289,26 @@ async def test_short_answers_under_a_high_limit_do_not_wait_for_late_engines():
 
 
 @virtual
+async def test_an_engine_that_fails_every_request_gets_moves_ever_more_rarely_until_it_works():
+    now, tried_s = asyncio.get_running_loop().time, set()
+
+    async def fails(body, take, timeout_s):
+        tried_s.add(now())
+        raise EngineRefused(500, "internal error")
+
+    serving = Serving()
+    await serving.publish(0, 0)
+    broken = serving.pool.models[1]
+    broken.generate = fails
+    asking = asyncio.create_task(serving.ask(*[16000] * 8))
+    await asyncio.sleep(60)
+    gaps_s = [b - a for a, b in itertools.pairwise(sorted(tried_s)) if b - a > 0.1]
+    assert gaps_s == pytest.approx([5, 10, 20], abs=1)
+    del broken.generate
+    assert any(slots[-1] == 1 for slots in await asking)
+
+
+@virtual
 async def test_a_short_request_does_not_wait_for_a_slow_install():
     serving = Serving()
     await serving.publish(0, 120)

@@ -31,7 +31,7 @@ def whole(seed: int, n: int) -> list[int]:
     return [token(seed, p) for p in range(n)]
 
 
-@dataclass
+@dataclass(eq=False)
 class ScriptedEngine:
     slot: int
     script: Script

@@ -15,6 +15,8 @@ import contextlib
 import itertools
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
 from torchtitan_rl_ft.concurrency.tasks import in_background
 from torchtitan_rl_ft.engines.engine import Engine
@@ -39,8 +41,17 @@ MOVES_AT_ONCE = 64
 MOVE_S = 5.0
 """A move that has not happened after this time no longer counts toward the loads."""
 
+FIRST_BACKOFF_S, LONGEST_BACKOFF_S = 5.0, 300.0
+"""An engine is no target of moves for this long after a request has failed there. A failure after
+that wait doubles it, and a sample that finishes there ends and resets it."""
+
 Samples = tuple[LaneRequest, Leg | None]
 """One running sample of an attempt, or with None, all its samples, which are queued."""
+
+
+class _Backoff(NamedTuple):
+    length_s: float
+    until_s: float
 
 
 class Balancer:
@@ -56,6 +67,7 @@ class Balancer:
         self._lengths: dict[str, AnswerLengths] = defaultdict(AnswerLengths)  # by engine group
         self._moving: dict[Samples, Move] = {}
         self._withdrawals: dict[int | None, list[LaneRequest]] = {}  # by slot
+        self._backoffs: WeakKeyDictionary[Engine, _Backoff] = WeakKeyDictionary()
         self.idle_time = IdleTime(clock)
 
     # Counting ---------------------------------------------------------------------------------
@@ -81,6 +93,9 @@ class Balancer:
         work, tokens = attempt.work, len(leg.draft.output_ids)
         if leg.draft.finish_reason and work.streamed:
             self._lengths[work.request.group].add(tokens)
+        if leg.draft.finish_reason:
+            for engine in attempt.destination.engines:
+                self._backoffs.pop(engine, None)
         self._remove(attempt, 1, len(work.request.input_ids) + tokens)
         self._moving.pop((attempt, leg), None)
 
@@ -102,6 +117,22 @@ class Balancer:
         self.idle_time.update()
 
     # Splitting and moving ---------------------------------------------------------------------
+
+    def back_off(self, engines: Sequence[Engine]) -> None:
+        """Keep moves away from engines on which a request has failed. One that fails every request
+        but answers its probes has no load, and would attract healthy samples again and again."""
+        now_s = self._clock()
+        for engine in engines:
+            last = self._backoffs.get(engine)
+            if last is None or now_s >= last.until_s:  # the failures of one burst count once
+                length_s = min(2 * last.length_s, LONGEST_BACKOFF_S) if last else FIRST_BACKOFF_S
+                self._backoffs[engine] = _Backoff(length_s, now_s + length_s)
+
+    def may_receive(self, server: Server) -> bool:
+        """False during a back-off. A pair shares its prefill engine with healthy pairs, so it
+        waits only while both of its engines do."""
+        backoffs = map(self._backoffs.get, server.engines)
+        return any(backoff is None or self._clock() >= backoff.until_s for backoff in backoffs)
 
     def may_divide(self, work: RoutedWork) -> bool:
         """Samples are neither split nor moved while they test a suspected prompt or engine."""

@@ -258,6 +258,7 @@ class Dispatcher:
         if lane in self._reserved.values():
             return EngineLoad(server.slot, server.in_flight, load, MAX_WEIGHT, receives=False)
         receives = not (lane.queued or lane.trial) and lane.room(1, self._clock()) > 0
+        receives = receives and self._balancer.may_receive(server)
         return EngineLoad(server.slot, server.in_flight, load, self._weight(server), receives)
 
     def _usable_gateway(

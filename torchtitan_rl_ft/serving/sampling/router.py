@@ -315,6 +315,7 @@ class Router:
         if isinstance(error, NotFinite):
             work.not_finite.append(engine.engines)
         work.failures += 1
+        self._balancer.back_off(engine.engines)
         if not any(e.incident.fatal is False for e in engine.engines):
             self._suspects.failed(
                 work.prompt,
