@@ -219,7 +219,7 @@ async def test_a_call_into_the_library_that_hangs_fails_the_ping(monkeypatch):
     released = threading.Event()
     sender = Sender(lambda: Mock(add_peer=lambda _: released.wait(LIMIT_S)), stall_timeout_s=0.05)
     request = m.Send("id", "digest", [("note", 0, 1)], b"agent", 0, "nixl")
-    sending = asyncio.create_task(sender.send(request, Mock(address=0), [(0, 1)]))
+    sending = asyncio.create_task(sender.send(request, Mock(address=0, nbytes=1), [(0, 1)]))
     await asyncio.sleep(0.2)
     with pytest.raises(TimeoutError, match="does not return"):
         sender.check_progress()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hmac
 import json
 import logging
@@ -45,14 +46,38 @@ async def read_body(request: web.Request, body_type: type[T]) -> T:
     Raises RequestError (400) that names the invalid field. A ValueError in the struct's
     `__post_init__` becomes the same error.
     """
+    data = await _read(request)
+    await turn(len(data) // 2048)  # the small requests of the ledger never wait
+    require_epoch(request)  # again: the sender may have frozen between its headers and its body
+    return _decode(data, body_type)
+
+
+async def read_large_body(
+    request: web.Request, body_type: type[T], prepare: Callable[[T], object]
+) -> T:
+    """Like `read_body`, but decode in a thread, which then also calls `prepare` on the result."""
+    data = await _read(request)
+
+    def decode() -> T:
+        try:
+            body = msgspec.json.decode(data, type=body_type)
+        except (ValueError, RecursionError):  # the slower way accepts more, or words the error
+            body = _decode(data, body_type)
+        prepare(body)
+        return body
+
+    body = await asyncio.to_thread(decode)
+    require_epoch(request)
+    return body
+
+
+async def _read(request: web.Request) -> bytes | bytearray:
     data = bytearray()  # `request.read` would keep the body until the response ends
     async for part in request.content.iter_any():
         data += part
         if len(data) > MAX_BODY_BYTES:
             raise web.HTTPRequestEntityTooLarge(MAX_BODY_BYTES, len(data))
-    await turn(len(data) // 2048)  # the small requests of the ledger never wait
-    require_epoch(request)  # again: the sender may have frozen between its headers and its body
-    return _decode(data or b"{}", body_type)
+    return data or b"{}"
 
 
 def _decode(data: bytes | bytearray, body_type: type[T]) -> T:

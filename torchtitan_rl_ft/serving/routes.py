@@ -13,7 +13,7 @@ from aiohttp import web
 from torchtitan_rl_ft.compat.holders.directory import HolderDirectory
 from torchtitan_rl_ft.compat.holders.messages import LeaseRequest, Report, Returned
 from torchtitan_rl_ft.compat.holders.offered import with_manifest
-from torchtitan_rl_ft.rpc.server import RequestError, read_body, read_query
+from torchtitan_rl_ft.rpc.server import RequestError, read_body, read_large_body, read_query
 from torchtitan_rl_ft.rpc.serving import (
     STATUS_ROUTE,
     VERSION_ROUTE,
@@ -106,7 +106,8 @@ class Routes:
 
     async def copy(self, request: web.Request) -> web.Response:
         """See `CopyRequest`."""
-        body, servers = await read_body(request, CopyRequest), self._service.weight_servers
+        body = await read_large_body(request, CopyRequest, _prepare_manifest)
+        servers = self._service.weight_servers
         assert servers is not None
         self._check_publisher(body.attempt)
         try:  # shielded, because each copy must be recorded
@@ -118,7 +119,7 @@ class Routes:
 
     async def publish(self, request: web.Request) -> web.Response:
         """See `PublishRequest`."""
-        body = await read_body(request, PublishRequest)
+        body = await read_large_body(request, PublishRequest, _prepare_manifest)
         self._check_publisher(body.attempt)
         async with with_manifest(body, self._directory) as complete:
             published = await self._service.versions.publish(
@@ -193,3 +194,8 @@ class Routes:
         await self._service.close()
         asyncio.get_running_loop().call_soon(self._stop)
         return web.json_response({})
+
+
+def _prepare_manifest(body: PublishRequest | CopyRequest) -> None:
+    if body.manifest is not None:
+        body.manifest.prepared()

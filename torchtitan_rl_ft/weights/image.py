@@ -66,7 +66,7 @@ class Image:
     def tensor_at(self, offset: int) -> str:
         return list(self.tensors)[bisect_right(self.ranges, offset, key=lambda r: r[1])]
 
-    @property
+    @cached_property
     def layout_digest(self) -> str:
         """Equal exactly for images with equal names, dtypes and shapes."""
         return hashlib.sha256(self.header).hexdigest()
@@ -96,6 +96,12 @@ def clip(parts: Iterable[Range], ranges: Iterable[Range]) -> list[Range]:
 def subtract(ranges: Iterable[Range], taken: Iterable[Range]) -> list[Range]:
     edges = [0, *(edge for hole in merge(taken) for edge in hole), sys.maxsize]
     return clip(merge(ranges), zip(edges[::2], edges[1::2], strict=True))
+
+
+def lie_within(parts: Iterable[Range], ranges: Sequence[Range]) -> bool:
+    """Whether each of `parts` lies in one of `ranges`, which are sorted and do not overlap."""
+    starts = [start for start, _ in ranges]
+    return all((i := bisect_right(starts, a)) and b <= ranges[i - 1][1] for a, b in parts)
 
 
 def total(ranges: Iterable[Range]) -> int:

@@ -19,12 +19,14 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
+import numpy as np
 from xxhash import xxh3_128_hexdigest
 
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.storage.listing import glob
 from torchtitan_rl_ft.version import Version
-from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, Image
+from torchtitan_rl_ft.weights.chunk_set import ChunkSet
+from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, Image, Range
 from torchtitan_rl_ft.weights.tensor_files import (
     ITEM_BYTES,
     TensorFile,
@@ -67,7 +69,7 @@ class Chunk(NamedTuple):
         return hashlib.sha256(raw).hexdigest() == self.checksum
 
 
-class TensorEntry(msgspec.Struct, frozen=True, omit_defaults=True):
+class TensorEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """One tensor. `dtype` is safetensors' name ("F32", "BF16", ...) and `file` is relative to the
     folder. Its raw little-endian bytes in row-major order are covered either by `sha256`, or by
     `xxh3`: the size and checksum of each chunk."""
@@ -79,23 +81,27 @@ class TensorEntry(msgspec.Struct, frozen=True, omit_defaults=True):
     xxh3: tuple[tuple[int, str], ...] = ()
 
     def __post_init__(self) -> None:
-        if Path(self.file).name != self.file or not self.file.endswith(".safetensors"):
+        if "/" in self.file or not self.file.endswith(".safetensors"):
             raise ValueError(f"{self.file!r} is not a file of the folder")
         if self.dtype not in ITEM_BYTES:
             raise ValueError(f"unknown dtype {self.dtype!r}")
-        if not self.sha256 and sum(size for size, _ in self.xxh3) != self.nbytes:
+        if sum([size for size, _ in self.checksums]) != self.nbytes:
             raise ValueError(f"the checksums do not cover the tensor's {self.nbytes} bytes")
 
     @property
     def nbytes(self) -> int:
         return math.prod(self.shape) * ITEM_BYTES[self.dtype]
 
+    @property
+    def checksums(self) -> tuple[tuple[int, str], ...]:
+        """The size and checksum of each chunk. A tensor with a `sha256` is one chunk."""
+        return self.xxh3 or (((self.nbytes, self.sha256),) if self.sha256 else ())
+
     def chunks(self, name: str = "", start: int = 0) -> list[Chunk]:
         """The tensor's chunks in a buffer in which it begins at `start`."""
         chunks = []
-        for size, checksum in self.xxh3 or [(self.nbytes, self.sha256)]:
-            if checksum:
-                chunks.append(Chunk(start, start + size, name, checksum))
+        for size, checksum in self.checksums:
+            chunks.append(Chunk(start, start + size, name, checksum))
             start += size
         return chunks
 
@@ -133,13 +139,21 @@ class Manifest(msgspec.Struct, frozen=True, dict=True):
             name: TensorEntry(span.dtype, span.shape, "", WEIGHTS_FILE, tuple(sums[name]))
             for name, span in image.tensors.items()
         }
-        return cls(version, tensors)
+        manifest = cls(version, tensors)
+        vars(manifest)["image"] = image  # the value of the cached property
+        return manifest
+
+    def prepared(self) -> Manifest:
+        """Compute the cached properties that serving reads, and return the manifest. That takes up
+        to a second for a large model, so call it in the thread that has parsed the manifest."""
+        _ = self.digest, self.offsets, self.image.layout_digest
+        return self
 
     @cached_property
     def model_digest(self) -> str:
         """Independent of the version and of the files that the tensors are in."""
         lines = (
-            f"{name}|{t.dtype}|{t.shape}|{''.join(chunk.checksum for chunk in t.chunks())}"
+            f"{name}|{t.dtype}|{t.shape}|{''.join([checksum for _, checksum in t.checksums])}"
             for name, t in sorted(self.tensors.items())
         )
         return hashlib.sha256("\n".join(lines).encode()).hexdigest()
@@ -151,7 +165,7 @@ class Manifest(msgspec.Struct, frozen=True, dict=True):
 
     @property
     def nbytes(self) -> int:
-        return sum(tensor.nbytes for tensor in self.tensors.values())
+        return self.image.nbytes - len(self.image.header)
 
     @cached_property
     def image(self) -> Image:
@@ -163,16 +177,39 @@ class Manifest(msgspec.Struct, frozen=True, dict=True):
         spans = self.image.tensors.items()
         return [c for name, span in spans for c in self.tensors[name].chunks(name, span.start)]
 
+    @cached_property
+    def offsets(self) -> np.ndarray:
+        """Chunk i is the bytes from `offsets[i]` to `offsets[i + 1]` of `image`."""
+        sizes = [size for name in self.image.tensors for size, _ in self.tensors[name].checksums]
+        return np.cumsum([len(self.image.header), *sizes])
+
+    @property
+    def all_chunks(self) -> ChunkSet:
+        return ChunkSet((1 << (len(self.offsets) - 1)) - 1)
+
     def bytes_in(self, chunks: Iterable[int]) -> int:
         """The total size of the chunks with these indices."""
-        return sum(self.chunks[i].end - self.chunks[i].start for i in chunks)
+        return int(np.diff(self.offsets)[ChunkSet.of(chunks).indices()].sum())
+
+    def ranges_of(self, chunks: ChunkSet) -> list[Range]:
+        """The bytes of these chunks, with adjacent chunks in one range."""
+        # A range begins or ends wherever a bit differs from the one before it.
+        edges = self.offsets[ChunkSet(chunks.bits ^ (chunks.bits << 1)).indices()].tolist()
+        return list(zip(edges[::2], edges[1::2], strict=True))
 
     def to_bytes(self) -> bytes:
         """Canonical JSON: equal manifests have equal bytes."""
+        return self._canonical
+
+    @cached_property
+    def _canonical(self) -> bytes:
         step, history_id = self.version.step, self.version.history_id
         stored = _StoredManifest(MANIFEST_FORMAT, step, history_id, self.model_digest, self.tensors)
-        fields = msgspec.to_builtins(stored)
-        return json.dumps(fields, sort_keys=True, separators=(",", ":")).encode()
+        data = msgspec.json.encode(stored, order="sorted")
+        if data.isascii() and b"\x7f" not in data:
+            return data
+        # The format escapes all other characters, which only the slower encoder does.
+        return json.dumps(json.loads(data), separators=(",", ":")).encode()
 
 
 def write_manifest(directory: Path, manifest: Manifest) -> str:
@@ -203,7 +240,7 @@ def decode_manifest(data: bytes, path: Path | str) -> Manifest:
     manifest = Manifest(Version(stored.step, stored.token), stored.tensors)
     if manifest.model_digest != stored.model_digest:
         raise WeightsInvalid(f"{path} was altered: its model_digest does not match its tensors")
-    return manifest
+    return manifest.prepared()
 
 
 def read_and_verify(directory: Path, *, finite: bool = False) -> Manifest:

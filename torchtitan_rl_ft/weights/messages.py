@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import itertools
+from collections import defaultdict
+from collections.abc import Sequence
 from typing import Annotated, Literal
 
 import msgspec
 
 from torchtitan_rl_ft.rpc.serving import Seconds
 from torchtitan_rl_ft.version import Version
-from torchtitan_rl_ft.weights.manifest import Manifest
+from torchtitan_rl_ft.weights.image import Image
+from torchtitan_rl_ft.weights.manifest import Chunk, Manifest
 
 
 class Upload(msgspec.Struct, frozen=True):
@@ -97,13 +101,24 @@ class PublishRequest(msgspec.Struct, kw_only=True, omit_defaults=True):
     turn out to be damaged, no engine serves them and serving asks for them again."""
 
     def __post_init__(self) -> None:
-        chunks = range(len(self.manifest.chunks) if self.manifest else 0)
-        if any(index not in chunks for _, written in self.uploads for index in written):
+        count = len(self.manifest.all_chunks) if self.manifest else 0
+        if any(min(chunks) < 0 or max(chunks) >= count for _, chunks in self.uploads if chunks):
             raise ValueError("`uploads` names a chunk that is not in `manifest`")
 
     @property
     def version(self) -> Version:
         return Version(self.step, self.token)
+
+
+def describe_uploads(
+    version: Version, image: Image, uploads: Sequence[Upload], written: Sequence[Sequence[Chunk]]
+) -> tuple[Manifest, list[tuple[Upload, list[int]]]]:
+    """The `manifest` and `uploads` of a `PublishRequest`, from each rank's upload and chunks."""
+    manifest = Manifest.of_image(version, image, itertools.chain(*written))
+    indices: dict[Upload, list[int]] = defaultdict(list)
+    for upload, chunks in zip(uploads, written, strict=True):
+        indices[upload] += manifest.offsets.searchsorted([c.start for c in chunks]).tolist()
+    return manifest, list(indices.items())
 
 
 class CopyRequest(msgspec.Struct):

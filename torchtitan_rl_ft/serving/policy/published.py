@@ -26,6 +26,7 @@ from torchtitan_rl_ft.serving.policy.incoming import (
 from torchtitan_rl_ft.serving.policy.versions import VersionStore
 from torchtitan_rl_ft.serving.policy.weight_servers import WeightServers
 from torchtitan_rl_ft.version import Version
+from torchtitan_rl_ft.weights.image import Image
 from torchtitan_rl_ft.weights.manifest import Manifest, WeightsInvalid
 from torchtitan_rl_ft.weights.messages import Location, Published, PublishRequest
 from torchtitan_rl_ft.weights.proof import EngineLayout, PendingProof, Proof
@@ -48,7 +49,7 @@ class PublishedVersions:
         self._store = VersionStore(shared.folder.weights)
         self._numbering, self._moving = asyncio.Lock(), asyncio.Lock()
         self._tasks: set[asyncio.Task[NumberedVersion]] = set()
-        self._shapes: dict[str, tuple[str, list[int]]] = {}
+        self._image: Image | None = None  # of the version that was required last
         self._verified_senders: set[str | None] = set()
         """The job whose publish was verified last, if there is one."""
 
@@ -288,7 +289,8 @@ class PublishedVersions:
         """Whether every engine gets an exact proof. No other would notice damaged bytes."""
         targets = (self._shared.targets.get(group.name) for group in self._groups)
         return (
-            _specs(manifest) == self._shapes
+            self._image is not None
+            and manifest.image.layout_digest == self._image.layout_digest
             and not self._shared.rollout.external_urls
             and all(target and target.proof.kind == "exact" for target in targets)
         )
@@ -326,8 +328,9 @@ class PublishedVersions:
     def _check_shapes(self, manifest: Manifest) -> None:
         """Every version must have the tensors of the first one, in any dtype: engines cast what
         they load. Raises PublishRefused."""
-        shapes = _specs(manifest)
-        known = self._shapes or shapes
+        if self._image is None or manifest.image.layout_digest == self._image.layout_digest:
+            return
+        shapes, known = _specs(manifest.image), _specs(self._image)
         for name in known.keys() | shapes.keys():
             if name not in known or name not in shapes or known[name][1] != shapes[name][1]:
                 raise PublishRefused(
@@ -339,7 +342,7 @@ class PublishedVersions:
         self, numbered: NumberedVersion, manifest: Manifest, proofs: Sequence[Proof]
     ) -> None:
         self._restoring = self._lost = None
-        self._shapes = _specs(manifest)
+        self._image = manifest.image
         if self._servers is not None:
             self._servers.current = None if numbered.path else manifest
         target = self._pool.target
@@ -350,5 +353,5 @@ class PublishedVersions:
         self._pool.require({group.name: Target(numbered, proof) for group, proof in pairs})
 
 
-def _specs(manifest: Manifest) -> dict[str, tuple[str, list[int]]]:
-    return {name: (t.dtype, t.shape) for name, t in manifest.tensors.items()}
+def _specs(image: Image) -> dict[str, tuple[str, list[int]]]:
+    return {name: (t.dtype, t.shape) for name, t in image.tensors.items()}

@@ -24,6 +24,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.serving.policy.local_copies import LocalCopies
 from torchtitan_rl_ft.serving.policy.weight_server import WeightServer
+from torchtitan_rl_ft.weights.chunk_set import ChunkSet
 from torchtitan_rl_ft.weights.limits import scaled_s
 from torchtitan_rl_ft.weights.manifest import Manifest
 from torchtitan_rl_ft.weights.server.client import ServerError
@@ -43,7 +44,7 @@ class Transfer:
     manifest: Manifest
     sender: WeightServer
     source_id: str
-    chunks: set[int]
+    chunks: ChunkSet
 
 
 @dataclass(frozen=True)
@@ -182,7 +183,7 @@ class Transfers:
         for manifest in wanted:
             if self.local.is_expected(receiver, manifest.version.step):
                 return None
-            held = own.chunks if (own := receiver.copy_of(manifest.digest)) else set()
+            held = own.chunks if (own := receiver.copy_of(manifest.digest)) else ChunkSet()
             offers = [
                 Transfer(manifest, sender, source.id, missing)
                 for sender in free
@@ -197,14 +198,14 @@ class Transfers:
         """Raises ServerError."""
         assert transfer.sender.client is not None
         partial = receiver.copy_of(transfer.manifest.digest)
-        drop: list[str] = []
+        # A version that was in use when this one began to arrive may have left it without room.
+        drop = receiver.drop_except(self._needed(), keep=2 if partial else 1)
         if partial is None:
-            drop += receiver.drop_except(self._needed())
             drop += self.local.abandon(receiver, transfer.manifest.version.step)
         request = Receive(
             partial.id if partial else None,
             transfer.manifest,
-            sorted(transfer.chunks),
+            list(transfer.chunks),
             transfer.sender.client.url,
             transfer.source_id,
             drop,
@@ -235,5 +236,9 @@ class Transfers:
                 sender.record(await sender.call(Verify(transfer.source_id), Copy, limit_s))
 
 
-def chunks_on(servers: Iterable[WeightServer], manifest: Manifest) -> set[int]:
-    return {i for s in servers for copy in s.copies_of(manifest.digest) for i in copy.chunks}
+def chunks_on(servers: Iterable[WeightServer], manifest: Manifest) -> ChunkSet:
+    found = ChunkSet()
+    for server in servers:
+        for copy in server.copies_of(manifest.digest):
+            found |= copy.chunks
+    return found

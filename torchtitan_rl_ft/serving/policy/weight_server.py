@@ -96,9 +96,6 @@ class WeightServer(Sidecar):
         self.copies: dict[str, Copy] = {}
         """By id, oldest first."""
 
-        self.inherited: dict[str, Manifest] = {}
-        """The manifests that the process found at its start, by digest."""
-
         self.problem = ""
         """Why the last transfer to this server failed, until one succeeds."""
 
@@ -154,7 +151,6 @@ class WeightServer(Sidecar):
         if (found := await self._describe(client, limit_s)) is None:
             return f"no answer within {limit_s:g} s of its start"
         self.copies = {copy.id: copy for copy, _ in found.copies}
-        self.inherited = {copy.digest: manifest for copy, manifest in found.copies}
         self.client, self.answered_s, self._down = client, clock.now(), asyncio.Event()
         self.ready(client.url)
         self._shared.changes.notify()
@@ -172,7 +168,7 @@ class WeightServer(Sidecar):
         deadline = clock.Deadline(limit_s)
         while not deadline.expired():
             with contextlib.suppress(ServerError):
-                return await client.call(Describe(), Description, SILENT_LIMIT_S)
+                return await client.call(Describe(manifests=[]), Description, SILENT_LIMIT_S)
             await asyncio.sleep(0.05)
         return None
 
@@ -229,6 +225,23 @@ class WeightServer(Sidecar):
                 if e.status or self.unavailable:
                     raise
 
+    async def send_manifest(self, manifest: Manifest) -> None:
+        """Have the server parse a manifest before a request needs it. If this fails, that request
+        sends it again."""
+        if self.client is not None:
+            with contextlib.suppress(ServerError):
+                await self.client.send_manifest(manifest, SILENT_LIMIT_S)
+
+    async def manifest_of(self, copy: Copy) -> Manifest | None:
+        """None if the server has failed, or has dropped the copy meanwhile."""
+        limit_s = scaled_s(SILENT_LIMIT_S, copy.nbytes)
+        with contextlib.suppress(ServerError):
+            found = await self.call(Describe([copy.digest]), Description, limit_s)
+            for _, manifest in found.copies:
+                if manifest is not None:
+                    return await asyncio.to_thread(manifest.prepared)
+        return None
+
     # Copies ---------------------------------------------------------------------------------
 
     def copies_of(self, digest: str) -> list[Copy]:
@@ -259,11 +272,11 @@ class WeightServer(Sidecar):
             )
         self.changes.notify()
 
-    def drop_except(self, needed: Container[str]) -> list[str]:
+    def drop_except(self, needed: Container[str], keep: int = 1) -> list[str]:
         """Forget the copies whose digest is not needed. Their ids go into the next request.
-        One copy always stays: freeing it would mean allocating its memory again a step later."""
+        `keep` copies always stay: their memory would have to be allocated again a step later."""
         dropped = [copy.id for copy in self.copies.values() if copy.digest not in needed]
-        dropped = dropped[: len(self.copies) - 1]
+        dropped = dropped[: max(0, len(self.copies) - keep)]
         for id in dropped:
             del self.copies[id]
         return dropped

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.concurrency.tasks import in_background
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.liveness.clock import Deadline
 from torchtitan_rl_ft.serving.policy.local_copies import SKEW_S, Writing
@@ -202,8 +203,7 @@ class WeightServers:
             return
         writing.upload = ""
         try:
-            commit = Commit(id, manifest, list(range(len(manifest.chunks))))
-            answer = await self._commit(server, commit, [])
+            answer = await _commit(server, id, manifest, list(manifest.all_chunks), [])
             server.record(answer.copy, bytes_from={request.writer: manifest.nbytes})
         finally:
             del self._local.writing[server]
@@ -218,25 +218,41 @@ class WeightServers:
         # run meanwhile.
         at_once = layouts if len(self.all) == 1 else []
         self._local.publish_written(request.step)
-        for upload, chunks in request.uploads:
-            if (server := servers.get(upload.server)) is None:
-                raise ServerError(f"there is no weight server {upload.server}")
-            answer = await self._commit(server, Commit(upload.id, manifest, chunks), at_once)
-            server.record(answer.copy, bytes_from={request.writer: manifest.bytes_in(chunks)})
+        writers = {upload.server for upload, _ in request.uploads}
+        if unknown := writers - servers.keys():
+            raise ServerError(f"there is no weight server {min(unknown)}")
+        for server in self.all:
+            if server.has_engines and server.name not in writers:
+                in_background(server.send_manifest(manifest))
+
+        async def commit_on(server: WeightServer) -> Committed:
+            answers = []
+            for upload, chunks in request.uploads:
+                if upload.server == server.name:
+                    answers.append(await _commit(server, upload.id, manifest, chunks, at_once))
+                    written = {request.writer: manifest.bytes_in(chunks)}
+                    server.record(answers[-1].copy, bytes_from=written)
+            return answers[-1]
+
+        # No failure ends the other commits, because each copy must be recorded.
+        commits = (commit_on(servers[name]) for name in sorted(writers))
+        for answer in await asyncio.gather(*commits, return_exceptions=True):
+            if isinstance(answer, BaseException):
+                raise answer
             if answer.copy.complete and at_once == layouts:
                 self._spreading.add(manifest.digest)
                 return _proofs(manifest, layouts, answer)
         return await self.prove(manifest, layouts)
 
     async def prove(self, manifest: Manifest, layouts: Sequence[EngineLayout]) -> list[Proof]:
-        """Derive the proofs on the first server with a complete copy, which verifies it again. The
-        caller bounds the wait. Raises ServerError, WeightsLost."""
+        """Derive the proofs on the first server with a complete copy, which also verifies what its
+        node's ranks wrote. The caller bounds the wait. Raises ServerError, WeightsLost."""
         self._spreading.add(manifest.digest)
         while True:
             for server in list(self.all):
                 if server.responsive and (copy := server.holds(manifest.digest)):
                     try:
-                        answer = await self._commit(server, Commit(copy.id, manifest, []), layouts)
+                        answer = await _commit(server, copy.id, manifest, [], layouts)
                     except ServerError:
                         if server.unavailable:  # another one may have received the version
                             continue
@@ -248,26 +264,17 @@ class WeightServers:
             self.check_not_lost(manifest)
             await self._changes.next(RECHECK_S)
 
-    @staticmethod
-    async def _commit(
-        server: WeightServer, commit: Commit, layouts: Sequence[EngineLayout]
-    ) -> Committed:
-        commit.layouts = [(x.dtype, x.ranks, x.hash.__name__) for x in plain_layouts(layouts)]
-        limit_s = scaled_s(WORK_LIMIT_S, commit.manifest.nbytes)
-        return await server.call_across_restarts(lambda: commit, Committed, limit_s)
-
     async def inherited(self, numbered: NumberedVersion) -> Manifest:
         """The manifest of a version that an earlier serving role left in memory. The caller bounds
         the wait. Raises WeightsLost."""
-        digest = numbered.manifest_digest
-
-        def find() -> Manifest | None:
-            return next((s.inherited[digest] for s in self.all if digest in s.inherited), None)
-
-        await self._changes.wait_until(lambda: bool(find()) or self._set.settled, math.inf)
-        if (manifest := find()) is None:
-            raise WeightsLost(f"no weight server has {numbered.version}")
-        return manifest
+        while True:
+            copies = {s: c for s in self.all if (c := s.copy_of(numbered.manifest_digest))}
+            if not copies and self._set.settled:
+                raise WeightsLost(f"no weight server has {numbered.version}")
+            for server, copy in copies.items():
+                if (manifest := await server.manifest_of(copy)) is not None:
+                    return manifest
+            await self._changes.next(RECHECK_S)
 
     # Who holds what -------------------------------------------------------------------------
 
@@ -275,7 +282,7 @@ class WeightServers:
         """Raises WeightsLost if some chunk is on no server."""
         if any(server.holds(manifest.digest) for server in self.all) or not self._set.settled:
             return
-        if len(chunks_on(self.all, manifest)) < len(manifest.chunks):
+        if manifest.all_chunks - chunks_on(self.all, manifest):
             raise WeightsLost(why or f"no weight server has {manifest.version}")
 
     def is_coming(self, digest: str, server: WeightServer) -> bool:
@@ -321,6 +328,19 @@ class WeightServers:
         ]
         holders = [server.describe() | self._transfers.describe(server) for server in self.all]
         return {"wanted": wanted, "holders": holders}
+
+
+async def _commit(
+    server: WeightServer,
+    id: str,
+    manifest: Manifest,
+    chunks: list[int],
+    layouts: Sequence[EngineLayout],
+) -> Committed:
+    plain = [(x.dtype, x.ranks, x.hash.__name__) for x in plain_layouts(layouts)]
+    commit = Commit(id, manifest, chunks, plain, verify_once=True)
+    limit_s = scaled_s(WORK_LIMIT_S, manifest.nbytes)
+    return await server.call_across_restarts(lambda: commit, Committed, limit_s)
 
 
 def _proofs(manifest: Manifest, layouts: Sequence[EngineLayout], answer: Committed) -> list[Proof]:

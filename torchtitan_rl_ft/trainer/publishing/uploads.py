@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -14,7 +13,7 @@ from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.process import heartbeat, preemption
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import Manifest
-from torchtitan_rl_ft.weights.messages import Upload
+from torchtitan_rl_ft.weights.messages import Upload, describe_uploads
 from torchtitan_rl_ft.weights.publisher import Merge, NonFiniteWeights
 from torchtitan_rl_ft.weights.server.memory import MappedFile
 from torchtitan_rl_ft.weights.shard_writer import write_shards
@@ -74,12 +73,7 @@ class Uploader:
                 )
         if any(problems):
             raise RoleUnreachable("; ".join(filter(None, problems)))
-        manifest = Manifest.of_image(version, plan.image, (c for w in by_rank for c in w.chunks))
-        index = {chunk: i for i, chunk in enumerate(manifest.chunks)}
-        chunks: dict[Upload, list[int]] = defaultdict(list)
-        for upload, written in zip(uploads, by_rank, strict=True):
-            chunks[upload] += [index[chunk] for chunk in written.chunks]
-        return manifest, list(chunks.items())
+        return describe_uploads(version, plan.image, uploads, [w.chunks for w in by_rank])
 
     def _map(self, path: Path, plan: ShardPlan) -> MappedFile:
         """The server recycles its files, so mappings are kept: their page tables are filled."""

@@ -166,6 +166,7 @@ class Agent:
 
     def __init__(self, nixl: Any, owner: str) -> None:
         self.name = f"{owner}-{os.getpid()}-{next(_serial)}-{secrets.token_hex(4)}"
+        self._registered: list[Any] = []
         config = nixl.nixl_agent_config(
             enable_prog_thread=False,
             backends=[BACKEND],
@@ -177,13 +178,17 @@ class Agent:
             raise NixlError(f"NIXL has no {BACKEND} plugin")
 
     def register(self, address: int, ranges: Iterable[Range]) -> Any:
-        """Allow transfers from and into `ranges`, which are relative to `address`."""
+        """Allow transfers from and into `ranges`, which are relative to `address`. For RDMA this
+        pins their pages, at 5 to 13 GB/s. Other threads run meanwhile."""
         with _AsNixlError("registering memory"):
-            return self._agent.register_memory(
+            registered = self._agent.register_memory(
                 [(address + start, end - start, 0, "") for start, end in ranges], MEMORY
             )
+        self._registered.append(registered)
+        return registered
 
     def deregister(self, registered: Any) -> None:
+        self._registered = [other for other in self._registered if other is not registered]
         with _AsNixlError("deregistering memory"):
             self._agent.deregister_memory(registered)
 
@@ -250,4 +255,7 @@ class Agent:
             with contextlib.suppress(NixlError):
                 self.notes()
             time.sleep(DRAIN_S / 50)
+        for registered in self._registered:  # the destructor would unpin them with the GIL held
+            with contextlib.suppress(NixlError):
+                self.deregister(registered)
         del self._agent

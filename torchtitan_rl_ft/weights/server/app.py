@@ -17,13 +17,14 @@ from aiohttp import web
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rpc.server import RequestError
 from torchtitan_rl_ft.weights.engine_hashes import ENGINE_HASHES
-from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, merge
-from torchtitan_rl_ft.weights.manifest import MANIFEST_FILE
+from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
+from torchtitan_rl_ft.weights.manifest import MANIFEST_FILE, Manifest
 from torchtitan_rl_ft.weights.proof import EngineLayout, derive_proof
 from torchtitan_rl_ft.weights.server import agent
 from torchtitan_rl_ft.weights.server import messages as m
 from torchtitan_rl_ft.weights.server.client import ServerClient
 from torchtitan_rl_ft.weights.server.launch import ServerSettings
+from torchtitan_rl_ft.weights.server.manifests import Manifests
 from torchtitan_rl_ft.weights.server.receiver import Receiver
 from torchtitan_rl_ft.weights.server.sender import Sender
 from torchtitan_rl_ft.weights.server.store import Buffer, Store, UnknownBuffer
@@ -39,14 +40,16 @@ class WeightServerApp:
         self._secret, self._http, weights = secret, http, settings.weights
         self._settings = settings
         self._store = Store(Path(settings.folder), Path(settings.model), settings.owner)
+        self._manifests = Manifests(self._store)
         self._handlers: dict[Any, Callable[[Any], Awaitable[Any]]] = {
             m.Ping: self.ping,
             m.Describe: self.describe,
             m.Reserve: self.reserve,
-            m.Commit: functools.partial(asyncio.to_thread, self.commit),
+            m.Commit: self.commit,
             m.Verify: self.verify,
             m.Free: self.free,
             m.Receive: self.receive,
+            m.Register: self.register,
             m.Send: self.send,
         }
         self._nixl = ""
@@ -65,7 +68,12 @@ class WeightServerApp:
     def routes(self) -> list[web.RouteDef]:
         kinds = {kind.route: kind for kind in self._handlers}
         posts = [web.post(route, functools.partial(self._handle, k)) for route, k in kinds.items()]
+        posts.append(web.post(m.MANIFEST_ROUTE, self.add_manifest))
         return [*posts, web.get(m.FILE_ROUTE, self.read_file)]
+
+    async def add_manifest(self, request: web.Request) -> web.Response:
+        await self._manifests.add(request.match_info["digest"], await request.read())
+        return web.json_response({})
 
     async def read_file(self, request: web.Request) -> web.FileResponse:
         buffer, name = self._store[request.match_info["id"]], request.match_info["name"]
@@ -78,7 +86,10 @@ class WeightServerApp:
 
     async def _handle(self, kind: Any, request: web.Request) -> web.Response:
         try:
-            message = self._decode(kind, await request.read())
+            if len(body := await request.read()) > m.LARGE_BYTES:
+                message = await asyncio.to_thread(self._decode, kind, body)
+            else:
+                message = self._decode(kind, body)
             answer = await self._handlers[type(message)](message)
         except msgspec.DecodeError as e:
             raise RequestError(400, f"invalid request: {e}") from e
@@ -88,15 +99,20 @@ class WeightServerApp:
             raise RequestError(503, str(e)) from e
         except OSError as e:
             raise RequestError(507 if e.errno == errno.ENOSPC else 500, str(e)) from e
-        return web.Response(body=msgspec.json.encode(answer), content_type="application/json")
+        body = m.encode_answer(answer, packed=m.PACKED_HEADER in request.headers)
+        return web.Response(body=body, content_type="application/json")
 
     async def ping(self, _: m.Ping) -> dict[str, Any]:
         self._store.check_folder()
         self._sender.check_progress()
         return {}
 
-    async def describe(self, _: m.Describe) -> m.Description:
-        copies = [(b.describe(), b.manifest) for b in self._store.buffers if b.manifest]
+    async def describe(self, request: m.Describe) -> m.Description:
+        def if_asked(manifest: Manifest) -> Manifest | None:
+            asked = request.manifests is None or manifest.digest in request.manifests
+            return manifest if asked else None
+
+        copies = [(b.describe(), if_asked(b.manifest)) for b in self._store.buffers if b.manifest]
         return m.Description(copies, agent.ucx_version())
 
     async def reserve(self, request: m.Reserve) -> tuple[str, str]:
@@ -108,16 +124,21 @@ class WeightServerApp:
         await asyncio.to_thread(self._store.free, request.drop)
         return {}
 
-    def commit(self, request: m.Commit) -> m.Committed:
-        buffer = self._store.commit(request.id, request.manifest, request.chunks)
+    async def commit(self, request: m.Commit) -> m.Committed:
+        manifest = await self._manifests.resolve(request.manifest)
+        return await asyncio.to_thread(self._commit, request, manifest)
+
+    def _commit(self, request: m.Commit, manifest: Manifest) -> m.Committed:
+        buffer = self._store.commit(request.id, manifest, request.chunks)
         self._store.abandon_before(request.id)
         layouts = [EngineLayout(d, ranks, ENGINE_HASHES[h]) for d, ranks, h in request.layouts]
         if not buffer.complete:
             return m.Committed(buffer.describe(), [])
         image = buffer.memory.data
-        checksums = [derive_proof(buffer.folder, request.manifest, x, image).exact for x in layouts]
+        checksums = [derive_proof(buffer.folder, manifest, x, image).exact for x in layouts]
         # Verified last, so that the checksums cannot be those of damaged bytes.
-        damage = "" if request.chunks else self._store.verify(buffer)
+        again = any(checksums) or not request.verify_once
+        damage = "" if request.chunks else self._store.verify(buffer, again)
         return m.Committed(buffer.describe(damage), checksums)
 
     async def verify(self, request: m.Verify) -> m.Copy:
@@ -126,38 +147,40 @@ class WeightServerApp:
         return buffer.describe(await asyncio.to_thread(self._store.verify, buffer))
 
     async def receive(self, request: m.Receive) -> m.Copy:
-        manifest, store = request.manifest, self._store
+        manifest, store = await self._manifests.resolve(request.manifest), self._store
         sender = ServerClient(self._http, request.sender_url, self._secret)
 
         def prepare() -> Buffer:
             step, nbytes = manifest.version.step, manifest.image.nbytes
             id = request.id or store.reserve(step, nbytes, request.drop, manifest).id
-            return store.commit(id, manifest, ())
+            store.free(set(request.drop) - {id})
+            buffer = store.commit(id, manifest, ())
+            store.allocate(buffer)
+            return buffer
 
         async with self._receiving:
-            buffer = await asyncio.to_thread(prepare)
-            began_s, buffer.no_memory = clock.real(), ""
-            try:
-                received = await self._receiver.receive(request, buffer.memory, sender)
-            except OSError as e:
-                if e.errno != errno.ENOSPC:
-                    raise
-                buffer.no_memory = str(e)
-                return buffer.describe(str(e))
+            began_s = clock.real()
+            if (buffer := await asyncio.to_thread(prepare)).no_memory:
+                return buffer.describe(buffer.no_memory)
+            received = await self._receiver.receive(request, manifest, buffer.memory, sender)
             buffer.transfer_s += clock.real() - began_s
             buffer.bytes_from[request.sender] += manifest.bytes_in(received.chunks)
-            return store.commit(buffer.id, manifest, received.chunks).describe(received.problem)
+            await asyncio.to_thread(store.commit, buffer.id, manifest, received.chunks, True)
+            return buffer.describe(received.problem)
 
     def _require_nixl(self, theirs: str) -> None:
         if theirs != self._nixl:
             problem = f"the receiver has {theirs} and the sender {self._nixl or 'no NIXL'}"
             raise RequestError(412, f"{problem}: install the same version on every node")
 
+    async def register(self, request: m.Register) -> bool:
+        buffer = self._store[request.id]
+        return await self._sender.register(buffer.memory, buffer.ranges(), request.wait_s)
+
     async def send(self, request: m.Send) -> dict[str, Any]:
         self._require_nixl(request.nixl)
         buffer = self._store[request.id]
-        if (manifest := buffer.manifest) is None or manifest.digest != request.digest:
+        if buffer.manifest is None or buffer.manifest.digest != request.digest:
             raise UnknownBuffer(f"buffer {request.id} holds other weights")
-        held = merge((manifest.chunks[i].start, manifest.chunks[i].end) for i in buffer.chunks)
-        await self._sender.send(request, buffer.memory, held)
+        await self._sender.send(request, buffer.memory, buffer.ranges())
         return {}

@@ -56,11 +56,14 @@ class MappedFile:
     def removed(self) -> bool:
         return self.stat().st_nlink == 0
 
+    @property
+    def unallocated_bytes(self) -> int:
+        return max(0, self.nbytes - self.stat().st_blocks * _BLOCK_BYTES)
+
     def allocate(self, ranges: Sequence[Range]) -> None:
         """Call this before writing `ranges`: a write to a full tmpfs kills the process with SIGBUS.
         Raises OSError."""
-        missing = self.nbytes - self.stat().st_blocks * _BLOCK_BYTES
-        if missing <= 0:
+        if not (missing := self.unallocated_bytes):
             return
         needed = min(missing, total(ranges))
         if needed > (free := free_bytes(self._folder)):

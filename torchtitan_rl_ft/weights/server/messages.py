@@ -1,13 +1,19 @@
-"""The messages of a weight server. Each request type names its route and its answer."""
+"""The messages of a weight server. Each request type names its route and its answer.
+
+Two things grow with the model, so each has a short form. A request may name a manifest by its
+digest, once that was posted to `MANIFEST_ROUTE`. And with `PACKED_HEADER`, the chunks of a
+`Copy` are a bit mask in hexadecimal digits instead of a list. The short forms are internal.
+"""
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import Any, ClassVar, TypeVar
 
 import msgspec
 
 from torchtitan_rl_ft.compat.holders.messages import ListPieces, Push
 from torchtitan_rl_ft.version import Version
+from torchtitan_rl_ft.weights.chunk_set import ChunkSet
 from torchtitan_rl_ft.weights.manifest import Manifest
 
 MISMATCH = "differs from its checksum"
@@ -16,6 +22,19 @@ MISMATCH = "differs from its checksum"
 FILE_ROUTE = "/v1/buffers/{id}/{name}"
 """GET the manifest or the weights file of a buffer. The reader has to verify the bytes: the buffer
 may be recycled meanwhile."""
+
+MANIFEST_ROUTE = "/v1/manifests/{digest}"
+"""POST a `manifest.json`. Answered with `{}` once it is parsed."""
+
+UNKNOWN_MANIFEST = 428
+"""The status of a request that names a manifest which the server lacks. It has had no effect."""
+
+PACKED_HEADER = "X-Packed-Chunks"
+
+LARGE_BYTES = 1 << 20
+"""A larger message is decoded in a thread."""
+
+T = TypeVar("T")
 
 
 class Copy(msgspec.Struct):
@@ -26,7 +45,7 @@ class Copy(msgspec.Struct):
     path: str
     version: Version
     digest: str
-    chunks: set[int]
+    chunks: ChunkSet
     nbytes: int
     complete: bool
     problem: str = ""
@@ -42,12 +61,14 @@ class Describe(msgspec.Struct):
     """Answered with a `Description`."""
 
     route: ClassVar[str] = "/v1/describe"
+    manifests: list[str] | None = None
+    """The digests of the manifests to include, by default all."""
 
 
 class Description(msgspec.Struct):
     """`ucx` is the version of that library, or "" if the server has no peers."""
 
-    copies: list[tuple[Copy, Manifest]]
+    copies: list[tuple[Copy, Manifest | None]]
     ucx: str
 
 
@@ -75,10 +96,14 @@ class Commit(msgspec.Struct):
 
     route: ClassVar[str] = "/v1/commit"
     id: str
-    manifest: Manifest
+    manifest: Manifest | str
     chunks: list[int]
     layouts: list[tuple[str, int, str]] = []
     """The dtype, rank count and hash function of each kind of engine."""
+
+    verify_once: bool = False
+    """Do not hash the chunks again that this server has verified, as it does with all that it
+    receives. This has no effect if checksums are derived from the copy."""
 
 
 class Committed(msgspec.Struct):
@@ -97,13 +122,13 @@ class Verify(msgspec.Struct):
 
 
 class Receive(msgspec.Struct):
-    """Get `chunks` from another server into buffer `id`, or if that is None into a new buffer that
-    replaces the copies in `drop`. Answered with the `Copy`, also if the transfer failed: verified
-    chunks are kept."""
+    """Get `chunks` from another server into buffer `id`, or if that is None into a new buffer. The
+    copies in `drop` make room for them. Answered with the `Copy`, also if the transfer failed:
+    verified chunks are kept."""
 
     route: ClassVar[str] = "/v1/receive"
     id: str | None
-    manifest: Manifest
+    manifest: Manifest | str
     chunks: list[int]
     sender_url: str
     sender_id: str
@@ -111,6 +136,16 @@ class Receive(msgspec.Struct):
 
     drop: list[str] = []
     sender: str = ""
+
+
+class Register(msgspec.Struct):
+    """From a receiver, before `Send`: register buffer `id` with NIXL, which can take minutes with
+    RDMA. Answered after at most `wait_s` with whether that is done. The receiver asks until it is.
+    """
+
+    route: ClassVar[str] = "/v1/register"
+    id: str
+    wait_s: float
 
 
 class Send(msgspec.Struct):
@@ -131,4 +166,32 @@ class Send(msgspec.Struct):
     """None: the sender's `weights.stall_timeout_s`."""
 
 
-Request = Ping | Describe | Reserve | Free | Commit | Verify | Receive | Send | ListPieces | Push
+Request = (
+    Ping
+    | Describe
+    | Reserve
+    | Free
+    | Commit
+    | Verify
+    | Receive
+    | Register
+    | Send
+    | ListPieces
+    | Push
+)
+
+
+def encode_answer(answer: Any, packed: bool) -> bytes:
+    def encode_chunks(chunks: ChunkSet) -> str | list[int]:
+        return f"{chunks.bits:x}" if packed else list(chunks)
+
+    return msgspec.json.encode(answer, enc_hook=encode_chunks)
+
+
+def decode_answer(body: bytes, kind: type[T]) -> T:
+    """Raises msgspec.DecodeError."""
+
+    def decode_chunks(_: type, chunks: str | list[int]) -> ChunkSet:
+        return ChunkSet(int(chunks, 16)) if isinstance(chunks, str) else ChunkSet.of(chunks)
+
+    return msgspec.json.decode(body, type=kind, dec_hook=decode_chunks)

@@ -8,16 +8,17 @@ import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
+from http import HTTPStatus
 
 from torchtitan_rl_ft.compat.holders.messages import Push
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.liveness import clock
-from torchtitan_rl_ft.weights.image import merge
-from torchtitan_rl_ft.weights.manifest import HASH_THREADS, Chunk
+from torchtitan_rl_ft.weights.chunk_set import ChunkSet
+from torchtitan_rl_ft.weights.manifest import HASH_THREADS, Chunk, Manifest
 from torchtitan_rl_ft.weights.server.agent import Agent, NixlError, NixlUnavailable
 from torchtitan_rl_ft.weights.server.client import ServerClient, ServerError
 from torchtitan_rl_ft.weights.server.memory import MappedFile
-from torchtitan_rl_ft.weights.server.messages import MISMATCH, Receive, Send
+from torchtitan_rl_ft.weights.server.messages import MISMATCH, Receive, Register, Send
 from torchtitan_rl_ft.weights.server.pace import Pace
 from torchtitan_rl_ft.weights.server.window import Window
 
@@ -38,7 +39,7 @@ Piece = dict[int, Chunk]
 class Received:
     """The indices of the chunks that arrived intact, and why the others did not."""
 
-    chunks: set[int]
+    chunks: ChunkSet
     problem: str
 
 
@@ -56,18 +57,24 @@ class Receiver:
     def has_agent(self) -> bool:
         return bool(self._windows)
 
-    async def receive(self, request: Receive, memory: MappedFile, sender: ServerClient) -> Received:
-        """When this returns, the sender cannot write into `memory` any more. Raises OSError."""
-        chunks = {index: request.manifest.chunks[index] for index in sorted(request.chunks)}
-        transfer = secrets.token_hex(4)  # a note of the previous transfer may still arrive
-        cut = cut_pieces(chunks, self._piece_bytes)
-        pieces = {f"{transfer}-{n}": piece for n, piece in enumerate(cut)}
+    async def receive(
+        self, request: Receive, manifest: Manifest, memory: MappedFile, sender: ServerClient
+    ) -> Received:
+        """`memory` must be allocated. When this returns, the sender cannot write into it any more.
+        Both sides register their memory before any time limit begins. Raises OSError."""
         try:
-            window = await asyncio.to_thread(self._open, memory, chunks)
+            window = await asyncio.to_thread(self._open, memory)
         except (NixlError, NixlUnavailable) as e:
-            return Received(set(), f"the receiver failed: {e}")
-        ranges = [(note, min(p.values()).start, max(p.values()).end) for note, p in pieces.items()]
-        send = self._ask(request, ranges, window)
+            return Received(ChunkSet(), f"the receiver failed: {e}")
+        pieces, problem = await asyncio.gather(
+            asyncio.to_thread(self._cut, manifest, request.chunks),
+            self._wait_for_sender(request, sender),
+        )
+        if problem:  # the sender has not learned of the window, so that can stay
+            self.counts["failed"] += 1
+            return Received(ChunkSet(), problem)
+        ranges = [(note, p[min(p)].start, p[max(p)].end) for note, p in pieces.items()]
+        send = self._ask(request, manifest, ranges, window)
         sent = asyncio.create_task(sender.call(send, dict, self._weights.fetch_timeout_s))
         answered = threading.Event()
         sent.add_done_callback(lambda _: answered.set())
@@ -76,8 +83,28 @@ class Receiver:
             received = await asyncio.to_thread(self._collect, memory, pieces, sent, pace)
         finally:
             sent.cancel()
-        self._fit_pieces(request.manifest.bytes_in(received.chunks), clock.real() - began_s)
+        self._fit_pieces(manifest.bytes_in(received.chunks), clock.real() - began_s)
         return received
+
+    async def _wait_for_sender(self, request: Receive, sender: ServerClient) -> str:
+        """Wait until the sender has registered its buffer, for as long as it answers. If the
+        library hangs, serving replaces the sender. Returns why it has failed, or ""."""
+        stall_s = self._weights.stall_timeout_s
+        register = Register(request.sender_id, wait_s=stall_s / 5)
+        try:
+            while request.sender_id and not await sender.call(register, bool, stall_s):
+                pass
+        except ServerError as e:
+            # An earlier release lacks the route. If the buffer is what it lacks, `Send` says so.
+            return "" if e.status == HTTPStatus.NOT_FOUND else str(e)
+        return ""
+
+    def _cut(self, manifest: Manifest, indices: list[int]) -> dict[str, Piece]:
+        """The pieces of a transfer, by the note that announces each."""
+        chunks = manifest.chunks
+        pieces = cut_pieces({index: chunks[index] for index in sorted(indices)}, self._piece_bytes)
+        transfer = secrets.token_hex(4)  # a note of the previous transfer may still arrive
+        return {f"{transfer}-{n}": piece for n, piece in enumerate(pieces)}
 
     def _fit_pieces(self, nbytes: int, seconds: float) -> None:
         self._piece_bytes = self._weights.piece_mb << 20
@@ -85,19 +112,22 @@ class Receiver:
             self._piece_bytes = min(self._piece_bytes, int(nbytes / stalls / PIECES_PER_STALL))
 
     def _ask(
-        self, request: Receive, pieces: list[tuple[str, int, int]], window: Window
+        self,
+        request: Receive,
+        manifest: Manifest,
+        pieces: list[tuple[str, int, int]],
+        window: Window,
     ) -> Send | Push:
-        manifest, target = request.manifest, (window.metadata, window.address)
+        target = window.metadata, window.address
         if request.sender_id:
             return Send(request.sender_id, manifest.digest, pieces, *target, self._nixl)
         version, image, ranges = manifest.version, manifest.image, [p[1:] for p in pieces]
         what = version.step, version.token, image.layout_digest, ranges
         return Push(*what, *target, image.nbytes, self._nixl, self._weights.stall_timeout_s)
 
-    def _open(self, memory: MappedFile, chunks: Mapping[int, Chunk]) -> Window:
+    def _open(self, memory: MappedFile) -> Window:
         for deleted in [m for m in self._windows if m.removed]:
             self._windows.pop(deleted).revoke()
-        memory.allocate(merge((chunk.start, chunk.end) for chunk in chunks.values()))
         if memory not in self._windows:
             self._windows[memory] = Window(memory, self._make_agent)
         return self._windows[memory]
@@ -106,11 +136,13 @@ class Receiver:
         self, memory: MappedFile, pieces: dict[str, Piece], sent: asyncio.Task[dict], pace: Pace
     ) -> Received:
         """Poll until the sender answers or stalls, and hash each piece as its note arrives."""
-        checks: list[tuple[int, Chunk, Future[bool]]] = []
+        checks: list[tuple[Piece, Future[Piece]]] = []
+
+        def damaged_in(piece: Piece) -> Piece:
+            return {i: chunk for i, chunk in piece.items() if not chunk.matches(memory.data)}
 
         def check(piece: Piece) -> None:
-            for index, chunk in piece.items():
-                checks.append((index, chunk, self._hashers.submit(chunk.matches, memory.data)))
+            checks.append((piece, self._hashers.submit(damaged_in, piece)))
 
         problem, stall_s = "", self._weights.stall_timeout_s
         agent, silence = self._windows[memory].agent, clock.Deadline(stall_s)
@@ -132,11 +164,11 @@ class Receiver:
         if problem:
             self._windows.pop(memory).revoke()
             self.counts["abandoned"] += 1
-        for _, chunk, matches in checks:
-            if not matches.result():
-                problem = f"tensor {chunk.tensor} {MISMATCH}"
+        damaged = {i: chunk for _, found in checks for i, chunk in found.result().items()}
+        if damaged:
+            problem = f"tensor {damaged[min(damaged)].tensor} {MISMATCH}"
         self.counts["failed" if problem else "done"] += 1
-        return Received({index for index, _, matches in checks if matches.result()}, problem)
+        return Received(ChunkSet.of(i for piece, _ in checks for i in piece) - damaged, problem)
 
 
 def cut_pieces(chunks: Mapping[int, Chunk], piece_bytes: int) -> list[Piece]:

@@ -10,7 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from torchtitan_rl_ft.liveness import clock
-from torchtitan_rl_ft.weights.image import Range
+from torchtitan_rl_ft.weights.image import Range, lie_within, total
+from torchtitan_rl_ft.weights.limits import scaled_s
 from torchtitan_rl_ft.weights.server.agent import Agent, NixlError
 from torchtitan_rl_ft.weights.server.memory import MappedFile
 from torchtitan_rl_ft.weights.server.messages import Send
@@ -27,7 +28,9 @@ LANE_BYTES = 4 << 20
 WRITES_IN_FLIGHT = 2
 """Per lane: the next piece is copied while the receiver acknowledges the previous one."""
 
-MAX_PEERS = 16
+MAX_PEERS = 64
+"""Connections that a lane keeps: one for each of the two buffers of 32 nodes."""
+
 HANG_S = 60.0
 
 Piece = tuple[str, int, int]
@@ -42,19 +45,26 @@ class _Lane:
         self._peers: dict[bytes, str] = {}  # least recently used first
 
     def register(self, memory: MappedFile, held: list[Range]) -> None:
-        """Only `held` is registered: RDMA would allocate the holes of a sparse file."""
+        """Register a buffer once for all versions that it will hold. A node that receives has
+        allocated the whole file. On any other node the file is sparse, and RDMA would allocate its
+        holes. Only `held` is registered there, which its ranks write again in every step."""
         for other, (ranges, handle) in list(self._registered.items()):
-            if other.removed or (other is memory and ranges != held):
+            if other.removed or (other is memory and not lie_within(held, ranges)):
                 del self._registered[other]
                 self.agent.deregister(handle)
         if memory not in self._registered:
-            self._registered[memory] = held, self.agent.register(memory.address, held)
+            ranges = held if memory.unallocated_bytes else [(0, memory.nbytes)]
+            self._registered[memory] = ranges, self.agent.register(memory.address, ranges)
 
     def connect(self, metadata: bytes) -> str:
         self._peers[metadata] = self._peers.pop(metadata, None) or self.agent.add_peer(metadata)
         if len(self._peers) > MAX_PEERS:
             self.agent.remove_peer(self._peers.pop(next(iter(self._peers))))
         return self._peers[metadata]
+
+
+_Work = Callable[[_Lane, Callable[[], None]], None]
+"""Gets a lane that has registered the buffer, and a function with which to report progress."""
 
 
 class Sender:
@@ -65,7 +75,8 @@ class Sender:
         self._lanes: dict[int, _Lane] = {}
         self._threads = ThreadPoolExecutor(LANES, thread_name_prefix="send")
         self._turn = asyncio.Lock()
-        self._progress_s = 0.0
+        self._deadlines: dict[int, clock.Deadline] = {}  # for the next progress of each busy lane
+        self._registering: dict[MappedFile, asyncio.Task[str]] = {}
         self.counts = {"done": 0, "failed": 0, "bytes": 0}
 
     def prepare(self) -> None:
@@ -78,56 +89,82 @@ class Sender:
 
     def check_progress(self) -> None:
         """Raises TimeoutError if a call into the library hangs. Only a new process helps then."""
-        if self.busy and clock.now() - self._progress_s > HANG_S + self._stall_timeout_s:
+        if any(deadline.expired() for deadline in list(self._deadlines.values())):
             raise TimeoutError("a call into NIXL does not return")
+
+    async def register(self, memory: MappedFile, held: list[Range], wait_s: float) -> bool:
+        """Prepare for sending `held`. Returns False if that takes longer than `wait_s`; it then
+        continues, and the next call waits for it. Raises NixlError."""
+        if (task := self._registering.get(memory)) is None:
+            work = self._on_lanes(total(held), memory, held, lambda *_: None)
+            task = self._registering[memory] = asyncio.create_task(work)
+            task.add_done_callback(lambda _: self._registering.pop(memory))
+        await asyncio.wait([task], timeout=wait_s)
+        if task.done() and (error := task.result()):
+            raise NixlError(error)
+        return task.done()
 
     async def send(self, request: Send, memory: MappedFile, held: list[Range]) -> None:
         """Write the pieces, which must lie within `held`. Raises NixlError."""
-        pieces = deque(request.pieces)
-        nbytes = sum(end - start for _, start, end in pieces)
-        lanes = min(LANES, 1 + nbytes // LANE_BYTES)
+        pieces, ranges = deque(request.pieces), [piece[1:] for piece in request.pieces]
+
+        def write(lane: _Lane, on_progress: Callable[[], None]) -> None:
+            try:
+                self._write(lane, request, memory, pieces, on_progress)
+            finally:
+                pieces.clear()  # after a failure, the other lane stops too
+
+        if lie_within(ranges, held):
+            error = await self._on_lanes(total(ranges), memory, held, write)
+        else:
+            error = "the transfer includes bytes that are not held here"
+        self.counts["failed" if error else "done"] += 1
+        if error:
+            raise NixlError(error)
+        self.counts["bytes"] += total(ranges)
+
+    async def _on_lanes(
+        self, nbytes: int, memory: MappedFile, held: list[Range], work: _Work
+    ) -> str:
+        """Run `work` on each lane that a transfer of `nbytes` uses. Returns an error as text: a
+        traceback would keep the agent alive, and with it the failed write."""
+        lanes = range(min(LANES, 1 + nbytes // LANE_BYTES))
         run = asyncio.get_running_loop().run_in_executor
         async with self._turn:
-            self._progress_s = clock.now()
-            errors = await asyncio.gather(
-                *(
-                    run(self._threads, self._run_lane, index, request, memory, held, pieces)
-                    for index in range(lanes)
-                )
-            )
-        self.counts["failed" if any(errors) else "done"] += 1
-        if any(errors):
-            raise NixlError(max(errors))
-        self.counts["bytes"] += nbytes
+            running = (run(self._threads, self._run_lane, i, memory, held, work) for i in lanes)
+            return max(await asyncio.gather(*running))
 
-    def _run_lane(
-        self,
-        index: int,
-        request: Send,
-        memory: MappedFile,
-        held: list[Range],
-        pieces: deque[Piece],
-    ) -> str:
-        """Write pieces until none is left. Returns an error as text: a traceback would keep the
-        agent alive, and with it the failed write."""
+    def _run_lane(self, index: int, memory: MappedFile, held: list[Range], work: _Work) -> str:
+        """A lane that fails is closed, because nothing else ends its writes."""
+        limit_s = HANG_S + self._stall_timeout_s
+        pinning = self._deadlines[index] = clock.Deadline(scaled_s(limit_s, memory.nbytes))
         try:
-            if index not in self._lanes:
-                self._lanes[index] = _Lane(self._make_agent())
-            lane = self._lanes[index]
-            lane.register(memory, held)
-            self._write(lane.agent, lane.connect(request.agent), request, memory, pieces)
-            return ""
-        except NixlError as e:
-            pieces.clear()
-            error = str(e)
-        if (failed := self._lanes.pop(index, None)) is not None:
-            failed.agent.close()
-        return error
+            try:
+                if index not in self._lanes:
+                    self._lanes[index] = _Lane(self._make_agent())
+                self._lanes[index].register(memory, held)
+                working = self._deadlines[index] = clock.Deadline(limit_s)
+                work(self._lanes[index], working.restart)
+                return ""
+            except NixlError as e:
+                error = str(e)
+            self._deadlines[index] = clock.Deadline(pinning.limit_s)
+            if (failed := self._lanes.pop(index, None)) is not None:
+                failed.agent.close()
+            return error
+        finally:
+            del self._deadlines[index]
 
     def _write(
-        self, agent: Agent, peer: str, request: Send, memory: MappedFile, pieces: deque[Piece]
+        self,
+        lane: _Lane,
+        request: Send,
+        memory: MappedFile,
+        pieces: deque[Piece],
+        on_progress: Callable[[], None],
     ) -> None:
-        """NIXL has no timeout of its own. Raises NixlError."""
+        """Write pieces until none is left. NIXL has no timeout of its own. Raises NixlError."""
+        agent, peer = lane.agent, lane.connect(request.agent)
         pace, progress_s = Pace(POLL_S), clock.now()
         stall_s = request.stall_timeout_s or self._stall_timeout_s
         handles: deque[Any] = deque()
@@ -143,7 +180,8 @@ class Sender:
                     return
                 if agent.is_done(handles[0]):
                     agent.release(handles.popleft())
-                    self._progress_s = progress_s = clock.now()
+                    progress_s = clock.now()
+                    on_progress()
                 elif clock.now() - progress_s > stall_s:
                     raise NixlError(f"the receiver took nothing for {stall_s:g} s")
                 else:

@@ -14,6 +14,7 @@ The holder API cannot tell its writers apart. They share an upload, which is nev
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import logging
 import os
@@ -32,8 +33,9 @@ from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rpc import RouteRefusal
 from torchtitan_rl_ft.run_folder import ProcessId
+from torchtitan_rl_ft.weights.chunk_set import ChunkSet
 from torchtitan_rl_ft.weights.folder import copy_assets
-from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, Image
+from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, Image, Range
 from torchtitan_rl_ft.weights.manifest import (
     HASH_THREADS,
     MANIFEST_FILE,
@@ -59,6 +61,10 @@ LOCK_TIMEOUT_S = 5.0
 SHARED_FILE = ".shared"
 """Marks the folder of a shared upload, also for the next process."""
 
+COMMITTED_FILE = ".committed"
+"""Marks the folder of a copy. The next process does not know which chunks an incomplete one holds,
+but learns from this that nobody writes into it, so that it can be recycled."""
+
 
 class UnknownBuffer(RouteRefusal):
     """The buffer was abandoned or recycled, or it holds other weights."""
@@ -73,7 +79,10 @@ class Buffer:
     folder: Path
     memory: MappedFile
     manifest: Manifest | None = None
-    chunks: set[int] = field(default_factory=set)
+    chunks: ChunkSet = field(default_factory=ChunkSet)
+    verified: ChunkSet = field(default_factory=ChunkSet)
+    """Those of `chunks` that this process has hashed."""
+
     transfer_s: float = 0.0
     bytes_from: Counter[str] = field(default_factory=Counter)
     no_memory: str = ""
@@ -84,13 +93,26 @@ class Buffer:
         return self.folder.name
 
     @property
+    def step(self) -> int:
+        return int(self.id.removeprefix("step-").rpartition("-")[0])
+
+    @property
+    def committed(self) -> bool:
+        """Whether this process or an earlier one has made it a copy."""
+        return self.manifest is not None or (self.folder / COMMITTED_FILE).exists()
+
+    @property
     def complete(self) -> bool:
-        return self.manifest is not None and len(self.chunks) == len(self.manifest.chunks)
+        return self.manifest is not None and not self.manifest.all_chunks - self.chunks
+
+    def ranges(self) -> list[Range]:
+        """The bytes of its chunks."""
+        return self.manifest.ranges_of(self.chunks) if self.manifest else []
 
     def describe(self, problem: str = "") -> Copy:
         assert self.manifest is not None
         version, digest, path = self.manifest.version, self.manifest.digest, str(self.folder)
-        chunks = set(self.chunks)
+        chunks = self.chunks
         nbytes = self.manifest.bytes_in(chunks)
         return Copy(self.id, path, version, digest, chunks, nbytes, self.complete, problem)
 
@@ -128,12 +150,14 @@ class Store:
         self, step: int, nbytes: int, drop: Iterable[str] = (), manifest: Manifest | None = None
     ) -> Buffer:
         """Open an upload, or with `manifest` an empty copy. It recycles one of the copies in
-        `drop`, whose pages are already allocated and mapped, and deletes the others."""
+        `drop`, whose pages are already allocated and mapped, and deletes the others. The
+        incomplete copies of an earlier process are dropped too."""
         with self._mutex:
             dropped = [self._buffers[id] for id in set(drop) if id in self._buffers]
-            fitting = (b for b in dropped if b.manifest and b.memory.nbytes == nbytes)
+            dropped += [b for b in self.buffers if b.committed and not b.manifest]
+            fitting = (b for b in dropped if b.committed and b.memory.nbytes == nbytes)
             recycled = next((b for b in fitting if not (b.folder / SHARED_FILE).exists()), None)
-            uploads = [b for b in self._buffers.values() if not b.manifest and not manifest]
+            uploads = [b for b in self._buffers.values() if not b.committed and not manifest]
             for buffer in {*dropped, *uploads[: 1 - OPEN_UPLOADS]} - {recycled}:
                 self._delete(buffer)
             folder = self.folder / f"step-{step}-{secrets.token_hex(6)}"
@@ -142,6 +166,7 @@ class Store:
             else:
                 memory = self._buffers.pop(recycled.id).memory
                 (recycled.folder / MANIFEST_FILE).unlink(missing_ok=True)
+                (recycled.folder / COMMITTED_FILE).unlink(missing_ok=True)
                 recycled.folder.rename(folder)
             self._buffers[folder.name] = buffer = Buffer(folder, memory, manifest)
             return buffer
@@ -163,7 +188,26 @@ class Store:
             for id in self._buffers.keys() & ids:
                 self._delete(self._buffers[id])
 
-    def commit(self, id: str, manifest: Manifest, chunks: Iterable[int]) -> Buffer:
+    def allocate(self, copy: Buffer) -> None:
+        """Allocate all memory of a copy that is to be received, or set its `no_memory`. If there is
+        no room, the uploads up to its step are abandoned: another group has published instead."""
+        try:
+            copy.memory.allocate([(0, copy.memory.nbytes)])
+            copy.no_memory = ""
+        except OSError as e:
+            if e.errno != errno.ENOSPC:
+                raise
+            with self._mutex:
+                overtaken = [b.id for b in self.buffers if not b.manifest and b.step <= copy.step]
+                self.free(overtaken)
+            if overtaken:
+                self.allocate(copy)
+            else:
+                copy.no_memory = str(e)
+
+    def commit(
+        self, id: str, manifest: Manifest, chunks: Iterable[int], verified: bool = False
+    ) -> Buffer:
         """Record that a buffer holds `chunks`, and write the manifest once it holds all of them.
         Raises UnknownBuffer."""
         with self._mutex:
@@ -171,7 +215,11 @@ class Store:
             if buffer.memory.nbytes != image.nbytes or buffer.manifest not in (None, manifest):
                 raise UnknownBuffer(f"buffer {id} was not reserved for these weights")
             buffer.manifest = manifest
-            buffer.chunks = buffer.chunks | {i for i in chunks if 0 <= i < len(manifest.chunks)}
+            (buffer.folder / COMMITTED_FILE).touch()
+            count = len(manifest.all_chunks)
+            buffer.chunks |= (added := ChunkSet.of(i for i in chunks if 0 <= i < count))
+            if verified:
+                buffer.verified |= added
             if buffer.complete and not (buffer.folder / MANIFEST_FILE).exists():
                 os.pwrite(buffer.memory.file.fileno(), image.header, 0)
                 write_atomic(buffer.folder / MANIFEST_FILE, manifest.to_bytes())
@@ -184,21 +232,27 @@ class Store:
                 if buffer.manifest is None:
                     self._delete(buffer)
 
-    def verify(self, buffer: Buffer) -> str:
-        """Hash a copy again and forget the chunks that differ. Returns the damage, or ""."""
-        manifest, held = buffer.manifest, sorted(buffer.chunks)
-        if manifest is None:
+    def verify(self, buffer: Buffer, again: bool = True) -> str:
+        """Hash a copy and forget the chunks that differ. Returns the damage, or "". Chunks that
+        were verified before are left out, unless `again`."""
+        due = list(buffer.chunks if again else buffer.chunks - buffer.verified)
+        if buffer.manifest is None or not due:
             return ""
+        chunks = buffer.manifest.chunks
+
+        def damaged_among(indices: list[int]) -> list[int]:
+            return [i for i in indices if not chunks[i].matches(buffer.memory.data)]
+
+        shares = [due[n::HASH_THREADS] for n in range(min(HASH_THREADS, len(due)))]
         with ThreadPoolExecutor(HASH_THREADS) as threads:
-            intact = threads.map(lambda i: manifest.chunks[i].matches(buffer.memory.data), held)
-            damaged = [i for i, matches in zip(held, intact, strict=True) if not matches]
-        if not damaged:
-            return ""
+            damaged = [i for found in threads.map(damaged_among, shares) for i in found]
         with self._mutex:
-            buffer.chunks = buffer.chunks - set(damaged)
+            buffer.chunks -= damaged
+            buffer.verified = (buffer.verified | due) & buffer.chunks
+            if not damaged:
+                return ""
             (buffer.folder / MANIFEST_FILE).unlink(missing_ok=True)
-        tensor = manifest.chunks[damaged[0]].tensor
-        return f"tensor {tensor} in {buffer.folder} {MISMATCH}"
+        return f"tensor {chunks[min(damaged)].tensor} in {buffer.folder} {MISMATCH}"
 
     def _create(self, folder: Path, nbytes: int) -> MappedFile:
         folder.mkdir(mode=0o700)
@@ -222,7 +276,7 @@ class Store:
             buffer = Buffer(folder, MappedFile(folder / WEIGHTS_FILE))
             if (folder / MANIFEST_FILE).exists():
                 buffer.manifest = read_manifest(folder)
-                buffer.chunks = set(range(len(buffer.manifest.chunks)))
+                buffer.chunks = buffer.manifest.all_chunks
                 if buffer.memory.nbytes != buffer.manifest.image.nbytes:
                     raise WeightsInvalid(f"{WEIGHTS_FILE} has the wrong size")
                 if damage := self.verify(buffer):
