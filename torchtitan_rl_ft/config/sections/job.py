@@ -16,6 +16,7 @@ from torchtitan_rl_ft.config.markers import (
     SETS_PACE,
     every_key,
 )
+from torchtitan_rl_ft.config.ranges import NonNegativeFloat
 
 
 @every_key(MUTABLE)
@@ -81,3 +82,7 @@ class ExportSection:
 
     best_set: Annotated[str, FOR_EVALUATION] = ""
     """Name of the evaluation set whose reward selects the best model. Empty: all sets together."""
+
+    max_shard_size_gb: NonNegativeFloat = 0.0
+    """Split an exported model into files of at most so many GB (10^9 bytes), with an index. A
+    larger tensor gets its own file. 0: write one model.safetensors."""
