@@ -144,6 +144,16 @@ def qwen3_30b_a3b_math() -> RLFaultTolerantTrainer.Config:
     return _shipped("qwen3_30b_a3b_math.toml")
 
 
+def qwen3_32b_math() -> RLFaultTolerantTrainer.Config:
+    """A trainer of the Qwen3-32B math recipe."""
+    return _shipped("qwen3_32b_math.toml")
+
+
+def qwen3_235b_a22b_math() -> RLFaultTolerantTrainer.Config:
+    """A trainer of the Qwen3-235B-A22B math recipe."""
+    return _shipped("qwen3_235b_a22b_math.toml")
+
+
 def smollm2_135m() -> RLFaultTolerantTrainer.Config:
     """A trainer of the SmolLM2-135M-Instruct example."""
     return _shipped("smollm2_135m.toml")

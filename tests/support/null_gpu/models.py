@@ -91,6 +91,13 @@ MODELS = {
         "vision_config": {"hidden_size": 1280, "out_hidden_size": 2048, "tokens_per_second": 2},
     },
 }
+MODELS["qwen3-235b-a22b"] = MODELS["qwen3-30b-a3b"] | {
+    "hidden_size": 4096,
+    "intermediate_size": 12288,
+    "num_hidden_layers": 94,
+    "num_attention_heads": 64,
+    "moe_intermediate_size": 1536,
+}
 PROCESSOR = {
     "processor_class": "Qwen2_5_VLProcessor",
     "image_processor_type": "Qwen2VLImageProcessor",
