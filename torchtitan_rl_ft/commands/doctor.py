@@ -29,6 +29,7 @@ from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.preflight import host_check, table
 from torchtitan_rl_ft.preflight.findings import Finding
 from torchtitan_rl_ft.preflight.start import Command, Start
+from torchtitan_rl_ft.weights.server import ucx
 from torchtitan_rl_ft.weights.server.agent import NixlUnavailable, nixl_version
 from torchtitan_rl_ft.weights.server.memory import free_bytes
 from torchtitan_rl_ft.weights.transports.choice import (
@@ -197,6 +198,10 @@ def network(weights: WeightsSection) -> Finding:
     if pinned == "all":
         mend = "UCX has no authentication: pin weights.ucx_devices to a private network"
         return Finding("network", None, f"not pinned, {listed}", mend)
+    try:
+        pinned = ",".join(ucx.devices(weights))
+    except OSError as e:  # a cluster's head needs none, and the nodes have their own check
+        return Finding("network", None, str(e))
     names = {name.partition(":")[0] for name in pinned.split(",")}
     if absent := sorted(names - {*there, *infiniband}):
         mend = "set weights.ucx_devices"

@@ -22,8 +22,9 @@ class WeightsSection:
 
     ucx_devices: str = "lo"
     """Network devices that UCX may use between weight servers (UCX_NET_DEVICES), such as "eth0" or
-    "mlx5_0:1", or "all". On a cluster, "lo" stands for the interface that has the node's address.
-    UCX has no authentication, so name only private networks."""
+    "mlx5_0:1,mlx5_1:1", or "all". "rdma" stands for all active RDMA ports of each node. On a
+    cluster, "lo" stands for the interface that has the node's address. UCX has no authentication,
+    so name only private networks."""
 
     ucx_tls: str = ""
     """Transports that UCX may use (UCX_TLS), such as "tcp". If empty UCX chooses, and on one host
@@ -46,6 +47,20 @@ class WeightsSection:
 
     fetch_timeout_s: Annotated[float, GROWS_WITH_MODEL] = 60.0
     """Time limit of one transfer between two weight servers."""
+
+    @property
+    def allows_rdma(self) -> bool:
+        """Whether UCX may use RDMA. It names such a device with a port, as in mlx5_0:1."""
+        named = self.ucx_devices in ("all", "rdma") or ":" in self.ucx_devices
+        return named and not self.tls_excludes_rdma
+
+    @property
+    def tls_excludes_rdma(self) -> bool:
+        """Whether `ucx_tls` leaves UCX no RDMA transport."""
+        names = {name.partition("_")[0] for name in self.ucx_tls.removeprefix("^").split(",")}
+        if self.ucx_tls.startswith("^"):
+            return "ib" in names
+        return names.isdisjoint({"", "all", "ib", "rc", "dc", "ud", "srd"})
 
     @property
     def ucx_ports(self) -> range:

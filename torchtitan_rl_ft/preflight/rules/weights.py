@@ -78,8 +78,15 @@ def holders(job: CheckedJob) -> Iterator[str]:
         yield job.broken("memory_folder must be an absolute path", "weights.memory_folder")
     if not section.ucx_devices or not _NAMES.fullmatch(section.ucx_devices):
         yield job.broken(
-            'ucx_devices names network devices, like "lo" or "eth0,mlx5_0:1", or is "all"',
+            'ucx_devices names devices, like "lo" or "eth0,mlx5_0:1", or is "rdma" or "all"',
             "weights.ucx_devices",
+        )
+    if section.ucx_devices == "rdma" and section.tls_excludes_rdma:
+        yield job.broken(
+            "ucx_tls allows no transport that runs on an RDMA port: unset it, or send weights by "
+            'TCP with ucx_devices = "lo"',
+            "weights.ucx_devices",
+            "weights.ucx_tls",
         )
     if section.ucx_tls and not _NAMES.fullmatch(section.ucx_tls.removeprefix("^")):
         yield job.broken('ucx_tls names transports, like "tcp" or "tcp,cma"', "weights.ucx_tls")

@@ -24,6 +24,7 @@ from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.host.ports import free_of
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.weights.image import Range
+from torchtitan_rl_ft.weights.server.ucx import ucx_environment
 
 logger = logging.getLogger(__name__)
 
@@ -33,10 +34,6 @@ PACKAGES = {"nixl-cu13": "nixl_cu13", "nixl-cu12": "nixl_cu12"}
 BACKEND = "UCX"
 MEMORY = "DRAM"
 DONE, UNDER_WAY = "DONE", "PROC"
-
-PROTOCOLS = "put/offload/*,put/am/bcopy,am/egr/single/bcopy*,am/egr/multi/bcopy,reconfig"
-"""The UCX protocols for writes and small messages. UCX probes every enabled protocol for each new
-connection, so this list cuts the time to connect from 9 ms to 2 ms."""
 
 DRAIN_S = 0.05
 """Ten times what UCX needs to close its connections to a dead process."""
@@ -55,25 +52,6 @@ class NixlUnavailable(Exception):
 
 class NixlError(Exception):
     """The library reported an error."""
-
-
-def ucx_environment(weights: WeightsSection) -> dict[str, str]:
-    """The variables that UCX and NIXL read when they are imported."""
-    env = {
-        "NIXL_LOG_LEVEL": "WARN",
-        "UCX_WARN_UNUSED_ENV_VARS": "n",
-        "UCX_PROTOS": PROTOCOLS,
-        "UCX_TCP_CONN_NB": "y",  # else connecting to an unreachable node blocks for minutes
-    }
-    if weights.ucx_devices != "all":
-        env["UCX_NET_DEVICES"] = weights.ucx_devices
-        if ":" not in weights.ucx_devices:  # no InfiniBand device, such as mlx5_0:1
-            env["UCX_MODULES"] = "^ib"
-    if weights.ucx_tls:
-        env["UCX_TLS"] = weights.ucx_tls
-    if weights.ucx_port_range:
-        env["UCX_TCP_PORT_RANGE"] = weights.ucx_port_range
-    return env
 
 
 def nixl_version() -> str:

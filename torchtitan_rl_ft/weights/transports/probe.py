@@ -30,6 +30,7 @@ from torchtitan_rl_ft.weights.server import launch
 from torchtitan_rl_ft.weights.server import messages as m
 from torchtitan_rl_ft.weights.server.agent import NixlUnavailable, nixl_version
 from torchtitan_rl_ft.weights.server.client import ServerClient, ServerError
+from torchtitan_rl_ft.weights.server.ucx import devices
 
 NBYTES = 1 << 20
 LIMIT_S = 60.0
@@ -49,7 +50,8 @@ def probe(weights: WeightsSection, limit_s: float = LIMIT_S) -> Probe:
     """Takes about a second, most of it to start the servers."""
     try:
         nixl_version()
-    except NixlUnavailable as e:
+        devices(weights)
+    except (NixlUnavailable, OSError) as e:
         return Probe(str(e))
     began_s = clock.real()
     try:
