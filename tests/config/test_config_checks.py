@@ -230,6 +230,7 @@ BROKEN = [
     ("--weights.ucx_port_range 9-5", ["weights.ucx_port_range = '9-5'"]),
     ("--weights.ucx_devices lo;eth0", ["weights.ucx_devices = 'lo;eth0'"]),
     ("--weights.ucx_devices=^eth0", ["weights.ucx_devices = '^eth0'"]),
+    ("--weights.ucx_devices=rdma --weights.ucx_tls=tcp", ["weights.ucx_tls = 'tcp'", "RDMA port"]),
     ("--weights.ucx_tls=tcp;x", ["weights.ucx_tls = 'tcp;x'"]),
     ("--weights.memory_folder shm", ["weights.memory_folder = 'shm'", "absolute"]),
     ("--weights.host=", ["weights.host = ''"]),

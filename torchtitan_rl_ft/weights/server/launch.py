@@ -16,9 +16,13 @@ from torchtitan_rl_ft.host.network import interface_of
 from torchtitan_rl_ft.run_folder import SECRET_ENV, ProcessId
 from torchtitan_rl_ft.weights.server.leftovers import LOCK_FILE
 from torchtitan_rl_ft.weights.server.memory import stored_bytes
+from torchtitan_rl_ft.weights.server.ucx import RAILS
 
 _NOT_INHERITED = ("UCX_", "NIXL_", "CUDA_", "NCCL_", "TORCH_", "PYTORCH_", "LD_PRELOAD")
-"""Only `[weights]` configures UCX, and a weight server uses no accelerator."""
+"""`[weights]` configures UCX, and a weight server uses no accelerator."""
+
+_FABRIC = ("UCX_IB_", RAILS)
+"""Inherited all the same: they depend on the RDMA network, and have no key."""
 
 
 class ServerSettings(msgspec.Struct, frozen=True):
@@ -72,7 +76,11 @@ def take_over(folder: Path) -> int:
 
 
 def environment(secret: str) -> dict[str, str]:
-    inherited = {k: v for k, v in os.environ.items() if not k.startswith(_NOT_INHERITED)}
+    inherited = {
+        k: v
+        for k, v in os.environ.items()
+        if k.startswith(_FABRIC) or not k.startswith(_NOT_INHERITED)
+    }
     return {**inherited, "CUDA_VISIBLE_DEVICES": "", SECRET_ENV: secret}
 
 

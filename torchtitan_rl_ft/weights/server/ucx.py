@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+import os
+
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.host import network
 
 PROTOCOLS = "put/offload/*,put/am/bcopy,am/egr/single/bcopy*,am/egr/multi/bcopy,reconfig"
 """The UCX protocols for writes and small messages. UCX probes every enabled protocol for each new
 connection, so this list cuts the time to connect from 9 ms to 2 ms."""
+
+RAILS, MAX_RAILS = "UCX_MAX_RMA_RAILS", 64
+"""Over how many connections UCX divides a write. NIXL allows two unless this variable is set."""
+
+RAILS_PER_DEVICE = 2
+"""A bonded port has a connection for each of its links."""
 
 
 def devices(weights: WeightsSection) -> tuple[str, ...]:
@@ -17,8 +25,8 @@ def devices(weights: WeightsSection) -> tuple[str, ...]:
     if ports := network.rdma_ports():
         return ports
     raise OSError(
-        f'weights.ucx_devices = "rdma", but {network.INFINIBAND} has no active port: bring the '
-        'links up and give a container the devices, or set the key to "lo" to send weights by TCP'
+        'weights.ucx_devices = "rdma", but this host has no active RDMA port: bring its links up, '
+        f'give its container {network.DEVICE_FILES}, or set the key to "lo" to send weights by TCP'
     )
 
 
@@ -34,6 +42,9 @@ def ucx_environment(weights: WeightsSection) -> dict[str, str]:
         env["UCX_NET_DEVICES"] = named = ",".join(devices(weights))
         if ":" not in named:  # no InfiniBand device, such as mlx5_0:1
             env["UCX_MODULES"] = "^ib"
+    count = len(network.rdma_ports() if weights.ucx_devices == "all" else devices(weights))
+    if count > 1 and RAILS not in os.environ:
+        env[RAILS] = str(min(RAILS_PER_DEVICE * count, MAX_RAILS))
     if weights.ucx_tls:
         env["UCX_TLS"] = weights.ucx_tls
     if weights.ucx_port_range:
