@@ -298,15 +298,23 @@ def test_rdma_ports_that_weights_would_not_use_get_a_warning(tmp_path, monkeypat
     monkeypatch.setattr(network, "INFINIBAND", tmp_path)
     found = SurveyedNode.here(member("a").node).rdma_ports
 
-    def warned(*keys, ports=(found, found)):
-        nodes = [member(f"n{i}", 4 // len(ports), rdma_ports=own) for i, own in enumerate(ports)]
+    def warned(*keys, ports=(found, found), **facts):
+        gpus = 4 // len(ports)
+        nodes = [member(f"n{i}", gpus, rdma_ports=own, **facts) for i, own in enumerate(ports)]
         resolved = job("--rollout.weight_transport=auto", *keys)
         layout = ClusterLayout.of(resolved, [member("head"), *nodes], {})
         assert layout.room_problem() is None
         return "".join(text for text in layout.warnings() if "RDMA" in text)
 
-    assert 'ucx_devices = "mlx5_0:1"' in warned()
-    assert 'ucx_devices = "all"' in warned(ports=(found, ("mlx5_2:1",)))
+    rdma, every = "--weights.ucx_devices=rdma", "--weights.ucx_devices=all"
+    renamed, one_lacks = (found, ("mlx5_2:1",)), (found, found, (), found)
+    assert found == ("mlx5_0:1",) and warned().count('ucx_devices = "rdma"') == 1
+    assert warned(ports=renamed) == warned() and not warned(rdma, ports=renamed)
+    assert "some weights" in warned("--weights.ucx_devices=eth0,mlx5_0:1", ports=renamed)
+    assert "but n2 have" in warned(ports=one_lacks) and "n2" in warned(every, ports=one_lacks)
+    assert not warned(every) and not warned(rdma, ports=one_lacks)
+    assert "ulimit -l" in warned(rdma, limits_locked_memory=True)
+    assert "ulimit -l" not in warned(limits_locked_memory=True)
     assert not warned(ports=(found,)) and not warned(ports=(found, ()))
     assert not warned("--weights.ucx_devices=mlx5_0:1") and not warned("--weights.ucx_tls=tcp")
     assert not warned("--rollout.weight_transport=disk")

@@ -13,8 +13,8 @@ from torchtitan_rl_ft.planning import cluster_placement
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.planning.job_plan import Host, JobPlan, Nodes, layout_hint
 from torchtitan_rl_ft.planning.layout.choices import recorded_layout
-from torchtitan_rl_ft.planning.step_time import allows_rdma, transfer_rounds
-from torchtitan_rl_ft.preflight import bad_nodes
+from torchtitan_rl_ft.planning.step_time import transfer_rounds
+from torchtitan_rl_ft.preflight import bad_nodes, rdma
 from torchtitan_rl_ft.preflight.auto_layout import Chosen, Planner
 from torchtitan_rl_ft.preflight.node_facts import SurveyedNode
 from torchtitan_rl_ft.preflight.rules.cluster import spanning_problem
@@ -112,7 +112,9 @@ class ClusterLayout:
         if self.shortage is not None:
             yield f"{self.shortage}: {listed(self.plan.left_out)} will start when a node joins"
         yield from cluster_placement.single_points_of_failure(self.plan)
-        yield from self._unused_rdma(self.plan)
+        if self.plan.publishes_to_memory and transfer_rounds(self.plan.nodes):
+            with_devices = [m for m in self.members if m.node.total.get(self.resource)]
+            yield from rdma.warnings(self.resolved.sections.weights, with_devices)
         yield from self._shrunk(self.plan)
 
     def _shrunk(self, plan: JobPlan) -> Iterator[str]:
@@ -124,19 +126,6 @@ class ClusterLayout:
             yield (
                 f"the run had {before} GPUs and resumes on {plan.devices_needed}. It will not grow "
                 "when nodes join: to wait for them, set cluster.expected_nodes and start it again"
-            )
-
-    def _unused_rdma(self, plan: JobPlan) -> Iterator[str]:
-        job, used = self.resolved, {node for nodes in plan.nodes.values() for node in nodes}
-        ports = [set(member.rdma_ports) for member in self.members if member.node.name in used]
-        crossing = plan.publishes_to_memory and transfer_rounds(plan.nodes)
-        chosen = allows_rdma(job) or job.sections.weights.ucx_tls == "tcp"
-        if crossing and ports and all(ports) and not chosen:
-            devices = ",".join(sorted(set.intersection(*ports))) or "all"
-            yield (
-                "weights cross nodes by TCP, although the nodes have RDMA devices: set "
-                f'weights.ucx_devices = "{devices}" if that network is private, or '
-                'weights.ucx_tls = "tcp" to keep TCP'
             )
 
 

@@ -16,7 +16,7 @@ import psutil
 import torchtitan_rl_ft
 from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.host.gpus import Gpu, GpuUse, memory_in_use, visible_gpus
-from torchtitan_rl_ft.host.network import rdma_ports
+from torchtitan_rl_ft.host.network import limits_locked_memory, rdma_ports
 from torchtitan_rl_ft.preflight.probes import first_problem
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
 
@@ -52,6 +52,7 @@ class SurveyedNode:
     monitors_memory: bool = False
     rdma_ports: tuple[str, ...] = ()
     gpu_use: tuple[GpuUse, ...] = ()
+    limits_locked_memory: bool = False
 
     @classmethod
     def here(cls, node: Node) -> SurveyedNode:
@@ -67,6 +68,7 @@ class SurveyedNode:
             os.environ.get(MEMORY_MONITOR_ENV) != "0",
             rdma_ports(),
             memory_in_use(),
+            limits_locked_memory(),
         )
 
     @property
