@@ -14,7 +14,7 @@ import math
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from functools import cached_property
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -169,7 +169,7 @@ class Manifest(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def image(self) -> Image:
-        return Image({name: (t.dtype, t.shape) for name, t in self.tensors.items()})
+        return _image_of(tuple([(name, t.dtype, *t.shape) for name, t in self.tensors.items()]))
 
     @cached_property
     def chunks(self) -> list[Chunk]:
@@ -210,6 +210,12 @@ class Manifest(msgspec.Struct, frozen=True, dict=True):
             return data
         # The format escapes all other characters, which only the slower encoder does.
         return json.dumps(json.loads(data), separators=(",", ":")).encode()
+
+
+@lru_cache(maxsize=1)
+def _image_of(tensors: tuple[tuple[Any, ...], ...]) -> Image:
+    """The versions of a job share one image, which takes half a second to build for 235B."""
+    return Image({name: (dtype, shape) for name, dtype, *shape in tensors})
 
 
 def write_manifest(directory: Path, manifest: Manifest) -> str:
