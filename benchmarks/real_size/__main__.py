@@ -9,6 +9,8 @@ are in flight together and end together. Rollout is killed when 3/4 of the token
 The supervisor, serving, rollout, the reward workers and the lighthouse are real. Engines, weight
 servers and ranks are scripted. One process plays all nodes, with a real `PlaceActor` per place.
 Ray is replaced by calls over a Unix socket, so its CPU time is missing.
+
+`--part faults` runs the 235B recipe instead, and takes nodes away from it.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from benchmarks.real_size.job import ROLES, release, started
 from benchmarks.real_size.load import Load
 from benchmarks.real_size.trainer import DONE
 from benchmarks.real_size.watch import RoleWatch
-from benchmarks.report import Aim, finish, options
+from benchmarks.report import Aim, finish, options, run_part
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.host import process
@@ -137,6 +139,7 @@ def aims_of(rows: list[dict[str, Any]]) -> dict[str, Aim]:
 def main() -> int:
     parser = options(__doc__, quick="only 512 x 8k tokens")
     parser.add_argument("--rounds", type=int, default=1, help="runs per size; intervals need two")
+    run_part(parser, {"faults": "real_size.large.faults"})
     args = parser.parse_args()
     if args.rounds < 1:
         parser.error("--rounds must be at least 1")

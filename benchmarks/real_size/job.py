@@ -73,6 +73,15 @@ def started(load: Load, folder: Path) -> Generator[Job]:
     config = job_file(load, folder)
     if load.finished_steps:
         long_journal.fill(folder / "run", load.finished_steps)
+    with running(load, folder, [str(config)]) as job:
+        job.wait_event(Kind.READY, load.engines, START_LIMIT_S, adopted=False)
+        job.wait_event(Kind.PHASE, load.replica_groups, START_LIMIT_S)
+        yield job
+
+
+@contextlib.contextmanager
+def running(load: Load, folder: Path, arguments: list[str]) -> Generator[Job]:
+    """The nodes, and `torchtitan run` with these arguments."""
     with TimedJob(folder / "run") as job:
         # Only the namespace cluster keeps Ray from contacting outside addresses.
         (folder / "ray.py").write_text("raise ImportError('this benchmark must not use Ray')")
@@ -82,9 +91,7 @@ def started(load: Load, folder: Path) -> Generator[Job]:
         job.env[LOAD_ENV] = msgspec.json.encode(load).decode()
         job.spawn("nodes", sys.executable, "-m", f"{__package__}.nodes")
         job.wait_for((folder / "nodes").exists, "the nodes")
-        job.spawn(SUPERVISOR, sys.executable, "-m", f"{__package__}.head", "run", str(config))
-        job.wait_event(Kind.READY, load.engines, START_LIMIT_S, adopted=False)
-        job.wait_event(Kind.PHASE, load.replica_groups, START_LIMIT_S)
+        job.spawn(SUPERVISOR, sys.executable, "-m", f"{__package__}.head", "run", *arguments)
         yield job
 
 

@@ -33,13 +33,30 @@ class Load(msgspec.Struct, frozen=True):
     step_s: float = 0.0
     """The shortest time between two commits."""
 
+    nodes_per_engine: int = 0
+    """0: an engine has one GPU."""
+
+    large: bool = False
+    """The parts are those of large/, whose waits are divided by `speed`."""
+
+    speed: float = 1.0
+
     @property
     def tokens(self) -> int:
         return self.samples * self.length
 
     @property
     def nodes(self) -> int:
-        return self.replica_groups + math.ceil(self.engines / GPUS_PER_NODE)
+        return 1 + max(max(nodes) for nodes in self.placement().values())
+
+    def placement(self) -> dict[str, range]:
+        """Each replica group has nodes of its own, and the engines fill the others."""
+        wide, groups = math.ceil(self.ranks_per_group / GPUS_PER_NODE), self.replica_groups
+        nodes = {f"trainer-{g}": range(g * wide, (g + 1) * wide) for g in range(groups)}
+        for slot in range(self.engines):
+            first = groups * wide + (slot * self.nodes_per_engine or slot // GPUS_PER_NODE)
+            nodes[f"engine-{slot}"] = range(first, first + max(1, self.nodes_per_engine))
+        return nodes
 
 
 @functools.cache

@@ -20,7 +20,7 @@ from aiohttp import web
 
 from benchmarks.real_size.load import CYCLE, current
 
-from torchtitan_rl_ft.weights.manifest import Manifest
+from torchtitan_rl_ft.weights.manifest import Manifest, decode_manifest
 from torchtitan_rl_ft.weights.server import messages
 
 LOAD_S, TRANSFER_S = 0.5, 0.1
@@ -94,11 +94,19 @@ class Engine:
             case "/abort_request":
                 self._aborted.add(body["rid"])
             case "/update_weights_from_disk":
-                await _delay(LOAD_S)
-                self._version, self._path = body["weight_version"], body["model_path"]
+                await self.load(body["model_path"])
+                self._version = body["weight_version"]
             case "/weights_checker":
-                return web.json_response({"ranks": [{"checksums": _checksums(self._path)}]})
+                ranks = [{"checksums": checksums} for checksums in await self.checksums()]
+                return web.json_response({"ranks": ranks})
         return web.json_response({"success": True, "weight_version": self._version})
+
+    async def load(self, path: str) -> None:
+        await _delay(LOAD_S)
+        self._path = path
+
+    async def checksums(self) -> list[dict[str, str]]:
+        return [_checksums(self._path)]
 
     async def _stream(self, request: web.BaseRequest, samples: Any) -> web.StreamResponse:
         """One write for each sample and message, as in SGLang."""
@@ -119,37 +127,40 @@ class Engine:
         return response
 
 
+_manifests: dict[str, Manifest] = {}
+"""By digest. All servers share them, so that this process parses each once."""
+
+
 async def weight_server(request: web.BaseRequest) -> web.Response:
     """Every upload and every transfer yields a complete copy."""
-    answer: Any = {}
+    body, digest, answer = await request.content.read(), request.url.name, {}
     match request.path:
         case messages.Describe.route:
             answer = messages.Description([], "")
         case messages.Reserve.route:
             answer = secrets.token_hex(8), ""
-        case messages.Commit.route:
-            copy = _copy(body := msgspec.json.decode(await request.read(), type=_Upload))
-            answer = messages.Committed(copy, [_checksums(copy.path) for _ in body.layouts])
-        case messages.Receive.route:
-            await _delay(TRANSFER_S)
-            answer = _copy(msgspec.json.decode(await request.read(), type=_Upload))
-    return web.Response(body=msgspec.json.encode(answer))
+        case messages.Commit.route | messages.Receive.route:
+            if (upload := msgspec.json.decode(body, type=_Upload)).manifest not in _manifests:
+                return web.Response(status=messages.UNKNOWN_MANIFEST)
+            answer = copy = _copy(upload)
+            if request.path == messages.Commit.route:
+                answer = messages.Committed(copy, [_checksums(copy.path) for _ in upload.layouts])
+            else:
+                await _delay(TRANSFER_S)
+        case path if path == messages.MANIFEST_ROUTE.format(digest=digest):
+            _manifests[digest] = _manifests.get(digest) or decode_manifest(body, path)
+    return web.Response(body=messages.encode_answer(answer, packed=True))
 
 
 class _Upload(msgspec.Struct):
     """The fields of `Commit` and `Receive` that matter here."""
 
     id: str | None
-    manifest: msgspec.Raw
+    manifest: str
     layouts: list[Any] = []
 
 
 def _copy(upload: _Upload) -> messages.Copy:
-    manifest, id = _manifest(bytes(upload.manifest)), upload.id or secrets.token_hex(8)
-    digest, chunks = manifest.digest, set(range(len(manifest.chunks)))
+    manifest, id = _manifests[upload.manifest], upload.id or secrets.token_hex(8)
+    digest, chunks = manifest.digest, manifest.all_chunks
     return messages.Copy(id, f"/{digest}", manifest.version, digest, chunks, manifest.nbytes, True)
-
-
-@functools.lru_cache(maxsize=2)
-def _manifest(text: bytes) -> Manifest:
-    return msgspec.json.decode(text, type=Manifest)

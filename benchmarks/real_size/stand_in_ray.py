@@ -6,20 +6,18 @@ from __future__ import annotations
 import functools
 import os
 import pickle
-from collections import Counter
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import aiohttp
+import httpx
 
-from benchmarks.real_size.load import GPUS_PER_NODE, current
-
+from torchtitan_rl_ft.concurrency.tasks import in_background
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
 from torchtitan_rl_ft.supervisor.launchers.place_actor import PlaceSetup
 
 SOCKET_ENV = "REAL_SIZE_SOCKET"
-
-_used_gpus = Counter[str]()
 
 
 def node_name(index: int) -> str:
@@ -35,12 +33,19 @@ def address() -> str:
     return ""
 
 
+def node_table() -> Path:
+    """The file in which nodes.py lists the living nodes."""
+    return Path(f"{os.environ[SOCKET_ENV]}.table")
+
+
 def nodes() -> list[Node]:
-    names = map(node_name, range(current().nodes))
-    return [
-        Node(n, n, f"127.0.1.{i}", {"GPU": GPUS_PER_NODE}, {"GPU": GPUS_PER_NODE - _used_gpus[n]})
-        for i, n in enumerate(names, start=1)
-    ]
+    return pickle.loads(node_table().read_bytes())
+
+
+def lose_node(socket: str, name: str) -> None:
+    """End all processes of a node. A new node joins later."""
+    with httpx.Client(transport=httpx.HTTPTransport(uds=socket), timeout=60) as http:
+        http.delete(f"http://nodes/{name}").raise_for_status()
 
 
 @dataclass
@@ -58,11 +63,10 @@ class Actor:
         return result
 
     def kill(self) -> None:
-        pass
+        in_background(self.call("kill"))
 
 
 def create_actor(id: str, resource: str, amount: int, setup: PlaceSetup) -> Actor:
-    _used_gpus[setup.identity.node] += amount
     return Actor(id, setup)
 
 

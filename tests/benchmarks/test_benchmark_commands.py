@@ -23,6 +23,7 @@ RELEASED_MODULES = {
 PARTS = [
     *(f"overhead --part {part}" for part in sorted(ALIASES - {"weight_handover"})),
     "publish_latency --part weight_handover",
+    "real_size --part faults",
     "semi_sync --part rounding",
 ]
 
