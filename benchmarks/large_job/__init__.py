@@ -1,0 +1,1 @@
+"""A weight update of the largest recipe."""
