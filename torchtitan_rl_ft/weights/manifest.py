@@ -15,8 +15,9 @@ from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import cached_property, lru_cache
+from operator import attrgetter
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -45,8 +46,9 @@ class WeightsInvalid(Exception):
     """A policy folder is incomplete, or does not match its manifest."""
 
 
-class Chunk(NamedTuple):
-    """The bytes [start, end) of a buffer, which belong to `tensor`, and their checksum."""
+class Chunk(msgspec.Struct, frozen=True, gc=False):
+    """The bytes [start, end) of a buffer, which belong to `tensor`, and their checksum. A large
+    version has 160,000 chunks, so the garbage collector does not track them."""
 
     start: int
     end: int
@@ -56,6 +58,10 @@ class Chunk(NamedTuple):
     @classmethod
     def of(cls, data: memoryview, start: int, end: int, tensor: str) -> Chunk:
         return cls(start, end, tensor, xxh3_128_hexdigest(data[start:end]))
+
+    @property
+    def range(self) -> Range:
+        return self.start, self.end
 
     @property
     def is_xxh3(self) -> bool:
@@ -133,7 +139,7 @@ class Manifest(msgspec.Struct, frozen=True, dict=True):
     def of_image(cls, version: Version, image: Image, chunks: Iterable[Chunk]) -> Manifest:
         """Raises ValueError unless `chunks` cover every tensor of `image`."""
         sums: dict[str, list[tuple[int, str]]] = {name: [] for name in image.tensors}
-        for chunk in sorted(chunks):
+        for chunk in sorted(chunks, key=attrgetter("start")):
             sums[chunk.tensor].append((chunk.end - chunk.start, chunk.checksum))
         tensors = {
             name: TensorEntry(span.dtype, span.shape, "", WEIGHTS_FILE, tuple(sums[name]))

@@ -47,13 +47,13 @@ class Content:
 
     @property
     def ranges(self) -> list[Range]:
-        return merge(chunk[:2] for chunk in self.chunks)
+        return merge(chunk.range for chunk in self.chunks)
 
     def pieces(self, ranges: list[Range]) -> list[Range]:
         """`ranges`, cut at the chunks. Raises RequestError."""
         if lacking := subtract(checked(ranges, self.image), self.ranges):
             raise RequestError(400, f"bytes {lacking[0]} of {self.version} are not held here")
-        return clip(sorted(chunk[:2] for chunk in self.chunks), ranges)
+        return clip(sorted(chunk.range for chunk in self.chunks), ranges)
 
     def to_json(self) -> dict[str, Any]:
         layout = {"layout_digest": self.image.layout_digest, "nbytes": self.image.nbytes}
@@ -183,7 +183,7 @@ class HolderApp(WeightServerApp):
         """A whole chunk has its writer's checksum, so that a receiver notices later damage."""
         buffer, content = self._find(request.version)
         parts = content.pieces(content.ranges if request.ranges is None else request.ranges)
-        known = {chunk[:2]: chunk for chunk in content.chunks if chunk.is_xxh3}
+        known = {chunk.range: chunk for chunk in content.chunks if chunk.is_xxh3}
 
         def piece(part: Range) -> h.Piece:
             return *part, (known.get(part) or Chunk.of(buffer.memory.data, *part, "")).checksum

@@ -124,7 +124,7 @@ class _Offered:
             raise ServerError("no weight server is running")
         index = {chunk: i for i, chunk in enumerate(manifest.chunks)}
         limit_s = scaled_s(WORK_LIMIT_S, manifest.nbytes)
-        bytes_from = {share.name: total(c[:2] for c in share.chunks) for share in shares}
+        bytes_from = {share.name: total(c.range for c in share.chunks) for share in shares}
         for server in servers.values():
             await server.call(Free(server.drop_except(self._servers.needed())), dict, limit_s)
         server = next(iter(servers.values()))
