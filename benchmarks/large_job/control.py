@@ -43,6 +43,7 @@ from torchtitan_rl_ft.weights.shard_writer import Written
 
 WRITERS = model.GROUP_RANKS // GPUS_PER_NODE
 NODES = WRITERS + model.ENGINES * model.ENGINE_RANKS // GPUS_PER_NODE
+QUIET_S = 4.0
 LIMIT_S = 3600.0
 """For every wait, because 25 busy processes share this machine."""
 
@@ -93,14 +94,22 @@ async def update(pool: Pool, trainer: Executor, step: int) -> dict[str, Any]:
 
     def counters() -> np.ndarray:
         words = sparse_server.HASHED, sparse_server.REGISTERED
-        return np.array([[cpu_s(s), *(sum(logged(s, word)) for word in words)] for s in servers])
+        return np.array([[sum(logged(server, word)) for word in words] for server in servers])
 
-    before, began_s = counters(), time.process_time()
+    def clocks() -> np.ndarray:
+        return np.array([time.monotonic(), time.process_time(), *map(cpu_s, servers)])
+
+    # Pings and polls go on without an update, and this machine takes longer for it than 25 would.
+    quiet = clocks()
+    await asyncio.sleep(QUIET_S)
+    before, began = counters(), clocks()
+    idle = (began - quiet) / (began - quiet)[0]
     with patch.object(WeightServer, "call", watched_call):
         trainer_s = await asyncio.wrap_future(trainer.submit(publish, pool.url, step))
         while len(pool.seen("fetch", step=step)) < NODES - WRITERS or pool.service.version < step:
             await asyncio.sleep(0.5)
-    serving_s, (node_s, hashed, registered) = time.process_time() - began_s, (counters() - before).T
+    spent, (hashed, registered) = clocks() - began, (counters() - before).T
+    _, serving_s, *node_s = spent - idle * spent[0]
     assert not (troubles := pool.seen("warn") + pool.seen("exit")), troubles
     control = {
         "the trainer builds and sends the manifest": trainer_s,
