@@ -83,15 +83,12 @@ def engines(folder, group_ids):
         os.truncate(file, nbytes)
         return [Upload("server", "upload", str(file))] * len(ranks)
 
-    def of_image(version, image, chunks):  # those of the other ranks are missing
-        return SimpleNamespace(chunks=list(chunks))
-
     def origins(_, batch_id):
         return Origins([Span(group_ids[batch_id], 0, 0, 99, "engine-0@1", 0)], [0], 0.0)
 
     patch(Announcer, "reserve", reserve)
     patch(Announcer, "announce", lambda *_, **__: next(numbers))
-    patch(uploads, "Manifest", SimpleNamespace(of_image=of_image))
+    patch(uploads, "describe_uploads", lambda *_: (None, []))  # other ranks' chunks are missing
     patch(LedgerClient, "origins", origins)
 
 
