@@ -190,3 +190,28 @@ def test_a_shared_upload_is_not_recycled_even_by_the_next_process(store):
     store.commit(shared.id, policy.manifest, policy.all_chunks)
     restarted(store).reserve(2, len(policy.data), [shared.id])
     assert shared.memory.removed
+
+
+def test_the_next_process_recycles_an_incomplete_copy_but_no_upload(store):
+    partial = store.commit(written(store, ONE).id, ONE.manifest, ONE.all_chunks[::2])
+    upload = written(store, TWO)
+    store = restarted(store)
+    memory = store[partial.id].memory
+    copy = store.reserve(3, NBYTES, manifest=THREE.manifest)
+    assert copy.memory is memory and not copy.chunks
+    assert [buffer.id for buffer in store.buffers] == [upload.id, copy.id]
+
+
+def test_a_copy_without_room_replaces_only_the_uploads_that_it_has_overtaken(store, monkeypatch):
+    (spare := store.folder / "spare-1").mkdir()  # of an earlier release
+    (spare / WEIGHTS_FILE).write_bytes(ONE.data)
+    store = restarted(store)
+    later, copy = written(store, THREE), store.reserve(2, NBYTES, manifest=TWO.manifest)
+    monkeypatch.setattr(memory, "free_bytes", lambda folder: 0)
+    store.allocate(copy)
+    assert "weights.memory_folder" in copy.no_memory and store.buffers == [later, copy]
+    overtaken = written(store, TWO)
+    monkeypatch.setattr(memory, "free_bytes", lambda folder: NBYTES * overtaken.memory.removed)
+    store.allocate(copy)
+    assert not copy.no_memory and not copy.memory.unallocated_bytes
+    assert store.buffers == [later, copy]

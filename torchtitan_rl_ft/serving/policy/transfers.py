@@ -25,7 +25,7 @@ from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.serving.policy.local_copies import LocalCopies
 from torchtitan_rl_ft.serving.policy.weight_server import WeightServer
 from torchtitan_rl_ft.weights.chunk_set import ChunkSet
-from torchtitan_rl_ft.weights.limits import scaled_s
+from torchtitan_rl_ft.weights.limits import REGISTER_S, scaled_s
 from torchtitan_rl_ft.weights.manifest import Manifest
 from torchtitan_rl_ft.weights.server.client import ServerError
 from torchtitan_rl_ft.weights.server.messages import MISMATCH, Copy, Receive, Verify
@@ -35,8 +35,8 @@ RECHECK_S = 0.25
 
 FIRST_BACKOFF_S, MAX_BACKOFF_S = 0.5, 30.0
 ANSWER_S = 30.0
-"""What a receiver may need beyond `weights.fetch_timeout_s`, to allocate memory and to answer. It
-is scaled by the size of the version."""
+"""What a receiver may need beyond `weights.fetch_timeout_s` and the registration, to allocate
+memory and to answer. It is scaled by the size of the version."""
 
 
 @dataclass(frozen=True)
@@ -211,8 +211,9 @@ class Transfers:
             drop,
             transfer.sender.name,
         )
-        answer_s = scaled_s(ANSWER_S, transfer.manifest.nbytes)
-        return await receiver.call(request, Copy, self._weights.fetch_timeout_s + answer_s)
+        nbytes = transfer.manifest.nbytes
+        more_s = scaled_s(REGISTER_S, nbytes) + scaled_s(ANSWER_S, nbytes)
+        return await receiver.call(request, Copy, self._weights.fetch_timeout_s + more_s)
 
     async def _finish(self, receiver: WeightServer, transfer: Transfer, problem: str) -> None:
         sender, version = transfer.sender, transfer.manifest.version

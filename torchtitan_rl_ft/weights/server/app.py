@@ -14,8 +14,10 @@ import aiohttp
 import msgspec
 from aiohttp import web
 
+from torchtitan_rl_ft.concurrency.tasks import in_background
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rpc.server import RequestError
+from torchtitan_rl_ft.weights.chunk_set import ChunkSet
 from torchtitan_rl_ft.weights.engine_hashes import ENGINE_HASHES
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
 from torchtitan_rl_ft.weights.manifest import MANIFEST_FILE, Manifest
@@ -105,7 +107,13 @@ class WeightServerApp:
     async def ping(self, _: m.Ping) -> dict[str, Any]:
         self._store.check_folder()
         self._sender.check_progress()
+        self._receiver.check_progress()
+        in_background(self._release_removed())  # those that a transfer was in the way of
         return {}
+
+    async def _release_removed(self) -> None:
+        """RDMA pins what is registered, so a deleted buffer takes memory until this is called."""
+        await asyncio.gather(self._sender.release_removed(), self._receiver.release_removed())
 
     async def describe(self, request: m.Describe) -> m.Description:
         def if_asked(manifest: Manifest) -> Manifest | None:
@@ -118,10 +126,12 @@ class WeightServerApp:
     async def reserve(self, request: m.Reserve) -> tuple[str, str]:
         reserve = self._store.reserve
         buffer = await asyncio.to_thread(reserve, request.step, request.nbytes, request.drop)
+        await self._release_removed()
         return buffer.id, str(buffer.folder / WEIGHTS_FILE)
 
     async def free(self, request: m.Free) -> dict[str, Any]:
         await asyncio.to_thread(self._store.free, request.drop)
+        await self._release_removed()
         return {}
 
     async def commit(self, request: m.Commit) -> m.Committed:
@@ -149,18 +159,24 @@ class WeightServerApp:
     async def receive(self, request: m.Receive) -> m.Copy:
         manifest, store = await self._manifests.resolve(request.manifest), self._store
         sender = ServerClient(self._http, request.sender_url, self._secret)
+        count = len(manifest.all_chunks)
+        if request.chunks and (min(request.chunks) < 0 or max(request.chunks) >= count):
+            raise RequestError(400, "`chunks` names a chunk that is not in `manifest`")
 
         def prepare() -> Buffer:
             step, nbytes = manifest.version.step, manifest.image.nbytes
             id = request.id or store.reserve(step, nbytes, request.drop, manifest).id
             store.free(set(request.drop) - {id})
-            buffer = store.commit(id, manifest, ())
-            store.allocate(buffer)
-            return buffer
+            return store.commit(id, manifest, ())
 
         async with self._receiving:
             began_s = clock.real()
-            if (buffer := await asyncio.to_thread(prepare)).no_memory:
+            buffer = await asyncio.to_thread(prepare)
+            await self._release_removed()
+            await asyncio.to_thread(store.allocate, buffer)
+            # A chunk that it holds is not verified again, so no sender may overwrite it.
+            request.chunks = list(ChunkSet.of(request.chunks) - buffer.chunks)
+            if buffer.no_memory or not request.chunks:
                 return buffer.describe(buffer.no_memory)
             received = await self._receiver.receive(request, manifest, buffer.memory, sender)
             buffer.transfer_s += clock.real() - began_s

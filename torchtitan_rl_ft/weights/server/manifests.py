@@ -32,10 +32,12 @@ class Manifests:
         """The manifest that a request contains or names."""
         if isinstance(named, Manifest):
             return await asyncio.to_thread(named.prepared)
-        async with self._parsing:  # it may be the one that is being parsed
-            if (manifest := self._find(named)) is None:
-                raise RequestError(UNKNOWN_MANIFEST, f"manifest {named} was not posted")
-            return manifest
+        if (manifest := self._find(named)) is None:
+            async with self._parsing:  # it may be the one that is being parsed
+                manifest = self._find(named)
+        if manifest is None:
+            raise RequestError(UNKNOWN_MANIFEST, f"manifest {named} was not posted")
+        return manifest
 
     def _find(self, digest: str) -> Manifest | None:
         known = (*(buffer.manifest for buffer in self._store.buffers), *self._posted)

@@ -122,9 +122,9 @@ class Verify(msgspec.Struct):
 
 
 class Receive(msgspec.Struct):
-    """Get `chunks` from another server into buffer `id`, or if that is None into a new buffer. The
-    copies in `drop` make room for them. Answered with the `Copy`, also if the transfer failed:
-    verified chunks are kept."""
+    """Get `chunks` from another server into buffer `id`, or if that is None into a new buffer.
+    Those that it holds are left out. The copies in `drop` make room. Answered with the `Copy`, also
+    if the transfer failed: verified chunks are kept."""
 
     route: ClassVar[str] = "/v1/receive"
     id: str | None

@@ -14,6 +14,7 @@ from torchtitan_rl_ft.compat.holders.messages import Push
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.weights.chunk_set import ChunkSet
+from torchtitan_rl_ft.weights.limits import REGISTER_S, scaled_s
 from torchtitan_rl_ft.weights.manifest import HASH_THREADS, Chunk, Manifest
 from torchtitan_rl_ft.weights.server.agent import Agent, NixlError, NixlUnavailable
 from torchtitan_rl_ft.weights.server.client import ServerClient, ServerError
@@ -50,6 +51,8 @@ class Receiver:
         self._make_agent, self._weights, self._nixl = make_agent, weights, nixl
         self._piece_bytes = weights.piece_mb << 20
         self._windows: dict[MappedFile, Window] = {}
+        self._target: MappedFile | None = None  # of the running transfer
+        self._opening: clock.Deadline | None = None
         self._hashers = ThreadPoolExecutor(HASH_THREADS, thread_name_prefix="hash")
         self.counts = {"done": 0, "failed": 0, "abandoned": 0}
 
@@ -57,24 +60,40 @@ class Receiver:
     def has_agent(self) -> bool:
         return bool(self._windows)
 
+    def check_progress(self) -> None:
+        """Raises TimeoutError if a registration hangs. Only a new process helps then."""
+        if self._opening is not None and self._opening.expired():
+            raise TimeoutError(f"NIXL has not registered a buffer in {self._opening.limit_s:g} s")
+
+    async def release_removed(self) -> None:
+        """Revoke the windows of deleted buffers. Raises OSError."""
+        removed = [m for m in list(self._windows) if m.removed and m is not self._target]
+        for window in [self._windows.pop(memory) for memory in removed]:
+            await asyncio.to_thread(window.revoke)
+
     async def receive(
         self, request: Receive, manifest: Manifest, memory: MappedFile, sender: ServerClient
     ) -> Received:
         """`memory` must be allocated. When this returns, the sender cannot write into it any more.
-        Both sides register their memory before any time limit begins. Raises OSError."""
+        Raises OSError."""
+        self._target = memory
         try:
-            window = await asyncio.to_thread(self._open, memory)
-        except (NixlError, NixlUnavailable) as e:
-            return Received(ChunkSet(), f"the receiver failed: {e}")
+            return await self._receive(request, manifest, memory, sender)
+        finally:
+            self._target = None
+
+    async def _receive(
+        self, request: Receive, manifest: Manifest, memory: MappedFile, sender: ServerClient
+    ) -> Received:
         pieces, problem = await asyncio.gather(
             asyncio.to_thread(self._cut, manifest, request.chunks),
-            self._wait_for_sender(request, sender),
+            self._register(request, memory, sender),
         )
         if problem:  # the sender has not learned of the window, so that can stay
             self.counts["failed"] += 1
             return Received(ChunkSet(), problem)
         ranges = [(note, p[min(p)].start, p[max(p)].end) for note, p in pieces.items()]
-        send = self._ask(request, manifest, ranges, window)
+        send = self._ask(request, manifest, ranges, self._windows[memory])
         sent = asyncio.create_task(sender.call(send, dict, self._weights.fetch_timeout_s))
         answered = threading.Event()
         sent.add_done_callback(lambda _: answered.set())
@@ -86,14 +105,38 @@ class Receiver:
         self._fit_pieces(manifest.bytes_in(received.chunks), clock.real() - began_s)
         return received
 
-    async def _wait_for_sender(self, request: Receive, sender: ServerClient) -> str:
-        """Wait until the sender has registered its buffer, for as long as it answers. If the
-        library hangs, serving replaces the sender. Returns why it has failed, or ""."""
+    async def _register(self, request: Receive, memory: MappedFile, sender: ServerClient) -> str:
+        """Have both sides register their buffers, at the same time and before the limits of the
+        transfer begin. Returns why that has failed, or ""."""
+        deadline = clock.Deadline(scaled_s(REGISTER_S, memory.nbytes))
+        if memory not in self._windows:
+            both = self._open(memory, deadline), self._wait_for_sender(request, sender, deadline)
+            own, theirs = await asyncio.gather(*both)
+            if own or theirs:
+                return own or theirs
+        # Also after that, because a failed transfer may have ended the sender's registration since.
+        return await self._wait_for_sender(request, sender, deadline)
+
+    async def _open(self, memory: MappedFile, deadline: clock.Deadline) -> str:
+        self._opening = deadline
+        try:
+            self._windows[memory] = await asyncio.to_thread(Window, memory, self._make_agent)
+        except (NixlError, NixlUnavailable) as e:
+            return f"the receiver failed: {e}"
+        finally:
+            self._opening = None
+        return ""
+
+    async def _wait_for_sender(
+        self, request: Receive, sender: ServerClient, deadline: clock.Deadline
+    ) -> str:
+        """Each request is short, so a frozen sender is noticed as soon as in a transfer."""
         stall_s = self._weights.stall_timeout_s
         register = Register(request.sender_id, wait_s=stall_s / 5)
         try:
             while request.sender_id and not await sender.call(register, bool, stall_s):
-                pass
+                if deadline.expired():
+                    return f"the sender has not registered its buffer in {deadline.limit_s:g} s"
         except ServerError as e:
             # An earlier release lacks the route. If the buffer is what it lacks, `Send` says so.
             return "" if e.status == HTTPStatus.NOT_FOUND else str(e)
@@ -124,13 +167,6 @@ class Receiver:
         version, image, ranges = manifest.version, manifest.image, [p[1:] for p in pieces]
         what = version.step, version.token, image.layout_digest, ranges
         return Push(*what, *target, image.nbytes, self._nixl, self._weights.stall_timeout_s)
-
-    def _open(self, memory: MappedFile) -> Window:
-        for deleted in [m for m in self._windows if m.removed]:
-            self._windows.pop(deleted).revoke()
-        if memory not in self._windows:
-            self._windows[memory] = Window(memory, self._make_agent)
-        return self._windows[memory]
 
     def _collect(
         self, memory: MappedFile, pieces: dict[str, Piece], sent: asyncio.Task[dict], pace: Pace

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -44,14 +44,21 @@ class _Lane:
         self._registered: dict[MappedFile, tuple[list[Range], Any]] = {}
         self._peers: dict[bytes, str] = {}  # least recently used first
 
-    def register(self, memory: MappedFile, held: list[Range]) -> None:
+    @property
+    def removed(self) -> list[MappedFile]:
+        """The registered buffers that have been deleted."""
+        return [memory for memory in self._registered if memory.removed]
+
+    def deregister(self, buffers: Iterable[MappedFile]) -> None:
+        for memory in buffers:
+            self.agent.deregister(self._registered.pop(memory)[1])
+
+    def register(self, memory: MappedFile, needed: list[Range], held: list[Range]) -> None:
         """Register a buffer once for all versions that it will hold. A node that receives has
         allocated the whole file. On any other node the file is sparse, and RDMA would allocate its
         holes. Only `held` is registered there, which its ranks write again in every step."""
-        for other, (ranges, handle) in list(self._registered.items()):
-            if other.removed or (other is memory and not lie_within(held, ranges)):
-                del self._registered[other]
-                self.agent.deregister(handle)
+        if memory in self._registered and not lie_within(needed, self._registered[memory][0]):
+            self.deregister([memory])
         if memory not in self._registered:
             ranges = held if memory.unallocated_bytes else [(0, memory.nbytes)]
             self._registered[memory] = ranges, self.agent.register(memory.address, ranges)
@@ -64,7 +71,8 @@ class _Lane:
 
 
 _Work = Callable[[_Lane, Callable[[], None]], None]
-"""Gets a lane that has registered the buffer, and a function with which to report progress."""
+"""Gets a lane, and a function with which to report progress. Until it first does, it may take as
+long as a registration."""
 
 
 class Sender:
@@ -95,14 +103,28 @@ class Sender:
     async def register(self, memory: MappedFile, held: list[Range], wait_s: float) -> bool:
         """Prepare for sending `held`. Returns False if that takes longer than `wait_s`; it then
         continues, and the next call waits for it. Raises NixlError."""
-        if (task := self._registering.get(memory)) is None:
-            work = self._on_lanes(total(held), memory, held, lambda *_: None)
+
+        def register(lane: _Lane, _: object) -> None:
+            lane.deregister(lane.removed)
+            lane.register(memory, held, held)
+
+        earlier = self._registering.get(memory)  # it may cover less than `held`
+        if (task := earlier) is None:
+            work = self._on_lanes(_lanes_for(held), memory.nbytes, register)
             task = self._registering[memory] = asyncio.create_task(work)
             task.add_done_callback(lambda _: self._registering.pop(memory))
         await asyncio.wait([task], timeout=wait_s)
         if task.done() and (error := task.result()):
             raise NixlError(error)
-        return task.done()
+        return task.done() and earlier is None
+
+    async def release_removed(self) -> None:
+        """Deregister deleted buffers, unless the sender is busy. A lane that fails to is closed."""
+        if not self.busy:
+            lanes = [index for index, lane in self._lanes.items() if lane.removed]
+            nbytes = sum(memory.nbytes for i in lanes for memory in self._lanes[i].removed)
+            if lanes:
+                await self._on_lanes(lanes, nbytes, lambda lane, _: lane.deregister(lane.removed))
 
     async def send(self, request: Send, memory: MappedFile, held: list[Range]) -> None:
         """Write the pieces, which must lie within `held`. Raises NixlError."""
@@ -110,12 +132,15 @@ class Sender:
 
         def write(lane: _Lane, on_progress: Callable[[], None]) -> None:
             try:
+                # The buffer may hold more than when it was registered, which must not delay this.
+                lane.register(memory, ranges, held)
+                on_progress()
                 self._write(lane, request, memory, pieces, on_progress)
             finally:
                 pieces.clear()  # after a failure, the other lane stops too
 
         if lie_within(ranges, held):
-            error = await self._on_lanes(total(ranges), memory, held, write)
+            error = await self._on_lanes(_lanes_for(ranges), memory.nbytes, write)
         else:
             error = "the transfer includes bytes that are not held here"
         self.counts["failed" if error else "done"] += 1
@@ -123,28 +148,27 @@ class Sender:
             raise NixlError(error)
         self.counts["bytes"] += total(ranges)
 
-    async def _on_lanes(
-        self, nbytes: int, memory: MappedFile, held: list[Range], work: _Work
-    ) -> str:
-        """Run `work` on each lane that a transfer of `nbytes` uses. Returns an error as text: a
+    async def _on_lanes(self, lanes: Iterable[int], nbytes: int, work: _Work) -> str:
+        """Run `work`, which may register `nbytes`, on these lanes. Returns an error as text: a
         traceback would keep the agent alive, and with it the failed write."""
-        lanes = range(min(LANES, 1 + nbytes // LANE_BYTES))
         run = asyncio.get_running_loop().run_in_executor
         async with self._turn:
-            running = (run(self._threads, self._run_lane, i, memory, held, work) for i in lanes)
+            running = (run(self._threads, self._run_lane, i, nbytes, work) for i in lanes)
             return max(await asyncio.gather(*running))
 
-    def _run_lane(self, index: int, memory: MappedFile, held: list[Range], work: _Work) -> str:
+    def _run_lane(self, index: int, nbytes: int, work: _Work) -> str:
         """A lane that fails is closed, because nothing else ends its writes."""
         limit_s = HANG_S + self._stall_timeout_s
-        pinning = self._deadlines[index] = clock.Deadline(scaled_s(limit_s, memory.nbytes))
+        pinning = self._deadlines[index] = clock.Deadline(scaled_s(limit_s, nbytes))
+
+        def on_progress() -> None:
+            self._deadlines[index] = clock.Deadline(limit_s)
+
         try:
             try:
                 if index not in self._lanes:
                     self._lanes[index] = _Lane(self._make_agent())
-                self._lanes[index].register(memory, held)
-                working = self._deadlines[index] = clock.Deadline(limit_s)
-                work(self._lanes[index], working.restart)
+                work(self._lanes[index], on_progress)
                 return ""
             except NixlError as e:
                 error = str(e)
@@ -189,3 +213,7 @@ class Sender:
         finally:
             for handle in handles:
                 agent.release(handle)
+
+
+def _lanes_for(ranges: list[Range]) -> range:
+    return range(min(LANES, 1 + total(ranges) // LANE_BYTES))

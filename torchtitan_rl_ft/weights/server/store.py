@@ -18,6 +18,7 @@ import errno
 import json
 import logging
 import os
+import re
 import secrets
 import shutil
 import threading
@@ -94,7 +95,8 @@ class Buffer:
 
     @property
     def step(self) -> int:
-        return int(self.id.removeprefix("step-").rpartition("-")[0])
+        """0 for the spare file of an earlier release."""
+        return int(named[1]) if (named := re.match(r"step-(\d+)-", self.id)) else 0
 
     @property
     def committed(self) -> bool:
