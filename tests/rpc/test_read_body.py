@@ -1,13 +1,14 @@
 """Request bodies are decoded into structs, and a bad one gets a 400 that names the field."""
 
 import math
+import threading
 
 import msgspec
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 
-from torchtitan_rl_ft.rpc.server import make_app, read_body
+from torchtitan_rl_ft.rpc.server import make_app, read_body, read_large_body
 
 
 class Body(msgspec.Struct):
@@ -19,20 +20,34 @@ class Body(msgspec.Struct):
             raise ValueError("step must not be 13")
 
 
-async def post(data: bytes) -> tuple[int, dict]:
+async def read_in_thread(request: web.Request, body_type: type[Body]) -> Body:
+    threads = []
+    body = await read_large_body(
+        request, body_type, lambda _: threads.append(threading.get_ident())
+    )
+    assert len(threads) == 1 and threads != [threading.get_ident()]
+    return body
+
+
+EITHER_WAY = pytest.mark.parametrize("read", [read_body, read_in_thread])
+
+
+async def post(read, data: bytes) -> tuple[int, dict]:
     async def echo(request: web.Request) -> web.Response:
-        return web.json_response(msgspec.to_builtins(await read_body(request, Body)))
+        return web.json_response(msgspec.to_builtins(await read(request, Body)))
 
     async with TestClient(TestServer(make_app("secret", [web.post("/", echo)]))) as client:
         response = await client.post("/", data=data, headers={"Authorization": "Bearer secret"})
         return response.status, await response.json()
 
 
-async def test_unknown_fields_and_nan_are_accepted():
-    status, body = await post(b'{"step": 3, "loss": NaN, "other": 1}')
+@EITHER_WAY
+async def test_unknown_fields_and_nan_are_accepted(read):
+    status, body = await post(read, b'{"step": 3, "loss": NaN, "other": 1}')
     assert (status, body["step"]) == (200, 3) and math.isnan(body["loss"])
 
 
+@EITHER_WAY
 @pytest.mark.parametrize(
     ("data", "message"),
     [
@@ -43,6 +58,6 @@ async def test_unknown_fields_and_nan_are_accepted():
         (b"{", "not JSON"),
     ],
 )
-async def test_a_bad_body_gets_a_400_with_the_reason(data, message):
-    status, body = await post(data)
+async def test_a_bad_body_gets_a_400_with_the_reason(read, data, message):
+    status, body = await post(read, data)
     assert status == 400 and message in body["error"]

@@ -50,6 +50,18 @@ def test_round_trip_and_digest(tmp_path: Path) -> None:
     assert again.digest == hashlib.sha256((tmp_path / "w" / MANIFEST_FILE).read_bytes()).hexdigest()
 
 
+@pytest.mark.parametrize("odd", ["", '"\\/<>', "".join(map(chr, range(32))), "\x7f", "é\u2028😀"])
+def test_the_stored_bytes_are_sorted_ascii_json(odd: str) -> None:
+    """Digests are compared with those that earlier releases have stored."""
+    entries = {
+        "b" + odd: tensor_entry("U8", [1], b"b", "x.safetensors"),
+        "a.10": TensorEntry("U8", [3], "", "x.safetensors", ((2, "1" * 32), (1, "0" * 32))),
+        "B": tensor_entry("U8", [0], b"", "x.safetensors"),
+    }
+    data = Manifest(Version(1, odd), entries).to_bytes()
+    assert data == json.dumps(json.loads(data), sort_keys=True, separators=(",", ":")).encode()
+
+
 def test_sha256_is_over_the_raw_bytes(tmp_path: Path) -> None:
     make_folder(tmp_path / "w")
     with open_tensors(tmp_path / "w", read_manifest(tmp_path / "w")) as tensors:
