@@ -22,9 +22,9 @@ class WeightsSection:
 
     ucx_devices: str = "lo"
     """Network devices that UCX may use between weight servers (UCX_NET_DEVICES), such as "eth0" or
-    "mlx5_0:1,mlx5_1:1", or "all". "rdma" stands for all active RDMA ports of each node. On a
-    cluster, "lo" stands for the interface that has the node's address. UCX has no authentication,
-    so name only private networks."""
+    "mlx5_0:1", separated by commas, or "all". "rdma" stands for all active RDMA ports of each node.
+    On a cluster, "lo" stands for the interface that has the node's address. UCX has no
+    authentication, so name only private networks."""
 
     ucx_tls: str = ""
     """Transports that UCX may use (UCX_TLS), such as "tcp". If empty UCX chooses, and on one host
@@ -43,10 +43,12 @@ class WeightsSection:
     fails."""
 
     stall_timeout_s: float = 5.0
-    """A transfer fails if no piece arrives for this long. Another weight server is then asked."""
+    """A transfer fails if no piece arrives for this long. Another weight server is then asked.
+    Registering memory for RDMA does not count."""
 
     fetch_timeout_s: Annotated[float, GROWS_WITH_MODEL] = 60.0
-    """Time limit of one transfer between two weight servers."""
+    """Time limit of one transfer between two weight servers, after both have registered their
+    memory."""
 
     @property
     def allows_rdma(self) -> bool:
