@@ -3,6 +3,9 @@
 import json
 import os
 import shutil
+import sys
+import threading
+import time
 from dataclasses import asdict
 
 import pytest
@@ -157,6 +160,30 @@ def test_a_lack_of_memory_is_an_error_before_the_first_write(store, monkeypatch)
         mapping.allocate([(0, NBYTES)])
     mapping.allocate([(0, NBYTES // 4)])
     assert mapping.stat().st_blocks * 512 < NBYTES // 2, "a node with some shards stays sparse"
+
+
+def test_other_threads_run_while_a_buffer_is_freed(store, request):
+    """A server that frees a large version must still answer its pings."""
+    mapping, freeing, seen = store.reserve(1, 16 << 20).memory, [False], []
+
+    def look():
+        while freeing:
+            seen.extend(filter(None, freeing))
+            time.sleep(0.0001)
+
+    interval_s = sys.getswitchinterval()
+    request.addfinalizer(lambda: sys.setswitchinterval(interval_s))
+    request.addfinalizer(freeing.clear)
+    sys.setswitchinterval(1000)  # only a call that releases the GIL lets the other thread run
+    threading.Thread(target=look).start()
+    for _ in range(200):
+        mapping.allocate([(0, mapping.nbytes)])
+        freeing[0] = True
+        mapping.free()
+        freeing[0] = False
+        if seen:
+            break
+    assert seen and mapping.unallocated_bytes == mapping.nbytes
 
 
 def test_a_folder_has_one_server(store, tmp_path, monkeypatch):
