@@ -21,12 +21,13 @@ class Body(msgspec.Struct):
 
 
 async def read_in_thread(request: web.Request, body_type: type[Body]) -> Body:
-    threads = []
-    body = await read_large_body(
-        request, body_type, lambda _: threads.append(threading.get_ident())
-    )
-    assert len(threads) == 1 and threads != [threading.get_ident()]
-    return body
+    here = threading.get_ident()
+
+    def parse_step(data: bytes) -> object:
+        assert threading.get_ident() != here
+        return msgspec.json.decode(data)
+
+    return await read_large_body(request, body_type, {"step": parse_step})
 
 
 EITHER_WAY = pytest.mark.parametrize("read", [read_body, read_in_thread])

@@ -60,8 +60,8 @@ async def serving(run, model, engines=0, **weights):
         yield pool
 
 
-async def publish(pool, policy, nodes=(0,)):
-    """Returns once all servers have the version."""
+async def publish(pool, policy, nodes=(0,), copies=0):
+    """Returns once all servers have the version. Serving drops the local `copies`."""
 
     async def post(route, body):
         headers = {"Authorization": f"Bearer {TOKEN}"}
@@ -70,7 +70,10 @@ async def publish(pool, policy, nodes=(0,)):
             return await response.json()
 
     body = policy.upload(await post("/v1/reserve", policy.reserve_body(nodes)))
-    await post("/v1/publish", body | {"wait": "none"})
+    upload = {"server": "relay-0", "id": "unknown", "file": ""}
+    copy = {"upload": upload, "manifest": body["manifest"], "writer": "w", "deadline_s": LIMIT_S}
+    others = (post("/v1/copy", copy) for _ in range(copies))
+    await asyncio.gather(post("/v1/publish", body | {"wait": "none"}), *others)
     servers, digest = pool.service.weight_servers.all, policy.manifest.digest
     await pool.until(lambda: all(server.holds(digest) for server in servers), LIMIT_S)
 
@@ -84,7 +87,8 @@ def holds_intact(pool, policy):
 async def test_each_node_parses_verifies_and_registers_once(
     tmp_path, model, policies, watch, monkeypatch, proof
 ):
-    """Two nodes write half of each version, and a third only receives."""
+    """Two nodes write half of each version, and a third only receives. Three more groups send
+    serving the same manifest."""
     if proof == "witness":
         monkeypatch.setattr(FakeCommands, "layout", lambda *_: EngineLayout("float32", 2, cpu_hash))
     names, parsed_here = [f"relay-{n}" for n in range(3)], []
@@ -92,7 +96,7 @@ async def test_each_node_parses_verifies_and_registers_once(
         with monkeypatch.context() as patches:
             patches.setattr(manifest, "ITEM_BYTES", on_parse(parsed_here.append))
             for policy in policies:
-                await publish(pool, policy, nodes=(0, 1))
+                await publish(pool, policy, nodes=(0, 1), copies=3)
         assert holds_intact(pool, policies[-1]) and not pool.seen("warn")
         assert {event["proof"] for event in pool.seen("publish")} == {proof}
 

@@ -6,7 +6,7 @@ import asyncio
 import hmac
 import json
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, TypeVar
 
 import msgspec
@@ -53,18 +53,19 @@ async def read_body(request: web.Request, body_type: type[T]) -> T:
 
 
 async def read_large_body(
-    request: web.Request, body_type: type[T], prepare: Callable[[T], object]
+    request: web.Request, body_type: type[T], parsers: Mapping[str, Callable[[bytes], object]]
 ) -> T:
-    """Like `read_body`, but decode in a thread, which then also calls `prepare` on the result."""
+    """Like `read_body`, but decode in a thread. `parsers` decode the JSON of some fields, and raise
+    ValueError."""
     data = await _read(request)
 
     def decode() -> T:
         try:
-            body = msgspec.json.decode(data, type=body_type)
+            fields = msgspec.json.decode(data, type=dict[str, msgspec.Raw]).items()
+            values = {key: parsers.get(key, msgspec.json.decode)(bytes(raw)) for key, raw in fields}
+            return msgspec.convert(values, body_type)
         except (ValueError, RecursionError):  # the slower way accepts more, or words the error
-            body = _decode(data, body_type)
-        prepare(body)
-        return body
+            return _decode(data, body_type)
 
     body = await asyncio.to_thread(decode)
     require_epoch(request)

@@ -26,6 +26,7 @@ from torchtitan_rl_ft.rpc.serving import (
 )
 from torchtitan_rl_ft.samples import GenerateRequest
 from torchtitan_rl_ft.serving import wrong_engines
+from torchtitan_rl_ft.serving.policy.manifests import ManifestParser
 from torchtitan_rl_ft.serving.sampling.route import GenerateRoute
 from torchtitan_rl_ft.serving.service import ServingService
 from torchtitan_rl_ft.serving.session.ownership import Ownership
@@ -57,6 +58,7 @@ class Routes:
         self._generate = GenerateRoute(service.sampler, service.admission, lambda: service.version)
         servers = service.weight_servers
         self._directory = HolderDirectory(servers) if servers is not None else None
+        self._parsers = {"manifest": ManifestParser()}
 
     def table(self) -> list[web.RouteDef]:
         return [
@@ -106,7 +108,7 @@ class Routes:
 
     async def copy(self, request: web.Request) -> web.Response:
         """See `CopyRequest`."""
-        body = await read_large_body(request, CopyRequest, _prepare_manifest)
+        body = await read_large_body(request, CopyRequest, self._parsers)
         servers = self._service.weight_servers
         assert servers is not None
         self._check_publisher(body.attempt)
@@ -119,7 +121,7 @@ class Routes:
 
     async def publish(self, request: web.Request) -> web.Response:
         """See `PublishRequest`."""
-        body = await read_large_body(request, PublishRequest, _prepare_manifest)
+        body = await read_large_body(request, PublishRequest, self._parsers)
         self._check_publisher(body.attempt)
         async with with_manifest(body, self._directory) as complete:
             published = await self._service.versions.publish(
@@ -194,8 +196,3 @@ class Routes:
         await self._service.close()
         asyncio.get_running_loop().call_soon(self._stop)
         return web.json_response({})
-
-
-def _prepare_manifest(body: PublishRequest | CopyRequest) -> None:
-    if body.manifest is not None:
-        body.manifest.prepared()

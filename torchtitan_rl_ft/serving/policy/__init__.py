@@ -3,7 +3,7 @@
     a trainer reserves memory and writes its shards    weight_servers.py, weight_server.py
       (other groups may write their own node's copy)   local_copies.py
                       |
-    POST /v1/publish names that memory, or a folder    incoming.py
+    POST /v1/publish names that memory, or a folder    manifests.py, incoming.py
                       |
     check the manifest ------------ wrong: 409         published.py
     verify the bytes, and derive each engine's proof   incoming.py

@@ -222,7 +222,8 @@ class WeightServers:
         if unknown := writers - servers.keys():
             raise ServerError(f"there is no weight server {min(unknown)}")
         for server in self.all:
-            if server.has_engines and server.name not in writers:
+            has_it = server.name in writers or server.copy_of(manifest.digest)
+            if server.has_engines and not has_it:
                 in_background(server.send_manifest(manifest))
 
         async def commit_on(server: WeightServer) -> Committed:
