@@ -38,7 +38,7 @@ from safetensors.torch import load_file, save_file
 
 from benchmarks.report import Aim, also_written_to, finish, margin, options, run_part
 
-from torchtitan_rl_ft.config.derived.published import ITEM_BYTES, Precision
+from torchtitan_rl_ft.config.derived.published import ITEM_BYTES
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.engines.launch import SGLangCommands
@@ -135,7 +135,7 @@ async def running(run: RunFolder, model: Path, dtype: str) -> AsyncIterator[Job]
         url, runner = await server.start(server.make_app(SECRET, routes), grace_s=0.1)
         stack.push_async_callback(runner.cleanup)
         parameters = await asyncio.to_thread(Parameters, model)
-        settings = PublishSettings("nixl", model, 1 << 28, 0, True, Precision("float32", "float32"))
+        settings = PublishSettings("nixl", model, 1 << 28, 0, True, "float32")
         serving = RoleClient("serving", lambda: url, SECRET)
         publisher = PolicyPublisher(
             settings, cast(Any, parameters), serving, GroupLink(), run, lambda: None

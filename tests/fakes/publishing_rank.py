@@ -11,14 +11,12 @@ from torchtitan_rl_ft.trainer.publishing.publisher import PolicyPublisher, Publi
 class Rank:
     """Plays the model and serving. `errors` has the error of the next request to each route."""
 
-    def __init__(
-        self, path, sync=False, transport="nixl", precision=None, on_cluster=False, lora=None
-    ):
+    def __init__(self, path, sync=False, transport="nixl", trained=None, lora=None):
         self.run, self.status = RunFolder(path), {}
         self.reader, self.errors, self.asked, self.image = UploadReader(self.run), {}, [], b""
         shapes = [(1200, 1000), (3,), (0, 2), (70, 513)]  # the first has two chunks
         self.weights = {f"layer.{i}": torch.randn(shape) for i, shape in enumerate(shapes)}
-        settings = PublishSettings(transport, path, 1 << 20, 1, sync, precision, on_cluster)
+        settings = PublishSettings(transport, path, 1 << 20, 1, sync, trained)
         self.publish = PolicyPublisher(
             settings, self, self, GroupLink(), self.run, lambda: None, lora
         ).publish

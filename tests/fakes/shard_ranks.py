@@ -29,7 +29,6 @@ from torch.distributed.tensor.parallel import (
     parallelize_module,
 )
 
-from torchtitan_rl_ft.config.derived.published import Precision
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.publishing.publisher import PolicyPublisher, PublishSettings
@@ -144,8 +143,7 @@ def rank_main(folder: Path, rank: int) -> None:
             body = [wholes[n].detach().contiguous().numpy().tobytes() for n in sorted(wholes)]
             (run.path / "whole").write_bytes(b"".join(body))
         for step, transport in ((3, "nixl"), (4, "disk")):
-            precision = Precision("float32", "float32")
-            settings = PublishSettings(transport, folder, 1 << 20, 0, True, precision)
+            settings = PublishSettings(transport, folder, 1 << 20, 0, True, "float32")
             casting = PolicyPublisher(
                 settings, live, Serving(run.path), GroupLink(), run, lambda: None
             )  # type: ignore[arg-type]

@@ -25,7 +25,7 @@ def test_versions_are_halved_and_the_export_is_exact(tmp_path: Path) -> None:
         )
         assert job.end(timeout_s=200) == 0, job.story()
         installs = [(e.data["transport"], e.data["proof"]) for e in job.events(Kind.INSTALL)]
-        assert installs == [("nixl", "exact")] * 4 + [("disk", "exact")]
+        assert installs == [("nixl", "exact")] * 5
         assert not job.events(Kind.FAULT)
         sizes = {event.data["nbytes"] for event in job.events(Kind.FETCH)}
     exported = checkpoint_manifest(run / "export")

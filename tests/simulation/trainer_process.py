@@ -50,6 +50,7 @@ class TrainerProcess(Process):
             quick_client=LedgerClient(connection, self.member, 1.0),
             serving=SimpleNamespace(get=lambda route, deadline_s: {"dtype": "float32"}),
             transport=lambda after_write: Publisher(self, after_write),
+            write_export=self._write_export,
             raise_if_job_failed=lambda: None,
             run_folder=self.world.folder,
             checkpointer=self.checkpointer,
@@ -103,6 +104,12 @@ class TrainerProcess(Process):
         self.at(point)
         self.sleep(share * self.world.scenario.pace_s * self.world.rng.uniform(0.7, 1.3))
         self.at(f"{point} done")
+
+    def _write_export(self, order):
+        self.work("export", 2.0)
+        preemption.raise_if_noticed()
+        assert not self.offloaded, "it exported while the engines had the device"
+        self.world.export_folders[order.folder] = flat(self.model.model.parameters())
 
     def _report_progress(self, phase, step):
         self.passes_in_silence = 0

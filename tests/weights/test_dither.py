@@ -7,8 +7,6 @@ import safetensors.torch
 import torch
 from publishing_rank import Rank
 
-from torchtitan_rl_ft.config.derived.published import Precision
-from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.export.merging import Factors
 from torchtitan_rl_ft.models.lora import Lora
 from torchtitan_rl_ft.version import Version
@@ -63,13 +61,10 @@ def test_what_is_not_finite_stays_so(dtype):
 
 
 @pytest.mark.parametrize("transport", ["nixl", "disk"])
-def test_every_version_is_dithered_alike_even_one_that_is_exported(tmp_path, transport):
-    keys = (
-        "--lora.rank=16 --training.steps=3 --export.best --rl.eval_prompts=4 --rl.eval_interval=2"
-    )
+def test_every_version_is_dithered_alike(tmp_path, transport):
     base, factors = adapted(1e-4)
-    precision, lora = Precision.of(resolve(keys.split())), SimpleNamespace(factors=lambda: factors)
-    rank = Rank(tmp_path, transport=transport, precision=precision, lora=lora)
+    lora = SimpleNamespace(factors=lambda: factors)
+    rank = Rank(tmp_path, transport=transport, trained="float32", lora=lora)
     rank.status, rank.weights = {"dtype": "bfloat16"}, {NAME: base}
     for step in (1, 2, 3):
         rank.publish(Version(step, "ab" * 16))

@@ -1,7 +1,6 @@
-"""Versions travel in the engines' dtype, unless that would change an engine's weights or an export;
+"""Versions travel in the engines' dtype, unless that would change an engine's weights;
 their size decides the shared memory and the time limits."""
 
-import socket
 from types import SimpleNamespace
 
 import pytest
@@ -9,7 +8,6 @@ import safetensors.torch
 import torch
 from publishing_rank import Rank
 
-from torchtitan_rl_ft.config.derived.published import Precision
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import resolve_overrides
 from torchtitan_rl_ft.engines.launch import SGLangCommands
@@ -19,8 +17,6 @@ from torchtitan_rl_ft.serving.policy.published import PublishedVersions
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import read_and_verify
 from torchtitan_rl_ft.weights.publisher import NonFiniteWeights
-
-KEEP = Precision("float32", "float32")
 
 
 def job(**values):
@@ -74,7 +70,7 @@ def published(rank, step):
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16", "float32", None])
 def test_the_bytes_are_those_that_the_engine_would_cast(tmp_path, transport, dtype):
     """None stands for engines that differ, and for a kept session of an earlier release."""
-    rank = Rank(tmp_path, transport=transport, precision=KEEP)
+    rank = Rank(tmp_path, transport=transport, trained="float32")
     rank.weights["large"] = torch.randn(2100, 1000)  # two chunks also in 16 bits
     rank.status = {"dtype": dtype} if dtype else {}
     expected = {n: t.to(getattr(torch, dtype or "float32")) for n, t in rank.weights.items()}
@@ -85,44 +81,17 @@ def test_the_bytes_are_those_that_the_engine_would_cast(tmp_path, transport, dty
 
 @pytest.mark.parametrize("transport", ["nixl", "disk"])
 def test_a_weight_that_overflows_in_the_cast_is_refused(tmp_path, transport):
-    rank = Rank(tmp_path, transport=transport, precision=KEEP)
+    rank = Rank(tmp_path, transport=transport, trained="float32")
     rank.status, rank.weights["layer.1"][0] = {"dtype": "float16"}, 1e5
     with pytest.raises(NonFiniteWeights, match=r"layer\.1"):
         rank.publish(Version(1, "t"))
 
 
-@pytest.mark.parametrize(
-    "values, exact_steps",
-    [
-        ({}, [5]),
-        ({"export__final": False}, []),
-        ({"checkpoint__export_dtype": "bfloat16"}, []),
-        ({"checkpoint__export_dtype": "float16"}, [5]),
-        ({"export__best": True, "rl__eval_prompts": 4, "rl__eval_interval": 2}, [0, 2, 4, 5]),
-        ({"rl__eval_prompts": 4, "rl__eval_interval": 2}, [5]),
-    ],
-)
-def test_a_step_that_may_be_exported_keeps_its_precision(tmp_path, values, exact_steps):
-    rank = Rank(tmp_path, precision=Precision.of(job(training__steps=5, **values)))
-    rank.status, rank.weights = {"dtype": "bfloat16"}, {"w": torch.randn(8)}
-    for step in range(6):
-        found, on_disk = published(rank, step)
-        assert on_disk == (step in exact_steps)
-        assert torch.equal(
-            found["w"], rank.weights["w"] if on_disk else rank.weights["w"].bfloat16()
-        )
-
-
-def test_on_a_cluster_an_exported_step_goes_through_memory_that_has_room_for_it(tmp_path):
-    rank = Rank(tmp_path, precision=Precision.of(job(training__steps=5)), on_cluster=True)
-    rank.status, rank.weights = {"dtype": "bfloat16"}, {"w": torch.randn(8)}
-    for step, dtype in ((4, torch.bfloat16), (5, torch.float32)):
-        found, on_disk = published(rank, step)
-        assert not on_disk and torch.equal(found["w"], rank.weights["w"].to(dtype))
-    assert rank.asked[-2][1]["hosts"] == [socket.gethostname()]
+@pytest.mark.parametrize("launcher", ["local", "ray"])
+def test_exports_need_no_shared_memory(launcher):
     best = {"export__best": True, "rl__eval_prompts": 4, "rl__eval_interval": 1}
-    for values, nbytes in (({"export__final": False}, 2 + 2), ({}, 2 + 4), (best, 4 + 4)):
-        assert shared_memory_bytes(job(cluster__launcher="ray", **values), 1, False) == nbytes
+    for values in ({"export__final": False}, {}, best):
+        assert shared_memory_bytes(job(cluster__launcher=launcher, **values), 1, False) == 2 + 2
 
 
 def test_default_limits_grow_with_the_model_and_given_ones_do_not(monkeypatch):

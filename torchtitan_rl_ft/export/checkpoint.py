@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 from torchtitan_rl_ft.config.derived.lora import LoraRecord
 from torchtitan_rl_ft.config.derived.model_folder import (
@@ -56,20 +54,18 @@ def export_checkpoint(
     dtype: str | None = None,
     model: Path | None = None,
     adapter: bool = False,
-    record: Mapping[str, Any] | None = None,
     limit_images: bool = True,
 ) -> int:
     """Export the checkpoint of `step`, by default the newest intact one, and return its step.
 
     `model` is the initial model's folder, for a run that cannot find it. With `adapter`, a LoRA
-    adapter is written instead of the merged model. `record` is that of a served policy, whose
-    history the checkpoint must have. Without `limit_images`, a full model keeps the initial model's
-    processor files. Raises ExportError.
+    adapter is written instead of the merged model. Without `limit_images`, a full model keeps the
+    initial model's processor files. Raises ExportError.
     """
     try:
         job = _read_job(run)
         _check_out(out, job.run_folder)
-        options = out, dtype, model, adapter, record, image_limit(job) if limit_images else None
+        options = out, dtype, model, adapter, image_limit(job) if limit_images else None
         *newer, oldest = _candidates(job, step)
         for found in newer:
             try:
@@ -133,7 +129,6 @@ def _export(
     dtype: str | None,
     model: Path | None,
     adapter: bool,
-    record: Mapping[str, Any] | None,
     max_pixels: int | None,
 ) -> int:
     recorded = LoraRecord.read(job)
@@ -142,10 +137,7 @@ def _export(
     with reading(path):
         marker = _verify(path)
         metadata = _find_metadata(job, marker, model)
-        if record is None:
-            record = {"run": str(job.run_folder.path), "step": marker.step, "token": marker.token}
-        elif record["token"] != marker.token:
-            raise ExportError(f"checkpoint {path} belongs to another history")
+        record = {"run": str(job.run_folder.path), "step": marker.step, "token": marker.token}
         from torchtitan_rl_ft.export import dcp  # imports torch
 
         if recorded is None:
@@ -160,7 +152,13 @@ def _export(
             weights = factors.merge_folder(find_base(job, model), job.get("training.dtype"))
         dtype = dtype or configured_dtype(job)
         write_export(
-            out, weights, metadata=metadata, dtype=dtype, record=record, max_pixels=max_pixels
+            out,
+            weights,
+            metadata=metadata,
+            dtype=dtype,
+            record=record,
+            max_pixels=max_pixels,
+            max_shard_size_gb=job.sections.export.max_shard_size_gb,
         )
     return marker.step
 

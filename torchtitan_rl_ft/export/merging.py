@@ -61,27 +61,37 @@ class Factors:
     def merge_folder(self, base: Path, trained: str) -> Weights:
         """The merged model in float32, read a tensor at a time. `trained` is the dtype in which
         the trainer held the base. Raises ModelConfigError, OSError."""
-        model = read_architecture(base)
-        files = [safe_open(base / name, framework="pt") for name in weight_files(base)]
-        sources = {
-            model.released_name(name): file.get_slice(name)
-            for file in files
-            for name in file.offset_keys()
-            if not is_redundant(name, model.tied_embeddings)
-        }
-
-        def merged(name: str) -> np.ndarray:
-            weight = sources[name][...].to(getattr(torch, trained)).float()
-            return raw_bytes(self.merge({name: weight})[name])
-
-        specs = {name: ("F32", tensor.get_shape()) for name, tensor in sources.items()}
-        return Weights(specs, map(merged, sorted(specs)))
+        model = MergedModel(self, base, trained)
+        specs = {name: ("F32", shape) for name, shape in model.shapes.items()}
+        return Weights(specs, (raw_bytes(model.tensor(name)) for name in sorted(specs)))
 
     def in_peft_format(self) -> Weights:
         named = {peft_key(name): tensor for name, tensor in self.tensors.items()}
         batches = on_host(sorted(named.items()), ADAPTER_BATCH_BYTES)
         data = (raw_bytes(tensor) for batch in batches for _, tensor in batch)
         return Weights({key: ("F32", list(t.shape)) for key, t in named.items()}, data)
+
+
+class MergedModel:
+    """The files of a base, with an adapter on the host added to each tensor as it is read."""
+
+    def __init__(self, factors: Factors, base: Path, trained: str) -> None:
+        """The base is first rounded to the dtype `trained`. Raises ModelConfigError, OSError."""
+        model = read_architecture(base)
+        files = [safe_open(base / name, framework="pt") for name in weight_files(base)]
+        self._factors, self._trained = factors, getattr(torch, trained)
+        self._sources = {
+            model.released_name(name): file.get_slice(name)
+            for file in files
+            for name in file.offset_keys()
+            if not is_redundant(name, model.tied_embeddings)
+        }
+        self.shapes = {name: tensor.get_shape() for name, tensor in self._sources.items()}
+
+    def tensor(self, name: str) -> torch.Tensor:
+        """In float32."""
+        weight = self._sources[name][...].to(self._trained).float()
+        return self._factors.merge({name: weight})[name]
 
 
 def unstack(lora: Lora, stacks: Mapping[str, torch.Tensor]) -> Factors:

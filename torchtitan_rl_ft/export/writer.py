@@ -5,17 +5,19 @@ from __future__ import annotations
 import json
 import os
 import shutil
-from collections.abc import Generator, Iterable, Mapping, Sequence
+from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.export.layout import Layout, Specs
 from torchtitan_rl_ft.export.processors import limit_images
 from torchtitan_rl_ft.files import atomic_folder
 from torchtitan_rl_ft.liveness.progress import SyncingWriter
-from torchtitan_rl_ft.models.files import WEIGHTS_FILE, copy_metadata
+from torchtitan_rl_ft.models.files import INDEX_FILE, copy_metadata
 from torchtitan_rl_ft.models.hf_config import (
     ModelConfigError,
     read_hf_config,
@@ -38,9 +40,7 @@ class ExportError(Exception):
 
 @dataclass(frozen=True)
 class Weights:
-    specs: Mapping[str, tuple[str, Sequence[int]]]
-    """Hugging Face name -> (safetensors dtype, shape)."""
-
+    specs: Specs
     data: Iterable[Any]
     """The raw bytes of each tensor, in the order of the sorted names."""
 
@@ -49,6 +49,9 @@ class Weights:
         """The dtype of all tensors, or float32 if they differ."""
         stored = {kind for kind, _ in self.specs.values()}
         return next((name for name, kind in DTYPES.items() if stored == {kind}), "float32")
+
+    def specs_in(self, dtype: str) -> Specs:
+        return {name: (DTYPES[dtype], shape) for name, (_, shape) in self.specs.items()}
 
 
 def write_export(
@@ -59,6 +62,7 @@ def write_export(
     dtype: str | None,
     record: Mapping[str, Any],
     max_pixels: int | None = None,
+    max_shard_size_gb: float = 0.0,
 ) -> None:
     """Write `weights`, with the config and tokenizer of the folder `metadata`, atomically.
 
@@ -67,10 +71,24 @@ def write_export(
     """
     dtype = dtype or weights.dtype
     with export_folder(target, dtype, record) as folder:
-        _write_metadata(folder, metadata, dtype)
-        if max_pixels:
-            limit_images(folder, metadata, max_pixels)
-        write_weights(folder / WEIGHTS_FILE, weights, dtype)
+        layout, data = Layout(weights.specs_in(dtype), max_shard_size_gb), iter(weights.data)
+        write_side_files(folder, layout, metadata, dtype, max_pixels)
+        for name, image in layout.files.items():
+            specs = {tensor: weights.specs[tensor] for tensor in image.tensors}
+            write_weights(folder / name, Weights(specs, islice(data, len(specs))), dtype)
+        if next(data, None) is not None:
+            raise ValueError("the weights have more data than tensors")
+
+
+def write_side_files(
+    folder: Path, layout: Layout, metadata: Path, dtype: str, max_pixels: int | None
+) -> None:
+    """Write everything except the weights and the record. Raises ModelConfigError, OSError."""
+    _write_metadata(folder, metadata, dtype)
+    if max_pixels:
+        limit_images(folder, metadata, max_pixels)
+    if index := layout.index():
+        write_json(folder / INDEX_FILE, index)
 
 
 @contextmanager
@@ -133,15 +151,18 @@ def _write_metadata(folder: Path, source: Path, dtype: str) -> None:
 
 def write_weights(path: Path, weights: Weights, dtype: str) -> None:
     """Stream the file: safetensors' own writer needs all tensors in memory at once."""
-    kind = DTYPES[dtype]
-    image = Image({name: (kind, shape) for name, (_, shape) in weights.specs.items()})
+    kind, image = DTYPES[dtype], Image(weights.specs_in(dtype))
     with open(path, "wb") as plain, SyncingWriter(plain) as file:
         file.write(image.header)
         for name, raw in zip(image.tensors, weights.data, strict=True):
             converted = cast(raw, weights.specs[name][0], kind)
             if has_non_finite(converted, kind):
-                raise ExportError(f"{name} is not finite in {dtype}: export another dtype or step")
+                raise not_finite(name, dtype)
             file.write(converted)
+
+
+def not_finite(tensor: str, dtype: str) -> ExportError:
+    return ExportError(f"{tensor} is not finite in {dtype}: export another dtype or step")
 
 
 def _keep_added_files(old: Path, new: Path) -> None:

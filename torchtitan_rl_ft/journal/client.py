@@ -162,6 +162,9 @@ class LedgerClient:
     def scored(self, question_id: str, scores: Scores) -> None:
         self._post("scored", m.ScoredRequest(self.member, question_id, scores), dict)
 
+    def exported(self, order: m.ExportOrder, result: m.ExportResult) -> None:
+        self._post("exported", m.ExportedRequest(self.member, order, result), dict)
+
     def duty(self, kind: str, state: Version) -> tuple[bool, str]:
         """Ask for the duty to "publish" or "save" `state`. Returns (granted, reason)."""
         request = m.DutyRequest(self.member, state.step, state.history_id, kind)

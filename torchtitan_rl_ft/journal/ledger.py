@@ -24,6 +24,7 @@ from torchtitan_rl_ft.journal.checkpoint_register import CheckpointRegister
 from torchtitan_rl_ft.journal.checkpoints import CheckpointFolder
 from torchtitan_rl_ft.journal.duties import LEASE_S, Duties
 from torchtitan_rl_ft.journal.exits import LEFT, REQUEUE, Exits
+from torchtitan_rl_ft.journal.export_duty import ExportDuty
 from torchtitan_rl_ft.journal.group_errors import GroupErrors
 from torchtitan_rl_ft.journal.group_pace import GroupPace
 from torchtitan_rl_ft.journal.joiners import Joiners
@@ -153,6 +154,7 @@ class Ledger:
         self._pace = GroupPace(events)
         self._attendance = Attendance(self._members, join_timeout_s)
         self.scoring = Scoring(self._members, self._any_at_work, self._notify)
+        self.exports = ExportDuty(self._members, self._any_at_work, self._notify)
         self._outcome: Outcome | None = None
         self._exits = exits or Exits()
         min_groups = self._exits.rules.min_replica_size
@@ -186,7 +188,7 @@ class Ledger:
 
     @property
     def trainers_busy(self) -> bool:
-        """Whether a group is publishing, saving, restoring or healing."""
+        """Whether a group is publishing, saving, exporting, restoring or healing."""
         return self._members.any_busy()
 
     def note_progress(self) -> None:
@@ -383,6 +385,8 @@ class Ledger:
             return Offer((SAVE,))
         if question := self.scoring.offer(uuid, Version(step, history_id)):
             return Offer((), question=question)
+        if order := self.exports.offer(uuid, Version(step, history_id)):
+            return Offer((), export=order)
         view = self.view(lazy=True)
         batch = protocol.decide_next(view, step)
         if batch is not None and not self.scoring.reviewer.holds(batch.batch_id):
@@ -399,7 +403,8 @@ class Ledger:
             assert planned is not None
             return NextBatch(planned, batch.batch_id, batch.digest, heal)
         wanted = step == 0 and view.tip.step not in (0, self._last_step)
-        wanted &= not self.scoring.is_asking  # a group that scores offers no state
+        # A group that scores or exports offers no state.
+        wanted &= not (self.scoring.is_asking or self.exports.is_asking)
         if wanted and (donor := self._joiners.choose_donor(uuid, view.tip)) is not None:
             self._members.set_busy(uuid, True)
             return Offer((), donor=donor)
@@ -440,7 +445,7 @@ class Ledger:
                 return Offer(())
             if self._any_at_work():
                 self.note_progress()
-            made = self._progress + progress.count()  # the latter counts an export's writes
+            made = self._progress + progress.count()  # the latter counts checks of checkpoints
             if left <= timeout_s / 2 and made > self._told_progress.get(uuid, 0):
                 self._told_progress[uuid] = made
                 return Offer((), progressed=True)

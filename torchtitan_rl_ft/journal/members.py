@@ -62,7 +62,7 @@ class Members:
         """A heartbeat can arrive late, so it never lowers the member's step."""
         entry = self._entries.get(member.uuid)
         if entry is None or entry.state is None:  # it may have taken a duty from an earlier ledger
-            busy = phase in ("publish", "memory_snapshot", "checkpoint")
+            busy = phase in ("publish", "memory_snapshot", "checkpoint", "export")
             self._entries[member.uuid] = _Entry(member, self.clock(), version, phase, busy)
             return
         self.advances(member.uuid, version)
@@ -75,8 +75,8 @@ class Members:
             entry.state = version
 
     def set_busy(self, uuid: str, busy: bool) -> bool:
-        """A member is busy from the start of a publish, save, restore or heal until it asks for its
-        next batch. Returns whether that has changed."""
+        """A member is busy from the start of a publish, save, export, restore or heal until it asks
+        for its next batch. Returns whether that has changed."""
         entry = self._entries.get(uuid)
         if entry is None or entry.busy == busy:
             return False

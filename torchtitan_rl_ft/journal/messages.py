@@ -81,16 +81,25 @@ class Donor(Struct, frozen=True):
     addresses: tuple[str, ...]  # by rank
 
 
+class ExportOrder(Struct, frozen=True):
+    """Write the files of an export into this empty folder."""
+
+    folder: str
+    adapter: bool = False  # only the LoRA adapter
+
+
 class Offer(Struct, frozen=True, omit_defaults=True, tag_field="status", tag="waiting"):
     """These duties are due before the next batch. Ask `duty` for one, do it, and wait again.
     `progressed` says that rollout received samples since the caller was last told so. With a
     `donor`, the caller should heal now; no batch is handed out until it asks again. The same
-    holds for a `question`, which it should answer with `scored`."""
+    holds for a `question`, which it should answer with `scored`, and for an `export`, which it
+    should write and report with `exported`."""
 
     duties: tuple[str, ...]
     progressed: bool = False
     donor: Donor | None = None
     question: Question | None = None
+    export: ExportOrder | None = None
 
 
 class Stop(Struct, frozen=True, tag_field="status", tag="stop"):
@@ -266,6 +275,16 @@ class ObjectionRequest(OriginsRequest):
 class ScoredRequest(MemberRequest):
     question_id: str
     scores: Scores
+
+
+class ExportResult(Struct, frozen=True):
+    error: str = ""  # empty if all files are durable
+    engine_dtype: str | None = None  # as serving has told the trainers
+
+
+class ExportedRequest(MemberRequest):
+    order: ExportOrder
+    result: ExportResult
 
 
 class ExitRequest(Struct):

@@ -130,6 +130,7 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
         post("origins", m.OriginsRequest, lambda r: ledger.scoring.reviewer.origins(r.batch_id)),
         post("objection", m.ObjectionRequest, objection),
         post("scored", m.ScoredRequest, scored),
+        post("exported", m.ExportedRequest, lambda r: ledger.exports.finish(r.order, r.result)),
         post("duty", m.DutyRequest, duty),
         post("duty_done", m.DutyDoneRequest, duty_done),
         post("unusable", m.UnusableRequest, lambda r: ledger.unusable(r.member, r.path, r.reason)),

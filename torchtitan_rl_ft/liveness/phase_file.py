@@ -61,6 +61,7 @@ TRAINER_PHASES = (
     "report",
     "checkpoint",
     "publish",
+    "export",
     "memory_snapshot",
     "dump",
     "restarting",

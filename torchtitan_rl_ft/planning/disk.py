@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from torchtitan_rl_ft.config.derived.lora import initial_copy
-from torchtitan_rl_ft.config.derived.published import ITEM_BYTES, Precision
+from torchtitan_rl_ft.config.derived.published import ITEM_BYTES, exported_dtype
 from torchtitan_rl_ft.config.derived.start_state import CHECKPOINT_MARKER
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.loading.automatic import on_gpus
@@ -34,7 +34,7 @@ class DiskUse:
 
 def disk_uses(job: Resolved, model: ModelSize) -> Iterator[DiskUse]:
     run, export = job.run_folder, job.sections.export
-    plan, precision = JobPlan.of(job.sections), Precision.of(job)
+    plan = JobPlan.of(job.sections)
     saves = job.get("checkpoint.enable") and not job.get("checkpoint.load_only")
     if saves and plan.trains:
         yield _checkpoints(job, model)
@@ -44,20 +44,14 @@ def disk_uses(job: Resolved, model: ModelSize) -> Iterator[DiskUse]:
         yield DiskUse("initial adapter", initial_copy(job), 4 * model.adapter)
     if not plan.publishes:
         return
-    exported = model.published * ITEM_BYTES[precision.exported] + 4 * model.adapter
+    exported = model.published * ITEM_BYTES[exported_dtype(job)] + 4 * model.adapter
     if export.final:
         yield DiskUse("export", run.export, exported)
     if export.best:  # the next is written before the last is removed
         yield DiskUse("best export", run.export_best, 2 * exported)
     published = published_dtype(job, on_cpu=not on_gpus(job.values))
-    on_disk = not plan.publishes_to_memory
-    dtypes = [published] * VERSIONS_HELD if on_disk else []
-    exact = precision.last_step is not None and precision.loses(published)
-    if exact and (on_disk or not plan.on_cluster):
-        dtypes.append(precision.trained)
-    yield DiskUse("versions", run.weights, model.published * sum(ITEM_BYTES[d] for d in dtypes))
-    if model.adapter:
-        yield DiskUse("adapters", run.adapters, (VERSIONS_HELD + 1) * 4 * model.adapter)
+    on_disk = 0 if plan.publishes_to_memory else VERSIONS_HELD
+    yield DiskUse("versions", run.weights, on_disk * model.published * ITEM_BYTES[published])
     yield DiskUse("batches", run.journal, _batch_bytes(job, saves))
     yield DiskUse("responses", run.responses, _response_bytes(job, bool(model.image_bytes)))
 

@@ -5,14 +5,12 @@ from __future__ import annotations
 from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.config.derived.published import (
     ITEM_BYTES,
-    Precision,
     common_dtype,
     narrowed,
     trained_dtype,
 )
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.planning.placement import engine_arguments
 
 VERSIONS_HELD = 2
@@ -34,11 +32,5 @@ def published_dtype(resolved: Resolved, on_cpu: bool) -> str:
 
 def shared_memory_bytes(resolved: Resolved, parameters: int, on_cpu: bool) -> int:
     """What the weight servers of one host need for a model with so many parameters."""
-    precision, dtype = Precision.of(resolved), published_dtype(resolved, on_cpu)
-    dtypes = [dtype] * VERSIONS_HELD
-    if JobPlan.of(resolved.sections).on_cluster and precision.loses(
-        dtype
-    ):  # no detour over the disk
-        exact = VERSIONS_HELD if precision.interval else int(precision.last_step is not None)
-        dtypes[:exact] = [precision.trained] * exact
-    return resolved.sections.weights.holders * parameters * sum(ITEM_BYTES[d] for d in dtypes)
+    version = parameters * ITEM_BYTES[published_dtype(resolved, on_cpu)]
+    return resolved.sections.weights.holders * VERSIONS_HELD * version

@@ -201,8 +201,6 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
             await profiles.finish(sections.rollout.cleanup_timeout)
         await _linger(ledger, resolved)
         code = _exit_code(ledger)
-        if code == ExitCode.DONE:
-            await RunExports(resolved, events).replace_rounded(journal.tip)
         if code == ExitCode.REQUEUE and not ledger.tip_saved():
             step = ledger.journal.tip.step
             cause = f"step {step} has no checkpoint; the job will resume from an earlier step"
@@ -353,7 +351,9 @@ def _loop(
         raise ConfigError(f"cannot resume with {resolved.where(key)}: {e}") from e
     for cause in getattr(plugged.source, "resume_warnings", ()):
         ev.emit(context.events, ev.Warn, cause=cause)
-    exports = RunExports(resolved, context.events) if context.trains else None
+    exports = (
+        RunExports(resolved, context.ledger.exports, context.events) if context.trains else None
+    )
     guard = EngineGuard(context, groups)
     evaluator = Evaluator(
         context, plugged.held_out, rollout, evaluations, guard, exports, EvalRequest.of(resolved)

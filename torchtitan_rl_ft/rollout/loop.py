@@ -20,15 +20,17 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from torchtitan_rl_ft.concurrency.tasks import wait_up_to
+from torchtitan_rl_ft.concurrency.tasks import race, wait_up_to
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.exits import ExitNote
 from torchtitan_rl_ft.rollout import schedule
+from torchtitan_rl_ft.rollout.background import TICK_S
 from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.deadlock import DeadlockGuard
 from torchtitan_rl_ft.rollout.evaluation.evaluator import Evaluator
 from torchtitan_rl_ft.rollout.group_pool import GroupPool
+from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled
 from torchtitan_rl_ft.rollout.wrong_engines.guard import EngineGuard
 from torchtitan_rl_ft.storage import pause
@@ -146,10 +148,21 @@ class RolloutLoop:
             if not self._evaluator.evaluate(policy):
                 return
             await self._batches.engine_check.run()
-        await self._evaluator.export_final(policy)
-        if policy == context.policy.serving(context.journal.tip):  # no rollback in the meantime
+        exported = await race(self._export_final(policy), self._until_overtaken(policy))
+        if exported and policy == context.policy.serving(context.journal.tip):
             done = "steps are committed" if context.trains else "rollouts are dumped"
             self._ledger.set_outcome("done", f"all {self._batches.rules.total_steps} {done}")
+
+    async def _export_final(self, policy: ServedPolicy) -> bool:
+        await self._evaluator.export_final(policy)
+        return True
+
+    async def _until_overtaken(self, policy: ServedPolicy) -> bool:
+        """Returns False once no trainer will export `policy`: the job exits, or the groups have
+        lost its weights and train the last steps again."""
+        while self._ledger.outcome is None and self._context.journal.tip == policy.version:
+            await self._ledger.changed(TICK_S)
+        return False
 
     def _finish_draining(self, reason: str, all_dumped: bool) -> None:
         self._enter("draining")

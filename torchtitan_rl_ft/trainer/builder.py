@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.journal.client import LedgerClient, LiveBeats
+from torchtitan_rl_ft.journal.messages import ExportOrder
 from torchtitan_rl_ft.liveness.phase_file import PhaseFile
 from torchtitan_rl_ft.planning.host_copies import CopyUses
 from torchtitan_rl_ft.rpc.client import RoleClient
@@ -49,6 +50,7 @@ from torchtitan_rl_ft.trainer.semi_sync.window_state import WindowState
 from torchtitan_rl_ft.trainer.semi_sync.window_work import WindowWork
 from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
 from torchtitan_rl_ft.trainer.step.attempt import Attempt
+from torchtitan_rl_ft.trainer.step.export import Exporter
 from torchtitan_rl_ft.trainer.step.ledger import POLL_S, GroupLedger
 from torchtitan_rl_ft.trainer.step.phases import PhaseClock
 from torchtitan_rl_ft.trainer.step.publish import WeightPublisher
@@ -71,6 +73,7 @@ class Rank:
     quick_client: LedgerClient  # for requests whose answer is optional
     serving: RoleClient
     transport: Callable[[Callable[[], None]], PolicyPublisher]  # takes its `after_write`
+    write_export: Callable[[ExportOrder], None]
     raise_if_job_failed: Callable[[], None]
     run_folder: Path
     checkpointer: RLCheckpointManager
@@ -153,6 +156,12 @@ def build_loop(
         attempt=attempt,
         method=_method(config, attempt, learner),
         publisher=WeightPublisher(transport, ledger),
+        exporter=Exporter(
+            write=rank.write_export,
+            engine_dtype=transport.engine_dtype,
+            state_check=learner.state_check,
+            ledger=ledger,
+        ),
         saver=_saver(config, learner, group, ledger, rank),
         turns=rank.turns,
         dumps=dumps,

@@ -2,6 +2,7 @@
 
     wait for a sealed batch <-------------------------------+
       (a new group heals from a peer meanwhile)             |
+      (one group writes an export if rollout orders it)     |
     quorum; heal from a peer if still behind                |
     begin: the ledger names the batch --- may not train ----+
     forward, backward on this rank's samples                |
@@ -29,7 +30,7 @@ from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import Any
 
-from torchtitan_rl_ft.journal.messages import Donor
+from torchtitan_rl_ft.journal.messages import Donor, ExportOrder
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.specimens import Question
 from torchtitan_rl_ft.trainer.checkpoint.saver import Saver
@@ -46,6 +47,7 @@ from torchtitan_rl_ft.trainer.replica.group import Quorum
 from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
 from torchtitan_rl_ft.trainer.step.attempt import Attempt, Result, Work
 from torchtitan_rl_ft.trainer.step.commit import commit_record, step_metrics
+from torchtitan_rl_ft.trainer.step.export import Exporter
 from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
 from torchtitan_rl_ft.trainer.step.phases import PhaseClock
 from torchtitan_rl_ft.trainer.step.publish import WeightPublisher
@@ -66,6 +68,7 @@ class Loop:
     attempt: Attempt
     method: Attempt | Updates | WindowAttempt  # one update per batch, several, or semi-sync
     publisher: WeightPublisher
+    exporter: Exporter
     saver: Saver
     turns: Turns
     dumps: TrainDumps | None
@@ -149,6 +152,10 @@ class Loop:
                 self._take_state()
                 self.state_check.verify()
                 self.witness.answer(ready)
+                continue
+            if isinstance(ready, ExportOrder):
+                self._take_state()
+                self.exporter.export(ready)
                 continue
             self.state_check.compare()  # if the ledger was down after the last update
             quorum = self.recovery.form_quorum(force_heal=ready.heal)

@@ -80,6 +80,8 @@ from torchtitan_rl_ft.trainer.process import (
 )
 from torchtitan_rl_ft.trainer.process.fence import Fence
 from torchtitan_rl_ft.trainer.process.long_work import long_work
+from torchtitan_rl_ft.trainer.publishing.export_writer import ExportWriter
+from torchtitan_rl_ft.trainer.publishing.publisher import LiveWeights
 from torchtitan_rl_ft.trainer.replica import nccl
 from torchtitan_rl_ft.trainer.replica.group import ReplicaGroup
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
@@ -295,6 +297,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             member,
             request_limit_s(config.recovery.rank_silence_timeout_s),
         )
+        weights = LiveWeights(self.model_parts, self._adapter)
         return client, builder.Rank(
             link=self.link,
             events=identity.event_sink(run, member.replica_id),
@@ -306,8 +309,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             transport=functools.partial(
                 build_transport,
                 config.rollout,
-                self.model_parts,
-                self._adapter,
+                weights,
                 self.link,
                 run,
                 assets=Path(config.hf_assets_path),
@@ -315,6 +317,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
                 sync=config.rl.mode == "sync",
                 lora=self._lora,
             ),
+            write_export=ExportWriter(self._job, weights, self._lora, self.link).write,
             raise_if_job_failed=lambda: addresses.raise_if_job_failed(run),
             run_folder=run.path,
             checkpointer=self.checkpointer,

@@ -3,12 +3,13 @@ them. The cast and the check run on the shards' device, a chunk at a time."""
 
 from __future__ import annotations
 
+import functools
 import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 import torch
@@ -17,6 +18,8 @@ from torchtitan_rl_ft.platform.copies import on_host
 from torchtitan_rl_ft.weights.manifest import CHUNK_BYTES, HASH_THREADS, Chunk
 from torchtitan_rl_ft.weights.publisher import Merge, gathered, is_finite
 from torchtitan_rl_ft.weights.shards import DTYPES, Part, ShardPlan, local_tensor
+
+T = TypeVar("T")
 
 _TORCH_DTYPES = {name: dtype for dtype, name in DTYPES.items()}
 
@@ -53,10 +56,48 @@ def write_shards(
     GPU fills half as much pinned memory per synchronization, while threads write the half before.
     Chunks are left out once the version is `abandoned`.
     """
+    write = None if image is None else functools.partial(_write_chunk, image)
+    written = Written([], [])
+    for chunk, finite in _map_chunks(
+        plan, tensors, write, buffer_bytes, merge, on_progress, abandoned
+    ):
+        written.chunks.append(chunk)
+        if not finite and chunk.tensor not in written.non_finite:
+            written.non_finite.append(chunk.tensor)
+    return written
+
+
+def store_shards(
+    plan: ShardPlan,
+    tensors: Mapping[str, torch.Tensor],
+    store: Callable[[str, int, torch.Tensor], None],
+    buffer_bytes: int,
+    merge: Merge,
+    abandoned: Callable[[], bool],
+) -> None:
+    """Like `write_shards`, for an image that is not in memory. Threads call `store` with each
+    chunk's tensor name, its offset in the image, and its values on the host."""
+
+    def write(place: _Place, values: torch.Tensor) -> None:
+        store(place.tensor, place.start, values)
+
+    _map_chunks(plan, tensors, write, buffer_bytes, merge, lambda: None, abandoned)
+
+
+def _map_chunks(
+    plan: ShardPlan,
+    tensors: Mapping[str, torch.Tensor],
+    write: Callable[[_Place, torch.Tensor], T] | None,
+    buffer_bytes: int,
+    merge: Merge,
+    on_progress: Callable[[], None],
+    abandoned: Callable[[], bool],
+) -> list[T]:
+    """Returns the result of `write` for each chunk."""
 
     def cut(part: Part, source: torch.Tensor) -> Iterator[tuple[_Place, torch.Tensor]]:
         values = source.reshape(-1)[part.local : part.local + part.run[1] - part.run[0]]
-        if image is None or not values.numel() or abandoned():
+        if write is None or not values.numel() or abandoned():
             return
         dtype = _TORCH_DTYPES[plan.image.tensors[part.name].dtype]
         pieces = (piece.to(dtype) for piece in values.split(CHUNK_BYTES // dtype.itemsize))
@@ -72,25 +113,22 @@ def write_shards(
             yield from cut(parts[name], full)
             on_progress()
 
-    written, writes = Written([], []), list[Future[tuple[Chunk, bool]]]()
+    results, writes = list[T](), list[Future[T]]()
 
     def finish_writes() -> None:
-        for write in writes:
-            if abandoned() and write.cancel():
+        for pending in writes:
+            if abandoned() and pending.cancel():
                 continue
-            chunk, finite = write.result()
-            written.chunks.append(chunk)
-            if not finite and chunk.tensor not in written.non_finite:
-                written.non_finite.append(chunk.tensor)
+            results.append(pending.result())
             on_progress()
 
     with ThreadPoolExecutor(HASH_THREADS, thread_name_prefix="write") as threads:
         for batch in on_host(pieces(), buffer_bytes // 2):
-            assert image is not None
+            assert write is not None
             finish_writes()
-            writes = [threads.submit(_write_chunk, image, *piece) for piece in batch]
+            writes = [threads.submit(write, *piece) for piece in batch]
         finish_writes()
-    return written
+    return results
 
 
 def _write_chunk(image: memoryview, place: _Place, values: torch.Tensor) -> tuple[Chunk, bool]:

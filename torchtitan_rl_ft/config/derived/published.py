@@ -1,9 +1,8 @@
-"""The dtype in which a job's versions are published."""
+"""The dtypes in which a job's weights are published and exported."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -31,39 +30,9 @@ def trained_dtype(resolved: Resolved) -> str:
     return "float32" if resolved.sections.lora.enabled else resolved.get("training.dtype")
 
 
-@dataclass(frozen=True)
-class Precision:
-    """Exports are copied from published versions, so those versions must not be rounded."""
-
-    trained: str
-    exported: str
-    last_step: int | None = None
-    """The step of `export.final`, and the last candidate for `export.best`."""
-
-    interval: int = 0
-    """Every multiple of this is a candidate for `export.best`."""
-
-    from_adapter: bool = False
-    """With LoRA, an export is merged again if its version is rounded."""
-
-    @classmethod
-    def of(cls, resolved: Resolved) -> Precision:
-        export, rl = resolved.sections.export, resolved.sections.rl
-        trained, best = trained_dtype(resolved), export.best and rl.eval_prompts > 0
-        return cls(
-            trained,
-            configured_dtype(resolved) or trained,
-            resolved.get("training.steps") if export.final or best else None,
-            rl.eval_interval if best else 0,
-            resolved.sections.lora.enabled,
-        )
-
-    def loses(self, published: str) -> bool:
-        """Whether a version in this dtype gives another export than the trainer's weights would."""
-        return not self.from_adapter and published not in (self.trained, self.exported)
-
-    def may_export(self, step: int) -> bool:
-        return step == self.last_step or (self.interval > 0 and step % self.interval == 0)
+def exported_dtype(resolved: Resolved) -> str:
+    """Of the final and the best model."""
+    return configured_dtype(resolved) or trained_dtype(resolved)
 
 
 def configured_dtype(resolved: Resolved) -> str | None:

@@ -88,7 +88,7 @@ class Evaluator:
         record["series"] = self._log.series
         ranked = record | record.get("sets", {}).get(config.export.best_set, {})
         if ranked["reward/mean"] is not None and self._exports is not None:
-            await self._exports.evaluated(policy, ranked)  # while the engines still serve it
+            await self._exports.evaluated(policy, ranked)  # while the trainers still hold it
         # A thread that writes the files cannot be cancelled, and they need their event.
         storing = asyncio.create_task(self._store(record, policy))
         try:

@@ -1,121 +1,125 @@
-"""Export the policy that the engines serve. What needs torch runs in a child process."""
+"""Has the trainers export the policy that they hold. No weights pass through this role.
+
+    rollout                               one trainer group
+    creates .export.partial-ID/  ------>  all ranks write and sync their parts of the files
+    adds the record              <------  reports
+    swaps the folder with export/
+
+Each attempt has a folder of its own, and only rollout renames it. A writer that was given up and
+comes back therefore cannot reach the export.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import json
-import os
-import subprocess
-import sys
-from collections.abc import Mapping
-from contextlib import closing
-from dataclasses import dataclass
+import contextlib
+import secrets
+import shutil
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
-from torchtitan_rl_ft.config.derived.model_folder import model_folder
-from torchtitan_rl_ft.config.derived.published import configured_dtype
-from torchtitan_rl_ft.export.processors import image_limit
-from torchtitan_rl_ft.export.writer import ExportError, Weights, write_export
-from torchtitan_rl_ft.host import parent_bound
-from torchtitan_rl_ft.liveness.clock import Deadline
-from torchtitan_rl_ft.planning.job_plan import JobPlan
-from torchtitan_rl_ft.rollout.serving_client import ServedPolicy, pause
-from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
-from torchtitan_rl_ft.rpc.serving import WEIGHTS_ROUTE
-from torchtitan_rl_ft.run_folder import RunFolder
-from torchtitan_rl_ft.storage.pause import patiently
-from torchtitan_rl_ft.weights.manifest import WeightsInvalid
-from torchtitan_rl_ft.weights.messages import Location
-from torchtitan_rl_ft.weights.version_reader import open_version
+from torchtitan_rl_ft.config.derived.published import exported_dtype, narrowed, trained_dtype
+from torchtitan_rl_ft.export.writer import ExportError, check_target, export_folder
+from torchtitan_rl_ft.journal.export_duty import ExportDuty, Unfinished
+from torchtitan_rl_ft.journal.messages import ExportOrder, ExportResult
+from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
+from torchtitan_rl_ft.storage.listing import glob
+from torchtitan_rl_ft.storage.pause import patiently_async
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
 
-REQUEST_TIMEOUT_S = 5.0
+MAX_LOST_WRITERS = 3
 
 
-@dataclass(frozen=True)
 class PolicyExporter:
-    run: RunFolder
-    model: Path
-    """The folder with the config and tokenizer."""
+    """The trainers must not advance during an export. If they lose its weights, it waits until it
+    is cancelled or its time is up."""
 
-    dtype: str | None
-    timeout_s: float
-    """How long to wait for a serving role or weight server that is restarting."""
-
-    lora: bool = False
-    max_pixels: int | None = None
-
-    @classmethod
-    def of(cls, resolved: Resolved) -> PolicyExporter:
-        return cls(
-            resolved.run_folder,
-            model_folder(resolved),
-            configured_dtype(resolved),
-            resolved.sections.rollout.install_timeout_s,
-            resolved.sections.lora.enabled and JobPlan.of(resolved.sections).trains,
-            image_limit(resolved),
-        )
+    def __init__(self, job: Resolved, duty: ExportDuty) -> None:
+        self._job, self._duty = job, duty
+        self._patience_s = job.sections.recovery.batch_wait_timeout_s
 
     async def export(
-        self, policy: ServedPolicy, target: Path, extra: Mapping[str, Any] | None = None
+        self, policy: ServedPolicy, target: Path, extra: Mapping[str, Any], *, adapter: bool = False
     ) -> None:
-        """Write `policy` to `target`, with `extra` in its record. Serving keeps only the newest
-        versions, so training must not advance meanwhile. Raises ExportError."""
-        record = {**(extra or {}), "run": str(self.run.path), "version": policy.number}
-        record |= policy.version.to_json()
-        deadline, failures = Deadline(self.timeout_s), 0
-        while True:
+        """Write `policy`, or only its LoRA `adapter`, to `target`, with `extra` in its record.
+        Raises ExportError."""
+        step, lost = policy.version.step, 0
+        while lost < MAX_LOST_WRITERS:
             try:
-                return await asyncio.to_thread(
-                    patiently, target, lambda: self._copy(policy, target, record)
+                end = await patiently_async(
+                    target, lambda: self._attempt(policy, target, extra, adapter)
                 )
-            except (RoleRefused, RoleUnreachable, WeightsInvalid, OSError) as e:
-                final = isinstance(e, RoleRefused) and e.status != 503
-                if final or deadline.expired():
-                    raise ExportError(f"cannot export step {policy.version.step}: {e}") from e
-            await pause(failures, longest_s=REQUEST_TIMEOUT_S)
-            failures += 1
-
-    def _copy(self, policy: ServedPolicy, target: Path, record: Mapping[str, Any]) -> None:
-        serving = RoleClient("serving", lambda: self.run.role_url("serving"), self.run.secret())
-        with closing(serving):
-            answer = serving.get(
-                WEIGHTS_ROUTE, deadline_s=REQUEST_TIMEOUT_S, **policy.version.to_json()
-            )
-        with open_version(msgspec.convert(answer, Location), self.run.secret()) as (manifest, data):
-            if manifest.version != policy.version:
-                raise WeightsInvalid(f"{answer['path']} holds another policy")
-            weights = Weights({n: (t.dtype, t.shape) for n, t in manifest.tensors.items()}, data)
-            record = {**record, "published_dtype": weights.dtype}
-            if not self.lora or weights.dtype == "float32":
-                write_export(
-                    target,
-                    weights,
-                    metadata=self.model,
-                    dtype=self.dtype,
-                    record=record,
-                    max_pixels=self.max_pixels,
-                )
+            except OSError as e:
+                raise ExportError(f"cannot export to {target}: {e}") from e
+            if end is None:
                 return
-        self.export_unrounded(target, record)
+            if end is Unfinished.NOT_TAKEN:
+                raise ExportError(
+                    f"cannot export step {step}: no trainer group with its weights came within "
+                    f"recovery.batch_wait_timeout_s = {self._patience_s:g}"
+                )
+            lost += end is Unfinished.WRITER_LOST
+        raise ExportError(f"cannot export step {step}: {lost} trainer groups were lost writing it")
 
-    def export_unrounded(self, target: Path, record: Mapping[str, Any]) -> None:
-        """Write the version that `record` names from its adapter or checkpoint. Blocks, so the
-        child dies only with this process. Raises ExportError, OSError."""
-        bound = [sys.executable, "-I", "-S", parent_bound.__file__, str(os.getpid())]
-        module = [sys.executable, "-P", "-m", "torchtitan_rl_ft.export.unrounded"]
-        done = subprocess.run(
-            [*bound, *module, self.run.path, target, json.dumps(record)],
-            env=os.environ | {"CUDA_VISIBLE_DEVICES": ""},
-            stderr=subprocess.PIPE,
-            errors="replace",
-        )
-        if done.returncode:
-            last_line = done.stderr.strip().rpartition("\n")[2]
-            cause = last_line if done.returncode > 0 else f"killed by signal {-done.returncode}"
-            raise ExportError(f"cannot export step {record['step']}: {cause}")
+    async def _attempt(
+        self, policy: ServedPolicy, target: Path, extra: Mapping[str, Any], adapter: bool
+    ) -> Unfinished | None:
+        """Returns None once the export is in place. Raises ExportError, OSError."""
+        check_target(target)
+        await asyncio.to_thread(discard, leftovers(target))
+        folder = Path(f"{_prefix(target)}{secrets.token_hex(4)}")
+        folder.mkdir(parents=True)
+        try:
+            order = ExportOrder(str(folder), adapter)
+            result = await self._duty.ask(order, policy.version, self._patience_s)
+            if isinstance(result, Unfinished):
+                return result
+            if result.error:
+                raise ExportError(f"cannot export to {target}: {result.error}")
+            dtype, record = self._describe(policy, result, adapter)
+            await asyncio.to_thread(_put_in_place, folder, target, dtype, {**extra, **record})
+            return None
+        finally:
+            await asyncio.to_thread(discard, [folder])
+
+    def _describe(
+        self, policy: ServedPolicy, result: ExportResult, adapter: bool
+    ) -> tuple[str, dict[str, Any]]:
+        """The export's dtype, and its record."""
+        job = self._job
+        record = {"run": str(job.run_folder.path), **policy.version.to_json()}
+        if adapter:
+            return "float32", record
+        record["version"] = policy.number
+        record["published_dtype"] = narrowed(trained_dtype(job), result.engine_dtype)
+        if job.sections.lora.enabled:
+            record["source"] = "adapter"
+        return exported_dtype(job), record
+
+
+def leftovers(target: Path) -> list[Path]:
+    """The folders of unfinished attempts to export to `target`. Raises OSError."""
+    prefix = _prefix(target)
+    return glob(prefix.parent, f"{prefix.name}*")
+
+
+def discard(folders: Iterable[Path]) -> None:
+    """The rename comes first, because the thread of a cancelled attempt may be putting its folder
+    in place. It then gets all files or none."""
+    for folder in folders:
+        with contextlib.suppress(OSError):  # the next attempt removes it
+            shutil.rmtree(folder.rename(f"{folder}-discarded"))
+
+
+def _prefix(target: Path) -> Path:
+    """Of an attempt's folder. It is beside the place that a symbolic link names."""
+    target = target.resolve()
+    return target.with_name(f".{target.name}.partial-")
+
+
+def _put_in_place(written: Path, target: Path, dtype: str, record: Mapping[str, Any]) -> None:
+    with export_folder(target, dtype, record) as folder:
+        written.replace(folder)

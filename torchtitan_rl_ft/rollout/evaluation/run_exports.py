@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import shlex
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from torchtitan_rl_ft.config.derived.published import Precision
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.export import adapters
 from torchtitan_rl_ft.export.writer import ExportError, read_record
-from torchtitan_rl_ft.rollout.evaluation.exporting import PolicyExporter
+from torchtitan_rl_ft.journal.export_duty import ExportDuty
+from torchtitan_rl_ft.rollout.evaluation.exporting import PolicyExporter, discard, leftovers
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
 from torchtitan_rl_ft.storage.pause import patiently
-from torchtitan_rl_ft.version import Version
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
@@ -25,10 +24,13 @@ if TYPE_CHECKING:
 class RunExports:
     """A failed export is a warning: the checkpoints still have the model."""
 
-    def __init__(self, resolved: Resolved, events: EventSink) -> None:
+    def __init__(self, resolved: Resolved, duty: ExportDuty, events: EventSink) -> None:
         self._folder, self._wanted = resolved.run_folder, resolved.sections.export
-        self._exporter, self._events = PolicyExporter.of(resolved), events
-        self._job, self._precision = resolved, Precision.of(resolved)
+        self._exporter, self._events = PolicyExporter(resolved, duty), events
+        self._lora = resolved.sections.lora.enabled
+        for merged in (self._folder.export, self._folder.export_best):
+            for target in (merged, adapters.beside(merged)):
+                discard(patiently(target, partial(leftovers, target)))  # after a kill
 
     async def final(self, policy: ServedPolicy) -> None:
         if self._wanted.final:
@@ -52,23 +54,6 @@ class RunExports:
                 eval_failed_share=record["failed_share"],
             )
 
-    async def replace_rounded(self, last: Version) -> None:
-        """Export the last step again from its checkpoint if it was published rounded, which happens
-        when the data ends a run early. The trainers save that step as they exit."""
-        for target in (self._folder.export, self._folder.export_best):
-            record = read_record(target) or {}
-            published = record.get("published_dtype")
-            copied = published and "source" not in record and record["token"] == last.history_id
-            if copied and self._precision.loses(record["published_dtype"]):
-                try:
-                    await asyncio.to_thread(self._exporter.export_unrounded, target, record)
-                except (ExportError, OSError) as e:
-                    cause = (
-                        f"{target} holds the weights of step {last.step} as the engines got them, "
-                        f"rounded to {published}; the exact ones need its checkpoint: {e}"
-                    )
-                    ev.emit(self._events, ev.Warn, cause=cause)
-
     def _select_series(self, series: int) -> dict[str, Any]:
         """Set the best export of another series aside, and return the record of this one's."""
         merged = self._folder.export_best
@@ -83,14 +68,9 @@ class RunExports:
         run = shlex.quote(str(self._folder.path))
         remedy = f"use `torchtitan export {run} OUT` to export a checkpoint"
         # First, because the merged export's record tells a restarted role that both are done.
-        if self._exporter.lora:
-            folder = adapters.beside(target)
+        if self._lora:
             try:
-                await asyncio.to_thread(
-                    patiently,
-                    folder,
-                    lambda: adapters.export_published(self._job, policy.version, folder, extra),
-                )
+                await self._exporter.export(policy, adapters.beside(target), extra, adapter=True)
             except ExportError as e:
                 ev.emit(self._events, ev.Warn, cause=f"{e}; {remedy}, with --adapter")
         try:

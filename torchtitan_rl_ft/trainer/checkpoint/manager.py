@@ -462,9 +462,10 @@ class RLCheckpointManager(CheckpointManager):
         model = Path(self.sd_adapter.hf_assets_path)
 
         def export() -> None:
-            max_pixels = None
+            max_pixels, shard_gb = None, 0.0
             with contextlib.suppress(ConfigError):  # the manager also works without a job
-                max_pixels = image_limit(Resolved.read(self._run_folder, only_to_look=True))
+                job = Resolved.read(self._run_folder, only_to_look=True)
+                max_pixels, shard_gb = image_limit(job), job.sections.export.max_shard_size_gb
             write_export(
                 path.with_name(f"hf-step-{marker.step}"),
                 self._weights_of(path, model),
@@ -472,6 +473,7 @@ class RLCheckpointManager(CheckpointManager):
                 dtype=self._hf_dtype,
                 record={"step": marker.step, "token": marker.token},
                 max_pixels=max_pixels,
+                max_shard_size_gb=shard_gb,
             )
 
         try:

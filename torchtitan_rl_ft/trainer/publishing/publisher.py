@@ -8,7 +8,6 @@ write copies for the engines on their own nodes.
 from __future__ import annotations
 
 import functools
-import logging
 import os
 import socket
 from collections.abc import Callable
@@ -18,13 +17,11 @@ from typing import Any, Literal
 
 import torch
 
-from torchtitan_rl_ft.config.derived.published import Precision, narrowed
-from torchtitan_rl_ft.export.adapters import store_published
+from torchtitan_rl_ft.config.derived.published import narrowed
 from torchtitan_rl_ft.export.merging import Factors
 from torchtitan_rl_ft.liveness.epochs import EPOCH_ENV
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
-from torchtitan_rl_ft.storage.pause import patiently
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.lora import Adapter, without_adapter
 from torchtitan_rl_ft.trainer.process import preemption
@@ -36,8 +33,6 @@ from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.carried import carried_tensors
 from torchtitan_rl_ft.weights.publisher import Merge, image_of, publish
 from torchtitan_rl_ft.weights.scattered import Scattered
-
-logger = logging.getLogger(__name__)
 
 Tensors = dict[str, torch.Tensor]
 
@@ -57,16 +52,15 @@ class LiveWeights:
 @dataclass(frozen=True)
 class PublishSettings:
     """An unresolved `transport` of "auto" means "disk". With `sync` the next batch must come from
-    the new version, so a publish waits for all weight servers. Without `precision`, the weights
-    keep their dtype. `on_cluster`: versions that exports need unrounded go through memory too."""
+    the new version, so a publish waits for all weight servers. `trained` is the dtype of the
+    unrounded weights. Without it, they keep their dtype, whatever the engines' is."""
 
     transport: Literal["auto", "disk", "nixl"]
     assets: Path
     buffer_bytes: int
     replica_id: int
     sync: bool
-    precision: Precision | None = None
-    on_cluster: bool = False
+    trained: str | None = None
 
 
 class PolicyPublisher:
@@ -112,9 +106,9 @@ class PolicyPublisher:
     def copy(self, version: Version) -> None:
         """Write a version that another group publishes, if that saves this node a transfer. Raises
         as `publish`."""
-        dtype, in_memory = self._format(version)
-        if not in_memory:
+        if self._settings.transport != "nixl":
             return
+        dtype = self._dtype()
         if dtype not in self._nbytes:  # later offers that are declined do not touch the tensors
             self._nbytes[dtype] = self._uploader.plan(self._weights.tensors(), dtype).image.nbytes
         nbytes = self._nbytes[dtype]
@@ -131,40 +125,18 @@ class PolicyPublisher:
         own = self._settings.replica_id + self._link.rank, socket.gethostname()
         return self._link.gather(own)
 
-    def _format(self, version: Version) -> tuple[torch.dtype | None, bool]:
-        """The version's dtype, and whether it goes through shared memory."""
-        dtype, in_memory = None, self._settings.transport == "nixl"
-        if (precision := self._settings.precision) is not None:
-            name = narrowed(precision.trained, self.engine_dtype())
-            if precision.loses(name) and precision.may_export(version.step):
-                # One host's weight servers have room for the engines' dtype only.
-                in_memory = in_memory and self._settings.on_cluster
-            elif name != precision.trained:
-                dtype = getattr(torch, name)
-            # Untrained tensors have the dtype of their file.
-            dtype = dtype or getattr(torch, precision.trained)
-        return dtype, in_memory
+    def _dtype(self) -> torch.dtype | None:
+        """Of all versions. Untrained tensors need the cast too: they have their file's dtype."""
+        trained = self._settings.trained
+        return getattr(torch, narrowed(trained, self.engine_dtype())) if trained else None
 
     def _write(self, version: Version, on_progress: Callable[[], None]) -> dict[str, Any]:
         """Returns the arguments of `Announcer.announce`."""
-        dtype, in_memory = self._format(version)
-        tensors, precision = self._weights.tensors(), self._settings.precision
-        factors = self._lora.factors() if self._lora is not None else None
-        merge = _merging(factors, dtype) if factors else None
+        dtype, tensors = self._dtype(), self._weights.tensors()
+        merge = _merging(self._lora.factors(), dtype) if self._lora is not None else None
+        in_memory = self._settings.transport == "nixl"
         fields = self._upload(version, tensors, dtype, merge) if in_memory else None
-        fields = fields or self._write_folder(version, tensors, dtype, merge, on_progress)
-        if factors and precision and precision.last_step is not None:  # a run can end at any step
-            ask_slowly(self._link, lambda: self._store_adapter(version, factors), on_progress)
-        return fields
-
-    def _store_adapter(self, version: Version, factors: Factors) -> None:
-        try:
-            patiently(
-                self._run.adapters,
-                lambda: store_published(self._run, version, factors.in_peft_format()),
-            )
-        except OSError as e:  # only an export needs it, and that reports its absence
-            logger.warning("the adapter of step %d was not stored: %s", version.step, e)
+        return fields or self._write_folder(version, tensors, dtype, merge, on_progress)
 
     def _upload(
         self, version: Version, tensors: Tensors, dtype: torch.dtype | None, merge: Merge | None

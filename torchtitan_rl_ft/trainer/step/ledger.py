@@ -21,7 +21,7 @@ from torchtitan_rl_ft.journal.client import (
     Ready,
     Stop,
 )
-from torchtitan_rl_ft.journal.messages import Donor
+from torchtitan_rl_ft.journal.messages import Donor, ExportOrder, ExportResult
 from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE, AttachAnswer, BatchRef
 from torchtitan_rl_ft.journal.records import CommitRecord, Decision, SealedBatch
 from torchtitan_rl_ft.journal.specimens import Question
@@ -76,8 +76,8 @@ class GroupLedger:
 
     def wait_for_batch(
         self, on_publish: Callable[[], None], on_save: Callable[[], None] = lambda: None
-    ) -> Ready | Donor | Question:
-        """Wait for the next batch, a group to heal from, or specimens to score.
+    ) -> Ready | Donor | Question | ExportOrder:
+        """Wait for the next batch, a group to heal from, specimens to score, or an export to write.
         Raises RunStopped, BatchWaitTimeout.
 
         Rollout may be waiting for weights that nobody has published, for example because a group
@@ -98,6 +98,8 @@ class GroupLedger:
                     return donor
                 case Offer(question=Question() as question):
                     return question
+                case Offer(export=ExportOrder() as order):
+                    return order
                 case Offer(progressed=True):
                     deadline.restart()
                     self.phases.enter("waiting_for_batch")  # progress, for the hang detector
@@ -231,6 +233,17 @@ class GroupLedger:
     def finish_duty(self, duty: str, version: Version, result: dict[str, Any]) -> list[str]:
         """Returns the paths of the checkpoints that may be removed."""
         return self.link.ask(lambda: self.client.duty_done(duty, version, result))
+
+    def report_export(self, order: ExportOrder, result: ExportResult) -> None:
+        """If the ledger is down, its successor orders the export again."""
+
+        def request() -> None:
+            try:
+                self.client.exported(order, result)
+            except RoleUnreachable as e:
+                logger.warning("the export of step %d was not reported: %s", self.state.step, e)
+
+        self.link.ask(request)
 
     def policy_version(self) -> int | None:
         """The number of the newest published policy."""

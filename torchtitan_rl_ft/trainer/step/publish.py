@@ -6,15 +6,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-import torch
-
-from torchtitan_rl_ft.config.derived.published import Precision
+from torchtitan_rl_ft.config.derived.published import trained_dtype
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.client import CommitAnswer
 from torchtitan_rl_ft.journal.protocol import COPY, PUBLISH
-from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.group_link import GroupLink
@@ -27,7 +24,6 @@ from torchtitan_rl_ft.trainer.publishing.publisher import (
     PublishSettings,
 )
 from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
-from torchtitan_rl_ft.trainer.titan import BaseStateDictAdapter
 
 
 @dataclass(frozen=True)
@@ -73,8 +69,7 @@ class WeightPublisher:
 
 def build_transport(
     rollout: RolloutSection,
-    model_parts: list[torch.nn.Module],
-    adapter: BaseStateDictAdapter,
+    weights: LiveWeights,
     link: GroupLink,
     run: RunFolder,
     after_write: Callable[[], None],
@@ -85,16 +80,13 @@ def build_transport(
     lora: Adapter | None,
 ) -> PolicyPublisher:
     """`sync`: whether the next batch needs the new policy."""
-    resolved = Resolved.read(run.path)
     settings = PublishSettings(
         transport=rollout.weight_transport,
         assets=assets,
         buffer_bytes=rollout.publish_buffer_mb * 2**20,
         replica_id=replica_id,
         sync=sync,
-        precision=Precision.of(resolved),
-        on_cluster=JobPlan.of(resolved.sections).on_cluster,
+        trained=trained_dtype(Resolved.read(run.path)),
     )
     serving = role_client(run, "serving", fail_with_job=True)
-    weights = LiveWeights(model_parts, adapter)
     return PolicyPublisher(settings, weights, serving, link, run, after_write, lora)

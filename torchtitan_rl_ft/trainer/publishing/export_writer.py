@@ -1,0 +1,212 @@
+"""Writes the files of an export, with all ranks of a replica group at once.
+
+Rank 0 creates the files at their full size. Each rank then writes its own bytes into them: its
+shards of the live weights, or with LoRA its share of the merged tensors. The ranks may be on
+several nodes of a network file system, so they use positioned writes, and map no file.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import TypeVar, cast
+
+import torch
+
+from torchtitan_rl_ft.config.derived.model_folder import model_folder
+from torchtitan_rl_ft.config.derived.published import exported_dtype, trained_dtype
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.export.adapters import write_adapter_files
+from torchtitan_rl_ft.export.checkpoint import find_base
+from torchtitan_rl_ft.export.layout import Layout
+from torchtitan_rl_ft.export.merging import Factors, MergedModel
+from torchtitan_rl_ft.export.processors import image_limit
+from torchtitan_rl_ft.export.writer import DTYPES, ExportError, not_finite, write_side_files
+from torchtitan_rl_ft.files import fsync_dir
+from torchtitan_rl_ft.journal.messages import ExportOrder
+from torchtitan_rl_ft.liveness import progress
+from torchtitan_rl_ft.models.hf_config import ModelConfigError
+from torchtitan_rl_ft.storage.listing import glob
+from torchtitan_rl_ft.storage.pause import patiently
+from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.lora import Adapter
+from torchtitan_rl_ft.trainer.process import preemption
+from torchtitan_rl_ft.trainer.process.long_work import long_work
+from torchtitan_rl_ft.trainer.publishing.publisher import LiveWeights, Tensors
+from torchtitan_rl_ft.weights.image import Image
+from torchtitan_rl_ft.weights.publisher import chunks, is_finite
+from torchtitan_rl_ft.weights.shard_writer import store_shards
+from torchtitan_rl_ft.weights.shards import ShardPlan, ShardsUnclear, plan_of
+
+T = TypeVar("T")
+
+
+class ExportWriter:
+    """All ranks of the group call `write` together."""
+
+    def __init__(
+        self, job: Resolved, weights: LiveWeights, lora: Adapter | None, link: GroupLink
+    ) -> None:
+        self._job, self._weights, self._lora, self._link = job, weights, lora, link
+        self._dtype = exported_dtype(job)
+        self._buffer_bytes = job.sections.rollout.publish_buffer_mb * 2**20
+
+    def write(self, order: ExportOrder) -> None:
+        """Fill the order's folder durably, with everything but the record. Raises ExportError and
+        Preempted on all ranks."""
+        folder = Path(order.folder)
+        with long_work(self._link):
+            if self._lora is None:
+                self._write_live(folder)
+            elif order.adapter:
+                self._write_adapter(folder, self._lora.factors())
+            else:
+                self._write_merged(folder, self._lora.factors())
+
+    def _write_live(self, folder: Path) -> None:
+        tensors, link = self._weights.tensors(), self._link
+        try:
+            plan = plan_of(tensors, link.rank, link.gather, getattr(torch, self._dtype))
+        except ShardsUnclear as e:
+            raise ExportError(str(e)) from e
+        files = self._create(folder, plan.image)
+        trained = getattr(torch, trained_dtype(self._job))
+
+        def as_trained(some: Tensors) -> Tensors:
+            """Untrained tensors have the dtype of their file."""
+            return {name: tensor.detach().to(trained) for name, tensor in some.items()}
+
+        def store(part: ShardPlan) -> None:
+            store_shards(
+                part, tensors, files.store, self._buffer_bytes, as_trained, files.abandoned
+            )
+            files.raise_if_failed()
+
+        # The ranks meet before each all-gather, whose timeout must not include a slow write.
+        rounds = list(_rounds(plan, tensors, self._buffer_bytes))
+        missing = max(link.gather(len(rounds))) - len(rounds)
+        rounds += missing * [replace(plan, own=[], gathered=[])]
+        for part in rounds:
+            self._on_all(functools.partial(store, part))
+
+    def _write_adapter(self, folder: Path, factors: Factors) -> None:
+        self._on_leader(
+            folder, lambda: write_adapter_files(self._job, folder, factors.in_peft_format())
+        )
+
+    def _write_merged(self, folder: Path, factors: Factors) -> None:
+        """The base is read from its files, because the live one may be rounded."""
+        job, link = self._job, self._link
+        factors = Factors(factors.lora, {name: t.cpu() for name, t in factors.tensors.items()})
+
+        def open_model() -> MergedModel:
+            return MergedModel(factors, find_base(job), job.get("training.dtype"))
+
+        model = self._on_all(lambda: patiently(model_folder(job), open_model))
+        image = Image({name: (DTYPES[self._dtype], shape) for name, shape in model.shapes.items()})
+        files, ranks = self._create(folder, image), len(link.gather(None))
+
+        def store() -> None:
+            for name, span in image.tensors.items():  # each rank has an equal range of the bytes
+                if span.start * ranks // image.nbytes == link.rank and not files.abandoned():
+                    files.store(name, span.start, model.tensor(name).to(files.dtype).reshape(-1))
+            files.raise_if_failed()
+
+        self._on_all(store)
+
+    def _create(self, folder: Path, image: Image) -> _WeightFiles:
+        job, specs = self._job, {name: (t.dtype, t.shape) for name, t in image.tensors.items()}
+        layout = Layout(specs, job.sections.export.max_shard_size_gb)
+        files = _WeightFiles(folder, layout, image, self._dtype)
+
+        def create() -> None:
+            write_side_files(folder, layout, model_folder(job), self._dtype, image_limit(job))
+            files.create()
+
+        self._on_leader(folder, create)
+        return files
+
+    def _on_leader(self, folder: Path, write: Callable[[], None]) -> None:
+        """Have rank 0 write files into `folder`, and sync them."""
+
+        def durably() -> None:
+            folder.stat()  # never create it: rollout may have removed it, or it may not be shared
+            write()
+            for path in (*glob(folder, "**/*"), folder):
+                fsync_dir(path)
+
+        self._on_all(lambda: self._link.is_leader and patiently(folder, durably))
+
+    def _on_all(self, work: Callable[[], T]) -> T:
+        """Return `work()` once all ranks have done theirs. If one has failed, all raise."""
+        try:
+            result, problem = work(), ""
+        except (ConfigError, ExportError, ModelConfigError, OSError) as e:
+            result, problem = None, str(e) or repr(e)
+        preemption.check(self._link)
+        if problem := next(filter(None, self._link.gather(problem)), ""):
+            raise ExportError(problem)
+        return cast("T", result)
+
+
+class _WeightFiles:
+    """The safetensors files of an export. `image` places all their tensors in one file."""
+
+    def __init__(self, folder: Path, layout: Layout, image: Image, dtype: str) -> None:
+        self._folder, self._layout, self._image, self._dtype_name = folder, layout, image, dtype
+        self.dtype: torch.dtype = getattr(torch, dtype)
+        self._error: Exception | None = None
+
+    def create(self) -> None:
+        """The size comes first. An NFS client fills a page beyond the end of a file with zeros, and
+        may later write them over the bytes of another node."""
+        for name, image in self._layout.files.items():
+            with open(self._folder / name, "wb") as file:
+                file.truncate(image.nbytes)
+            _write_at(self._folder / name, 0, memoryview(image.header))
+
+    def store(self, tensor: str, start: int, values: torch.Tensor) -> None:
+        """Write a part of `tensor`, which is at byte `start` of the image. Thread-safe. An error
+        is kept for later, because this rank must still join the others' all-gathers."""
+        name = self._layout.file_of[tensor]
+        start += self._layout.files[name].tensors[tensor].start - self._image.tensors[tensor].start
+        path, data = self._folder / name, values.view(torch.uint8).numpy().data
+        try:
+            if not is_finite(values):
+                raise not_finite(tensor, self._dtype_name)
+            patiently(path, lambda: self.abandoned() or _write_at(path, start, data))
+        except (ExportError, OSError) as e:
+            self._error = self._error or e
+
+    def abandoned(self) -> bool:
+        return self._error is not None or preemption.noticed()
+
+    def raise_if_failed(self) -> None:
+        if self._error is not None:
+            raise self._error
+
+
+def _write_at(path: Path, offset: int, data: memoryview) -> None:
+    """Durable when it returns, so it can be repeated alone. It opens the file anew, and so fails
+    once rollout has given up this export and removed the file."""
+    fd = os.open(path, os.O_WRONLY)
+    try:
+        while data.nbytes:
+            written = os.pwrite(fd, data[: progress.SYNC_BYTES], offset)
+            data, offset = data[written:], offset + written
+            os.fsync(fd)
+            progress.advance()
+    finally:
+        os.close(fd)
+
+
+def _rounds(plan: ShardPlan, tensors: Tensors, buffer_bytes: int) -> Iterator[ShardPlan]:
+    """Divide `plan` so that each part has at most one batch of all-gathers, at its start."""
+    yield replace(plan, gathered=[])
+    parts = {part.name: part for part in plan.gathered}
+    for names in chunks({name: tensors[name] for name in parts}, buffer_bytes):
+        yield replace(plan, own=[], gathered=[parts[name] for name in names])
