@@ -14,7 +14,6 @@ from images import Policy
 from policies import write_policy
 from ray_hosts import RayHosts
 from serving_role import FAKES, TOKEN, ServingRole, fake_engine_program
-from version_reader import open_version
 
 from torchtitan_rl_ft.host.network import ADDRESS_ENV
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
@@ -22,6 +21,7 @@ from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.rpc.client import RoleClient
 from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
 from torchtitan_rl_ft.weights.messages import Location
+from torchtitan_rl_ft.weights.version_reader import open_version
 
 pytest.importorskip("nixl_cu13", reason="weights over UCX need the extra ucx")
 

@@ -4,6 +4,7 @@
 
 FOLDER/<layout>/ has the uploads, the body of the publish, and in `whole` the tensors' bytes.
 Steps 3 and 4 are the same weights in bfloat16, in memory and on disk.
+FOLDER/<layout>/export has them in two files.
 FOLDER/told.<rank> is JSON: by layout, the version and the error for a NaN on the last rank.
 """
 
@@ -29,8 +30,12 @@ from torch.distributed.tensor.parallel import (
     parallelize_module,
 )
 
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.journal.messages import ExportOrder
+from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.publishing.export_writer import ExportWriter
 from torchtitan_rl_ft.trainer.publishing.publisher import PolicyPublisher, PublishSettings
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.publisher import NonFiniteWeights
@@ -119,6 +124,13 @@ def on_a_slow_disk(folder: Path) -> int:
         return publisher.publish(Version(1, "ab" * 16))
 
 
+def export(run: RunFolder, live: Live, model: Path) -> None:
+    keys = "--export.max_shard_size_gb=0.002", "--rollout.publish_buffer_mb=1"
+    job = resolve([f"--job.dump_folder={run.path}", f"--model.hf_assets_path={model}", *keys])
+    run.export.mkdir(parents=True, exist_ok=True)
+    ExportWriter(job, live, None, GroupLink()).write(ExportOrder(str(run.export)))
+
+
 def rank_main(folder: Path, rank: int) -> None:
     torch.manual_seed(0)
     store = dist.FileStore(str(folder / "store"), RANKS)
@@ -148,6 +160,7 @@ def rank_main(folder: Path, rank: int) -> None:
                 settings, live, Serving(run.path), GroupLink(), run, lambda: None
             )  # type: ignore[arg-type]
             casting.publish(Version(step, "ab" * 16))
+        export(run, live, folder / "model")
         if rank == RANKS - 1:
             shard = local_tensor(live.tensors()["model.up.weight"])
             shard.reshape(-1)[-1:] = math.nan
@@ -163,6 +176,7 @@ def rank_main(folder: Path, rank: int) -> None:
 
 def main() -> int:
     folder = Path(sys.argv[1])
+    make_tiny_model(folder / "model", 0)
     children = []
     for rank in range(RANKS):  # forked: libraries are imported once
         if (pid := os.fork()) == 0:

@@ -13,6 +13,7 @@
 | publish  | each version that a rank writes, spread over its tensors    |
 | save     | each checkpoint that a rank writes, spread over its entries |
 | restore  | each checkpoint that a rank reads, spread over its entries  |
+| export   | each export that a rank writes, spread over its tensors     |
 
 Only the pieces of the work are delayed. The job must notice by itself that they advance. Every
 Python process of a job imports this file, so it needs only the standard library.
@@ -30,7 +31,7 @@ import time
 from pathlib import Path
 from types import SimpleNamespace
 
-WORKS = ("generate", "compute", "score", "heal", "publish", "save", "restore")
+WORKS = ("generate", "compute", "score", "heal", "publish", "save", "restore", "export")
 RUN_ENV, CONSTANTS_ENV = "STRETCHED_RUN", "STRETCHED_CONSTANTS"
 EVERYONE = "all"
 
@@ -127,6 +128,11 @@ def _patch_folders(module):
     _slow(module, "SyncingWriter", "publish")
 
 
+def _patch_exports(module):
+    _before(module, "Layout", lambda specs, *_: _pieces.update(export=len(specs)))
+    _slow(module._WeightFiles, "store", "export")
+
+
 def _patch_heals(module):
     """The donor is slowed, because a socket's buffer would take a whole tiny state at once."""
     send = module.StateTransport._send
@@ -157,6 +163,7 @@ _PATCHES = {
     "torchtitan_rl_ft.trainer.publishing.uploads": lambda m: _count(
         m.Uploader, "write", "publish", list
     ),
+    "torchtitan_rl_ft.trainer.publishing.export_writer": _patch_exports,
     "torchtitan_rl_ft.trainer.losses.logprobs": lambda m: _slow(m, "row_logprobs", "score"),
     "torchtitan_rl_ft.trainer.replica.state_transport": _patch_heals,
     "torchtitan_rl_ft.trainer.step.attempt": lambda m: _before(

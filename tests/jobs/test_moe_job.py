@@ -15,11 +15,13 @@ pytestmark = pytest.mark.extended
 @pytest.mark.timeout(500)
 def test_a_killed_group_heals_its_experts_and_the_engine_gets_exact_weights(tmp_path):
     model = make_moe(tmp_path / "model")
-    job = train_with_a_kill(tmp_path, model, "--parallelism.expert_parallel_degree=2")
+    keys = "--parallelism.expert_parallel_degree=2", "--export.max_shard_size_gb=5e-5"
+    job = train_with_a_kill(tmp_path, model, *keys)
     assert_healed(job)
     assert_served(job, "exact")
     assert {event.data["transport"] for event in job.events(Kind.INSTALL)} == {"nixl"}
     assert assert_exported(job, model, transformers_model) == set()
+    assert len(list(job.folder.export.glob("model-*-of-*.safetensors"))) > 1
 
 
 @pytest.mark.timeout(300)

@@ -142,3 +142,15 @@ def test_the_save_of_a_preempted_job(job):
         job.processes[SUPERVISOR].send_signal(signal.SIGTERM)
         assert job.end() == ExitCode.REQUEUE, job.story()
     assert job.newest_checkpoint() == job.audit().history[-1].step
+
+
+def test_the_last_export(tmp_path):
+    keys = "--training.steps 2 --rl.eval_prompts 0 --fault_tolerance.ranks_per_group 2"
+    with Job(tmp_path / "run") as job:
+        stretching.prepare(job, CONSTANTS)
+        with stretching.stretched(job.folder.path, "0.1", "1.1", export=LONG_S):
+            job.start(*f"{KEYS} {LIMITS} {keys} --fault_tolerance.replica_groups 2".split())
+            assert job.end() == 0, job.story()
+        began_s = min(e.mono_s for e in job.events(Kind.PHASE) if e.phase == "export")
+        assert job.events()[-1].mono_s - began_s > 0.5 * LONG_S and job.folder.export.is_dir()
+        assert not since(job, began_s, Kind.FAULT, Kind.RESTART), job.story()

@@ -89,17 +89,19 @@ async def test_a_failed_prompt_counts_as_wrong(results, floor, expected):
 
 
 async def test_each_series_has_its_best_export(job, tmp_path, monkeypatch):
-    def copy(self, policy, target, record):
+    async def export(self, policy, target, extra):
+        record = extra | policy.version.to_json()
         target.mkdir(exist_ok=True)
         (target / RECORD_FILE).write_text(json.dumps({**record, "written_by": "torchtitan_rl_ft"}))
-        return "float32"
 
     async def best_after(step, series, results):
         record = await evaluate(results) | {"series": series}
-        await RunExports(job(), EventList()).evaluated(ServedPolicy(1, Version(step, "t")), record)
+        await RunExports(job(), None, EventList()).evaluated(
+            ServedPolicy(1, Version(step, "t")), record
+        )
         return read_record(tmp_path / "export_best")["step"]
 
-    monkeypatch.setattr(PolicyExporter, "_copy", copy)
+    monkeypatch.setattr(PolicyExporter, "export", export)
     assert await best_after(1, 0, [1, 1, 0]) == 1
     assert await best_after(2, 0, [1, "timeout", "timeout"]) == 1
     assert await best_after(3, 1, [-9, "timeout", "timeout"]) == 3

@@ -15,6 +15,7 @@ PROCESS_FAULTS = ("kill", "kill all", "freeze", "hang", "cut off", "leave")
 JOB_FAULTS = ("kill rollout", "kill lighthouse", "kill serving", "storage pause", "preemption")
 SMALL = ("lost request", "lost reply", "late heartbeat")
 DELICATE = ("heal", "load", "save", "publish", "update", "compare", "committed", "corrupt")
+DELICATE += ("export",)
 
 
 class Faults:
@@ -134,7 +135,8 @@ class Faults:
         in_pass = point == "pass" and not scenario.semi_sync
         in_pass &= process.loop.phases.phase == "forward_backward" and process.step > 1
         in_pass &= not (scenario.large and scenario.updates > 1)
-        between = point in ("next", "begin", "publish", "save") and process.loop.recovery._loaded
+        between = point in ("next", "begin", "publish", "save", "export")
+        between &= process.loop.recovery._loaded
         if process.offloaded or not (in_pass or between):
             return []
         bias, optimizer = model.model[1].bias, model.optimizers.optimizers[0]

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import math
 from types import SimpleNamespace
 
 import msgspec
@@ -12,9 +13,11 @@ from run_host import made_up_batch
 from simulation.oracle import logprobs
 from simulation.scenario import REWARDS
 from simulation.virtual_time import current
+from torchtitan_rl_ft.concurrency.tasks import race
 from torchtitan_rl_ft.journal import service
 from torchtitan_rl_ft.journal.checkpoints import checker, finder
 from torchtitan_rl_ft.journal.exits import ExitNote, ExitRules, Exits
+from torchtitan_rl_ft.journal.messages import ExportOrder, ExportResult
 from torchtitan_rl_ft.journal.specimens import Origins, Span
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.liveness.clock import Deadline
@@ -89,10 +92,32 @@ class RolloutProcess:
             step, served = len(journal.plan) + 1, world.served
             if served is None:
                 self.ledger.publish_awaited(f"{world.jobs}.{world.seen['kill serving']}")
+            elif self._export_due():
+                if served.version == journal.tip and journal.tip.step == len(journal.plan):
+                    await race(self._export(journal.tip), self._until_overtaken(journal.tip))
             elif served.version == journal.tip and journal.tip.step == scenario.steps:
                 self.ledger.set_outcome("done", "all steps are committed")
             elif journal.on_chain(served.version) and world.may_generate(step):
                 self._seal(step, served)
+
+    def _export_due(self):
+        """As for an evaluation, no later batch is sealed before it."""
+        step, scenario = len(self.journal.plan), self.world.scenario
+        if not scenario.exports or (step % 2 and step != scenario.steps):
+            return False
+        return self.journal.tip.step < step or self.journal.tip not in self.world.exported
+
+    async def _export(self, version):
+        world, order = self.world, ExportOrder(f"folder-{self.world.rng.random()}")
+        if isinstance(await self.ledger.exports.ask(order, version, math.inf), ExportResult):
+            world.oracle.require("exported", version, weights=world.export_folders[order.folder])
+            world.exported.add(version)
+            world.emit("exported", step=version.step)
+
+    async def _until_overtaken(self, version):
+        while self.ledger.outcome is None and self.journal.tip == version:
+            await asyncio.sleep(self.world.scenario.pace_s)
+            self.ledger.try_exit()
 
     def _seal(self, step, policy):
         journal, world = self.journal, self.world

@@ -63,6 +63,7 @@ class Scenario:
     snapshots: bool = True
     save_interval: int = 3
     async_saves: bool = False
+    exports: bool = False  # every second step, and the last
     exit_interval: int | None = None
     large: bool = False  # the state is checked as sparingly as that of a large model
     remote: bool = False  # only silence tells of a death
@@ -101,6 +102,7 @@ class Scenario:
             quiet_steps=rng.choice([0, 1, 2]),
             rows=rng.choice([2, 6]),
             generation=rng.choice([0, 3]),
+            exports=rng.random() < 0.25,
         )
         if "torn checkpoint" in job.kinds and job.save_interval == 2:
             job.save_interval = 1  # it needs an earlier checkpoint

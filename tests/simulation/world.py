@@ -26,7 +26,7 @@ from simulation.scenario import CHANCES
 from simulation.trainer_process import TrainerProcess, start_heartbeat
 from torchtitan_rl_ft.events.types import Verdict
 from torchtitan_rl_ft.host import syscalls
-from torchtitan_rl_ft.journal import ledger, scoring, service
+from torchtitan_rl_ft.journal import export_duty, ledger, scoring, service
 from torchtitan_rl_ft.journal.client import LiveBeats
 from torchtitan_rl_ft.journal.exits import REQUEUE
 from torchtitan_rl_ft.liveness.error_record import Entry, ErrorRecord
@@ -54,6 +54,7 @@ class World:
         )
         self.events, self.seen, self.processes = [], Counter(), []
         self.sampled_from, self.scores, self.restart_s = {}, [], (1, 8)
+        self.export_folders, self.exported = {}, set()  # weights by folder; versions
         self.jobs, self.serving_back_s, self.failure = 0, 0.0, None
 
     @property
@@ -68,6 +69,7 @@ class World:
             (service, "read_body", read_body),
             (ledger, "RECHECK_S", recheck_s),
             (scoring, "RECHECK_S", recheck_s),
+            (export_duty, "RECHECK_S", recheck_s),
             (builder, "is_supervised", lambda: True),
             (LiveBeats, "start", start_heartbeat),
             (preemption, "_watching", True),
@@ -256,6 +258,7 @@ class World:
     def _check_end(self):
         tip = self.rollout.journal.tip
         assert self.tip_saved or self.config.recovery.disable_last_saving, "the end is not saved"
+        assert tip in self.exported or not self.scenario.exports, "the end is not exported"
         if not self.faults.late:
             last, _ = self.oracle.commits[tip.history_id]
             assert last.participants == self.scenario.groups, "the job is not whole"

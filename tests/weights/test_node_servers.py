@@ -14,7 +14,6 @@ from images import Policy, flip
 from inprocess_places import PretendRay
 from policies import tiny_model, write_policy
 from serving_pool import TOKEN, open_pool
-from version_reader import open_version
 
 from torchtitan_rl_ft.config.sections import EngineGroup
 from torchtitan_rl_ft.host import process
@@ -23,6 +22,7 @@ from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.serving.policy.weight_servers import WeightServers
 from torchtitan_rl_ft.weights.manifest import WeightsInvalid
 from torchtitan_rl_ft.weights.messages import Location
+from torchtitan_rl_ft.weights.version_reader import open_version
 
 pytest.importorskip("nixl_cu13", reason="weights over UCX need the extra ucx")
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(120)]

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from safetensors.numpy import load_file
 
 from torchtitan_rl_ft.weights.dtype_casts import cast
 from torchtitan_rl_ft.weights.manifest import read_and_verify
@@ -84,3 +85,11 @@ def test_cast_shards_add_up_to_the_cast_model(folder, layout):
 @pytest.mark.timeout(120)
 def test_the_ranks_outwait_a_disk_that_is_slower_than_their_collectives_timeout(folder):
     assert [said["slow disk"] for said in told(folder)] == [7] * RANKS
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_the_ranks_write_a_whole_split_export(folder, layout):
+    first, second = map(load_file, sorted((folder / layout).glob("export/*.safetensors")))
+    exported = b"".join(tensor.tobytes() for _, tensor in sorted((first | second).items()))
+    assert exported == (folder / layout / "whole").read_bytes()

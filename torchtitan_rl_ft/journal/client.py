@@ -59,6 +59,7 @@ class LedgerClient:
         self._deadline_s = deadline_s
         self.member = member
         self.state_addresses: tuple[str, ...] = ()  # sent with each heartbeat
+        self.writes_exports = False
 
     def attach(self) -> tuple[AttachAnswer, Version]:
         """Register a new trainer. Returns what it should load, and the tip."""
@@ -72,7 +73,8 @@ class LedgerClient:
         end = clock.real() + deadline_s  # also in a pause: the other ranks wait in a collective
         why = "no batch was sealed"
         while (left := end - clock.real()) > 0:
-            query = _encode(m.NextQuery(step, min(left, POLL_S), self.member.uuid, token))
+            uuid, poll_s = self.member.uuid, min(left, POLL_S)
+            query = _encode(m.NextQuery(step, poll_s, uuid, token, self.writes_exports))
             try:
                 body = self._rpc.get(
                     "/v1/ledger/next", deadline_s=min(left, POLL_S + GRACE_S), **query

@@ -22,6 +22,7 @@ class Unfinished(Enum):
     """Why an order has no result."""
 
     NOT_TAKEN = auto()
+    OWN_TRAINER = auto()  # the job is trained by a user's program, which takes no orders
     GIVEN_BACK = auto()  # the writer waits for work again
     WRITER_LOST = auto()
 
@@ -44,6 +45,15 @@ class ExportDuty:
         self._members, self._any_at_work, self._wake_members = members, any_at_work, wake_members
         self._asked: _Asked | None = None
         self._changes = Changes()
+        self._writers: set[str] = set()  # the uuids of the members that take orders
+        self._has_others = False
+
+    def introduce(self, uuid: str, *, writes: bool) -> None:
+        """Note whether a member that asks for work writes exports."""
+        if writes:
+            self._writers.add(uuid)
+        elif uuid in self._members:
+            self._has_others = True
 
     @property
     def is_asking(self) -> bool:
@@ -60,6 +70,8 @@ class ExportDuty:
         idle_since_s = clock()
         try:
             while asked.end is None:
+                if self._has_others and not self._writers:
+                    return Unfinished.OWN_TRAINER
                 if asked.writer and not self._members.alive(asked.writer):
                     return Unfinished.WRITER_LOST
                 if asked.writer or self._any_at_work():
@@ -81,7 +93,7 @@ class ExportDuty:
             self._end(asked, Unfinished.GIVEN_BACK)
         if asked.writer or held != asked.version or self._any_at_work():
             return None
-        if not self._members.alive(uuid):
+        if uuid not in self._writers or not self._members.alive(uuid):
             return None
         asked.writer = uuid
         self._members.set_busy(uuid, True)

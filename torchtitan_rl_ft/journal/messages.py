@@ -62,6 +62,7 @@ class NextQuery(Struct):
     timeout_s: float = 0.0
     uuid: str = ""
     history_id: str = msgspec.field(name="token", default="")
+    exports: bool = False  # the caller writes exports, which a user's own trainer does not
 
 
 class NextBatch(Struct, frozen=True, tag_field="status", tag="ready"):
@@ -92,14 +93,13 @@ class Offer(Struct, frozen=True, omit_defaults=True, tag_field="status", tag="wa
     """These duties are due before the next batch. Ask `duty` for one, do it, and wait again.
     `progressed` says that rollout received samples since the caller was last told so. With a
     `donor`, the caller should heal now; no batch is handed out until it asks again. The same
-    holds for a `question`, which it should answer with `scored`, and for an `export`, which it
-    should write and report with `exported`."""
+    holds for a `question`, which it should answer with `scored`."""
 
     duties: tuple[str, ...]
     progressed: bool = False
     donor: Donor | None = None
     question: Question | None = None
-    export: ExportOrder | None = None
+    export: ExportOrder | None = None  # only if the query has `exports`
 
 
 class Stop(Struct, frozen=True, tag_field="status", tag="stop"):

@@ -23,9 +23,11 @@ from torchtitan_rl_ft.config.derived.published import exported_dtype, narrowed, 
 from torchtitan_rl_ft.export.writer import ExportError, check_target, export_folder
 from torchtitan_rl_ft.journal.export_duty import ExportDuty, Unfinished
 from torchtitan_rl_ft.journal.messages import ExportOrder, ExportResult
+from torchtitan_rl_ft.rollout.evaluation.served_export import export_served
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
 from torchtitan_rl_ft.storage.listing import glob
 from torchtitan_rl_ft.storage.pause import patiently_async
+from torchtitan_rl_ft.version import Version
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
@@ -47,15 +49,21 @@ class PolicyExporter:
         """Write `policy`, or only its LoRA `adapter`, to `target`, with `extra` in its record.
         Raises ExportError."""
         step, lost = policy.version.step, 0
+        record = {**extra, "run": str(self._job.run_folder.path)}
+        record |= ({} if adapter else {"version": policy.number}) | policy.version.to_json()
         while lost < MAX_LOST_WRITERS:
             try:
                 end = await patiently_async(
-                    target, lambda: self._attempt(policy, target, extra, adapter)
+                    target, lambda: self._attempt(policy.version, target, record, adapter)
                 )
             except OSError as e:
                 raise ExportError(f"cannot export to {target}: {e}") from e
             if end is None:
                 return
+            if end is Unfinished.OWN_TRAINER and adapter:
+                raise ExportError(f"cannot export the adapter of step {step}: no trainer writes it")
+            if end is Unfinished.OWN_TRAINER:
+                return await export_served(self._job, policy.version, target, record)
             if end is Unfinished.NOT_TAKEN:
                 raise ExportError(
                     f"cannot export step {step}: no trainer group with its weights came within "
@@ -65,7 +73,7 @@ class PolicyExporter:
         raise ExportError(f"cannot export step {step}: {lost} trainer groups were lost writing it")
 
     async def _attempt(
-        self, policy: ServedPolicy, target: Path, extra: Mapping[str, Any], adapter: bool
+        self, version: Version, target: Path, record: Mapping[str, Any], adapter: bool
     ) -> Unfinished | None:
         """Returns None once the export is in place. Raises ExportError, OSError."""
         check_target(target)
@@ -74,30 +82,22 @@ class PolicyExporter:
         folder.mkdir(parents=True)
         try:
             order = ExportOrder(str(folder), adapter)
-            result = await self._duty.ask(order, policy.version, self._patience_s)
+            result = await self._duty.ask(order, version, self._patience_s)
             if isinstance(result, Unfinished):
                 return result
             if result.error:
                 raise ExportError(f"cannot export to {target}: {result.error}")
-            dtype, record = self._describe(policy, result, adapter)
-            await asyncio.to_thread(_put_in_place, folder, target, dtype, {**extra, **record})
+            dtype = "float32" if adapter else exported_dtype(self._job)
+            record = record if adapter else {**record, **self._origin(result)}
+            await asyncio.to_thread(_put_in_place, folder, target, dtype, record)
             return None
         finally:
             await asyncio.to_thread(discard, [folder])
 
-    def _describe(
-        self, policy: ServedPolicy, result: ExportResult, adapter: bool
-    ) -> tuple[str, dict[str, Any]]:
-        """The export's dtype, and its record."""
-        job = self._job
-        record = {"run": str(job.run_folder.path), **policy.version.to_json()}
-        if adapter:
-            return "float32", record
-        record["version"] = policy.number
-        record["published_dtype"] = narrowed(trained_dtype(job), result.engine_dtype)
-        if job.sections.lora.enabled:
-            record["source"] = "adapter"
-        return exported_dtype(job), record
+    def _origin(self, result: ExportResult) -> dict[str, str]:
+        """The record's fields that describe a whole model's weights."""
+        origin = {"published_dtype": narrowed(trained_dtype(self._job), result.engine_dtype)}
+        return origin | {"source": "adapter"} if self._job.sections.lora.enabled else origin
 
 
 def leftovers(target: Path) -> list[Path]:

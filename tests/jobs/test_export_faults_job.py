@@ -1,0 +1,57 @@
+"""The final export of a real job is interrupted in every way, and ends as its checkpoint's."""
+
+import os
+import signal
+
+import pytest
+import stretching
+from job_run import SUPERVISOR, Job
+
+from torchtitan_rl_ft.chaos import faults
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.export.checkpoint import export_checkpoint
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(460)]
+
+KEYS = """
+    --training.steps 2 --rl.eval_prompts 0 --rollout.engines 1
+    --rollout.engine_args=--dtype=bfloat16 --export.max_shard_size_gb 1e-4
+    --recovery.exit_signal_handler --recovery.role_max_restarts 10
+"""
+
+
+def weights(folder):
+    return {path.name: path.read_bytes() for path in folder.glob("model*")}
+
+
+def test_a_group_rollout_and_the_job_are_lost_in_turn(tmp_path):
+    run, seen = tmp_path / "run", set()
+
+    def next_writer():
+        """Wait until a new attempt has its files."""
+        job.wait_for(lambda: set(run.glob(".export.partial-????????/*.json")) - seen, "an export")
+        job.wait_for(lambda: not any(path.parent.exists() for path in seen), "the clean-up")
+        job.wait_for(lambda: list(run.glob(".export.partial-*/*.safetensors")), "its weights")
+        seen.update(run.glob(".export.partial-????????/*.json"))
+        assert not (run / "export").exists()
+        return [e for e in job.events(Kind.PHASE) if e.phase == "export"][-1].name.partition(".")[0]
+
+    with Job(run) as job:
+        stretching.prepare(job)
+        with stretching.stretched(run, export=60):
+            job.start(*KEYS.split())
+            assert faults.kill(job.process_of(next_writer()), whole_tree=True)
+            next_writer()
+            assert faults.kill(job.process_of("rollout"), whole_tree=True)
+            next_writer()
+            job.processes[SUPERVISOR].send_signal(signal.SIGTERM)
+            assert job.end() == ExitCode.REQUEUE, job.story()
+        assert not (run / "export").exists()
+        job.start(*KEYS.split())
+        assert job.end() == 0, job.story()
+        assert job.audit().problems == [] and job.audit().superseded == 0
+    export_checkpoint(run, tmp_path / "out")
+    assert weights(run / "export") == weights(tmp_path / "out")
+    assert len(weights(run / "export")) > 2
+    assert not [name for name in os.listdir(run) if name.startswith(".export")]
