@@ -68,9 +68,36 @@ def atomic_folder(target: Path) -> Generator[Path]:
     followed. Raises OSError.
     """
     target = target.resolve()
-    partial, previous, lock_file = (
-        target.with_name(f".{target.name}.{suffix}") for suffix in ("partial", "previous", "lock")
-    )
+    with _turn_to_replace(target):
+        (partial := _beside(target, "partial")).mkdir()
+        yield partial
+        fsync_tree(partial)
+        _swap(partial, target)
+        fsync_dir(target.parent)
+
+
+def replace_folder(source: Path, target: Path) -> None:
+    """Like `atomic_folder`, for a folder that is written and durable already. Afterwards `source`
+    may hold the former `target`. Raises OSError."""
+    target, new = target.resolve(), patiently(source, source.stat)
+
+    def replace() -> None:
+        with _turn_to_replace(target):
+            if not (target.exists() and os.path.samestat(target.stat(), new)):  # not a repetition
+                _swap(source, target)
+            fsync_dir(target.parent)
+
+    patiently(target, replace)
+
+
+def fsync_tree(folder: Path) -> None:
+    for path in (*glob(folder, "**/*"), folder):
+        fsync_dir(path)
+
+
+@contextlib.contextmanager
+def _turn_to_replace(target: Path) -> Generator[None]:
+    partial, previous = _beside(target, "partial"), _beside(target, "previous")
 
     def clean_up() -> None:
         if previous.exists() and not target.exists():
@@ -81,21 +108,24 @@ def atomic_folder(target: Path) -> Generator[Path]:
             shutil.rmtree(partial, ignore_errors=True)
 
     target.parent.mkdir(parents=True, exist_ok=True)
-    with _locked(lock_file):
+    with _locked(_beside(target, "lock")):
         clean_up()
-        partial.mkdir()
         try:
-            yield partial
-            for path in (*glob(partial, "**/*"), partial):
-                fsync_dir(path)
-            if not target.exists():
-                partial.rename(target)
-            elif not _exchange(partial, target):
-                target.rename(previous)
-                partial.rename(target)
-            fsync_dir(target.parent)
+            yield
         finally:
             clean_up()
+
+
+def _swap(new: Path, target: Path) -> None:
+    if not target.exists():
+        new.rename(target)
+    elif not _exchange(new, target):
+        target.rename(_beside(target, "previous"))
+        new.rename(target)
+
+
+def _beside(target: Path, suffix: str) -> Path:
+    return target.with_name(f".{target.name}.{suffix}")
 
 
 @contextlib.contextmanager

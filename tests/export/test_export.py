@@ -205,6 +205,17 @@ def test_a_folder_that_was_moved_aside_before_a_kill_is_restored(out):
     assert contents(out.parent) == {"out/a": b"old", "out/b": b"old"}
 
 
+@pytest.mark.parametrize("exchanges", [True, False])
+def test_a_swap_that_is_repeated_does_not_bring_the_old_folder_back(out, monkeypatch, exchanges):
+    write_pair(out, "old")
+    write_pair(new := out.with_name("new"), "new")
+    monkeypatch.setattr(atomic, "patiently", lambda _, operation: (operation(), operation())[0])
+    if not exchanges:
+        monkeypatch.setattr(atomic, "_exchange", lambda a, b: False)
+    atomic.replace_folder(new, out)
+    assert contents(out) == {"a": b"new", "b": b"new"}
+
+
 def test_concurrent_writers_take_turns(out):
     with ThreadPoolExecutor(4) as threads:
         list(threads.map(lambda i: write_pair(out, str(i)), range(12)))

@@ -182,7 +182,7 @@ async def test_the_wait_for_a_writer_is_limited_but_not_its_work(tmp_path):
 
 def test_a_restarted_role_removes_unfinished_exports(tmp_path):
     scene = Scene(tmp_path)
-    for name in (".export.partial-0a", ".export_best_adapter.partial-1b-discarded"):
+    for name in (".export.unfinished/0a", ".export_best_adapter.unfinished/1b-discarded"):
         (scene.run / name / "part").mkdir(parents=True)
     RunExports(scene.job, scene.duty, scene.events)
     assert not os.listdir(scene.run)

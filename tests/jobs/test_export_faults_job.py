@@ -7,17 +7,22 @@ import pytest
 import stretching
 from job_run import SUPERVISOR, Job
 
-from torchtitan_rl_ft.chaos import faults
+from torchtitan_rl_ft.chaos import broken_disk, faults
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.export.checkpoint import export_checkpoint
+from torchtitan_rl_ft.storage.board import Board
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(460)]
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.timeout(460),
+    pytest.mark.skipif(not broken_disk.can_build(), reason="needs cc"),
+]
 
 KEYS = """
     --training.steps 2 --rl.eval_prompts 0 --rollout.engines 1
     --rollout.engine_args=--dtype=bfloat16 --export.max_shard_size_gb 1e-4
-    --recovery.exit_signal_handler --recovery.role_max_restarts 10
+    --recovery.exit_signal_handler --recovery.role_max_restarts 10 --chaos.enable
 """
 
 
@@ -25,15 +30,17 @@ def weights(folder):
     return {path.name: path.read_bytes() for path in folder.glob("model*")}
 
 
-def test_a_group_rollout_and_the_job_are_lost_in_turn(tmp_path):
+def test_the_export_survives_kills_a_signal_and_a_full_disk(tmp_path):
     run, seen = tmp_path / "run", set()
+
+    def attempts():
+        return {path.parent for path in run.glob(".export.unfinished/????????/*.safetensors")}
 
     def next_writer():
         """Wait until a new attempt has its files."""
-        job.wait_for(lambda: set(run.glob(".export.partial-????????/*.json")) - seen, "an export")
-        job.wait_for(lambda: not any(path.parent.exists() for path in seen), "the clean-up")
-        job.wait_for(lambda: list(run.glob(".export.partial-*/*.safetensors")), "its weights")
-        seen.update(run.glob(".export.partial-????????/*.json"))
+        job.wait_for(lambda: attempts() - seen, "an export")
+        assert not any(folder.exists() for folder in seen)
+        seen.update(attempts())
         assert not (run / "export").exists()
         return [e for e in job.events(Kind.PHASE) if e.phase == "export"][-1].name.partition(".")[0]
 
@@ -48,7 +55,12 @@ def test_a_group_rollout_and_the_job_are_lost_in_turn(tmp_path):
             job.processes[SUPERVISOR].send_signal(signal.SIGTERM)
             assert job.end() == ExitCode.REQUEUE, job.story()
         assert not (run / "export").exists()
-        job.start(*KEYS.split())
+        with stretching.stretched(run, export=60):
+            job.start(*KEYS.split())
+            next_writer()
+            with broken_disk.broken(job.folder, run / ".export.unfinished", "ENOSPC"):
+                job.wait_for(lambda: ".safetensors" in Board.of(run).state().cause, "a pause")
+                assert attempts() <= seen
         assert job.end() == 0, job.story()
         assert job.audit().problems == [] and job.audit().superseded == 0
     export_checkpoint(run, tmp_path / "out")

@@ -83,7 +83,7 @@ def test_a_minute_of_errors_and_a_full_volume_restart_nothing(tmp_path, calm_wei
             wait_for_pause(job)
             time.sleep(8)
         job.run_to_half_of(STEPS)
-        with broken_disk.broken(job.folder, run / ".export.partial", "EDQUOT"):
+        with broken_disk.broken(job.folder, run / ".export.unfinished", "EDQUOT"):
             job.allow_half_of(STEPS + 1)
             wait_for_pause(job)
         assert job.end() == 0, job.story()

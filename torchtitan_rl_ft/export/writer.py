@@ -15,7 +15,7 @@ from typing import Any
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.export.layout import Layout, Specs
 from torchtitan_rl_ft.export.processors import limit_images
-from torchtitan_rl_ft.files import atomic_folder
+from torchtitan_rl_ft.files import atomic_folder, fsync_tree, replace_folder
 from torchtitan_rl_ft.liveness.progress import SyncingWriter
 from torchtitan_rl_ft.models.files import INDEX_FILE, copy_metadata
 from torchtitan_rl_ft.models.hf_config import (
@@ -100,12 +100,37 @@ def export_folder(target: Path, dtype: str, record: Mapping[str, Any]) -> Genera
         check_target(target)
         with atomic_folder(target) as folder:
             yield folder
-            own = {"dtype": dtype, "written_by": _WRITER, "files": sorted(os.listdir(folder))}
-            write_json(folder / RECORD_FILE, {**record, **own})
-            check_target(target)  # writing can take minutes
-            _keep_added_files(target, folder)
+            _complete(folder, sorted(os.listdir(folder)), target, dtype, record)
     except (OSError, ModelConfigError, CastUnknown) as e:
         raise ExportError(f"cannot export to {target}: {e}") from e
+
+
+def adopt_export(folder: Path, target: Path, dtype: str, record: Mapping[str, Any]) -> None:
+    """Like `export_folder`, for a folder that other processes have filled. The caller removes what
+    is left of it. Failing storage costs no second write. Raises ExportError, OSError."""
+    files = sorted(patiently(folder, lambda: os.listdir(folder)))
+
+    def complete() -> None:
+        for name in set(os.listdir(folder)).difference(files):  # of an attempt that has failed
+            if (path := folder / name).is_dir() and not path.is_symlink():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
+        _complete(folder, files, target, dtype, record)
+        fsync_tree(folder)
+        (folder / RECORD_FILE).stat()  # copying would create anew a folder that was given up
+
+    patiently(folder, complete)
+    replace_folder(folder, target)
+
+
+def _complete(
+    folder: Path, files: list[str], target: Path, dtype: str, record: Mapping[str, Any]
+) -> None:
+    own = {"dtype": dtype, "written_by": _WRITER, "files": files}
+    write_json(folder / RECORD_FILE, {**record, **own})
+    check_target(target)  # writing can take minutes
+    _keep_added_files(target, folder)
 
 
 def read_record(folder: Path) -> dict[str, Any] | None:

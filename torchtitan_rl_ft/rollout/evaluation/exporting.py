@@ -1,8 +1,8 @@
 """Has the trainers export the policy that they hold. No weights pass through this role.
 
-    rollout                               one trainer group
-    creates .export.partial-ID/  ------>  all ranks write and sync their parts of the files
-    adds the record              <------  reports
+    rollout                                 one trainer group
+    creates .export.unfinished/ID  ------>  all ranks write and sync their parts of the files
+    adds the record                <------  reports
     swaps the folder with export/
 
 Each attempt has a folder of its own, and only rollout renames it. A writer that was given up and
@@ -15,18 +15,18 @@ import asyncio
 import contextlib
 import secrets
 import shutil
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived.published import exported_dtype, narrowed, trained_dtype
-from torchtitan_rl_ft.export.writer import ExportError, check_target, export_folder
+from torchtitan_rl_ft.export.writer import ExportError, adopt_export, check_target
 from torchtitan_rl_ft.journal.export_duty import ExportDuty, Unfinished
 from torchtitan_rl_ft.journal.messages import ExportOrder, ExportResult
 from torchtitan_rl_ft.rollout.evaluation.served_export import export_served
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
 from torchtitan_rl_ft.storage.listing import glob
-from torchtitan_rl_ft.storage.pause import patiently_async
+from torchtitan_rl_ft.storage.pause import patiently
 from torchtitan_rl_ft.version import Version
 
 if TYPE_CHECKING:
@@ -53,9 +53,7 @@ class PolicyExporter:
         record |= ({} if adapter else {"version": policy.number}) | policy.version.to_json()
         while lost < MAX_LOST_WRITERS:
             try:
-                end = await patiently_async(
-                    target, lambda: self._attempt(policy.version, target, record, adapter)
-                )
+                end = await self._attempt(policy.version, target, record, adapter)
             except OSError as e:
                 raise ExportError(f"cannot export to {target}: {e}") from e
             if end is None:
@@ -76,10 +74,7 @@ class PolicyExporter:
         self, version: Version, target: Path, record: Mapping[str, Any], adapter: bool
     ) -> Unfinished | None:
         """Returns None once the export is in place. Raises ExportError, OSError."""
-        check_target(target)
-        await asyncio.to_thread(discard, leftovers(target))
-        folder = Path(f"{_prefix(target)}{secrets.token_hex(4)}")
-        folder.mkdir(parents=True)
+        folder = await asyncio.to_thread(patiently, target, lambda: _new_folder(target))
         try:
             order = ExportOrder(str(folder), adapter)
             result = await self._duty.ask(order, version, self._patience_s)
@@ -89,10 +84,10 @@ class PolicyExporter:
                 raise ExportError(f"cannot export to {target}: {result.error}")
             dtype = "float32" if adapter else exported_dtype(self._job)
             record = record if adapter else {**record, **self._origin(result)}
-            await asyncio.to_thread(_put_in_place, folder, target, dtype, record)
+            await asyncio.to_thread(adopt_export, folder, target, dtype, record)
             return None
         finally:
-            await asyncio.to_thread(discard, [folder])
+            await asyncio.to_thread(_discard, folder)
 
     def _origin(self, result: ExportResult) -> dict[str, str]:
         """The record's fields that describe a whole model's weights."""
@@ -100,26 +95,29 @@ class PolicyExporter:
         return origin | {"source": "adapter"} if self._job.sections.lora.enabled else origin
 
 
-def leftovers(target: Path) -> list[Path]:
-    """The folders of unfinished attempts to export to `target`. Raises OSError."""
-    prefix = _prefix(target)
-    return glob(prefix.parent, f"{prefix.name}*")
+def remove_unfinished(target: Path) -> None:
+    """Remove what killed attempts to export to `target` have left. Raises OSError."""
+    for folder in glob(_unfinished(target), "*"):
+        _discard(folder)
 
 
-def discard(folders: Iterable[Path]) -> None:
+def _new_folder(target: Path) -> Path:
+    check_target(target)
+    remove_unfinished(target)
+    (folder := _unfinished(target) / secrets.token_hex(4)).mkdir(parents=True)
+    return folder
+
+
+def _discard(folder: Path) -> None:
     """The rename comes first, because the thread of a cancelled attempt may be putting its folder
     in place. It then gets all files or none."""
-    for folder in folders:
-        with contextlib.suppress(OSError):  # the next attempt removes it
-            shutil.rmtree(folder.rename(f"{folder}-discarded"))
+    with contextlib.suppress(OSError):  # it has become the export, or the next attempt removes it
+        shutil.rmtree(folder.rename(f"{folder}-discarded"))
+    with contextlib.suppress(OSError):
+        folder.parent.rmdir()
 
 
-def _prefix(target: Path) -> Path:
-    """Of an attempt's folder. It is beside the place that a symbolic link names."""
+def _unfinished(target: Path) -> Path:
+    """The folder of the attempts. It is beside the place that a symbolic link names."""
     target = target.resolve()
-    return target.with_name(f".{target.name}.partial-")
-
-
-def _put_in_place(written: Path, target: Path, dtype: str, record: Mapping[str, Any]) -> None:
-    with export_folder(target, dtype, record) as folder:
-        written.replace(folder)
+    return target.with_name(f".{target.name}.unfinished")

@@ -13,7 +13,7 @@ from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.export import adapters
 from torchtitan_rl_ft.export.writer import ExportError, read_record
 from torchtitan_rl_ft.journal.export_duty import ExportDuty
-from torchtitan_rl_ft.rollout.evaluation.exporting import PolicyExporter, discard, leftovers
+from torchtitan_rl_ft.rollout.evaluation.exporting import PolicyExporter, remove_unfinished
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
 from torchtitan_rl_ft.storage.pause import patiently
 
@@ -30,7 +30,7 @@ class RunExports:
         self._lora = resolved.sections.lora.enabled
         for merged in (self._folder.export, self._folder.export_best):
             for target in (merged, adapters.beside(merged)):
-                discard(patiently(target, partial(leftovers, target)))  # after a kill
+                patiently(target, partial(remove_unfinished, target))
 
     async def final(self, policy: ServedPolicy) -> None:
         if self._wanted.final:

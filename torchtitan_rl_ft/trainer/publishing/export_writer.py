@@ -26,11 +26,10 @@ from torchtitan_rl_ft.export.layout import Layout
 from torchtitan_rl_ft.export.merging import Factors, MergedModel
 from torchtitan_rl_ft.export.processors import image_limit
 from torchtitan_rl_ft.export.writer import DTYPES, ExportError, not_finite, write_side_files
-from torchtitan_rl_ft.files import fsync_dir
+from torchtitan_rl_ft.files import fsync_tree
 from torchtitan_rl_ft.journal.messages import ExportOrder
 from torchtitan_rl_ft.liveness import progress
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
-from torchtitan_rl_ft.storage.listing import glob
 from torchtitan_rl_ft.storage.pause import patiently
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.lora import Adapter
@@ -136,8 +135,7 @@ class ExportWriter:
         def durably() -> None:
             folder.stat()  # never create it: rollout may have removed it, or it may not be shared
             write()
-            for path in (*glob(folder, "**/*"), folder):
-                fsync_dir(path)
+            fsync_tree(folder)
 
         self._on_all(lambda: self._link.is_leader and patiently(folder, durably))
 
@@ -186,8 +184,8 @@ class _WeightFiles:
         return self._error is not None or preemption.noticed()
 
     def raise_if_failed(self) -> None:
-        if self._error is not None:
-            raise self._error
+        if self.abandoned():
+            raise self._error or ExportError("the job exits")
 
 
 def _write_at(path: Path, offset: int, data: memoryview) -> None:
