@@ -130,7 +130,7 @@ def _patch_folders(module):
 
 def _patch_exports(module):
     _before(module, "Layout", lambda specs, *_: _pieces.update(export=len(specs)))
-    _slow(module._WeightFiles, "store", "export")
+    _slow(module, "_write_at", "export")
 
 
 def _patch_heals(module):

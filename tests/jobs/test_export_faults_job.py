@@ -22,7 +22,8 @@ pytestmark = [
 KEYS = """
     --training.steps 2 --rl.eval_prompts 0 --rollout.engines 1
     --rollout.engine_args=--dtype=bfloat16 --export.max_shard_size_gb 1e-4
-    --recovery.exit_signal_handler --recovery.role_max_restarts 10 --chaos.enable
+    --recovery.exit_signal_handler --recovery.auto_continue_train --recovery.role_max_restarts 10
+    --chaos.enable
 """
 
 
@@ -46,7 +47,7 @@ def test_the_export_survives_kills_a_signal_and_a_full_disk(tmp_path):
 
     with Job(run) as job:
         stretching.prepare(job)
-        with stretching.stretched(run, export=60):
+        with stretching.stretched(run, export=30):
             job.start(*KEYS.split())
             assert faults.kill(job.process_of(next_writer()), whole_tree=True)
             next_writer()
@@ -55,7 +56,7 @@ def test_the_export_survives_kills_a_signal_and_a_full_disk(tmp_path):
             job.processes[SUPERVISOR].send_signal(signal.SIGTERM)
             assert job.end() == ExitCode.REQUEUE, job.story()
         assert not (run / "export").exists()
-        with stretching.stretched(run, export=60):
+        with stretching.stretched(run, export=30):
             job.start(*KEYS.split())
             next_writer()
             with broken_disk.broken(job.folder, run / ".export.unfinished", "ENOSPC"):
