@@ -9,7 +9,7 @@ import sys
 import pytest
 from config_jobs import GOOD, job
 
-from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
+from torchtitan_rl_ft.config.derived.sglang_arguments import DEGREES, SGLangArguments, option
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.planning.placement import engine_ranks
 from torchtitan_rl_ft.preflight.checks import check
@@ -135,6 +135,7 @@ READ = [
     *("--modelopt-quant", "--modelopt-checkpoint-restore-path", "--context-length"),
     *("--speculative-algorithm", "--speculative-draft-model-path", "--api-key", "--admin-api-key"),
     *("--base-gpu-id", "--gpu-id-step", "--dtype", "--enable-dp-attention"),
+    *("--enable-dp-lm-head", "--moe-a2a-backend"),
 ]
 
 
@@ -149,3 +150,5 @@ def test_every_spelling_means_what_it_means_to_sglang():
         assert read == ([meant] if meant in READ else []), word
         is_degree = meant in ("--tp-size", "--pp-size", "--dp-size")
         assert engine_ranks([f"{word}=2"]) == (2 if is_degree else 1), word
+        degrees = [names[0] for names in DEGREES.values() if option([f"{word}=2"], names)]
+        assert degrees == [names[0] for names in DEGREES.values() if meant in names], word

@@ -17,7 +17,7 @@ from torchtitan_rl_ft.planning.estimates import role_memory, shared_bytes
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.planning.model_sizes import policy_size, size_of
 from torchtitan_rl_ft.planning.passes import Passes
-from torchtitan_rl_ft.planning.step_time import step_time
+from torchtitan_rl_ft.planning.training_time import TrainingTime
 from torchtitan_rl_ft.preflight import deep_checks
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
 from torchtitan_rl_ft.weights.manifest import checkpoint_manifest
@@ -81,8 +81,11 @@ def test_memory_follows_all_experts_and_time_the_active_ones(tmp_path):
     )
     assert size.parameters == count(model) and "3 of 12 experts" in str(size)
     assert size.in_experts == sum(count(x.moe.routed_experts) for x in model.layers.values())
-    sparse, dense = (step_time(job, s, 80 << 30) for s in (size, replace(size, experts=None)))
-    assert sparse.training_s / dense.training_s == pytest.approx(size.used_by(1) / count(model))
+    sparse, dense = (
+        TrainingTime(job, replace(s, q_dim=0), JobPlan.of(job.sections).trainers, 4).compute_s
+        for s in (size, replace(size, experts=None))
+    )
+    assert sparse / dense == pytest.approx(size.used_by(1) / count(model))
 
     gathered = memory.trainer_rank(job, size, on_gpu=True).device
     parallel = sized(folder, ranks, "--parallelism.expert_parallel_degree=4")

@@ -201,6 +201,23 @@ def test_a_stored_job_is_planned_again_and_keeps_the_users_engine_arguments():
     assert shape(default_layout(stored)) == "2x1 + 2x1"
 
 
+def test_a_resume_keeps_its_layout_unless_a_key_changes_the_times():
+    best = choose("0.6B", 4, 24, *LOAD).job
+    separate = {"rollout.placement": "separate", "rollout.engines": 2, RANKS: 1}
+    best.run_folder.path.mkdir(parents=True)
+    best.with_layout(separate).write()  # as if the estimates had been others
+    assert shape(choose("0.6B", 4, 24, *LOAD, "--training.steps=999").job) == "2x1 + 2x1"
+    longer = choose("0.6B", 4, 24, *LONG, "--rl.groups_per_step=64")
+    assert shape(longer.job) == shape(best) == "2x2 & 4x1"
+    assert JobPlan.of(choose("0.6B", 6, 24, *LOAD).job.sections).devices_needed == 6
+
+
+@pytest.mark.parametrize("word", ["--attn-dp-size=4", "--ep-size=4"])
+def test_the_planned_engines_have_room_for_the_users_parallel_sizes(word):
+    chosen = choose("30B", 8, 80, "--lora.rank=8", f'--rollout.engine_args=["{word}"]')
+    assert chosen.job.get("rollout.engine_args") == ["--tp-size=4", word]
+
+
 def test_the_engines_of_a_kept_session_stay_if_they_leave_room():
     session = {"rollout.placement": "separate", "rollout.engines": 1}
     session["rollout.engine_args"] = ["--tp-size=2"]

@@ -67,7 +67,7 @@ def test_the_degree_is_chosen_for_each_placement(model, gpus, degree):
 
     def found(*keys):
         fitting = search(size, *keys).fitting()
-        return {shape(each.job): each.job.get(DEGREE) for each in fitting}
+        return {shape(each): each.get(DEGREE) for each, _ in fitting}
 
     with assume_gpus(host(gpus, 80).gpus):
         alone = search(None, f"--{RANKS}={gpus}", f"--{DEGREE}={degree}")

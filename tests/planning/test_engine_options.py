@@ -28,7 +28,8 @@ from torchtitan_rl_ft.planning.engine_options import (
     mean_context,
 )
 from torchtitan_rl_ft.planning.engine_sharding import tensor_parallel_sizes
-from torchtitan_rl_ft.planning.step_time import BYTES_PER_S, step_time
+from torchtitan_rl_ft.planning.rates import BYTES_PER_S
+from torchtitan_rl_ft.planning.step_time import step_time
 from torchtitan_rl_ft.preflight.rows import sharding
 from torchtitan_rl_ft.preflight.start import Command, Start
 

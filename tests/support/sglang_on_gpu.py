@@ -28,7 +28,9 @@ def decided(argv, gpu_bytes, cache_bytes):
         arguments = prepare_server_args([*argv, "--device=cuda"])
         arguments.resolve_once()
     view = resolved_view(arguments)
+    attention_ranks = runtime_context.parallel_widths_of(view)["attn_tp_size"]
     return {
+        "sizes": [view.dp_size, view.attn_dp_size, attention_ranks, view.ep_size],
         "graph_batch": max(view.cuda_graph_config.decode.bs),
         "decode_graphs": view.cuda_graph_config.decode.backend,
         "prefill_graphs": view.cuda_graph_config.prefill.backend,

@@ -221,6 +221,7 @@ class SGLangCommands:
         value, floor = options.static_fraction(gpu_bytes or LARGE_GPU), LOWEST
         if gpu_bytes:
             weights = stored_parameters(model) * options.item_bytes / options.sharding.shards
+            weights += options.repeated_bytes
             cache = options.token_bytes * self._rollout.longest_sample
             floor = (weights + cache + 2 * GPU_CONTEXT) / gpu_bytes
         conditions = group.name, group.model, round(gpu_bytes / GIB), fixed

@@ -78,6 +78,10 @@ class Dimensions:
     splits_embedding: bool = True
     """Whether an engine's ranks share the embedding. With Gemma 3, each holds all of it."""
 
+    has_attention_groups: bool = False
+    """Whether an engine can have data-parallel attention. SGLang's other families split their
+    heads over all ranks, but their KV cache over the ranks of a group."""
+
     tower: TowerSize | None = None
     image_bytes: int | None = None
     """The size of the images in the job's data. None if that has not been read."""
@@ -104,8 +108,14 @@ class Dimensions:
             wrapped=family or "",
             copies_kv_heads=family not in ("olmo2", "seed_oss", "smollm3"),
             splits_embedding=family != "gemma3_text",
+            has_attention_groups=family == "qwen3_5_text" if family else arch.qk_norm,
             tower=tower,
         )
+
+    @property
+    def attention_layers(self) -> int:
+        """Those with keys and values, and not a recurrent state."""
+        return self.layers - self.recurrence.layers
 
 
 def read_dimensions(folder: Path) -> Dimensions | None:

@@ -29,7 +29,9 @@ CPU_STATES = 64
 @dataclass(frozen=True, kw_only=True)
 class EngineMemory(Memory):
     """`device` is the least that works: the cache holds one sample of the greatest length. An
-    engine enlarges the cache until it and the weights fill `static_fraction` of the GPU."""
+    engine enlarges the cache until it and the weights fill `static_fraction` of the GPU.
+
+    Tokens and requests are those of one attention group, which most engines have only one of."""
 
     options: EngineOptions = field(compare=False)
 
@@ -68,7 +70,7 @@ class EngineMemory(Memory):
 
     def _state_room(self, gpu_bytes: int) -> float:
         if states := self.options.number("--max-mamba-cache-size", 0):
-            return (states + 1) * self.options.state_bytes
+            return (states // self.options.sharding.attention_groups + 1) * self.options.state_bytes
         ratio = self.options.state_ratio
         return self._room(gpu_bytes) * ratio / (1 + ratio)
 

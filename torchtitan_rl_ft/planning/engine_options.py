@@ -41,6 +41,9 @@ GRAPH_BATCHES = (64, 128, 256, 512)
 GRAPH_BYTES = 2 * MIB
 """What SGLang reserves for each sequence of that batch."""
 
+GROUP_GRAPH_BYTES, PADDED_BATCH = 3 * MIB, 300
+"""It adds the first for each attention group, and half as much again above the second size."""
+
 PREFILL_GRAPH_BYTES, RANK_BYTES = 400 * MIB, 128 * MIB
 """What it reserves for the driver's part of 50 prefill graphs, and for each rank."""
 
@@ -59,7 +62,6 @@ _DECODE_GRAPHS = (
     "--cuda-graph-config",
     "--disable-cuda-graph-padding",  # a graph for every size
     "--speculative-algorithm",  # several tokens for each sequence
-    "--enable-dp-attention",
 )
 _PREFILL_GRAPHS = (
     "--cuda-graph-max-bs-prefill",
@@ -116,11 +118,14 @@ class EngineOptions:
         self._colocated = rollout.placement == "colocated"
         self.neighbor_bytes = IDLE_TRAINER if self._colocated else 0
         self.seeded = self._has(*_SEEDED)
-        self.sharding = Sharding.of(words)
+        self.sharding = sharding = Sharding.of(words)
         self.item_bytes = item_bytes(self._given.value("--dtype"))
-        self.token_bytes = self.sharding.token_values(model) * self.item_bytes if model else 0
-        """The KV cache of one token."""
-        self.state_bytes = model.recurrence.state_bytes // self.sharding.shards if model else 0
+        self.token_bytes = sharding.token_values(model) * self.item_bytes if model else 0
+        """The KV cache of one token, on each GPU of its attention group."""
+        ranks = sharding.attention_ranks * sharding.pipeline
+        self.state_bytes = model.recurrence.state_bytes // ranks if model else 0
+        self.repeated_bytes = sharding.repeated_parameters(model) * self.item_bytes if model else 0
+        """The weights on each GPU beyond an even share."""
 
     def arguments(self, gpu_bytes: int) -> list[str]:
         found = []
@@ -131,7 +136,7 @@ class EngineOptions:
             found.append("--disable-prefill-cuda-graph")  # these cannot be released
         if self.state_bytes and not self._has(STATE_RATIO, "--max-mamba-cache-size"):
             found.append(f"{STATE_RATIO}={self.state_ratio}")
-        if self._model and gpu_bytes and not self._has(*_DECODE_GRAPHS):
+        if self._model and gpu_bytes and not (self._has(*_DECODE_GRAPHS) or self._is_grouped):
             if batch := self.graph_batch(gpu_bytes):
                 found.append(f"{GRAPH_BATCH}={batch}")
             if not self._has(*_RESERVES, *_PREFILL_GRAPHS):
@@ -154,6 +159,11 @@ class EngineOptions:
 
     def _has(self, *names: str) -> bool:
         return any(self._given.value(name) is not None for name in names)
+
+    @property
+    def _is_grouped(self) -> bool:
+        """With data-parallel attention, SGLang chooses the graphs and the fraction."""
+        return self.sharding.attention_groups > 1
 
     @property
     def _share(self) -> float:
@@ -191,9 +201,10 @@ class EngineOptions:
         return graphs + RANK_BYTES * self.sharding.shards + self.neighbor_bytes
 
     def running_requests(self, gpu_bytes: int) -> float:
-        """The limit on a batch. It bounds the logits, so that a small reserve is safe."""
+        """The limit on an attention group's batch. It bounds the logits, so that a small reserve is
+        safe."""
         if not self._is_sized(gpu_bytes):
-            return self.number(RUNNING, math.inf)
+            return max(1, self.number(RUNNING, math.inf) / self.sharding.attention_groups)
         # There is no use in more than the GPU can cache, and their logits must leave it room.
         each = max(SHORT_SAMPLE * self.token_bytes, 48 * MIB)
         steps = min(math.ceil(self._share / REQUEST_STEP), round(gpu_bytes / each / REQUEST_STEP))
@@ -218,6 +229,11 @@ class EngineOptions:
         our graphs, which SGLang would take out of the cache."""
         chunk = 0 if self._group.role == "decode" else self.prefill_chunk(gpu_bytes)
         reserve = (768 + 1.5 * max(chunk, 2048)) * MIB + RANK_BYTES * self.sharding.shards
+        if self._is_grouped:
+            batch = self.graph_batch(gpu_bytes)
+            each = self.sharding.attention_groups * GROUP_GRAPH_BYTES
+            reserve += batch * (GRAPH_BYTES + each * (1.5 if batch > PADDED_BATCH else 1))
+            reserve += PREFILL_GRAPH_BYTES
         if gpu_bytes >= LARGE_GPU:
             reserve = max(reserve, 10 * GIB)
         elif gpu_bytes < SMALL_GPU and self._colocated:  # larger reserves cover the idle trainer
@@ -252,6 +268,8 @@ class EngineOptions:
             return 0
         if self._group.role == "prefill":
             return 0
+        if self._is_grouped:
+            return int(self.number(GRAPH_BATCH, self._sglangs_graph_batch(gpu_bytes)))
         share = self._share
         if gpu_bytes >= LARGE_GPU:  # SGLang's default there, which a later job may need
             share = max(share, 256)
@@ -260,6 +278,11 @@ class EngineOptions:
         spare -= self._colocated * GPU_CONTEXT
         fitting = max(0, spare / 2 / (GRAPH_BYTES + self._logit_bytes)) // 8 * 8
         return int(self.number(GRAPH_BATCH, min(batch, fitting, self.running_requests(gpu_bytes))))
+
+    def _sglangs_graph_batch(self, gpu_bytes: int) -> float:
+        sizes = ((SMALL_GPU, 8, 8), (35 * GIB, 48, 160), (LARGE_GPU, 32, 160), (HUGE_GPU, 256, 512))
+        _, narrow, wide = next((row for row in sizes if gpu_bytes < row[0]), (0, 512, 512))
+        return min(narrow if self.sharding.tensor < 4 else wide, self.number(RUNNING, math.inf))
 
     @property
     def releases_graphs(self) -> bool:

@@ -1,16 +1,30 @@
 """How SGLang 0.5.23 splits a model over an engine's GPUs, and which splits it accepts.
 
+`--tp-size` counts the ranks of a pipeline stage. Attention and the experts each divide these ranks
+in their own way:
+
+    --tp-size = --attn-dp-size x --attn-cp-size x the ranks that share the heads
+              = --ep-size      x --moe-dp-size  x the ranks that share an expert
+
+Each of the `--attn-dp-size` groups has its own requests and KV cache.
+
 Installs and proofs add no condition: each rank cuts its shard from whole tensors, and a sharded
 engine gets a witness proof. On a CPU, SGLang pads what does not divide.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import chain
 
-from torchtitan_rl_ft.config.derived.sglang_arguments import option
+from torchtitan_rl_ft.config.derived.sglang_arguments import DEGREES, DP_ATTENTION, SGLangArguments
 from torchtitan_rl_ft.models.size import Dimensions, ModelSize
+
+_ALL_TO_ALL, _HEAD_PER_GROUP = "--moe-a2a-backend", "--enable-dp-lm-head"
+
+SHARDING_OPTIONS = (*chain(*DEGREES.values()), DP_ATTENTION, _ALL_TO_ALL, _HEAD_PER_GROUP)
 
 
 @dataclass(frozen=True)
@@ -20,47 +34,106 @@ class Sharding:
     copies: int = 1
     """Data-parallel copies of the whole model."""
 
-    attention_copies: int = 1
-    """With `--enable-dp-attention`, the tensor-parallel ranks form so many groups for attention."""
-
+    attention_groups: int = 1
+    context: int = 1
     expert: int = 1
+    expert_copies: int = 1
+    all_to_all: bool = False
+    """Whether ranks send tokens to their experts, which overrides `expert` with `tensor`."""
+
+    head_per_group: bool = False
+    """Whether each attention group has its own output layer."""
 
     @classmethod
     def of(cls, arguments: Sequence[str]) -> Sharding:
         """An invalid degree counts as 1; other checks or SGLang report it."""
-
-        def degree(short: str, long: str) -> int:
-            text = option(arguments, (f"--{short}-size", f"--{long}-parallel-size")) or ""
-            return max(1, int(text)) if text.isdecimal() else 1
-
-        tensor, data = degree("tp", "tensor"), degree("dp", "data")
-        copies = (data, 1) if option(arguments, ("--enable-dp-attention",)) is None else (1, data)
-        all_to_all = option(arguments, ("--moe-a2a-backend",)) not in (None, "none")
-        expert = tensor if all_to_all else degree("ep", "expert")
-        return cls(tensor, degree("pp", "pipeline"), *copies, expert)
+        given = SGLangArguments.if_readable(arguments) or SGLangArguments([])
+        texts = {field: given.value(*names) or "" for field, names in DEGREES.items()}
+        degrees = {field: max(1, int(text)) for field, text in texts.items() if text.isdecimal()}
+        found = cls(
+            **degrees,
+            all_to_all=given.value(_ALL_TO_ALL) not in (None, "none"),
+            head_per_group=given.value(_HEAD_PER_GROUP) is not None,
+        )
+        if given.value(DP_ATTENTION) is not None and found.attention_groups == 1:
+            return replace(found, copies=1, attention_groups=found.copies)
+        return found
 
     @property
     def shards(self) -> int:
         """The GPUs that hold one copy of the model."""
         return self.tensor * self.pipeline
 
+    @property
+    def attention_ranks(self) -> int:
+        """The ranks that share the heads of a layer."""
+        return max(1, self.tensor // (self.attention_groups * self.context))
+
+    @property
+    def expert_parts(self) -> int:
+        """The parts into which the experts of a layer are divided."""
+        return self.tensor if self.all_to_all else self.expert
+
     def parameters(self, model: ModelSize) -> int:
         """Those on each GPU."""
-        whole = 0 if model.splits_embedding else model.head
-        split = model.published - whole
+        split = model.published
         if model.wrapped == "ministral3":  # SGLang builds Llama's layers first, then replaces them
             split += model.parameters - model.outside_layers
-        return whole + split // self.shards
+        return split // self.shards + self.repeated_parameters(model)
+
+    def repeated_parameters(self, model: Dimensions) -> int:
+        """What a GPU holds beyond an even share, because fewer ranks divide some tensors."""
+        ranks, r = self.attention_ranks, model.recurrence
+        recurrent = r.layers * (2 * r.key_heads * r.key_dim + 3 * r.heads * r.value_dim)
+        experts = model.layers * model.experts.count if model.experts else 0
+        whole = not model.splits_embedding or (r.layers and self.attention_groups > 1)
+        parts = [  # rows of `dim` values, and the ranks of a stage that divide them
+            (2 * model.attention_layers * model.q_dim + recurrent, ranks),
+            (2 * model.attention_layers * model.kv_dim, min(ranks, model.kv_heads)),
+            (experts, 1),  # the routers
+            (3 * experts * model.hidden_dim, max(1, self.tensor // self.expert_copies)),
+        ]
+        rows = sum(n / (among * self.pipeline) - n / self.shards for n, among in parts)
+        among = 1 if whole else ranks * self.pipeline
+        tables = 1 + (self.head_per_group and not model.tied_embeddings)
+        return int(model.dim * (rows + tables * model.vocab_size * (1 / among - 1 / self.shards)))
 
     def token_values(self, model: Dimensions) -> int:
-        """The keys and values of one token on each GPU. Ranks beyond the KV heads hold copies."""
-        layers = max(1, model.layers - model.recurrence.layers)
-        parts = min(self.tensor, model.kv_heads * self.attention_copies) * self.pipeline
-        return max(1, 2 * layers * model.kv_dim // parts)
+        """The keys and values of one token, on each GPU of the attention group that has it. Ranks
+        beyond the KV heads hold copies."""
+        parts = min(self.attention_ranks, model.kv_heads) * self.pipeline
+        return max(1, 2 * max(1, model.attention_layers) * model.kv_dim // parts)
+
+    def conflict(self, nodes: int = 1) -> str | None:
+        """Why SGLang refuses these degrees for any model, on so many `nodes`."""
+        if self.copies > 1 and self.attention_groups > 1:
+            return "SGLang cannot combine --dp-size with --attn-dp-size; add engines instead"
+        if self.copies > 1 and nodes > 1:
+            return "an engine with --dp-size cannot span nodes; add engines instead"
+        for factors in (
+            {"--attn-dp-size": self.attention_groups, "--attn-cp-size": self.context},
+            {"--ep-size": self.expert_parts, "--moe-dp-size": self.expert_copies},
+        ):
+            if self.tensor % math.prod(factors.values()):
+                named = " x ".join(f"{name} {n}" for name, n in factors.items() if n > 1)
+                return f"--tp-size is {self.tensor}, but must be a multiple of {named}"
+        return None
+
+    def unsupported(self, model: Dimensions) -> str | None:
+        """Why SGLang cannot divide the model's attention or experts in this way, or None."""
+        if self.attention_groups > 1 and not model.has_attention_groups:
+            return (
+                "SGLang has data-parallel attention for Qwen3, Qwen3-MoE and Qwen3.5, but not for "
+                f"this family; remove --attn-dp-size or {DP_ATTENTION}"
+            )
+        if model.experts and model.experts.count % self.expert_parts:
+            count = model.experts.count
+            return f"--ep-size is {self.expert_parts}, but must divide its {count} experts"
+        return None
 
     def problem(self, model: Dimensions) -> str | None:
-        """What SGLang cannot split in this way, or None."""
-        ranks = max(1, self.tensor // self.attention_copies)
+        """What SGLang cannot split over this many ranks, or None."""
+        ranks = self.attention_ranks
         copied = model.copies_kv_heads and ranks % model.kv_heads == 0
         for count, what in (
             (model.heads, "attention heads"),
@@ -70,7 +143,8 @@ class Sharding:
         ):
             if count % ranks:
                 return f"its {count} {what} cannot be split over {ranks} ranks"
-        ranks = max(1, self.tensor // self.expert) if model.experts else self.tensor
+        parts = self.expert_parts * self.expert_copies if model.experts else 1
+        ranks = max(1, self.tensor // parts)
         if model.experts and ranks > model.experts.count:
             return f"it has only {model.experts.count} experts for {ranks} ranks"
         if model.hidden_dim % ranks:
@@ -79,6 +153,12 @@ class Sharding:
         return None
 
 
-def tensor_parallel_sizes(model: Dimensions) -> list[int]:
-    """The values of `--tp-size` that an engine on GPUs accepts, in ascending order."""
-    return [size for size in range(1, model.heads + 1) if Sharding(size).problem(model) is None]
+def tensor_parallel_sizes(model: Dimensions, arguments: Sequence[str] = ()) -> list[int]:
+    """The values of `--tp-size` that an engine on GPUs accepts beside its other `arguments`, in
+    ascending order."""
+    given = Sharding.of(arguments)
+    sizes = range(1, model.heads * given.attention_groups * given.context + 1)
+    splits = (replace(given, tensor=size) for size in sizes)
+    return [
+        s.tensor for s in splits if not (s.conflict() or s.unsupported(model) or s.problem(model))
+    ]

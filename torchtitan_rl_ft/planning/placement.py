@@ -6,10 +6,9 @@ A *position* is an index into a host's devices. `JobPlan.on_host` gives trainers
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import chain
 
 from torchtitan_rl_ft.config.derived.groups import engine_groups
-from torchtitan_rl_ft.config.derived.sglang_arguments import option
+from torchtitan_rl_ft.config.derived.sglang_arguments import DEGREES, DP_ATTENTION, option
 from torchtitan_rl_ft.config.sections import (
     EngineGroup,
     RolloutSection,
@@ -18,16 +17,10 @@ from torchtitan_rl_ft.config.sections import (
 BASE_GPU = ("--base-gpu-id",)
 GPU_STEP = ("--gpu-id-step",)
 
-_PIPELINE = ("--pp-size", "--pipeline-parallel-size")
-_RANK_OPTIONS = (("--tp-size", "--tensor-parallel-size"), _PIPELINE)
-"""SGLang's degrees that multiply to the ranks of an engine. Data parallelism with
-`--enable-dp-attention` splits the tensor-parallel ranks; without it, it multiplies them."""
+_PIPELINE, _COPIES = DEGREES["pipeline"], DEGREES["copies"]
 
-_DATA_PARALLEL = ("--dp-size", "--data-parallel-size")
-_DP_ATTENTION = ("--enable-dp-attention",)
-
-DEVICE_OPTIONS = (*chain(*_RANK_OPTIONS), *_DATA_PARALLEL, *_DP_ATTENTION, *BASE_GPU, *GPU_STEP)
-"""All options that decide which devices an engine takes."""
+DEVICE_OPTIONS = (*DEGREES["tensor"], *_PIPELINE, *_COPIES, DP_ATTENTION, *BASE_GPU, *GPU_STEP)
+"""All options that decide which devices an engine takes. The other degrees only divide them."""
 
 
 def engine_positions(rollout: RolloutSection, slot: int) -> range:
@@ -57,11 +50,9 @@ def engine_ranks(arguments: Sequence[str]) -> int:
 
     Raises ValueError when a degree is not a number.
     """
-    ranks = 1
-    for names in _RANK_OPTIONS:
-        ranks *= int(option(arguments, names) or 1)
-    if option(arguments, _DP_ATTENTION) is None:
-        ranks *= int(option(arguments, _DATA_PARALLEL) or 1)
+    ranks = int(option(arguments, DEGREES["tensor"]) or 1) * int(option(arguments, _PIPELINE) or 1)
+    if option(arguments, (DP_ATTENTION,)) is None:
+        ranks *= int(option(arguments, _COPIES) or 1)
     return ranks
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 
 COMPUTED_TOKEN = 1000
-"""The cost of computing one token. At the rates of step_time.py, it is about 400 for Qwen3-30B-A3B,
+"""The cost of computing one token. At the rates of rates.py, it is about 400 for Qwen3-30B-A3B,
 700 for Qwen3-8B and 1,600 for Qwen3-32B."""
 
 SPLIT_OVERHEAD = 0.03

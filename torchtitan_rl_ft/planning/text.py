@@ -41,6 +41,8 @@ def _sizes(load: Load) -> tuple[str, ...]:
         details = f"grows to {fraction:.0%} of the GPU, to cache {tokens:,} tokens"
         if needs.options.state_bytes:
             details += f" of {needs.most_requests(load.gpu_bytes):,.0f} requests"
+        if (groups := needs.options.sharding.attention_groups) > 1:
+            details += f" in each of {groups} attention groups"
     on_gpu = needs.device_bytes if needs else 0
     return gib(on_gpu), gib(load.host_bytes), gib(load.shared_bytes), details
 

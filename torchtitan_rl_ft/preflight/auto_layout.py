@@ -24,6 +24,7 @@ from torchtitan_rl_ft.models.tower_size import TowerSize, read_tower
 from torchtitan_rl_ft.planning.job_plan import Host, Nodes
 from torchtitan_rl_ft.planning.layout.choices import (
     default_layout,
+    earlier_job,
     fixed_by_session,
     recorded_layout,
     widened,
@@ -82,7 +83,8 @@ class Planner:
         return cls(flavor_architecture(job))
 
     def search(self, job: Resolved, hosts: Sequence[Host]) -> Search:
-        return Search(default_layout(job), hosts, self._size, self._problems, _is_valid)
+        first, earlier = default_layout(job), earlier_job(job)
+        return Search(first, hosts, self._size, self._problems, _is_valid, earlier=earlier)
 
     def on_host(self, job: Resolved, host: Host, session: Mapping[str, Any] | None) -> Chosen:
         """Plan around the engines of a kept `session`, given its keys, or else afresh."""

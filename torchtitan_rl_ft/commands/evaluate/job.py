@@ -14,6 +14,7 @@ from torchtitan_rl_ft.config.resolve import Resolved, resolve_overrides
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.models.files import has_weights
+from torchtitan_rl_ft.planning.engine_sharding import SHARDING_OPTIONS
 from torchtitan_rl_ft.planning.placement import DEVICE_OPTIONS
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 
@@ -32,7 +33,7 @@ _SAMPLES = "rl.eval_samples_per_prompt"
 _SAMPLING = re.compile(r"rl\.eval_(samples|temperature|top_)|rollout\.eval_")
 
 CPU_CACHE_TOKENS = 8192
-_LAYOUT_OPTIONS = (*DEVICE_OPTIONS, "--ep-size", "--expert-parallel-size", "--moe-a2a-backend")
+_LAYOUT_OPTIONS = (*DEVICE_OPTIONS, *SHARDING_OPTIONS)
 _GPU_OPTIONS = re.compile(r"backend|cuda|mem-fraction|kv-cache-dtype|memory-saver")
 
 

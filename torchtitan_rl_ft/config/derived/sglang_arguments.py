@@ -10,6 +10,20 @@ from pathlib import Path
 
 import yaml
 
+DEGREES = {
+    "tensor": ("--tp-size", "--tensor-parallel-size"),
+    "pipeline": ("--pp-size", "--pipeline-parallel-size"),
+    "copies": ("--dp-size", "--data-parallel-size"),
+    "attention_groups": ("--attn-dp-size", "--attention-data-parallel-size"),
+    "context": ("--attn-cp-size", "--attention-context-parallel-size"),
+    "expert": ("--ep-size", "--expert-parallel-size"),
+    "expert_copies": ("--moe-dp-size", "--moe-data-parallel-size"),
+}
+"""The names of each parallel size. planning/engine_sharding.py says what they mean."""
+
+DP_ATTENTION = "--enable-dp-attention"
+"""An older spelling, with which `--dp-size` means `--attn-dp-size`."""
+
 _WHOLE_NAMES = ("--", "--model")
 """These begin other options, but never abbreviate them."""
 
@@ -46,9 +60,10 @@ class SGLangArguments:
         except ValueError:
             return None
 
-    def value(self, name: str) -> str | None:
-        """The option's last value, or None. For a flag, only "not None" has a meaning."""
-        return option(self._words, (name,))
+    def value(self, *names: str) -> str | None:
+        """The last value under any of an option's names, or None. For a flag, only "not None" has
+        a meaning."""
+        return option(self._words, names)
 
     def quantization(self) -> str | None:
         """The option that quantizes the weights, or None."""

@@ -21,6 +21,7 @@ PLACEMENT, ENGINES, ARGUMENTS = "rollout.placement", "rollout.engines", "rollout
 GROUPS, RANKS = "fault_tolerance.replica_groups", "fault_tolerance.ranks_per_group"
 MICRO_BATCH = "training.local_batch_size"
 SIZE_KEYS = (PLACEMENT, ENGINES, GROUPS, RANKS, MICRO_BATCH, CONTEXT_DEGREE)
+KEYS = (*SIZE_KEYS, ARGUMENTS, EXPERT_DEGREE)
 
 NODE_GPUS = 8
 """Tensor, context and expert parallelism stay within so many GPUs. Larger groups are multiples."""
@@ -49,7 +50,13 @@ def is_open(job: Resolved, key: str) -> bool:
         return False
     if key == ENGINES:
         return not ("engines" in policy[0] or job.given(key)) if tables else job.is_free(key)
-    return option([*_own_arguments(job), *policy[0].get("engine_args", ())], DEVICE_OPTIONS) is None
+    return option(policy_arguments(job), DEVICE_OPTIONS) is None
+
+
+def policy_arguments(job: Resolved) -> list[str]:
+    """The user's arguments for the first table of the policy's engines."""
+    tables = (table for table in job.get("rollout.groups") if table.get("role") != "frozen")
+    return [*_own_arguments(job), *next(tables, {}).get("engine_args", ())]
 
 
 def assign(job: Resolved, values: Mapping[str, Any]) -> Resolved:
@@ -110,10 +117,18 @@ def _fewest_ranks(job: Resolved) -> int:
     return math.lcm(ranks, max(1, job.sections.cluster.nodes_per_group))
 
 
+def earlier_job(job: Resolved) -> Resolved | None:
+    """The last job in this one's run folder."""
+    with contextlib.suppress(ConfigError):
+        return Resolved.read(job.run_folder.path, only_to_look=True)
+    return None
+
+
 def recorded_layout(job: Resolved) -> Resolved:
     """The job with the layout that was last chosen in its run folder, if any."""
+    if (earlier := earlier_job(job)) is None:
+        return job
     with contextlib.suppress(ConfigError):
-        earlier = Resolved.read(job.run_folder.path, only_to_look=True)
         return assign(job, {k: earlier.get(k) for k in earlier.origins if is_planned(earlier, k)})
     return job
 

@@ -6,8 +6,9 @@ The goals, in order of priority:
 2. Have a replica group to spare, so that training continues through a trainer fault.
 3. Do without context parallelism.
 4. Give every rank a sample, use every GPU, and lower the batch as little as possible.
-5. Be about as fast as the fastest such layout.
-6. Have an engine to spare, then as few groups as 2 allows, and then separate GPUs for each side.
+5. Keep the run's last layout, unless a key has changed that affects the time of a step.
+6. Be about as fast as the fastest such layout.
+7. Have an engine to spare, then as few groups as 2 allows, and then separate GPUs for each side.
 
 If there is none, it looks for a layout that barely fits (`Search.tight`), and then for one that
 nearly does (`Search.nearest`).
@@ -62,6 +63,7 @@ class Candidate:
     plan: JobPlan
     gpus: int
     step_s: float
+    is_earlier: bool
 
 
 @dataclass(frozen=True)
@@ -84,6 +86,9 @@ class Search:
 
     kept: Nodes = field(default_factory=dict)
     """The nodes of its engines."""
+
+    earlier: Resolved | None = None
+    """The last job in its run folder."""
 
     tight: bool = False
     """Whether a trainer may rely on its allocator freeing gaps, which is slow."""
@@ -112,17 +117,17 @@ class Search:
 
     def best(self) -> Resolved | None:
         """The job with its layout, or None if nothing fits."""
-        left, placeable = list(self.fitting()), []
+        left, placeable = [self._candidate(*layout) for layout in self.fitting()], []
         while left and not (self.job.sections.cluster.on_ray and len(placeable) == CLUSTER_TRIES):
             chosen = _preferred(left)
             left = [other for other in left if other is not chosen]
             if (plan := self._place(chosen.plan)) is None:
                 continue
             if self._fits_hosts(chosen.job, plan):
-                return self._with_micro_batch(chosen)
+                return chosen.job
             placeable.append(chosen)
         if placeable:
-            return self._with_micro_batch(placeable[0])
+            return placeable[0].job
         return None if self.tight else replace(self, tight=True).best()
 
     def nearest(self) -> Resolved | None:
@@ -132,14 +137,21 @@ class Search:
             return None
         return next(filter(None, (search.best() for search in searches)), None)
 
-    def fitting(self) -> Iterator[Candidate]:
+    def fitting(self) -> Iterator[tuple[Resolved, JobPlan]]:
         for shape in self.group_shapes():
             alone = JobPlan.of(shape.sections)
             if alone.trains and not self.fits(self._split_to_fit(shape), alone, alone.trainers):
                 continue  # colocation would only need more
             for job, plan in self.allowed(shape):
                 if all(self.fits(job, plan, roles) for roles in plan.with_devices):
-                    yield Candidate(job, plan, plan.devices_needed, self._step_s(job, plan))
+                    yield job, plan
+
+    def _candidate(self, job: Resolved, plan: JobPlan) -> Candidate:
+        job = self._with_micro_batch(job, plan)  # FSDP's traffic depends on it
+        step_s, earlier = self._step_s(job, plan), self.earlier
+        same = earlier is not None and all(earlier.get(k) == job.get(k) for k in choices.KEYS)
+        same = same and self._step_s(earlier, JobPlan.of(earlier.sections)) == step_s
+        return Candidate(job, plan, plan.devices_needed, step_s, same)
 
     def group_shapes(self) -> Iterator[Resolved]:
         experts = self.model.experts.count if self.model and self.model.experts else 0
@@ -189,7 +201,8 @@ class Search:
         if not (self.model and self.gpu_bytes):
             yield 1
             return
-        for size in tensor_parallel_sizes(self.model):
+        sizes = tensor_parallel_sizes(self.model, choices.policy_arguments(self.job))
+        for size in sizes or tensor_parallel_sizes(self.model):  # a check explains the refusal
             if size > self._node_gpus or size.bit_count() > 1:
                 continue
             yield size
@@ -201,9 +214,10 @@ class Search:
                 return
 
     def _step_s(self, job: Resolved, plan: JobPlan) -> float:
-        if not (
-            self.model and self.gpu_bytes and (time := step_time(job, self.model, self.gpu_bytes))
-        ):
+        time, node_gpus = None, max(len(host.gpus) for host in self.hosts)
+        if self.model and self.gpu_bytes:
+            time = step_time(job, self.model, self.gpu_bytes, node_gpus=node_gpus)
+        if time is None:
             return sum(1 / ranks for ranks in plan.active_ranks.values() if ranks)  # an even split
         stages = time.generation_s, time.training_s
         return sum(stages) if job.sections.rl.mode == "sync" else max(stages)
@@ -224,8 +238,8 @@ class Search:
             if host.memory_bytes
         )
 
-    def _with_micro_batch(self, chosen: Candidate) -> Resolved:
-        job, plan, rl = chosen.job, chosen.plan, chosen.job.sections.rl
+    def _with_micro_batch(self, job: Resolved, plan: JobPlan) -> Resolved:
+        rl = job.sections.rl
         if not (self.model and self.gpu_bytes and plan.trains):
             return job
         if job.get(CONTEXT_DEGREE) > 1:  # more rows would take the memory that it is meant to save
@@ -259,5 +273,6 @@ def _preferred(candidates: Sequence[Candidate]) -> Candidate:
 
     top = max(map(before_speed, candidates))
     equals = [each for each in candidates if before_speed(each) == top]
+    equals = [each for each in equals if each.is_earlier] or equals
     limit_s = SLACK * min(each.step_s for each in equals) + SLACK_S
     return max((each for each in equals if each.step_s <= limit_s), key=after_speed)
