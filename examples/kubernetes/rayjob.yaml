@@ -6,7 +6,11 @@
 # starts in its place takes the roles that found no room. If the head is lost or the job fails,
 # KubeRay retries on a new cluster, which resumes from the run folder.
 #
-# This has not run on Kubernetes. The tests parse it, plan its job and run its preStop hook.
+# The workers ask for RDMA devices. If your nodes have none, delete the lines that end in "RDMA",
+# and --weights.ucx_devices.
+#
+# This has not run on Kubernetes or over RDMA. The tests parse it, plan its job and run its
+# preStop hook.
 apiVersion: ray.io/v1
 kind: RayJob
 metadata:
@@ -20,6 +24,7 @@ spec:
     --fault_tolerance.replica_groups=2
     --fault_tolerance.ranks_per_group=3
     --rollout.engines=6
+    --weights.ucx_devices=rdma
     --cluster.launcher=ray
     --cluster.expected_nodes=5
     --cluster.join_timeout_s=600
@@ -84,9 +89,11 @@ spec:
                 image: *image
                 workingDir: /runs
                 env: *env
+                securityContext: {capabilities: {add: [IPC_LOCK]}}   # to lock memory for RDMA
                 resources:
                   limits:          # `torchtitan check --nodes 4 --gpus 4` estimates the memory
                     nvidia.com/gpu: 4
+                    rdma/hca_shared_devices_a: 1   # as your device plugin names it, for RDMA
                     cpu: 32
                     memory: 256Gi  # /dev/shm counts too
                 volumeMounts:
@@ -95,4 +102,4 @@ spec:
             volumes:
               - *runs
               - name: shm
-                emptyDir: {medium: Memory, sizeLimit: 64Gi}
+                emptyDir: {medium: Memory, sizeLimit: 64Gi}   # up to three versions of the weights

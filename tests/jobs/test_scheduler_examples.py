@@ -17,6 +17,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.planning.cluster_placement import single_points_of_failure, spread
 from torchtitan_rl_ft.planning.job_plan import Host, JobPlan
 from torchtitan_rl_ft.planning.shared_memory import shared_memory_bytes
+from torchtitan_rl_ft.planning.step_time import allows_rdma
 from torchtitan_rl_ft.preflight.checks import check
 from torchtitan_rl_ft.run_folder import RoleAddress, RunFolder
 
@@ -264,6 +265,15 @@ def test_the_rayjob_resumes_on_shared_storage_and_has_room_for_its_recipe():
     assert_survives_any_node(job, [0] + [gpus(worker["containers"][0])] * group["replicas"])
     shm = int(worker["volumes"][1]["emptyDir"]["sizeLimit"].removesuffix("Gi")) << 30
     assert shm > shared_memory_bytes(job, 8.2e9, on_cpu=False)
+
+
+def test_the_rayjobs_workers_can_use_rdma():
+    spec = yaml.safe_load((EXAMPLES / "kubernetes" / "rayjob.yaml").read_text())["spec"]
+    assert allows_rdma(checked(["--job.config_file", *spec["entrypoint"].split()[2:]]))
+    (group,) = spec["rayClusterSpec"]["workerGroupSpecs"]
+    (worker,) = group["template"]["spec"]["containers"]
+    assert any(name.startswith("rdma/") for name in worker["resources"]["limits"])
+    assert worker["securityContext"]["capabilities"]["add"] == ["IPC_LOCK"]
 
 
 def test_the_rayjobs_hook_signals_the_supervisor_of_its_own_pod_and_waits(tmp_path):
