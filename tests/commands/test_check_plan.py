@@ -90,6 +90,21 @@ def test_the_moe_recipe_fits_eight_hosts_and_needs_its_ranks(capsys):
     assert "trainer-0 does not fit" in check(capsys, *argv, *fewer)
 
 
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    ("recipe", "nodes", "details"),
+    [
+        ("qwen3_32b_math.toml", 8, ["32,762,123,264 parameters"]),
+        ("qwen3_235b_a22b_math.toml", 32, ["235,093,634,560", "8 attention groups", "by RDMA"]),
+    ],
+)
+def test_the_large_recipes_fit_their_clusters(capsys, recipe, nodes, details):
+    said = check(capsys, recipe, f"--nodes={nodes}", "--gpus=8", "--gpu-memory-gb=80")
+    assert f"uses {8 * nodes} of {8 * nodes} GPUs" in said and "gets reward 1" in said
+    assert not re.search("not fit|barely fits|idle|cannot lose", said)
+    assert all(detail in said for detail in details)
+
+
 def test_the_lora_recipe_would_not_fit_without_lora(capsys):
     argv = ["qwen3_4b_lora_1gpu.toml", *LOCAL_DATA, "--gpus=1", "--gpu-memory-gb=24"]
     assert "trainer-0 does not fit" in check(capsys, *argv, "--lora.rank=0")

@@ -22,7 +22,9 @@ from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.export import writer
 from torchtitan_rl_ft.host import gpus
+from torchtitan_rl_ft.planning.engine_sharding import Sharding
 from torchtitan_rl_ft.planning.job_plan import Host, JobPlan
+from torchtitan_rl_ft.planning.placement import engine_arguments
 from torchtitan_rl_ft.preflight import checks
 from torchtitan_rl_ft.preflight.auto_layout import Planner
 from torchtitan_rl_ft.preflight.inputs import opened
@@ -64,6 +66,8 @@ def test_every_recipe_fits_this_host(started, file, count):
         assert not checks.check(job).problems
     plan = JobPlan.of(job.sections)
     assert not (plan.trains or plan.on_cluster) and plan.devices_needed == max(1, count)
+    (engines,) = plan.policy_engines
+    assert Sharding.of(engine_arguments(job.sections.rollout, engines.group)) == Sharding()
 
 
 def test_it_shares_no_service_with_the_job(started, tmp_path, capsys):
