@@ -15,7 +15,7 @@ from torchtitan_rl_ft.planning.host_copies import CopyUses
 from torchtitan_rl_ft.planning.job_plan import Host, JobPlan, RoleSet
 from torchtitan_rl_ft.planning.memory import Memory
 from torchtitan_rl_ft.planning.model_sizes import size_of
-from torchtitan_rl_ft.planning.shared_memory import shared_memory_bytes
+from torchtitan_rl_ft.planning.shared_memory import part_held, shared_memory_bytes
 
 OTHER_ROLES = Memory(host={"processes": 512 << 20})
 """The supervisor, lighthouse, serving and rollout, without what the user's rewards load."""
@@ -71,8 +71,8 @@ def loads(
                 devices, part = ranks // len(nodes), whole.part(len(nodes)) if whole else None
                 gpus = plan.gpus.get(name, host.gpus[:devices])
                 own.append(Load(name, part, devices=devices, gpus=gpus))
-        if plan.on_cluster and own and shared:
-            own.append(Load("weight server", shared_bytes=shared))
+        if plan.on_cluster and (held := round(shared * part_held(plan, host.name))):
+            own.append(Load("weight server", shared_bytes=held))
         if model and host.head:
             own.append(Load("other roles", OTHER_ROLES, 0 if plan.on_cluster else shared))
         ranks = sum(load.devices for load in own if load.name in plan.trainers.names)
@@ -100,7 +100,7 @@ def _optional_copies(job: Resolved, nbytes: int, host: Host, others: list[Load])
 
 
 def shared_bytes(job: Resolved, model: ModelSize, on_gpu: bool) -> int:
-    """The versions that the weight servers of one host hold."""
+    """The versions that the weight servers of a host with engines hold."""
     if not JobPlan.of(job.sections).publishes_to_memory:
         return 0
     return shared_memory_bytes(job, model.published, on_cpu=not on_gpu)

@@ -11,6 +11,7 @@ from torchtitan_rl_ft.config.derived.published import (
 )
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.planning.placement import engine_arguments
 
 VERSIONS_HELD = 2
@@ -31,6 +32,23 @@ def published_dtype(resolved: Resolved, on_cpu: bool) -> str:
 
 
 def shared_memory_bytes(resolved: Resolved, parameters: int, on_cpu: bool) -> int:
-    """What the weight servers of one host need for a model with so many parameters."""
+    """What the weight servers of a host with engines need, for a model of so many parameters."""
     version = parameters * ITEM_BYTES[published_dtype(resolved, on_cpu)]
     return resolved.sections.weights.holders * VERSIONS_HELD * version
+
+
+def part_held(plan: JobPlan, node: str) -> float:
+    """The part of each version that a node of a placed `plan` holds when the job starts.
+
+    Engines of the policy need all of it. Elsewhere the files are sparse, and hold only what the
+    node's trainer ranks write. A group's ranks write equal parts, and groups reuse each other's
+    files.
+    """
+    written = 0.0
+    for roles in plan.with_devices:
+        for nodes in (plan.nodes.get(name, ()) for name in roles.names):
+            if node in nodes and roles.group is None:
+                written += 1 / len(nodes)
+            elif node in nodes and roles.group and takes_versions(roles.group):
+                return 1.0
+    return min(1.0, written)

@@ -11,14 +11,19 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from torchtitan_rl_ft.concurrency.repeats import Once
-from torchtitan_rl_ft.config.derived.model_folder import model_folder
-from torchtitan_rl_ft.config.derived.session_identity import identify
 from torchtitan_rl_ft.config.errors import ConfigError, counted, listed
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.environment import host_problem
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.planning.job_plan import JobPlan, Nodes
-from torchtitan_rl_ft.preflight import bad_nodes, host_check, node_facts, reachability, storage
+from torchtitan_rl_ft.preflight import (
+    bad_nodes,
+    host_check,
+    node_facts,
+    reachability,
+    storage,
+    weight_nodes,
+)
 from torchtitan_rl_ft.preflight.auto_layout import Planner
 from torchtitan_rl_ft.preflight.connection import require_extra
 from torchtitan_rl_ft.preflight.findings import Finding
@@ -35,8 +40,6 @@ from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
 from torchtitan_rl_ft.supervisor.launchers.ray_launcher import ACTOR_START_S
 from torchtitan_rl_ft.supervisor.launchers.remote import Actor
-from torchtitan_rl_ft.weights.manifest import stored_parameters
-from torchtitan_rl_ft.weights.transports.node_check import NodeCheck, node_problem
 
 POLL_S = 1.0
 MAX_NODES = 1024
@@ -225,11 +228,11 @@ class Surveyor:
         needs_tools = JobPlan.of(resolved.sections).count("engine") and rollout.engine_python
         if needs_tools and (problem := await ask_all(probes, host_problem, rollout.engine_python)):
             return problem
-        parameters = stored_parameters(model_folder(resolved))
-        if (check := NodeCheck.of(resolved, parameters, identify(resolved).id)) is None:
+        if layout.plan is None:  # the check of the room refuses the job
             return None
-        found = await asyncio.gather(*(p.call(node_problem, check, p.node.address) for p in probes))
-        return first_problem(zip((probe.node.name for probe in probes), found, strict=True))
+        report = await weight_nodes.report(resolved, layout.plan, probes)
+        survey.warnings += report.warnings
+        return next(iter(report.problems), None)
 
     async def _try_gpus(self, survey: Survey, probes: Sequence[NodeProbe]) -> str | None:
         sections, extra_s = self._resolved.sections, host_check.GPU_CHECK_S
