@@ -154,6 +154,11 @@ class RunFolder:
         return self.path / ".control"
 
     @property
+    def uploading(self) -> Path:
+        """Is touched while the job's last upload advances, so that `torchtitan stop` waits."""
+        return self.path / ".uploading"
+
+    @property
     def inputs(self) -> Path:
         """Private to the user, and never part of a mirror."""
         return self.path / "inputs"

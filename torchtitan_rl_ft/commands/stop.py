@@ -83,13 +83,14 @@ def _stop_job(target: CommandTarget) -> tuple[list[str], list[ProcessId]]:
         (signal.SIGKILL, HURRY_S),
     ):
         process.kill(supervisor, signum)
-        end, beats = time.monotonic() + limit_s, 0
+        end, beats, uploaded = time.monotonic() + limit_s, 0, _upload_sign(folder)
         while time.monotonic() < end:
             if not supervisor.alive():
                 return [f"ended the job (process {supervisor.pid})"], []
             if saves and folder is not None:
                 before, beats = beats, _beats_to_a_save(folder, time.monotonic() - began_s)
-                if beats > before:
+                earlier, uploaded = uploaded, _upload_sign(folder)
+                if beats > before or uploaded != earlier:
                     end = time.monotonic() + limit_s
             time.sleep(0.05)
     return [], [supervisor]
@@ -100,6 +101,14 @@ def _beats_to_a_save(folder: RunFolder, waited_s: float) -> int:
     phases = SAVING | {"starting", "warm_up", "attach"} if waited_s < RESTART_S else SAVING
     found = all_records(folder.phases)
     return sum(r.beats for r in found if r.rank.isdigit() and r.phase in phases)
+
+
+def _upload_sign(folder: RunFolder | None) -> int:
+    """A number that changes while the job's last upload advances."""
+    try:
+        return folder.uploading.stat().st_mtime_ns if folder else 0
+    except OSError:
+        return 0
 
 
 def _supervisor(target: CommandTarget) -> ProcessId | None:

@@ -60,8 +60,9 @@ class CommandTarget:
 
 
 def _end_of(job: Resolved) -> tuple[float, signal.Signals, float]:
-    """How long the job may take to clean up, the signal that ends it, and how long it may upload.
-    SIGTERM is preferred, because shells start background jobs with SIGINT ignored."""
+    """How long the job may take to clean up, the signal that ends it, and how long it may upload
+    without progress. SIGTERM is preferred, because shells start background jobs with SIGINT
+    ignored."""
     graceful = job.sections.recovery.exit_signal_handler  # such a job always handles SIGINT
     end_signal = signal.SIGINT if graceful else signal.SIGTERM
     uploads = graceful and job.get("checkpoint.mirror")

@@ -62,6 +62,7 @@ class GracefulExit:
 
         self._task: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
+        self._closed = False
 
     @property
     def asked(self) -> bool:
@@ -91,6 +92,8 @@ class GracefulExit:
 
     def _begin(self, name: str, give_up: Callable[[str], None]) -> None:
         self._asked_mono_s = time.monotonic()
+        if self._closed:  # no step is left to wait for, and a limit would end the last upload
+            return
         self._task = asyncio.create_task(self._keep_asking(f"{name} to the supervisor"))
         self._wait_for_boundary(give_up)
 
@@ -119,6 +122,7 @@ class GracefulExit:
             await asyncio.sleep(ASK_AGAIN_S)
 
     async def close(self) -> None:
+        self._closed = True
         if self._timer is not None:
             self._timer.cancel()
         await cancel_and_wait(self._task)

@@ -1,6 +1,7 @@
 """Keeps a copy of a run in `checkpoint.mirror`, from which another machine continues it.
 
 store.py        requests to an fsspec file system, each with a time limit
+progress.py     whether an upload advances
 manifest.py     the stored format
 lineage.py      whether a mirror is this folder's, and which of the two is further on
 recipe.py       whether a job is the same experiment

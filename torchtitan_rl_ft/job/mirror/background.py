@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import threading
 import time
 from collections.abc import Awaitable, Callable
@@ -28,8 +29,11 @@ from torchtitan_rl_ft.supervisor.outcome import JobOutcome
 
 POLL_S = 1.0
 MAX_RETRY_S = 30.0
+LIMIT = "recovery.mirror_timeout_s"
 LOOK_AGAIN_S = 300.0
 """Without a new checkpoint, a rewind or the loss of the mirror is noticed after this time."""
+
+Wait = Callable[[Callable[[], bool], float], Awaitable[None]]
 
 
 class BackgroundMirror:
@@ -44,26 +48,22 @@ class BackgroundMirror:
         self._thread = threading.Thread(target=self._run, name=KEY, daemon=True)
         self._thread.start()
 
-    async def finish(
-        self, outcome: JobOutcome, wait: Callable[[Callable[[], bool], float], Awaitable[None]]
-    ) -> JobOutcome:
+    async def finish(self, outcome: JobOutcome, wait: Wait) -> JobOutcome:
         """Upload what the roles have left. `wait(done, limit_s)` may return early, at a signal.
 
         A complete run does not exit with 0 without its upload, because its host may then be given
         up.
         """
-        limit_s = self._job.sections.recovery.mirror_timeout_s
+        ended_by = ""
         uploads = outcome.planned or outcome.exit_code != ExitCode.INTERRUPTED
         if pause.cause() and outcome.exit_code != ExitCode.DONE:
             self._problem = "the run's storage has failed"
         elif uploads:
-            self._emit("wait", f"waiting up to {limit_s:g} s for the last upload")
             self._retries = outcome.planned or outcome.exit_code in COMPLETE
-            self._ending = Ending(self._redact(outcome.cause), int(outcome.exit_code))
-            self._wake.set()
-            await wait(lambda: not self._thread.is_alive(), limit_s)
+            ending = Ending(self._redact(outcome.cause), int(outcome.exit_code))
+            ended_by = await self._upload_last(ending, wait)
         if uploads and not self._finished:
-            why = self._problem or "a signal or recovery.mirror_timeout_s has ended the wait"
+            why = self._problem or ended_by
             self._emit("fail", cause := f"the last upload is unfinished: {why}")
             if outcome.exit_code == ExitCode.DONE:
                 code = ExitCode.FAILED if self._refused else ExitCode.REQUEUE
@@ -73,6 +73,38 @@ class BackgroundMirror:
         self._wake.set()
         await asyncio.to_thread(self._thread.join, RELEASE_S)
         return outcome
+
+    async def _upload_last(self, ending: Ending, wait: Wait) -> str:
+        """Wait while the upload advances. A limit that the user has set is for all of it instead.
+        Returns why the wait has ended, in case the upload is unfinished."""
+        limit_s, is_total = self._job.get(LIMIT), self._job.is_set(LIMIT)
+        progress, sign = self._uploader.store.progress, self._job.run_folder.uploading
+        how_long = f"up to {limit_s:g} s" if is_total else "as long as it advances"
+        self._emit("wait", f"waiting for the last upload, for {how_long}")
+        progress.restart()
+        began_s = shown_s = progress.advanced_s
+
+        def expired() -> bool:
+            return time.monotonic() - (began_s if is_total else progress.advanced_s) >= limit_s
+
+        def done() -> bool:
+            nonlocal shown_s
+            if progress.advanced_s >= shown_s + POLL_S:
+                shown_s = progress.advanced_s
+                with contextlib.suppress(OSError):
+                    sign.touch()
+            return not self._thread.is_alive() or expired()
+
+        self._ending = ending
+        self._wake.set()
+        await wait(done, math.inf)
+        with contextlib.suppress(OSError):
+            sign.unlink()
+        if not expired():
+            return "a signal has ended the wait"
+        if is_total:
+            return f"it takes longer than {LIMIT} = {limit_s:g}, which you can raise or remove"
+        return f"it has not advanced for {limit_s:g} s"
 
     def _run(self) -> None:
         seen, tried, due_s, retry_s = set(), None, 0.0, 0.0
@@ -106,6 +138,8 @@ class BackgroundMirror:
     def _update(self, ending: Ending | None, saved: set[Path]) -> bool:
         """Raises Interrupted when the job ends, or when a newer checkpoint should go first."""
         began_s = time.monotonic()
+        if self._ending is None:  # only the last upload's counts are needed
+            self._uploader.store.progress.restart()
 
         def begins(step: int) -> None:
             if not self._problem:

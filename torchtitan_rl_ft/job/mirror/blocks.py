@@ -47,8 +47,9 @@ class Blocks:
                 yield from map(block_name, entry.blocks)
                 continue
             missing = 0
-            for data in source.blocks():
+            for number, data in enumerate(source.blocks()):
                 self._store.check()
+                self._store.progress.note("compare", source.path, number)
                 yield (name := block_name(digest(data)))
                 if (missing := missing + (name not in self.stored)) > PARALLEL:
                     break
@@ -95,6 +96,8 @@ class Blocks:
                 sha256.update(data)
             entry.size += len(data)
             entry.blocks.append(digest(data))
+            # `send` reads only a few blocks ahead, so this also shows that the store takes them.
+            self._store.progress.note("read", source.path, len(entry.blocks))
             yield block_name(entry.blocks[-1]), data
         if not sha256.hexdigest().startswith(source.sha256):
             self.damaged.update(map(str, source.path.parents))

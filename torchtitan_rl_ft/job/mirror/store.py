@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import posixpath
 import threading
@@ -20,6 +21,7 @@ from torchtitan_rl_ft.config.derived.mirror import KEY, scheme_of
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.files import fsync_dir
+from torchtitan_rl_ft.job.mirror.progress import Progress
 from torchtitan_rl_ft.reports.redaction import Redactor
 
 T = TypeVar("T")
@@ -79,6 +81,7 @@ class Store:
         self.url, self._scheme = url, scheme_of(url) or "file"
         self._threads = threading.Semaphore(MAX_THREADS)
         self._large: _Transfer | None = None
+        self.progress = Progress()
         try:
             fsspec.get_filesystem_class(self._scheme)
         except (ImportError, ValueError) as e:
@@ -190,10 +193,13 @@ class Store:
     def _put(self, transfer: _Transfer, file: BinaryIO) -> None:
         from fsspec.callbacks import Callback
 
+        numbers = itertools.count()
+
         def moved(*_: object) -> None:
             if transfer is not self._large:
                 raise Interrupted
             transfer.moved_s = time.monotonic()
+            self.progress.note("put", transfer.name, next(numbers))
 
         def parts() -> Iterator[bytes]:
             for start in range(0, size, PART_BYTES):

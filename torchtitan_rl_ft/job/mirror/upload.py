@@ -233,5 +233,6 @@ class Uploader:
         for start in range(0, len(names), REMOVED_AT_ONCE):
             self.claim.require()
             self.store.remove(names[start : start + REMOVED_AT_ONCE])
+            self.store.progress.note("remove", len(names) - start)
         for name in names:
             self._blocks.stored.pop(name, None)
