@@ -29,6 +29,7 @@ spec:
     --cluster.expected_nodes=5
     --cluster.join_timeout_s=600
     --recovery.exit_signal_handler
+    --recovery.exit_notice_s=960
     --recovery.auto_continue_train
     --rollout.retain_ttl=0
   rayClusterSpec:

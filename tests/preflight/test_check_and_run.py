@@ -216,6 +216,13 @@ def test_check_names_what_run_refuses(scene, check, run, change, keys, words, co
     assert named == refused
 
 
+def test_both_warn_of_a_notice_that_is_too_short(check, capsys):
+    keys = NEW, "--recovery.exit_signal_handler", "--recovery.exit_notice_s=1e-6"
+    (warned,) = re.findall("warning: after SIGTERM, .*", check(*keys)[1])
+    assert cli.main(["run", *FIRST.job[1:], *keys]) == 0
+    assert warned in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("folder", ["job.toml", "job.toml/run"])
 def test_a_file_in_place_of_the_run_folder(check, run, folder):
     (named,), _ = check(key := f"--job.dump_folder={folder}")

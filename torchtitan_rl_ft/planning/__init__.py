@@ -22,6 +22,7 @@ layout/               chooses the numbers and ranks of roles, for job.layout = "
 model_sizes.py        the models' dimensions, from which the estimates start
 memory.py             one trainer rank; also shared_memory.py, disk.py
 engine_memory.py      one engine; both return the Memory of footprint.py
+save_time.py          how long a checkpoint takes to write and to upload
 estimates.py          what each role takes of each host
 step_time.py          the time of a step, with training_time.py and the speeds of rates.py
 fit.py, text.py       what does not fit; the plan as a table

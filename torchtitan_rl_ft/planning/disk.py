@@ -58,7 +58,7 @@ def disk_uses(job: Resolved, model: ModelSize) -> Iterator[DiskUse]:
 
 def _checkpoints(job: Resolved, model: ModelSize) -> DiskUse:
     """The oldest is removed only after the newest is complete."""
-    folder, ft = job.run_folder.path / job.get("checkpoint.folder"), job.sections.fault_tolerance
+    folder = job.run_folder.path / job.get("checkpoint.folder")
     steps, interval = job.get("training.steps"), job.get("checkpoint.interval")
     keep, recovery = job.get("checkpoint.keep_latest_k"), job.sections.recovery
     names = (path.parent.name.split("-")[1] for path in folder.glob(f"step-*/{CHECKPOINT_MARKER}"))
@@ -78,18 +78,24 @@ def _checkpoints(job: Resolved, model: ModelSize) -> DiskUse:
     if job.get("checkpoint.mirror"):  # a slow upload keeps one that would have been removed
         count = min(count, before_last) + 1
 
+    smallest, usual = checkpoint_bytes(job, model)
+    most = count * usual
+    if job.get("checkpoint.last_save_in_hf"):
+        most += model.published * ITEM_BYTES[job.get("checkpoint.export_dtype")]
+    return DiskUse("checkpoints", folder, most, fewest * smallest)
+
+
+def checkpoint_bytes(job: Resolved, model: ModelSize) -> tuple[int, int]:
+    """The least and the most that one checkpoint takes."""
     trained = model.adapter or model.parameters
     weight = 4 if model.adapter else ITEM_BYTES[job.get("training.dtype")]
     moment = 2 if job.get("optimizer.implementation") == "fused_opt_states_bf16" else weight
-    moments = 2 * moment * recovery.save_optimizer
+    moments = 2 * moment * job.sections.recovery.save_optimizer
     all_adam = job.get("optimizer.name") in ("Adam", "AdamW") and not job.get(
         "optimizer.param_groups"
     )
-    most = count * trained * (weight + moments + weight * (ft.semi_sync_method == "diloco"))
-    if job.get("checkpoint.last_save_in_hf"):
-        most += model.published * ITEM_BYTES[job.get("checkpoint.export_dtype")]
-    least = fewest * trained * (weight + moments * all_adam)
-    return DiskUse("checkpoints", folder, most, least)
+    outer = weight * (job.sections.fault_tolerance.semi_sync_method == "diloco")
+    return trained * (weight + moments * all_adam), trained * (weight + moments + outer)
 
 
 def _response_bytes(job: Resolved, has_images: bool) -> int:

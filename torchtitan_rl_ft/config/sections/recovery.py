@@ -120,6 +120,12 @@ class RecoverySection:
     scheduler to requeue the job (docs/reference/schedulers.md). Ctrl-C and `torchtitan stop` then
     save too, and the job exits with 130. False: all three stop the job without a save."""
 
+    exit_notice_s: Annotated[
+        float | None, POSITIVE_OR_NONE, Unused(when("recovery.exit_signal_handler", False))
+    ] = None
+    """Seconds between your scheduler's SIGTERM and its SIGKILL. `check` and `run` warn if a save
+    and its upload are estimated to take longer. None: unknown."""
+
     exit_duration_in_mins: Annotated[float | None, POSITIVE_OR_NONE] = None
     """After this many minutes, save at the next step boundary and exit with code 75. None: no
     limit."""
@@ -128,7 +134,8 @@ class RecoverySection:
     """Save and exit with code 75 after every step that is a multiple of this. None: never."""
 
     mirror_timeout_s: Annotated[PositiveFloat, Unused(when("checkpoint.mirror", ""))] = 900.0
-    """How long the end of a job waits for its last upload to checkpoint.mirror."""
+    """How long the end of a job waits for its last upload to checkpoint.mirror. If you do not set
+    it, only the time since the upload last advanced counts."""
 
     adlr_autoresume: Annotated[bool, Alias("autoresume")] = False
     """Check periodically for autoresume_file. If it exists, save and exit with code 75."""
