@@ -210,7 +210,6 @@ class RunFolder:
 
     @property
     def adapters(self) -> Path:
-        """Where releases up to 0.4.0 stored the newest LoRA adapters."""
         return self.path / "adapters"
 
     @property

@@ -7,7 +7,6 @@ from peft_models import load, make_adapter
 from trainer_run import TrainerRun
 from weight_distance import load_weights, share_of_update
 
-from torchtitan_rl_ft.export.checkpoint import export_checkpoint
 from torchtitan_rl_ft.models.peft import peft_key
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
 
@@ -40,13 +39,8 @@ def published(folder, step=STEPS):
     return load_weights(path)
 
 
-def saved_adapter(run):
-    assert export_checkpoint(run.run.path, run.run.path / "out", adapter=True) == STEPS
-    return load_weights(run.run.path / "out")
-
-
 def assert_publishes_base_plus_adapter(run, model, dtype=torch.float32):
-    adapter, merged = saved_adapter(run), published(run.run.weights)
+    adapter, merged = published(run.run.adapters), published(run.run.weights)
     for name, weight in load_weights(model).items():
         keys = [peft_key(name.replace(".weight", f".lora_{x}")) for x in "AB"]
         if keys[0] in adapter:
@@ -82,6 +76,7 @@ def alone(tmp_path_factory, model):
 def test_only_the_adapter_is_trained_and_saved(alone, model):
     assert_publishes_base_plus_adapter(alone, model)
     assert [row["kl/mean"] > 0 for row in alone.metrics()] == [False, True, True]
+    assert len(list(alone.run.adapters.iterdir())) == 3
     (index,) = alone.run.path.glob("checkpoint/step-*/.metadata")
     assert b"lora_A" in index.read_bytes() and b"layers." not in index.read_bytes()
     saved = load_weights(alone.run.path / f"checkpoint/hf-step-{STEPS}")
@@ -135,7 +130,7 @@ def test_a_bfloat16_base_has_a_float32_adapter(tmp_path, model):
     keys = dict.fromkeys(["training__dtype", "training__mixed_precision_param"], "bfloat16")
     run = train(tmp_path, model, **keys)
     assert_publishes_base_plus_adapter(run, model, torch.bfloat16)
-    assert all((t != t.bfloat16()).any() for t in saved_adapter(run).values())
+    assert all((t != t.bfloat16()).any() for t in published(run.run.adapters).values())
 
 
 def test_the_default_base_under_bfloat16_gives_the_bits_of_a_float32_base(tmp_path, model):

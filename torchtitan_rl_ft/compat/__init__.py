@@ -5,6 +5,7 @@ The releases are commits 5b6c6ea and 1501a2d (both 0.1.0), 41bc0ae (0.2.0) and 9
 
     adapter              for                                                       needed by
     holders/             users' processes that offer or fetch weights over HTTP    5b6c6ea, 41bc0ae
+    stored_adapters.py   programs that read the run folder's `adapters/`           41bc0ae
     released_logs.py     event logs that state some fields only in a sentence      5b6c6ea
     released_recipes.py  runs and command lines of the two math recipes            all
 

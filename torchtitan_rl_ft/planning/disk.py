@@ -52,6 +52,8 @@ def disk_uses(job: Resolved, model: ModelSize) -> Iterator[DiskUse]:
     published = published_dtype(job, on_cpu=not on_gpus(job.values))
     on_disk = 0 if plan.publishes_to_memory else VERSIONS_HELD
     yield DiskUse("versions", run.weights, on_disk * model.published * ITEM_BYTES[published])
+    if model.adapter:
+        yield DiskUse("adapters", run.adapters, (VERSIONS_HELD + 1) * 4 * model.adapter)
     yield DiskUse("batches", run.journal, _batch_bytes(job, saves))
     yield DiskUse("responses", run.responses, _response_bytes(job, bool(model.image_bytes)))
 

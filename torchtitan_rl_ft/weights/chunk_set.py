@@ -10,7 +10,7 @@ import numpy as np
 class ChunkSet(Set[int]):
     """An immutable set of chunk indices, stored as the bits of one integer.
 
-    A large version has 200,000 chunks, and serving compares the sets of all nodes before each
+    A large version has 160,000 chunks, and serving compares the sets of all nodes before each
     transfer. That takes microseconds with bits, and milliseconds for each pair of Python's sets.
     """
 

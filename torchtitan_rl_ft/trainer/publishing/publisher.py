@@ -8,6 +8,7 @@ write copies for the engines on their own nodes.
 from __future__ import annotations
 
 import functools
+import logging
 import os
 import socket
 from collections.abc import Callable
@@ -17,11 +18,13 @@ from typing import Any, Literal
 
 import torch
 
+from torchtitan_rl_ft.compat.stored_adapters import store_published
 from torchtitan_rl_ft.config.derived.published import narrowed
 from torchtitan_rl_ft.export.merging import Factors
 from torchtitan_rl_ft.liveness.epochs import EPOCH_ENV
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.storage.pause import patiently
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.lora import Adapter, without_adapter
 from torchtitan_rl_ft.trainer.process import preemption
@@ -33,6 +36,8 @@ from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.carried import carried_tensors
 from torchtitan_rl_ft.weights.publisher import Merge, image_of, publish
 from torchtitan_rl_ft.weights.scattered import Scattered
+
+logger = logging.getLogger(__name__)
 
 Tensors = dict[str, torch.Tensor]
 
@@ -61,6 +66,8 @@ class PublishSettings:
     replica_id: int
     sync: bool
     trained: str | None = None
+    keeps_adapters: bool = False
+    """Whether each version's LoRA adapter is also stored in the run folder."""
 
 
 class PolicyPublisher:
@@ -133,10 +140,23 @@ class PolicyPublisher:
     def _write(self, version: Version, on_progress: Callable[[], None]) -> dict[str, Any]:
         """Returns the arguments of `Announcer.announce`."""
         dtype, tensors = self._dtype(), self._weights.tensors()
-        merge = _merging(self._lora.factors(), dtype) if self._lora is not None else None
+        factors = self._lora.factors() if self._lora is not None else None
+        merge = _merging(factors, dtype) if factors else None
         in_memory = self._settings.transport == "nixl"
         fields = self._upload(version, tensors, dtype, merge) if in_memory else None
-        return fields or self._write_folder(version, tensors, dtype, merge, on_progress)
+        fields = fields or self._write_folder(version, tensors, dtype, merge, on_progress)
+        if factors and self._settings.keeps_adapters:
+            ask_slowly(self._link, lambda: self._store_adapter(version, factors), on_progress)
+        return fields
+
+    def _store_adapter(self, version: Version, factors: Factors) -> None:
+        try:
+            patiently(
+                self._run.adapters,
+                lambda: store_published(self._run, version, factors.in_peft_format()),
+            )
+        except OSError as e:  # the job does not need it
+            logger.warning("the adapter of step %d was not stored: %s", version.step, e)
 
     def _upload(
         self, version: Version, tensors: Tensors, dtype: torch.dtype | None, merge: Merge | None

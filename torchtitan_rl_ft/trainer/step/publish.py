@@ -80,13 +80,15 @@ def build_transport(
     lora: Adapter | None,
 ) -> PolicyPublisher:
     """`sync`: whether the next batch needs the new policy."""
+    job = Resolved.read(run.path)
     settings = PublishSettings(
         transport=rollout.weight_transport,
         assets=assets,
         buffer_bytes=rollout.publish_buffer_mb * 2**20,
         replica_id=replica_id,
         sync=sync,
-        trained=trained_dtype(Resolved.read(run.path)),
+        trained=trained_dtype(job),
+        keeps_adapters=job.sections.export.final or job.sections.export.best,
     )
     serving = role_client(run, "serving", fail_with_job=True)
     return PolicyPublisher(settings, weights, serving, link, run, after_write, lora)

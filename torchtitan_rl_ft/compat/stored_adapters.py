@@ -1,0 +1,26 @@
+"""Keeps the newest LoRA adapters in `RUN/adapters/`, where releases have documented them. The job
+itself does not read them."""
+
+from __future__ import annotations
+
+import shutil
+
+from torchtitan_rl_ft.export.writer import Weights, write_weights
+from torchtitan_rl_ft.files import replacing_folder
+from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS
+from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.version import Version
+
+EARLIER_KEPT = 2
+
+
+def store_published(run: RunFolder, version: Version, adapter: Weights) -> None:
+    """Raises ExportError, OSError."""
+    with replacing_folder(run.adapters / f"step-{version.step}-{version.history_id[:8]}") as folder:
+        write_weights(folder / ADAPTER_WEIGHTS, adapter, "float32")
+    # Only earlier steps, so that a group that wakes up late does not remove newer ones.
+    steps = {path: int(path.name.split("-")[1]) for path in run.adapters.glob("*step-*-*")}
+    earlier = sorted({step for step in steps.values() if step < version.step})
+    for path, step in steps.items():
+        if step in earlier[:-EARLIER_KEPT]:
+            shutil.rmtree(path, ignore_errors=True)
