@@ -24,6 +24,8 @@ from null_gpu.trace import GIB, Case, Trace, trace
 LORA = "--lora.rank=16 --rollout.max_prompt_tokens=512 --rollout.max_response_tokens=512"
 IMAGES = "qwen2_5_vl_3b_lora_1gpu.toml"
 RECIPES = {
+    "qwen3_235b_a22b_math.toml": "qwen3-235b-a22b 8 80",
+    "qwen3_32b_math.toml": "qwen3-32b 8 80",
     "qwen3_30b_a3b_math.toml": "qwen3-30b-a3b 8 80",
     "qwen3_8b_math.toml": "qwen3-8b 8 80",
     "qwen3_4b_lora_1gpu.toml": "qwen3-4b 1 24",
