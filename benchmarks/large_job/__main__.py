@@ -8,6 +8,8 @@ Control work is measured, as CPU time. A trainer's first rank, serving and 24 we
 their real code on the real manifest, but no weights move (real_size/large/sparse_server.py). The
 parts are added up, although some would overlap on a cluster. The time to move the weights is
 calculated from real_size/large/rates.py. "Before" needs a clone with the history.
+
+`--part export` measures instead which hosts of a real job move the bytes of its export.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from typing import Any
 
 from benchmarks import ROOT
 from benchmarks.real_size.large import model, rates
-from benchmarks.report import Aim, finish, options
+from benchmarks.report import Aim, finish, options, run_part
 
 from torchtitan_rl_ft.planning.shared_memory import VERSIONS_HELD
 from torchtitan_rl_ft.weights.manifest import HASH_THREADS
@@ -66,10 +68,12 @@ def parts_of(found: dict[str, Any], ports: int) -> dict[str, dict[str, float]]:
 
 
 def main() -> int:
-    args = options(__doc__, quick="fewer updates, and none to warm up before").parse_args()
+    parser = options(__doc__, quick="fewer updates, and none to warm up before")
+    run_part(parser, {"export": "large_job.export"})
+    args = parser.parse_args()
     found = {
         "before": control_work_before(0 if args.quick else 1),
-        "after": control_work(ROOT, 2, 3 if args.quick else 6),
+        "after": control_work(ROOT, 2, 2 if args.quick else 4),
     }
     before, after = parts_of(found["before"], 1), parts_of(found["after"], rates.PORTS)
     print(f"{'seconds':58}{'before':>8}{'after':>8}")

@@ -22,6 +22,7 @@ RELEASED_MODULES = {
 }
 PARTS = [
     *(f"overhead --part {part}" for part in sorted(ALIASES - {"weight_handover"})),
+    "large_job --part export",
     "publish_latency --part weight_handover",
     "real_size --part faults",
     "semi_sync --part rounding",

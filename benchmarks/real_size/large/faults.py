@@ -60,7 +60,7 @@ def load_at(speed: float) -> Load:
 
 
 def arguments(load: Load, folder: Path) -> list[str]:
-    """The recipe, with sparse weights and a smaller batch. No time limit is changed."""
+    """The recipe, with sparse weights and a smaller batch. All time limits are the defaults."""
     weights = make_model(folder / model.NAME)
     (weights / WEIGHTS_FILE).unlink()
     models.write(folder, model.NAME, eos_token_id=2)
@@ -81,6 +81,8 @@ def arguments(load: Load, folder: Path) -> list[str]:
         "rl.groups_per_step": load.samples // SAMPLES_PER_PROMPT,
         "rl.eval_prompts": 0,
         "rollout.max_response_tokens": load.length,
+        "rollout.engine_start_timeout_s": 1200,  # the recipe raises these two
+        "comm.init_timeout_seconds": 600,
         "rollout.retain_ttl": 0,
         "fault_tolerance.process_group": "gloo",
         "recovery.fork_server": "false",
