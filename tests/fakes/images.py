@@ -57,7 +57,7 @@ class Policy:
     def write(self, file: str | Path, chunks: Iterable[int] | None = None) -> None:
         with open(file, "r+b") as f:
             for index in self.all_chunks if chunks is None else chunks:
-                start, end, *_ = self.manifest.chunks[index]
+                start, end = self.manifest.chunks[index].range
                 f.seek(start)
                 f.write(self.data[start:end])
 

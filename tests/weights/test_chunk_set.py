@@ -38,7 +38,7 @@ def test_ranges_are_those_of_the_chunks():
     assert list(manifest.all_chunks) == list(range(len(manifest.chunks)))
     for _ in range(100):
         held, asked = (some(chance, len(manifest.chunks)) for _ in range(2))
-        ranges, parts = ([manifest.chunks[i][:2] for i in found] for found in (held, asked))
+        ranges, parts = ([manifest.chunks[i].range for i in found] for found in (held, asked))
         assert manifest.ranges_of(ChunkSet.of(held)) == merge(ranges)
         assert manifest.bytes_in(held) == total(ranges)
         assert lie_within(parts, merge(ranges)) == (not subtract(parts, ranges))

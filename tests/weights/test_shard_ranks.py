@@ -44,7 +44,7 @@ def assembled(path):
         chunks = [manifest.chunks[index] for index in indices]
         assert all(chunk.matches(written) for chunk in chunks)
         shares.append(sum(chunk.end - chunk.start for chunk in chunks))
-        for start, end, *_ in chunks:
+        for start, end in (chunk.range for chunk in chunks):
             image[start:end] = written[start:end]
     return image[len(manifest.image.header) :], shares
 
