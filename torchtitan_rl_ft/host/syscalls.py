@@ -1,8 +1,10 @@
-"""System calls that `os` lacks if Python was built for an old Linux, as conda's is."""
+"""System calls that `os` lacks if Python was built for an old Linux, as conda's is, or that
+Python makes without releasing the GIL."""
 
 from __future__ import annotations
 
 import ctypes
+import mmap
 import os
 
 _MFD_CLOEXEC = 1
@@ -19,6 +21,13 @@ def memfd_create(name: str) -> int:
 def pidfd_open(pid: int) -> int:
     """A descriptor that becomes readable when the process exits. Raises OSError."""
     return _checked(_libc.syscall(*map(ctypes.c_long, (_SYS_PIDFD_OPEN, pid, 0))))
+
+
+def free_pages(mapping: mmap.mmap) -> None:
+    """Release the pages of a writable mapping of a file, if its file system can punch holes. That
+    takes a second for 5 GB, during which `mmap.madvise` would stop all other threads."""
+    start = ctypes.byref(ctypes.c_char.from_buffer(mapping))
+    _libc.madvise(start, ctypes.c_size_t(len(mapping)), mmap.MADV_REMOVE)
 
 
 def _checked(fd: int) -> int:

@@ -19,6 +19,7 @@ import torch
 from torch.cuda._pin_memory_utils import pin_memory, unpin_memory
 from xxhash import xxh3_64_digest
 
+from torchtitan_rl_ft.host.syscalls import free_pages
 from torchtitan_rl_ft.liveness import progress
 from torchtitan_rl_ft.platform.copies import copy_all
 from torchtitan_rl_ft.trainer.guards.state_hashes import hash_of_copy, hashes
@@ -78,7 +79,7 @@ class Buffer:
             start = self._start + LABEL_BYTES
             if (nbytes := min(nbytes, os.fstat(self.file).st_size - start)) > 0:
                 with contextlib.suppress(OSError), mmap.mmap(self.file, nbytes, offset=start) as m:
-                    m.madvise(mmap.MADV_REMOVE)
+                    free_pages(m)
 
     def wait_for_reader(self) -> None:
         if self.reader is not None:

@@ -13,12 +13,10 @@ from pathlib import Path
 
 import psutil
 
+from torchtitan_rl_ft.host.syscalls import free_pages
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, Range, total
 
 _BLOCK_BYTES = 512  # the unit of st_blocks
-
-_libc = ctypes.CDLL(None)
-_libc.madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
 
 
 def free_bytes(folder: str | Path) -> int:
@@ -79,7 +77,5 @@ class MappedFile:
             os.posix_fallocate(self.file.fileno(), start, end - start)
 
     def free(self) -> None:
-        """Release the pages now, even if other processes still map the file. They read zeros.
-        This does nothing on a file system that cannot punch holes."""
-        # It takes a second for 5 GB, and `mmap.madvise` would hold the GIL meanwhile.
-        _libc.madvise(self.address, self.nbytes, mmap.MADV_REMOVE)
+        """Release the pages now, even if other processes still map the file. They read zeros."""
+        free_pages(self._map)
