@@ -6,6 +6,7 @@
 | setting    | effect                                      |
 |------------|---------------------------------------------|
 | register_s | is added to each registration of memory     |
+| registers  | if false, a registration waits until it is  |
 | room       | the bytes that its buffers may allocate     |
 | failures   | writes fail until so many have since start  |
 """
@@ -71,6 +72,8 @@ def main(name, buffers, folder):
     def registering(self, address, ranges):
         record("register", self.name, address, total(ranges))
         time.sleep(setting("register_s"))
+        while not setting("registers", True):
+            time.sleep(0.02)
         return register(self, address, ranges)
 
     def writing(*arguments):

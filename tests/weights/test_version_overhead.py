@@ -194,6 +194,36 @@ async def test_a_slow_registration_is_no_stall(
         assert causes == ["the link is down"] * 2 and not pool.seen("exit")
 
 
+async def test_a_node_that_registers_holds_up_no_other(tmp_path, model, policies, watch):
+    """Only relay-0 has the version. relay-1 is first to ask for it, and registers until the end."""
+    async with serving(tmp_path, model, holders=3, stall_timeout_s=30.0) as pool:
+        _, cold, warm = servers = pool.service.weight_servers.all
+        watch.set(cold.name, registers=False)
+        publishing = asyncio.create_task(publish(pool, policies[0]))
+        await pool.until(lambda: warm.holds(policies[0].manifest.digest), LIMIT_S)
+        assert not publishing.done()
+        watch.set(cold.name)
+        await publishing
+        assert holds_intact(pool, policies[0]) and not pool.seen("warn")
+        assert all(server.client for server in servers)
+
+
+async def test_a_receiver_leaves_a_sender_that_registers(tmp_path, model, policies, watch):
+    """relay-1 gets the version last. It asks relay-0 first, which has never sent one."""
+    policy = policies[0]
+    async with serving(tmp_path, model, holders=3) as pool:
+        cold, empty, writer = pool.service.weight_servers.all
+        watch.set(empty.name, registers=False)
+        publishing = asyncio.create_task(publish(pool, policy, nodes=(2,)))
+        await pool.until(lambda: cold.holds(policy.manifest.digest), LIMIT_S)
+        watch.set(cold.name, registers=False)
+        watch.set(empty.name)
+        await publishing
+        await pool.until(lambda: len(watch.seen(cold.name, "register")) == 2, LIMIT_S)  # to send
+        (fetch,) = pool.seen("fetch", subject=empty.name)
+        assert list(fetch["bytes_from"]) == [writer.name] and not pool.seen("warn")
+
+
 @pytest.mark.extended
 async def test_a_node_needs_room_for_only_two_versions(tmp_path, model, policies, watch):
     """Its engine keeps loading the first version, so each later one has to replace its predecessor,

@@ -4,6 +4,9 @@ A server sends to one receiver at a time, and every receiver becomes a sender, s
 version after about log2(N) transfer times. A version whose shards were written on several nodes is
 assembled the same way: a receiver asks one server after the other for the chunks that it lacks.
 
+Allocating and registering a new buffer can take minutes, and must not hold up other nodes. So a
+receiver first prepares its buffer, while its sender stays free, and prefers senders that are ready.
+
 Only nodes with engines receive, unless one of them cannot reach those that hold the version. All
 servers then do, and so offer it a detour. A node whose own group writes it receives nothing.
 """
@@ -13,7 +16,7 @@ from __future__ import annotations
 import contextlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from torchtitan_rl_ft.concurrency.changes import Changes
@@ -28,7 +31,7 @@ from torchtitan_rl_ft.weights.chunk_set import ChunkSet
 from torchtitan_rl_ft.weights.limits import REGISTER_S, scaled_s
 from torchtitan_rl_ft.weights.manifest import Manifest
 from torchtitan_rl_ft.weights.server.client import ServerError
-from torchtitan_rl_ft.weights.server.messages import MISMATCH, Copy, Receive, Verify
+from torchtitan_rl_ft.weights.server.messages import MISMATCH, REGISTERING, Copy, Receive, Verify
 
 RECHECK_S = 0.25
 """How often waiters look for what only time changes: a backoff that ends, a server that freezes."""
@@ -45,6 +48,7 @@ class Transfer:
     sender: WeightServer
     source_id: str
     chunks: ChunkSet
+    """Empty while the receiver only prepares its buffer."""
 
 
 @dataclass(frozen=True)
@@ -85,10 +89,12 @@ class Transfers:
         """By sender and receiver."""
 
         self._sent = Counter[WeightServer]()
+        self._registering: set[WeightServer] = set()
+        """The senders that were registering a buffer when they were last asked."""
 
     def describe(self, sender: WeightServer) -> dict[str, Any]:
         """How many transfers a server has begun, whom it sends to, and whom it has just failed."""
-        sends_to = (r.name for r, transfer in self.running.items() if transfer.sender is sender)
+        sends_to = (r.name for r, t in self.running.items() if t.sender is sender and t.chunks)
         return {
             "used": self._sent[sender],
             "gives_to": next(sends_to, None),
@@ -103,6 +109,7 @@ class Transfers:
         """Call this when a server has been removed."""
         self._failures = {pair: f for pair, f in self._failures.items() if server not in pair}
         del self._sent[server]
+        self._registering.discard(server)
 
     def relies_on(self, server: WeightServer) -> bool:
         """Whether it is sending, or has chunks of a wanted version that no other one holds."""
@@ -147,8 +154,10 @@ class Transfers:
             manifest, began_s = transfer.manifest, clock.real()
             if digest != manifest.digest:
                 digest, seconds, bytes_from = manifest.digest, 0.0, Counter[str]()
+            if receiver.copy_of(manifest.digest) is None:
+                transfer = replace(transfer, chunks=ChunkSet())
             self.running[receiver] = transfer
-            self._sent[transfer.sender] += 1
+            self._sent[transfer.sender] += bool(transfer.chunks)
             try:
                 copy = await self._receive(receiver, transfer)
                 seconds += clock.real() - began_s
@@ -171,7 +180,7 @@ class Transfers:
         wanted = [m for m in lacking if self._should_hold(receiver, m)]
         if receiver.client is None or not wanted:
             return None
-        busy = {t.sender for r, t in self.running.items() if r.responsive}
+        busy = {t.sender for r, t in self.running.items() if t.chunks and r.responsive}
         free = [
             s
             for s in self._servers
@@ -191,7 +200,7 @@ class Transfers:
                 if (missing := source.chunks - held)
             ]
             if offers:
-                return max(offers, key=lambda offer: len(offer.chunks))
+                return max(offers, key=lambda o: (o.sender not in self._registering, len(o.chunks)))
         return None
 
     async def _receive(self, receiver: WeightServer, transfer: Transfer) -> Copy:
@@ -210,6 +219,7 @@ class Transfers:
             transfer.source_id,
             drop,
             transfer.sender.name,
+            patient=False,
         )
         nbytes = transfer.manifest.nbytes
         more_s = scaled_s(REGISTER_S, nbytes) + scaled_s(ANSWER_S, nbytes)
@@ -217,6 +227,11 @@ class Transfers:
 
     async def _finish(self, receiver: WeightServer, transfer: Transfer, problem: str) -> None:
         sender, version = transfer.sender, transfer.manifest.version
+        self._registering.discard(sender)
+        if problem == REGISTERING and sender in self._servers:
+            self._registering.add(sender)
+        if problem == REGISTERING or not (problem or transfer.chunks):
+            return  # nothing was sent, and nothing has failed
         previous = self._failures.pop((sender, receiver), Failure())
         receiver.problem = problem and f"{version} from {sender.name}: {problem}"
         if not problem:

@@ -176,7 +176,7 @@ class WeightServerApp:
             await asyncio.to_thread(store.allocate, buffer)
             # A chunk that it holds is not verified again, so no sender may overwrite it.
             request.chunks = list(ChunkSet.of(request.chunks) - buffer.chunks)
-            if buffer.no_memory or not request.chunks:
+            if buffer.no_memory:
                 return buffer.describe(buffer.no_memory)
             received = await self._receiver.receive(request, manifest, buffer.memory, sender)
             buffer.transfer_s += clock.real() - began_s

@@ -19,6 +19,9 @@ from torchtitan_rl_ft.weights.manifest import Manifest
 MISMATCH = "differs from its checksum"
 """Part of a `Copy.problem` that is about damaged bytes."""
 
+REGISTERING = "the sender is still registering its buffer"
+"""The `Copy.problem` of a `Receive` that was not `patient`. Nothing has failed."""
+
 FILE_ROUTE = "/v1/buffers/{id}/{name}"
 """GET the manifest or the weights file of a buffer. The reader has to verify the bytes: the buffer
 may be recycled meanwhile."""
@@ -124,7 +127,10 @@ class Verify(msgspec.Struct):
 class Receive(msgspec.Struct):
     """Get `chunks` from another server into buffer `id`, or if that is None into a new buffer.
     Those that it holds are left out. The copies in `drop` make room. Answered with the `Copy`, also
-    if the transfer failed: verified chunks are kept."""
+    if the transfer failed: verified chunks are kept.
+
+    Without chunks, this only allocates and registers the buffer, and has the sender register its.
+    """
 
     route: ClassVar[str] = "/v1/receive"
     id: str | None
@@ -136,12 +142,13 @@ class Receive(msgspec.Struct):
 
     drop: list[str] = []
     sender: str = ""
+    patient: bool = True
+    """Whether to wait for the sender to register its buffer, rather than answer `REGISTERING`."""
 
 
 class Register(msgspec.Struct):
     """From a receiver, before `Send`: register buffer `id` with NIXL, which can take minutes with
-    RDMA. Answered after at most `wait_s` with whether that is done. The receiver asks until it is.
-    """
+    RDMA. Answered after at most `wait_s` with whether that is done."""
 
     route: ClassVar[str] = "/v1/register"
     id: str

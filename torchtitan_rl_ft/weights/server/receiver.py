@@ -19,7 +19,7 @@ from torchtitan_rl_ft.weights.manifest import HASH_THREADS, Chunk, Manifest
 from torchtitan_rl_ft.weights.server.agent import Agent, NixlError, NixlUnavailable
 from torchtitan_rl_ft.weights.server.client import ServerClient, ServerError
 from torchtitan_rl_ft.weights.server.memory import MappedFile
-from torchtitan_rl_ft.weights.server.messages import MISMATCH, Receive, Register, Send
+from torchtitan_rl_ft.weights.server.messages import MISMATCH, REGISTERING, Receive, Register, Send
 from torchtitan_rl_ft.weights.server.pace import Pace
 from torchtitan_rl_ft.weights.server.window import Window
 
@@ -89,8 +89,8 @@ class Receiver:
             asyncio.to_thread(self._cut, manifest, request.chunks),
             self._register(request, memory, sender),
         )
-        if problem:  # the sender has not learned of the window, so that can stay
-            self.counts["failed"] += 1
+        if problem or not pieces:  # the sender has not learned of the window, so that can stay
+            self.counts["failed"] += problem not in ("", REGISTERING)
             return Received(ChunkSet(), problem)
         ranges = [(note, p[min(p)].start, p[max(p)].end) for note, p in pieces.items()]
         send = self._ask(request, manifest, ranges, self._windows[memory])
@@ -135,6 +135,8 @@ class Receiver:
         register = Register(request.sender_id, wait_s=stall_s / 5)
         try:
             while request.sender_id and not await sender.call(register, bool, stall_s):
+                if not request.patient:
+                    return REGISTERING
                 if deadline.expired():
                     return f"the sender has not registered its buffer in {deadline.limit_s:g} s"
         except ServerError as e:
