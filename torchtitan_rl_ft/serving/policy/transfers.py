@@ -92,9 +92,14 @@ class Transfers:
         self._registering: set[WeightServer] = set()
         """The senders that were registering a buffer when they were last asked."""
 
+    @property
+    def sending(self) -> dict[WeightServer, Transfer]:
+        """Those of `running` that occupy their sender."""
+        return {receiver: t for receiver, t in self.running.items() if t.chunks}
+
     def describe(self, sender: WeightServer) -> dict[str, Any]:
         """How many transfers a server has begun, whom it sends to, and whom it has just failed."""
-        sends_to = (r.name for r, t in self.running.items() if t.sender is sender and t.chunks)
+        sends_to = (r.name for r, transfer in self.sending.items() if transfer.sender is sender)
         return {
             "used": self._sent[sender],
             "gives_to": next(sends_to, None),
@@ -114,7 +119,7 @@ class Transfers:
     def relies_on(self, server: WeightServer) -> bool:
         """Whether it is sending, or has chunks of a wanted version that no other one holds."""
         others = [s for s in self._servers if s is not server and s.responsive]
-        return any(transfer.sender is server for transfer in self.running.values()) or any(
+        return any(transfer.sender is server for transfer in self.sending.values()) or any(
             server.copy_of(m.digest) and not any(s.holds(m.digest) for s in others)
             for m in self._wanted()
         )
@@ -144,9 +149,10 @@ class Transfers:
         return next(writers, None) is server
 
     async def follow(self, receiver: WeightServer) -> None:
-        """Keep one server up to date until cancelled. A transfer that has begun is finished even
-        if a newer version appears, so a slow node still makes progress."""
+        """Keep one server up to date until cancelled. A transfer that has begun to send is
+        finished even if a newer version appears, so a slow node still makes progress."""
         digest, seconds, bytes_from = "", 0.0, Counter[str]()
+        prepared = ""  # the id of the copy that is ready to receive; a failure revokes that
         while True:
             if (transfer := self._next(receiver)) is None:
                 await self._changes.next(RECHECK_S)
@@ -154,12 +160,13 @@ class Transfers:
             manifest, began_s = transfer.manifest, clock.real()
             if digest != manifest.digest:
                 digest, seconds, bytes_from = manifest.digest, 0.0, Counter[str]()
-            if receiver.copy_of(manifest.digest) is None:
+            if (own := receiver.copy_of(manifest.digest)) is None or own.id != prepared:
                 transfer = replace(transfer, chunks=ChunkSet())
-            self.running[receiver] = transfer
+            self.running[receiver], prepared = transfer, ""
             self._sent[transfer.sender] += bool(transfer.chunks)
             try:
                 copy = await self._receive(receiver, transfer)
+                prepared = copy.id if copy.problem in ("", REGISTERING) else ""
                 seconds += clock.real() - began_s
                 arrived = manifest.bytes_in(copy.chunks & transfer.chunks)
                 bytes_from += {transfer.sender.name: arrived}
@@ -180,7 +187,7 @@ class Transfers:
         wanted = [m for m in lacking if self._should_hold(receiver, m)]
         if receiver.client is None or not wanted:
             return None
-        busy = {t.sender for r, t in self.running.items() if t.chunks and r.responsive}
+        busy = {t.sender for r, t in self.sending.items() if r.responsive}
         free = [
             s
             for s in self._servers
@@ -208,7 +215,9 @@ class Transfers:
         assert transfer.sender.client is not None
         partial = receiver.copy_of(transfer.manifest.digest)
         # A version that was in use when this one began to arrive may have left it without room.
-        drop = receiver.drop_except(self._needed(), keep=2 if partial else 1)
+        # A buffer that was prepared for an older version, and got nothing, is used for this one.
+        has_weights = any(copy.chunks for copy in receiver.copies.values())
+        drop = receiver.drop_except(self._needed(), keep=2 if partial else int(has_weights))
         if partial is None:
             drop += self.local.abandon(receiver, transfer.manifest.version.step)
         request = Receive(

@@ -109,7 +109,7 @@ class WeightServers:
 
     def needed(self) -> set[str]:
         """The digests that must stay in memory."""
-        moving = (transfer.manifest for transfer in self._transfers.running.values())
+        moving = (transfer.manifest for transfer in self._transfers.sending.values())
         manifests = (*self.wanted(), *self._kept, *self._publishing, *moving)
         return {*self.in_use(), *(manifest.digest for manifest in manifests)}
 

@@ -148,7 +148,7 @@ class Receive(msgspec.Struct):
 
 class Register(msgspec.Struct):
     """From a receiver, before `Send`: register buffer `id` with NIXL, which can take minutes with
-    RDMA. Answered after at most `wait_s` with whether that is done."""
+    RDMA. Answered within twice `wait_s` with whether that is done."""
 
     route: ClassVar[str] = "/v1/register"
     id: str

@@ -108,15 +108,22 @@ class Sender:
             lane.deregister(lane.removed)
             lane.register(memory, held, held)
 
-        earlier = self._registering.get(memory)  # it may cover less than `held`
-        if (task := earlier) is None:
-            work = self._on_lanes(_lanes_for(held), memory.nbytes, register)
-            task = self._registering[memory] = asyncio.create_task(work)
-            task.add_done_callback(lambda _: self._registering.pop(memory))
-        await asyncio.wait([task], timeout=wait_s)
-        if task.done() and (error := task.result()):
-            raise NixlError(error)
-        return task.done() and earlier is None
+        async def ends(task: asyncio.Task[str]) -> bool:
+            await asyncio.wait([task], timeout=wait_s)
+            if task.done() and (error := task.result()):
+                raise NixlError(error)
+            return task.done()
+
+        def forget(task: asyncio.Task[str]) -> None:
+            if self._registering.get(memory) is task:
+                del self._registering[memory]
+
+        if (earlier := self._registering.get(memory)) is not None and not await ends(earlier):
+            return False
+        work = self._on_lanes(_lanes_for(held), memory.nbytes, register)  # `held` may have grown
+        task = self._registering[memory] = asyncio.create_task(work)
+        task.add_done_callback(forget)
+        return await ends(task)
 
     async def release_removed(self) -> None:
         """Deregister deleted buffers, unless the sender is busy. A lane that fails to is closed."""
