@@ -85,7 +85,7 @@ def main() -> int:
     aims = {
         "control_s": Aim.mean(control_s, 5.0),
         "update_s": Aim.mean([moving_s + seconds for seconds in control_s], 30.0),
-        "shared_memory_gb": Aim(VERSIONS_HELD * model.image().nbytes / 1e9, 1000),
+        "calculated_shared_memory_gb": Aim(VERSIONS_HELD * model.image().nbytes / 1e9, 1000),
     }
     assumed = {name: getattr(rates, name) for name in ("PORT", "PORTS", "HASH", "RANK_COPY")}
     figures = {"before": before, "after": after, "rates": assumed, "runs": found}

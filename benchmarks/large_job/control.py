@@ -133,6 +133,7 @@ def spread_factor(pool: Pool) -> float:
     for server in servers.all[WRITERS:]:
         copy = server.holds(manifest.digest)
         copy.chunks, copy.complete = copy.chunks - copy.chunks, False
+    getattr(transfers, "_registering", set()).clear()
     now, ends = 0, []
     while True:
         for index, server in enumerate(servers.all):

@@ -20,6 +20,7 @@ from aiohttp import web
 
 from benchmarks.real_size.load import CYCLE, current
 
+from torchtitan_rl_ft.weights.chunk_set import ChunkSet
 from torchtitan_rl_ft.weights.manifest import Manifest, decode_manifest
 from torchtitan_rl_ft.weights.server import messages
 
@@ -145,8 +146,10 @@ async def weight_server(request: web.BaseRequest) -> web.Response:
             answer = copy = _copy(upload)
             if request.path == messages.Commit.route:
                 answer = messages.Committed(copy, [_checksums(copy.path) for _ in upload.layouts])
-            else:
+            elif upload.chunks:
                 await _delay(TRANSFER_S)
+            else:  # the receiver only prepares its buffer
+                answer = msgspec.structs.replace(copy, chunks=ChunkSet(), nbytes=0, complete=False)
         case path if path == messages.MANIFEST_ROUTE.format(digest=digest):
             _manifests[digest] = _manifests.get(digest) or decode_manifest(body, path)
     return web.Response(body=messages.encode_answer(answer, packed=True))
@@ -157,6 +160,7 @@ class _Upload(msgspec.Struct):
 
     id: str | None
     manifest: str
+    chunks: list[int]
     layouts: list[Any] = []
 
 

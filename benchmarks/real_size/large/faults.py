@@ -221,6 +221,7 @@ def measure(speed: float, folder: Path) -> dict[str, Any]:
         scenario.run()
         exits = Counter(e.data["subject"] for e in job.events(Kind.EXIT))
         audit, drops = job.audit(), [e.cause for e in job.events(Kind.DROP)]
+        warnings = [e.cause for e in job.events(Kind.WARN)]
         return {
             "speed": speed,
             "took_s": round(time.monotonic() - began_s),
@@ -228,13 +229,14 @@ def measure(speed: float, folder: Path) -> dict[str, Any]:
             "back_s": {fault: round(s) for fault, s in scenario.back_s().items()},
             "shared_memory_gb": round(scenario.peak_bytes / 1e9),
             "healthy_restarts": sorted((exits - scenario.victims).elements()),
-            "failed_transfers": sum("failed to send" in e.cause for e in job.events(Kind.WARN)),
+            "failed_transfers": sum("failed to send" in cause for cause in warnings),
+            "lack_of_memory": [cause for cause in warnings if "weights.memory_folder" in cause],
             "missing_at_the_end": scenario.missing(),
             "ledger_problems": [*audit.problems, *drops, *["superseded"] * audit.superseded],
         }
 
 
-PROBLEMS = "healthy_restarts", "missing_at_the_end", "ledger_problems"
+PROBLEMS = "healthy_restarts", "lack_of_memory", "missing_at_the_end", "ledger_problems"
 
 
 def main() -> int:
