@@ -60,7 +60,7 @@ def test_the_export_survives_kills_a_signal_and_a_full_disk(tmp_path):
             job.start(*KEYS.split())
             next_writer()
             with broken_disk.broken(job.folder, run / ".export.unfinished", "ENOSPC"):
-                job.wait_for(lambda: ".safetensors" in Board.of(run).state().cause, "a pause")
+                job.wait_for(lambda: ".unfinished" in Board.of(run).state().cause, "a pause")
                 assert attempts() <= seen
         assert job.end() == 0, job.story()
         assert job.audit().problems == [] and job.audit().superseded == 0
