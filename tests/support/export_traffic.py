@@ -104,8 +104,11 @@ def measure(folder: Path, *, kill: bool = False, max_shard_size_gb: float = 0.0)
     assert cli.main(["export", str(job.folder.path), str(folder / "expected")]) == 0
     tensors = _tensors(export)
     rounded = sum(torch.equal(t, t.bfloat16().to(t.dtype)) for t in tensors.values())
+    export_bytes = sum(file.stat().st_size for file in export.iterdir())
+    written = sum(moved["written"] for moved in window[0].values())
+    assert written > 0.99 * export_bytes, "the window has missed a part of the export"
     return Figures(
-        export_bytes=sum(file.stat().st_size for file in export.iterdir()),
+        export_bytes=export_bytes,
         moved=window[0],
         window_s=window[1],
         since_commit=since_commit[0],
@@ -137,7 +140,7 @@ class Watch:
         in_place = (self._run / "export" / RECORD).exists()
         moved = {n: sum((m.moved() for m in own), Counter()) for n, own in self._meters.items()}
         self._samples.append((moved, time.monotonic()))
-        for folder in (*self._run.glob(".export*"), self._run / "export"):
+        for folder in (*_unfinished(self._run), self._run / "export"):
             with contextlib.suppress(OSError):
                 fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
                 if (inode := os.fstat(fd).st_ino) in self._before:
@@ -185,10 +188,16 @@ class Meter:
         )
 
 
+def _unfinished(run: Path) -> list[Path]:
+    """The hidden folders beside the export, and all folders in them."""
+    return [Path(folder) for top in run.glob(".export*") for folder, _, _ in os.walk(top)]
+
+
 def _being_written(job: ClusterJob) -> int:
     """The bytes of weights in the folders of unfinished exports."""
+    files = (f for folder in _unfinished(job.folder.path) for f in folder.glob("*.safetensors"))
     with contextlib.suppress(OSError):
-        return sum(512 * f.stat().st_blocks for f in job.folder.path.glob(".export*/*.safetensors"))
+        return sum(512 * file.stat().st_blocks for file in files)
     return 0
 
 
