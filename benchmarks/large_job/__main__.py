@@ -40,11 +40,12 @@ def control_work(package: Path | str, warm_up: int, trials: int) -> dict[str, An
     return json.loads(subprocess.check_output(command, cwd=package, env=env).splitlines()[-1])
 
 
-def control_work_before(warm_up: int) -> dict[str, Any]:
+def control_work_before() -> dict[str, Any]:
+    """One update takes minutes. That code kept nothing between them, so it needs no warm-up."""
     archive = subprocess.check_output(["git", "archive", BEFORE, "torchtitan_rl_ft"], cwd=ROOT)
     with tempfile.TemporaryDirectory() as folder:
         subprocess.run(["tar", "-xC", folder], input=archive, check=True)
-        return control_work(folder, warm_up, 1)
+        return control_work(folder, 0, 1)
 
 
 def parts_of(found: dict[str, Any], ports: int) -> dict[str, dict[str, float]]:
@@ -68,11 +69,11 @@ def parts_of(found: dict[str, Any], ports: int) -> dict[str, dict[str, float]]:
 
 
 def main() -> int:
-    parser = options(__doc__, quick="fewer updates, and none to warm up before")
+    parser = options(__doc__, quick="fewer updates")
     run_part(parser, {"export": "large_job.export"})
     args = parser.parse_args()
     found = {
-        "before": control_work_before(0 if args.quick else 1),
+        "before": control_work_before(),
         "after": control_work(ROOT, 2, 2 if args.quick else 4),
     }
     before, after = parts_of(found["before"], 1), parts_of(found["after"], rates.PORTS)

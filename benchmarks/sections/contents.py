@@ -13,6 +13,7 @@ from benchmarks.sections import (
     faults,
     gpu_traces,
     install,
+    large_job,
     lone_group,
     lora,
     mirror_speed,
@@ -56,6 +57,8 @@ IN_README = "accuracy_under_faults", "ettr_mixed", "versus_trl"
 
 COMMANDS = {
     "ettr_mixed": "ettr_live --only mixed",
+    "large_job_export": "large_job --part export",
+    "large_job_faults": "real_size --part faults",
     "lone_group": "fault_cost.lone_group",
     "semi_sync": "semi_sync --pairs 3 --skip-plain",
     "semi_sync_8bit": "semi_sync",
@@ -102,6 +105,9 @@ SECTIONS: dict[str, Callable[[Result], list[str]]] = {
         placement.placement,
         placement.uneven_answers,
         scale.real_size,
+        large_job.large_job,
+        large_job.large_job_faults,
+        large_job.large_job_export,
         scale.data_loading,
         scale.waiting_rewards,
         scale.simulator,
