@@ -241,8 +241,11 @@ def read_manifest(directory: Path) -> Manifest:
         ) from None
 
 
-def decode_manifest(data: bytes, path: Path | str) -> Manifest:
-    """`path` is where `data` came from. Raises WeightsInvalid."""
+def decode_manifest(data: bytes, path: Path | str, digest: str = "") -> Manifest:
+    """`path` is where `data` came from. A caller that expects a `digest` learns from it that the
+    bytes are unaltered, which is faster. Raises WeightsInvalid."""
+    if digest and (found := hashlib.sha256(data).hexdigest()) != digest:
+        raise WeightsInvalid(f"the manifest has the digest {found}, not {digest}")
     try:
         stored = msgspec.json.decode(data, type=_StoredManifest)
     except msgspec.DecodeError as e:
@@ -250,7 +253,9 @@ def decode_manifest(data: bytes, path: Path | str) -> Manifest:
     if stored.format != MANIFEST_FORMAT:
         raise WeightsInvalid(f"{path}: manifest format {stored.format} is not supported")
     manifest = Manifest(Version(stored.step, stored.token), stored.tensors)
-    if manifest.model_digest != stored.model_digest:
+    if digest:  # the values of the cached properties
+        vars(manifest).update(digest=digest, model_digest=stored.model_digest, _canonical=data)
+    elif manifest.model_digest != stored.model_digest:
         raise WeightsInvalid(f"{path} was altered: its model_digest does not match its tensors")
     return manifest.prepared()
 

@@ -46,9 +46,6 @@ class Manifests:
 
 def _parse(digest: str, data: bytes) -> Manifest:
     try:
-        manifest = decode_manifest(data, "the body")
+        return decode_manifest(data, "the body", digest)
     except WeightsInvalid as e:
         raise RequestError(400, str(e)) from e
-    if manifest.digest != digest:
-        raise RequestError(400, f"the manifest has the digest {manifest.digest}, not {digest}")
-    return manifest

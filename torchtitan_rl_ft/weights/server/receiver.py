@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import threading
+from collections import deque
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
@@ -174,13 +175,16 @@ class Receiver:
         self, memory: MappedFile, pieces: dict[str, Piece], sent: asyncio.Task[dict], pace: Pace
     ) -> Received:
         """Poll until the sender answers or stalls, and hash each piece as its note arrives."""
-        checks: list[tuple[Piece, Future[Piece]]] = []
+        arrived, damaged, checks = list[int](), Piece(), deque[Future[Piece]]()
 
         def damaged_in(piece: Piece) -> Piece:
             return {i: chunk for i, chunk in piece.items() if not chunk.matches(memory.data)}
 
         def check(piece: Piece) -> None:
-            checks.append((piece, self._hashers.submit(damaged_in, piece)))
+            arrived.extend(piece)
+            checks.append(self._hashers.submit(damaged_in, piece))
+            while checks and checks[0].done():  # thousands would keep the garbage collector busy
+                damaged.update(checks.popleft().result())
 
         problem, stall_s = "", self._weights.stall_timeout_s
         agent, silence = self._windows[memory].agent, clock.Deadline(stall_s)
@@ -202,11 +206,12 @@ class Receiver:
         if problem:
             self._windows.pop(memory).revoke()
             self.counts["abandoned"] += 1
-        damaged = {i: chunk for _, found in checks for i, chunk in found.result().items()}
+        for found in checks:
+            damaged.update(found.result())
         if damaged:
             problem = f"tensor {damaged[min(damaged)].tensor} {MISMATCH}"
         self.counts["failed" if problem else "done"] += 1
-        return Received(ChunkSet.of(i for piece, _ in checks for i in piece) - damaged, problem)
+        return Received(ChunkSet.of(arrived) - damaged, problem)
 
 
 def cut_pieces(chunks: Mapping[int, Chunk], piece_bytes: int) -> list[Piece]:
