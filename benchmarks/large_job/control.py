@@ -155,7 +155,7 @@ async def measure(warm_up: int, trials: int) -> dict[str, Any]:
     layout = EngineLayout("bfloat16", model.ENGINE_RANKS, gpu_hash)
     with (
         tempfile.TemporaryDirectory(prefix="large_job_") as folder,
-        ProcessPoolExecutor(1, get_context("spawn"), gc.freeze) as trainer,
+        ProcessPoolExecutor(1, get_context("spawn"), gc.disable) as trainer,  # as TorchTitan does
         patch.object(ServerSettings, "command", property(command)),
         patch.object(FakeCommands, "layout", return_value=layout),
         patch.object(WeightServer, "responsive", True),
@@ -167,7 +167,7 @@ async def measure(warm_up: int, trials: int) -> dict[str, Any]:
             for server in servers[:WRITERS]:
                 server.has_engines = False
             await pool.until(lambda: all(server.client for server in servers), LIMIT_S)
-            gc.freeze()  # as the serving role and the trainer do
+            gc.freeze()  # as the serving role does
             found = [await update(pool, trainer, 1 + n) for n in range(warm_up + trials)]
             return {"trials": found[warm_up:], "spread_factor": spread_factor(pool)}
 
