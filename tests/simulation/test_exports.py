@@ -5,6 +5,7 @@ import pytest
 from simulation.plans import fields, flip, freeze, give_notice, rollout_away, run
 
 MODES = [{}, {"ahead": 2}, {"updates": 2}, {"semi_sync": "diloco"}, {"colocated": True}]
+FAULTS = {"freeze": freeze(40), "away": rollout_away, "notice": give_notice, "kill": "kill all"}
 STEPS = [0, 2, 4, 5]
 
 
@@ -14,7 +15,7 @@ def test_another_group_repeats_the_export_of_a_killed_one(mode):
     assert fields(world, "exported", "step") == STEPS and not world.rewinds
 
 
-@pytest.mark.parametrize("fault", [freeze(40), rollout_away, give_notice, "kill all"], ids=str)
+@pytest.mark.parametrize("fault", FAULTS.values(), ids=FAULTS)
 @pytest.mark.parametrize("step", [2, 5])
 def test_an_interrupted_export_is_repeated(fault, step):
     world = run((fault, None, step + 1, "export"), exports=True)
