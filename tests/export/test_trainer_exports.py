@@ -14,6 +14,7 @@ from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.export.merging import raw_bytes
 from torchtitan_rl_ft.export.writer import ExportError, Weights, read_record, write_export
+from torchtitan_rl_ft.journal.exits import ExitNote
 from torchtitan_rl_ft.journal.export_duty import ExportDuty
 from torchtitan_rl_ft.journal.members import Members
 from torchtitan_rl_ft.journal.messages import ExportResult
@@ -45,7 +46,7 @@ class Scene:
         self.weights = load_file(self.model / "model.safetensors")
         self.members = Members(ttl_s=1e9, gone=lambda member: member.uuid in self.dead)
         self.duty = ExportDuty(self.members, self.members.any_busy, lambda: None)
-        self.exports = RunExports(self.job, self.duty, self.events)
+        self.exports = RunExports(self.job, self.duty, self.events, None)
 
     def start(self):
         return asyncio.create_task(self.exports.final(POLICY))
@@ -180,9 +181,25 @@ async def test_the_wait_for_a_writer_is_limited_but_not_its_work(tmp_path):
     assert read_record(scene.out)["step"] == 3
 
 
+async def test_only_a_new_job_or_policy_repeats_the_final_export(tmp_path):
+    scene = Scene(tmp_path, "--recovery.batch_wait_timeout_s=1")
+
+    def role(job_id):
+        return RunExports(scene.job, scene.duty, scene.events, ExitNote(tmp_path / "note", job_id))
+
+    scene.exports = role("first")
+    await scene.export()
+    await role("first").final(POLICY)  # the trainers have exited
+    assert read_record(scene.out)["step"] == 3 and not scene.warnings()
+    scene.dead.add("a")
+    await role("second").final(POLICY)
+    await role("second").final(ServedPolicy(8, Version(3, "cd" * 16)))
+    assert ["no trainer group" in warning for warning in scene.warnings()] == [True, True]
+
+
 def test_a_restarted_role_removes_unfinished_exports(tmp_path):
     scene = Scene(tmp_path)
     for name in (".export.unfinished/0a", ".export_best_adapter.unfinished/1b-discarded"):
         (scene.run / name / "part").mkdir(parents=True)
-    RunExports(scene.job, scene.duty, scene.events)
+    RunExports(scene.job, scene.duty, scene.events, None)
     assert not os.listdir(scene.run)

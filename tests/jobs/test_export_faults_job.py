@@ -68,3 +68,21 @@ def test_the_export_survives_kills_a_signal_and_a_full_disk(tmp_path):
     assert weights(run / "export") == weights(tmp_path / "out")
     assert len(weights(run / "export")) > 2
     assert not [name for name in os.listdir(run) if name.startswith(".export")]
+
+
+def test_a_kill_of_rollout_during_the_last_save_repeats_no_export(tmp_path):
+    """The trainers have been told to exit by then, so none would write it."""
+    run = tmp_path / "run"
+    with Job(run) as job:
+        stretching.prepare(job)
+        with stretching.stretched(run, save=10):
+            job.start(*KEYS.split())
+            job.wait_for(lambda: job.events(Kind.EXIT), "the group that does not save", 200)
+            assert faults.kill(job.process_of("rollout"), whole_tree=True)
+            assert job.end() == 0, job.story()
+        assert job.attempts("rollout") == 2 and not any(
+            "export" in e.cause for e in job.events(Kind.WARN)
+        )
+        assert [e.phase for e in job.events(Kind.PHASE)].count("export") == 1
+    export_checkpoint(run, tmp_path / "out")
+    assert weights(run / "export") == weights(tmp_path / "out")

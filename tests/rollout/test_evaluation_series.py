@@ -96,7 +96,7 @@ async def test_each_series_has_its_best_export(job, tmp_path, monkeypatch):
 
     async def best_after(step, series, results):
         record = await evaluate(results) | {"series": series}
-        await RunExports(job(), None, EventList()).evaluated(
+        await RunExports(job(), None, EventList(), None).evaluated(
             ServedPolicy(1, Version(step, "t")), record
         )
         return read_record(tmp_path / "export_best")["step"]

@@ -1,7 +1,7 @@
 """Lets rollout have one trainer group write an export, while the groups wait for a batch.
 
-The duty is kept in memory only. An export's record says that it is done, so a restarted rollout
-role asks again if it must.
+The duty is kept in memory only. A restarted rollout role knows from the run folder whether it must
+ask again.
 """
 
 from __future__ import annotations

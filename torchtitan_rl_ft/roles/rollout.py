@@ -351,9 +351,10 @@ def _loop(
         raise ConfigError(f"cannot resume with {resolved.where(key)}: {e}") from e
     for cause in getattr(plugged.source, "resume_warnings", ()):
         ev.emit(context.events, ev.Warn, cause=cause)
-    exports = (
-        RunExports(resolved, context.ledger.exports, context.events) if context.trains else None
-    )
+    exports = None
+    if context.trains:
+        note = note_of(resolved.run_folder, Owner.from_environment(), ".final_export.json")
+        exports = RunExports(resolved, context.ledger.exports, context.events, note)
     guard = EngineGuard(context, groups)
     evaluator = Evaluator(
         context, plugged.held_out, rollout, evaluations, guard, exports, EvalRequest.of(resolved)

@@ -12,6 +12,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.export import adapters
 from torchtitan_rl_ft.export.writer import ExportError, read_record
+from torchtitan_rl_ft.journal.exits import ExitNote
 from torchtitan_rl_ft.journal.export_duty import ExportDuty
 from torchtitan_rl_ft.rollout.evaluation.exporting import PolicyExporter, remove_unfinished
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
@@ -24,7 +25,11 @@ if TYPE_CHECKING:
 class RunExports:
     """A failed export is a warning: the checkpoints still have the model."""
 
-    def __init__(self, resolved: Resolved, duty: ExportDuty, events: EventSink) -> None:
+    def __init__(
+        self, resolved: Resolved, duty: ExportDuty, events: EventSink, note: ExitNote | None
+    ) -> None:
+        """`note` tells a restarted role that this job has finished its final export."""
+        self._note = note
         self._folder, self._wanted = resolved.run_folder, resolved.sections.export
         self._exporter, self._events = PolicyExporter(resolved, duty), events
         self._lora = resolved.sections.lora.enabled
@@ -33,8 +38,13 @@ class RunExports:
                 patiently(target, partial(remove_unfinished, target))
 
     async def final(self, policy: ServedPolicy) -> None:
-        if self._wanted.final:
-            await self._export(policy, self._folder.export)
+        """Export once per job and policy, because the trainers exit afterwards. Raises OSError."""
+        note, done = self._note, (policy.version.step, policy.version.history_id)
+        if not self._wanted.final or (note and patiently(note.path, note.read) == done):
+            return
+        await self._export(policy, self._folder.export)
+        if note:
+            patiently(note.path, lambda: note.write(*done))
 
     async def evaluated(self, policy: ServedPolicy, record: dict[str, Any]) -> None:
         """Export `policy` if its evaluation is the best of its series. Raises OSError."""
