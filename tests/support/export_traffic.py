@@ -3,8 +3,8 @@
 The job trains SmolLM2 for one step on `ray_hosts`. Its engine has one host, and computes in
 bfloat16, so no version can stand in for the float32 export. Its replica group spans two others.
 
-The export's window opens just before the folder is created that becomes the export, and closes when
-that is in place. A wider one opens at the step's commit, before the new weights leave the trainer.
+The export's window opens just before its first file of weights is created, and closes when the
+export is in place. A wider one opens at the step's commit, before the new weights leave the trainer.
 It also holds the last publish and save, and any restart. Both include Ray's and the roles' own
 traffic, which grows with time.
 The shared storage is a local disk, so file reads and writes are counted besides the network.
@@ -122,13 +122,15 @@ def measure(folder: Path, *, kill: bool = False, max_shard_size_gb: float = 0.0)
 
 
 class Watch:
-    """Samples what the hosts have moved, and notes when each folder of an export appears."""
+    """Samples what the hosts have moved, and notes when weights appear in each folder."""
 
     def __init__(self, roles: dict[str, list[Host]], run: Path) -> None:
         self._run = run
         self._meters = {name: [Meter(host, run) for host in own] for name, own in roles.items()}
         self._samples: list[tuple[Moved, float]] = []
-        self._before: dict[int, int] = {}  # by inode, the last sample without that folder
+        self._before: dict[
+            int, int
+        ] = {}  # by inode, the last sample without weights in that folder
         self._held = contextlib.ExitStack()  # an open folder's inode is not used again
         self.sees_export()
 
@@ -142,6 +144,8 @@ class Watch:
         self._samples.append((moved, time.monotonic()))
         for folder in (*_unfinished(self._run), self._run / "export"):
             with contextlib.suppress(OSError):
+                if not any(folder.glob("*.safetensors")):
+                    continue
                 fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
                 if (inode := os.fstat(fd).st_ino) in self._before:
                     os.close(fd)
