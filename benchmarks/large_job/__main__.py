@@ -1,4 +1,4 @@
-"""Each part of a weight update of Qwen3-235B-A22B on 256 GPUs, before and after.
+"""Each part of a weight update of Qwen3-235B on 256 GPUs, before and after.
 
     python -m benchmarks.large_job [--quick] [--out FILE] [--verify]
 

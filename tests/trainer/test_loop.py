@@ -122,6 +122,7 @@ def build(monkeypatch, participants=2, max_refusals=3, **answers):
         attempt=attempt,
         method=attempt,
         publisher=WeightPublisher(transport, ledger),
+        exporter=Mock(),
         turns=Mock(),
         dumps=None,
         guards=guards,

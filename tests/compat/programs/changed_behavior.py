@@ -51,6 +51,8 @@ CANNOT_BE_NOTICED = {
 }
 NEEDS_OTHER_MACHINES = {
     "`check` estimates generation by": "Only jobs on GPUs are planned by their step time.",
+    "A transfer of weights is divided": "It takes a node with more than two network devices.",
+    "For an engine with `--attn-dp-size`": "Only engines on GPUs get graphs and a fraction.",
     "An external engine is judged": "It takes an engine that prefills for minutes, on GPUs.",
     "Repeated errors are counted": "It takes a node whose hardware computes wrongly.",
     "A gradient within": "It takes a GPU that computes wrongly.",
@@ -64,6 +66,8 @@ NOT_PINNED = {
     "A script is refused if": "Such a script got wrong rewards. tests/api has the refusals.",
     "A new run is refused if its data": "The model could see a mask. tests/data has the refusals.",
     "Unless it is set, `rollout.max": "It takes three engines and over 64 groups at a time.",
+    "The engines get the last step": "The field still names the dtype that the engines got.",
+    "The last upload to a mirror": "It takes an upload of over 15 minutes.",
     "`/health?strict` answers 503": "It takes a real job that waits 15 s for its service.",
     "A job takes no code from a mirror": "It takes a mirror with episodes between two turns.",
     "`recovery.calc_ft_timeouts` stores": "By default, it takes a micro-batch of 10 minutes.",
