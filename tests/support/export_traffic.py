@@ -4,9 +4,9 @@ The job trains SmolLM2 for one step on `ray_hosts`. Its engine has one host, and
 bfloat16, so no version can stand in for the float32 export. Its replica group spans two others.
 
 The export's window opens just before its first file of weights is created, and closes when the
-export is in place. A wider one opens at the step's commit, before the new weights leave the trainer.
-It also holds the last publish and save, and any restart. Both include Ray's and the roles' own
-traffic, which grows with time.
+export is in place. A wider one opens at the step's commit, before the new weights leave the
+trainer. It also holds the last publish and save, and any restart. Both include Ray's and the roles'
+own traffic, which grows with time.
 The shared storage is a local disk, so file reads and writes are counted besides the network.
 """
 
