@@ -70,9 +70,7 @@ def kill_job(job):
     job.kill()
     del job.processes[SUPERVISOR]
     job.wait_for(lambda: not workers(job), "the end of the workers", 30)
-    for victim in {*job.alive(), *job.session_processes()}:
-        faults.kill(victim)
-    job.wait_for_none_alive(30)
+    job.kill_the_rest()
 
 
 def kill_in_flight(episodes, victim):

@@ -9,7 +9,6 @@ from data_files import jsonl, write
 from job_run import Job
 from sample_digests import DUMPS, sample_digests
 
-from torchtitan_rl_ft.chaos import faults
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.export.writer import read_record
 from torchtitan_rl_ft.rollout.dumps import load_dump
@@ -81,10 +80,7 @@ def killed(tmp_path_factory):
             job.wait_for(hold.with_suffix(".reached").exists, f"the evaluation of step {step}")
             if step == 4:
                 job.kill()
-                job.strike("serving")  # or it would replace its reaper
-                for victim in {*job.alive(), *job.session_processes()}:
-                    faults.kill(victim)
-                job.wait_for_none_alive(30)
+                job.kill_the_rest()
                 job.start(*keys)
             else:
                 job.strike("rollout" if step == 2 else "engine-0")

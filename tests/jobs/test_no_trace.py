@@ -47,9 +47,7 @@ def kill_everything(job, groups, minimum):
     job.run_to_half_of(9)
     assert job.newest_checkpoint() == 6
     job.kill()
-    for victim in {*job.alive(), *job.session_processes()}:
-        faults.kill(victim)
-    job.wait_for_none_alive(30)
+    job.kill_the_rest()
     job.allow_half_of(STEPS)
     job.start(*job.keys)
 

@@ -166,6 +166,13 @@ class Job:
         self.processes[name].kill()
         self.processes[name].wait()
 
+    def kill_the_rest(self) -> None:
+        """After `kill`, end the session too. All of it is stopped first, because a serving role
+        that outlived its reaper by a moment would start another."""
+        for victim in process.freeze({*self.alive(), *self.session_processes()}):
+            process.kill(victim)
+        self.wait_for_none_alive(30)
+
     def strike(self, *names: str) -> None:
         """Kill roles or engines."""
         for victim in [self.process_of(name) for name in names]:

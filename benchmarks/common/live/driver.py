@@ -310,7 +310,7 @@ def _end_at_once(job: Job) -> None:
     supervisor = job.processes[SUPERVISOR]
     supervisor.kill()
     supervisor.wait()
-    members = {*job.alive(), *job.session_processes()}
+    members = process.freeze({*job.alive(), *job.session_processes()})  # or one starts another
     for member in members:
         process.kill(member)
     end = time.monotonic() + DEATH_LIMIT_S
