@@ -45,7 +45,7 @@ from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.storage.errors import unless_storage_fails
 from torchtitan_rl_ft.storage.listing import glob
 from torchtitan_rl_ft.storage.pause import patiently
-from torchtitan_rl_ft.storage.polling import read_small
+from torchtitan_rl_ft.storage.polling import is_gone, process_stat
 
 SECRET_ENV = "TORCHTITAN_RL_FT_TOKEN"
 RUN_ENV = "TORCHTITAN_RL_FT_RUN"
@@ -88,29 +88,22 @@ class ProcessId:
     @classmethod
     def of(cls, pid: int) -> ProcessId:
         """Identify the process that has `pid` now. Raises ProcessLookupError."""
-        return cls(pid, _process_stat(pid)[1])
+        if not (stat := process_stat(pid)):
+            raise ProcessLookupError(f"no process {pid}")
+        return cls(pid, _start_time(stat))
 
     @classmethod
     def current(cls) -> ProcessId:
         return cls.of(os.getpid())
 
     def alive(self) -> bool:
-        """True while this very process exists and is not a zombie."""
-        try:
-            state, start_time = _process_stat(self.pid)
-        except ProcessLookupError:
-            return False
-        return abs(start_time - self.start_time) < 0.5 / TICKS_PER_S and state not in "ZX"
+        """True until the last thread of this very process has exited."""
+        stat = process_stat(self.pid)
+        return not is_gone(stat) and abs(_start_time(stat) - self.start_time) < 0.5 / TICKS_PER_S
 
 
-def _process_stat(pid: int) -> tuple[str, float]:
-    """State letter and start (seconds since boot) of a process. Raises ProcessLookupError."""
-    try:
-        stat = read_small(f"/proc/{pid}/stat")
-    except (FileNotFoundError, ProcessLookupError):
-        raise ProcessLookupError(f"no process {pid}") from None
-    fields = stat[stat.rindex(b")") + 2 :].split()  # proc(5); the name may hold blanks
-    return fields[0].decode(), int(fields[19]) / TICKS_PER_S
+def _start_time(stat: list[bytes]) -> float:
+    return int(stat[19]) / TICKS_PER_S
 
 
 @dataclass(frozen=True)

@@ -23,7 +23,7 @@ from typing import IO, NamedTuple, Protocol
 from torchtitan_rl_ft.concurrency.tasks import wait_up_to
 from torchtitan_rl_ft.host import held_start, open_files, parent_bound, syscalls
 from torchtitan_rl_ft.run_folder import TICKS_PER_S, ProcessId
-from torchtitan_rl_ft.storage.polling import read_small
+from torchtitan_rl_ft.storage.polling import is_gone, read_small
 
 _PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 36, 37
 _POLL_S = 0.05
@@ -169,7 +169,7 @@ def _prctl(option: int, argument: object) -> None:
 def reap_adopted(awaited: Collection[int]) -> None:
     """Reap zombie children, except the pids in `awaited`, whose exit codes are still needed."""
     for entry in _process_table():
-        if entry.parent == os.getpid() and entry.zombie and entry.pid not in awaited:
+        if entry.parent == os.getpid() and entry.gone and entry.pid not in awaited:
             with contextlib.suppress(ChildProcessError):
                 os.waitpid(entry.pid, os.WNOHANG)
 
@@ -228,7 +228,7 @@ class _Entry(NamedTuple):
     pid: int
     parent: int
     session: int
-    zombie: bool
+    gone: bool
     start_ticks: int
 
 
@@ -249,7 +249,7 @@ def one_process_table() -> Generator[None]:
 
 def _process_table() -> list[_Entry]:
     return [*_shared_table.get([])] or [
-        _Entry(pid, int(fields[1]), int(fields[3]), fields[0] in b"ZX", int(fields[19]))
+        _Entry(pid, int(fields[1]), int(fields[3]), is_gone(fields), int(fields[19]))
         for pid in map(int, filter(str.isdigit, os.listdir("/proc")))
         if (fields := _stat(pid))
     ]
@@ -288,7 +288,7 @@ def _identify(pid: int) -> ProcessId | None:
 
 
 def _living(entries: Iterable[_Entry]) -> list[ProcessId]:
-    return [ProcessId(e.pid, e.start_ticks / TICKS_PER_S) for e in entries if not e.zombie]
+    return [ProcessId(e.pid, e.start_ticks / TICKS_PER_S) for e in entries if not e.gone]
 
 
 # Killing ------------------------------------------------------------------------------------

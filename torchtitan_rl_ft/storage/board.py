@@ -20,7 +20,7 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import NamedTuple
 
-from torchtitan_rl_ft.storage.polling import names_in, read_small
+from torchtitan_rl_ft.storage.polling import is_gone, names_in, process_stat, read_small
 
 BOARD_ENV = "TORCHTITAN_RL_FT_STORAGE_BOARD"
 
@@ -138,9 +138,4 @@ def _boards() -> Path:
 
 
 def _exists(pid: int) -> bool:
-    if pid == os.getpid():
-        return True
-    try:
-        return read_small(f"/proc/{pid}/stat").rpartition(b") ")[2][:1] not in b"ZX"
-    except (FileNotFoundError, ProcessLookupError):
-        return False
+    return pid == os.getpid() or not is_gone(process_stat(pid))

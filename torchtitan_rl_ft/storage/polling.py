@@ -25,3 +25,19 @@ def names_in(folder: str | Path, prefix: str = "") -> list[str]:
         return sorted([name for name in os.listdir(folder) if name.startswith(prefix)])
     except (FileNotFoundError, NotADirectoryError, PermissionError):
         return []
+
+
+def process_stat(pid: int) -> list[bytes]:
+    """The fields of /proc/<pid>/stat that follow the name (see proc(5)). Empty if no process has
+    that pid. Raises OSError."""
+    try:
+        return read_small(f"/proc/{pid}/stat").rpartition(b")")[2].split()
+    except (FileNotFoundError, ProcessLookupError):
+        return []
+
+
+def is_gone(stat: list[bytes]) -> bool:
+    """Whether all threads of the process with this `process_stat` have exited. That is when its
+    pidfd becomes readable. A zombie main thread is not enough, because the last thread frees the
+    memory and the GPUs."""
+    return not stat or (stat[0] in b"ZX" and int(stat[17]) <= 1)
