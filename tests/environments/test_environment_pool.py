@@ -152,7 +152,7 @@ async def test_an_exit_or_a_cancelled_call_costs_one_instance_and_its_subprocess
             with pytest.raises(InstanceLost, match=message):
                 await run(instance, code)
             instance.release()
-            await process.wait_gone(child)
+            await process.wait_exit(child)
         instance = await started(pool)
         running = asyncio.create_task(run(instance, "gated()"))
         await until((tmp_path / "calls").exists, timeout_s=None)
@@ -317,7 +317,7 @@ async def test_a_step_outlives_its_role_and_is_not_repeated(tmp_path, kill_role_
         assert await step == str(orphan.pid)
         assert (tmp_path / "calls").read_text() == "x"
         assert await run(instance, "self.seen[:]", 2) == f"[{orphan.pid}]"
-        await process.wait_gone(orphan)
+        await process.wait_exit(orphan)
         (file,) = (tmp_path / "run/plugins/steps").iterdir()
         instance.release()
         await until(lambda: not file.exists(), timeout_s=None)
@@ -327,5 +327,5 @@ async def test_a_step_does_not_outlive_the_supervisor(tmp_path, kill_role_in_a_s
     supervisor = await kill_role_in_a_step()
     (orphan,) = living(tmp_path)
     supervisor.kill()
-    await process.wait_gone(orphan)
+    await process.wait_exit(orphan)
     assert living(tmp_path) == []

@@ -15,7 +15,7 @@ from rollout_parts import context
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.host.process import wait_gone
+from torchtitan_rl_ft.host.process import wait_exit
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.rewards.scores import Score, reward_log, reward_metrics
 from torchtitan_rl_ft.rewards.weighted import open_rewards
@@ -312,5 +312,5 @@ async def test_a_hanging_worker_dies_with_its_caller(tmp_path):
     ) as caller:
         worker = ProcessId.of(int(caller.stderr.readline()))
         caller.kill()
-    await asyncio.wait_for(wait_gone(worker), 30)
+    await asyncio.wait_for(wait_exit(worker), 30)
     assert not worker.alive()

@@ -74,7 +74,7 @@ async def test_a_start_that_fails_rolls_back(home: Path, step: str) -> None:
     events.close()
     session = SessionFolder("s")
     assert session.read() is None
-    await asyncio.wait_for(asyncio.gather(*map(process.wait_gone, reapers)), 5.0)
+    await asyncio.wait_for(asyncio.gather(*map(process.wait_exit, reapers)), 5.0)
     assert len(reapers) == (step in ("the engines", "the server", "the address"))
     with session.serving_lock():  # let go
         pass

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from torchtitan_rl_ft import platform
+from torchtitan_rl_ft.host.brief_command import run_briefly
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.network import interface_of
 from torchtitan_rl_ft.host.ports import HOST
@@ -114,10 +115,9 @@ def cuda_runtime(python: str) -> dict[str, str]:
 def _output(*command: str) -> str:
     """Empty for a broken program, whose real use reports the error."""
     try:
-        done = subprocess.run(command, capture_output=True, timeout=QUERY_TIMEOUT_S)
+        return run_briefly(command, QUERY_TIMEOUT_S).stdout
     except (OSError, subprocess.TimeoutExpired):
         return ""
-    return os.fsdecode(done.stdout)
 
 
 def host_problem(python: str, environ: Mapping[str, str] = os.environ) -> str | None:

@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 
 from torchtitan_rl_ft.run_folder import ProcessId
-from torchtitan_rl_ft.storage.polling import names_in
+from torchtitan_rl_ft.storage.polling import names_in, process_stat
 
 SHM = Path("/dev/shm")
 
@@ -66,7 +66,9 @@ def mapped_shared_memory(pid: int, ignored: frozenset[Path] = frozenset()) -> se
     """The named IPC segments that process `pid` maps, except the `ignored` ones."""
     with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
         segments = {SHM / name for name in names_in(SHM) if name.startswith(IPC_PREFIXES)} - ignored
-        if segments:  # the maps of a process that has imported torch take milliseconds to read
+        # The maps of a process that has imported torch take milliseconds to read. If the process
+        # waits in a driver, it may hold their lock, and the reader would wait with it.
+        if segments and process_stat(pid)[:1] != [b"D"]:
             maps = Path(f"/proc/{pid}/maps").read_text(errors="replace")
             return {path for path in segments if f" {path}\n" in maps}
     return set()

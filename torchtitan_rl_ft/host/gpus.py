@@ -11,6 +11,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from torchtitan_rl_ft.host.brief_command import run_briefly
+
 ON_GPUS_ENV = "TORCHTITAN_RL_FT_ON_GPUS"
 """Set for all processes of a job that has started on GPUs."""
 
@@ -148,9 +150,8 @@ def _installed() -> tuple[Gpu, ...]:
 
 def _query(table: str, *fields: str) -> list[list[str]]:
     command = ["nvidia-smi", f"--query-{table}={','.join(fields)}", "--format=csv,noheader,nounits"]
-    done = subprocess.run(
-        command, capture_output=True, text=True, check=True, timeout=QUERY_TIMEOUT_S
-    )
+    done = run_briefly(command, QUERY_TIMEOUT_S)
+    done.check_returncode()
     rows = (line.split(",", len(fields) - 1) for line in done.stdout.splitlines())
     return [[value.strip() for value in row] for row in rows]
 

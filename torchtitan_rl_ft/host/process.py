@@ -1,6 +1,11 @@
 """Start, await and kill processes on this host.
 
 A process is always identified by its pid and start time, so a reused pid is never signalled.
+
+A process is *exiting* from the moment it is killed or calls `exit`, and *gone* once its last thread
+has ended. In between it runs no code, but still holds its memory, GPUs, locks and sockets. That
+usually takes a moment, and for ever if a GPU has failed, so no wait here depends on it alone.
+
 This module uses only the standard library, because the session's reaper imports it.
 """
 
@@ -9,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ctypes
+import math
 import os
 import signal
 import subprocess
@@ -20,13 +26,19 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import IO, NamedTuple, Protocol
 
-from torchtitan_rl_ft.concurrency.tasks import wait_up_to
 from torchtitan_rl_ft.host import held_start, open_files, parent_bound, syscalls
 from torchtitan_rl_ft.run_folder import TICKS_PER_S, ProcessId
 from torchtitan_rl_ft.storage.polling import is_gone, read_small
 
 _PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 36, 37
 _POLL_S = 0.05
+
+EXIT_WAIT_S = 5.0
+"""A process that has been exiting for this long counts as ended, although it is not gone."""
+
+_EXIT_POLL_S = 1.0
+_PF_EXITING, _PF_SIGNALED = 0x4, 0x400  # linux/sched.h
+_SIGKILL_BIT = 1 << (signal.SIGKILL - 1)
 
 _adopted_before: list[int] = []
 """The subreaper flag at the start of each open `adopting_orphans`."""
@@ -68,6 +80,7 @@ class Child:
         self.log = log
         self.id = ProcessId.of(popen.pid)
         self.started_mono_s = time.monotonic()
+        self._exiting_with: int | None = None
 
     @property
     def pid(self) -> int:
@@ -75,13 +88,16 @@ class Child:
 
     @property
     def returncode(self) -> int | None:
-        """The return code as `subprocess` reports it, or None while the process runs."""
-        return self._popen.poll()
+        """The return code as `subprocess` reports it, or None until the process has ended."""
+        returncode = self._popen.poll()
+        return returncode if self._exiting_with is None else self._exiting_with
 
     async def wait(self) -> int:
-        if self._popen.poll() is None:
-            await wait_gone(self.id)
-        return self._popen.wait()
+        """Like `wait_exit`."""
+        if (returncode := self.returncode) is not None:
+            return returncode
+        await wait_exit(self.id)
+        return self._ended()
 
     def resume(self) -> None:
         """Let a process that was started `held` run its program."""
@@ -95,9 +111,17 @@ class Child:
         self._popen.send_signal(signum)
 
     def end(self) -> int:
-        """Kill the process and block until it has exited. Returns its return code."""
+        """Kill the process, and block like `wait`. Returns its return code."""
         self.send(signal.SIGKILL)
-        return self._popen.wait()
+        deadline_s = time.monotonic() + EXIT_WAIT_S
+        while self.returncode is None and time.monotonic() < deadline_s:
+            time.sleep(0.002)
+        return self._ended()
+
+    def _ended(self) -> int:
+        if self._exiting_with is None and self.id.alive():
+            self._exiting_with = _returncode(_stat(self.pid))
+        return self._popen.wait() if self._exiting_with is None else self._exiting_with
 
 
 def bound_to_parent(command: Sequence[str]) -> list[str]:
@@ -177,8 +201,14 @@ def reap_adopted(awaited: Collection[int]) -> None:
 # Observing ----------------------------------------------------------------------------------
 
 
-async def wait_gone(target: ProcessId) -> int | None:
-    """Wait on a pidfd until `target` exits. It need not be a child.
+def can_run(target: ProcessId) -> bool:
+    """Whether `target` is neither exiting nor gone. If not, it will send nothing any more."""
+    stat = _stat(target.pid)
+    return bool(stat) and _returncode(stat) is None and target.alive()
+
+
+async def wait_exit(target: ProcessId) -> int | None:
+    """Wait until `target` is gone, or has been exiting for `EXIT_WAIT_S`. It need not be a child.
 
     Returns its return code, or None if its parent reaped it first or another user owns it.
     """
@@ -190,13 +220,27 @@ async def wait_gone(target: ProcessId) -> int | None:
     gone = loop.create_future()
     loop.add_reader(fd, lambda: gone.done() or gone.set_result(None))
     try:
-        if target.alive():  # otherwise the pid may already belong to another process
-            await gone
-            return _zombie_returncode(target.pid)
-        return None
+        if not target.alive():  # the pid may already belong to another process
+            return None
+        exiting_s = 0.0
+        while exiting_s < EXIT_WAIT_S and not gone.done():
+            await asyncio.wait([gone], timeout=_EXIT_POLL_S)
+            exiting_s = 0.0 if can_run(target) else exiting_s + _EXIT_POLL_S
+        # The kernel shows 0 to a reader without permission.
+        return _returncode(_stat(target.pid)) or None
     finally:
         loop.remove_reader(fd)
         os.close(fd)
+
+
+async def until_gone(targets: Iterable[ProcessId], timeout_s: float = math.inf) -> list[ProcessId]:
+    """Wait for processes that are exiting. Returns those that still exist after `timeout_s`."""
+    began_s = time.monotonic()
+    while targets := [p for p in targets if p.alive()]:
+        if (waited_s := time.monotonic() - began_s) >= timeout_s:
+            break
+        await asyncio.sleep(min(0.01 + waited_s / 20, _EXIT_POLL_S))
+    return targets
 
 
 def descendants(root: ProcessId | None = None) -> list[ProcessId]:
@@ -273,11 +317,16 @@ def command_line(pid: int) -> str:
     return os.fsdecode(proc_file(pid, "cmdline").replace(b"\0", b" "))
 
 
-def _zombie_returncode(pid: int) -> int | None:
-    """The kernel shows status 0 to a reader without permission, so 0 counts as unknown."""
-    fields = _stat(pid)
-    status = int(fields[49]) if fields and fields[0] == b"Z" else 0
-    return os.waitstatus_to_exitcode(status) if status else None
+def _returncode(stat: list[bytes]) -> int | None:
+    """The return code of a process that is exiting or a zombie, and None for any other."""
+    if not stat:
+        return None
+    killed = int(stat[28]) & _SIGKILL_BIT  # pending, because the main thread cannot wake up
+    if not (killed or stat[0] in b"ZX" or int(stat[6]) & (_PF_EXITING | _PF_SIGNALED)):
+        return None
+    if status := int(stat[49]):
+        return os.waitstatus_to_exitcode(status)
+    return -signal.SIGKILL if killed and stat[0] not in b"ZX" else 0
 
 
 def _identify(pid: int) -> ProcessId | None:
@@ -310,7 +359,7 @@ async def stop_alone(
 ) -> None:
     """Signal `target` but not its descendants, and wait up to `timeout_s` for its exit."""
     kill(target, signum)
-    await wait_up_to(wait_gone(target), timeout_s)
+    await until_gone([target], timeout_s)
 
 
 def freeze(roots: Iterable[ProcessId]) -> set[ProcessId]:

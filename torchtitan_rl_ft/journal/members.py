@@ -6,6 +6,7 @@ import socket
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
+from torchtitan_rl_ft.host.process import can_run
 from torchtitan_rl_ft.journal.protocol import MemberView
 from torchtitan_rl_ft.journal.records import Member
 from torchtitan_rl_ft.liveness import clock, epochs
@@ -18,12 +19,12 @@ BUSY_TTL_S = 5.0
 
 
 def process_gone(member: Member) -> bool:
-    """Whether the member's epoch is revoked, or it ran on this host and its process has ended."""
+    """Whether the member's epoch is revoked, or it ran on this host and its process has exited."""
     if member.epoch:
         return not epochs.is_valid(member.epoch)
     if member.host != socket.gethostname():
         return False
-    return not ProcessId(member.pid, member.start_time).alive()
+    return not can_run(ProcessId(member.pid, member.start_time))
 
 
 @dataclass

@@ -1,7 +1,8 @@
 """Claims of colocated trainer ranks on the device memory that they share with engines.
 
 A claim is a lock on a file named after the rank. The kernel drops it when the process ends, so a
-killed rank leaves no claim, and a restarted serving role sees all that exist.
+killed rank leaves no claim, and a restarted serving role sees all that exist. The claim of a rank
+that cannot be killed is revoked.
 
 On a cluster the lock is on the rank's own node. Its place reports it to the supervisor, which keeps
 a copy for serving until the place reports otherwise or is lost. That copy lags, so each claim has
@@ -10,6 +11,7 @@ an id, and serving lets the rank allocate only once it has seen that id.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import secrets
@@ -55,6 +57,13 @@ def held_claims(run: RunFolder) -> list[Claim]:
     return sorted(filter(None, map(_claim_at, glob(_folder(run), "*"))))
 
 
+def revoke_claims(run: RunFolder, group: str = "*") -> None:
+    """End the claims of a group's ranks on this host. A rank that is stuck keeps its lock, but on a
+    file that nobody sees. Raises OSError."""
+    for path in glob(_folder(run), f"{group}.*"):
+        path.unlink(missing_ok=True)
+
+
 def copy_claims(folder: Path, claims: Iterable[Claim]) -> None:
     """Store the claims of all nodes in a folder on the head's own disk. Raises OSError."""
     new = folder / f"{COPY_FILE}.new"
@@ -71,11 +80,11 @@ def copied_claims(folder: Path) -> list[Claim]:
 
 
 def _claim_at(path: Path) -> Claim | None:
-    with path.open("r+b") as file:
+    with contextlib.suppress(FileNotFoundError), path.open("r+b") as file:
         if not files.lock(file):
             return Claim(path.name, file.read().decode())
         files.unlock(file)
-        return None
+    return None
 
 
 def _folder(run: RunFolder) -> Path:

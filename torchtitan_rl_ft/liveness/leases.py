@@ -1,7 +1,7 @@
 """Lease files, which distinguish a replica group that has ended from one that is only silent.
 
 The first rank of a group writes one file, named after the group's id in torchft, and touches it
-with each heartbeat. The lease has ended once the group releases it or its process is gone. A
+with each heartbeat. The lease has ended once the group releases it or its process has exited. A
 missing or unreadable file proves nothing, and neither does a pid on another host.
 """
 
@@ -15,6 +15,7 @@ from pathlib import Path
 
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.host.local_folder import synced_folder
+from torchtitan_rl_ft.host.process import can_run
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.storage.polling import names_in, read_small
 
@@ -67,7 +68,7 @@ class Leases:
         path = self._path(member)
         try:
             owner = read_small(path)
-            return Lease(not owner or _is_gone(**json.loads(owner)), path.stat().st_mtime_ns)
+            return Lease(not owner or _has_exited(**json.loads(owner)), path.stat().st_mtime_ns)
         except (OSError, ValueError, TypeError):
             return None
 
@@ -79,5 +80,5 @@ class Leases:
         return self._folder / f"{member}.lease"
 
 
-def _is_gone(host: str, pid: int, start_time: float) -> bool:
-    return host == socket.gethostname() and not ProcessId(pid, start_time).alive()
+def _has_exited(host: str, pid: int, start_time: float) -> bool:
+    return host == socket.gethostname() and not can_run(ProcessId(pid, start_time))

@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.host.local_folder import synced_folder
+from torchtitan_rl_ft.host.process import can_run
 from torchtitan_rl_ft.liveness import clock, progress, pulse
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.storage import pause
@@ -275,14 +276,15 @@ def read(path: str | Path) -> PhaseRecord | None:
 
 
 def records(folder: Path) -> Iterator[PhaseRecord]:
-    """The records of all living processes on this host. Removes the files of dead ones."""
+    """The records of the processes on this host that can run. Removes the files of those that are
+    gone."""
     for path in _files(folder, f"{socket.gethostname()}."):
         record = read(path)
         if record is None:
             continue
-        if record.id.alive():
+        if can_run(record.id):
             yield record
-        else:
+        elif not record.id.alive():
             with unless_storage_fails():
                 Path(path).unlink(missing_ok=True)
 

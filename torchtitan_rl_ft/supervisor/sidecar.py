@@ -18,6 +18,8 @@ from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 MAX_STARTS = 5
 STARTS_WINDOW_S = 60.0
 END_TIMEOUT_S = 1.5
+SLOW_EXIT_S = 60.0
+"""How long a restart waits for a server that is still freeing its memory."""
 
 
 class SidecarFailed(Exception):
@@ -81,8 +83,10 @@ class Sidecar(SupervisedProcess):
         finally:
             self.on_down()
             returncode = process.returncode  # before the kill below
-            await process.end(END_TIMEOUT_S)
+            survivors = await process.end(END_TIMEOUT_S)
             self.exited("fault" if failure else "stop", failure or "serving ends", returncode)
+        if survivors:
+            await process.end(SLOW_EXIT_S)
         if returncode == ExitCode.CONFIG and not self.was_ready:
             problem = self.with_log(f"{self._title} refused its configuration")
             raise SidecarFailed(problem, permanent=True)

@@ -69,7 +69,7 @@ class Worker:
         self._channel, self.id, self._stacks = channel, ProcessId.of(pid), stacks
         self._unanswered, self._ids = 0, itertools.count()
         self._stopping: asyncio.Task[None] | None = None
-        self._exit = in_background(child.wait() if child else process.wait_gone(self.id))
+        self._exit = in_background(child.wait() if child else process.wait_exit(self.id))
         self._exit.add_done_callback(lambda _: channel.close())  # a fork may hold it open
 
     @property

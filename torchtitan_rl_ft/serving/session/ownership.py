@@ -315,7 +315,7 @@ class Ownership:
             await self._changes.wait_until(lambda: self.record is not record, 3600.0)
             return
         await race(
-            process.wait_gone(owner.id),
+            process.wait_exit(owner.id),
             self._changes.wait_until(lambda: self.record.owner != owner, 3600.0),
         )
         async with self._lock:

@@ -52,11 +52,13 @@ class LocalProcess:
         self.cleaned_up = False
         """True once `end` has left no survivors."""
         self._members = {target, *members}
+        self._has_exited = False
 
     @property
     def ended(self) -> bool:
-        # A child's return code can arrive later than the exit of its main thread.
-        return self.returncode is not None if self._child else not self.id.alive()
+        if self._child:
+            return self.returncode is not None
+        return self._has_exited or not self.id.alive()
 
     @property
     def returncode(self) -> int | None:
@@ -65,7 +67,9 @@ class LocalProcess:
     async def wait(self) -> int | None:
         if self._child:
             return await self._child.wait()
-        await process.wait_gone(self.id)
+        if not self.ended:
+            await process.wait_exit(self.id)
+            self._has_exited = True
         return None
 
     def resume(self) -> None:
@@ -103,6 +107,7 @@ async def call_here(function: Callable[..., Any], *args: Any) -> Any:
 
 class LocalPlace:
     heard_mono_s = 0.0
+    gpus: Sequence[str] = ()
 
     def __init__(self, role: str = "") -> None:
         self.id, self.role, self.node, self.address = "", role, "", ports.HOST
