@@ -33,7 +33,8 @@ Faults are set by `POST /fault {name: value}` or, from the start, by FAKE_SGLANG
     drop_task=N       every N-th request fails with 500
     break_streams     running answers break off
     warming_up        /ready answers 503
-    die_at_start      exit code 3 before anything is served
+    die_at_start      exit before anything is served; a text is logged as the error
+    call_driver=PATH  a thread of the server looks up that file (dead_driver.py), now
     orphan            the worker survives the server, in a session of its own
     ignore_abort      requests that are to be aborted go on
     stuck_transfer=N  N requests are in transfer between prefill and decode, for ever
@@ -260,6 +261,8 @@ class FakeEngine(Generation):
         self.faults.update(given)
         if given.get("child_dead"):
             self.worker.send(signal.SIGKILL)
+        if path := given.get("call_driver"):
+            asyncio.get_running_loop().run_in_executor(None, os.access, path, 0)
         if "freeze" in given:
             self.worker.send(signal.SIGSTOP if given["freeze"] else signal.SIGCONT)
         shown = {"boot": self.boot, "requests": self.requests, "running": self.running}
@@ -337,7 +340,9 @@ async def main() -> None:
     parser.add_argument("--enable-weights-cpu-backup", action="store_true")
     args, _ = parser.parse_known_args()
     faults = json.loads(os.environ.get(FAULTS_ENV, "{}"))
-    if faults.get("die_at_start"):
+    if error := faults.get("die_at_start"):
+        if isinstance(error, str):
+            print(f"RuntimeError: {error}", flush=True)
         sys.exit(f"fake engine: cannot start from {args.model_path}")
     node_0, _, nodes_port = args.dist_init_addr.partition(":")
     if args.node_rank > 0:

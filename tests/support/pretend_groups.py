@@ -60,6 +60,7 @@ async def groups_on(
     plan=None,
     rules=None,
     engine_devices=None,
+    cleanup_timeout_s=5.0,
     **options,
 ):
     folder = RunFolder(path)
@@ -79,7 +80,7 @@ async def groups_on(
         cluster=Cluster(launcher, Needs(nodes=nodes, devices=devices), engine_devices),
         env=dict(os.environ),
         limits=RestartLimits(9, 60.0, backoff_s=0.0),
-        cleanup_timeout_s=5.0,
+        cleanup_timeout_s=cleanup_timeout_s,
         standbys=Standbys(folder, events),
         devices=TrainerDevices(JobPlan.of(Sections())),
     )

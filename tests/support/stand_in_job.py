@@ -34,6 +34,7 @@ HARNESS = textwrap.dedent(
     folder = RunFolder(job["folder"])
     events = EventLog(folder.events, run="t", role="supervisor", name="supervisor")
     process.adopt_orphans()
+    process.EXIT_WAIT_S = job.get("exit_wait_s", process.EXIT_WAIT_S)
     specs = [RoleSpec(n, RoleKind(d), tuple(argv)) for n, d, argv in job["roles"]]
     sections, gpus = Sections(), [Gpu(name) for name in job.get("gpus", [])]
     sections.recovery.standby = job.get("standby", "none")

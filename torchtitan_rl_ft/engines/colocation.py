@@ -89,7 +89,8 @@ class Colocation:
             await asyncio.sleep(POLL_S)
 
     async def _wait_for_trainers(self) -> None:
-        """The hang detector bounds this wait: it kills a rank that makes no progress."""
+        """The supervisor bounds this wait: it kills a rank that makes no progress, and revokes the
+        claim of one that cannot be killed."""
         shared, limit_s = self._shared, self._shared.rollout.request_timeout_s
         warning = clock.Deadline(limit_s)
         while (ranks := [claim.rank for claim in self._claims()]) or (

@@ -35,7 +35,8 @@ FLOOR_CHECK_S = 0.1
 
 class PoolFailed(Exception):
     """Parked slots have kept the pool below `rollout.min_engines` for too long. `never_up`: no
-    engine of the kind that is missing has ever served, so waiting would not help."""
+    engine of the kind that is missing has ever served, and no node or GPU is to blame, so neither
+    waiting nor another host would help."""
 
     def __init__(self, message: str, *, never_up: bool) -> None:
         super().__init__(message)
@@ -318,7 +319,8 @@ class EnginePool:
             return math.inf
         kinds = {s.plan.takes_versions for s in self.members if s.policy.parked}
         alike = [s for s in self.slots if s.plan.takes_versions in kinds]
-        never_up = bool(alike) and not any(s.can_serve or s.waits_for_node for s in alike)
+        could_serve = (s.can_serve or s.waits_for_node or s.device_failed for s in alike)
+        never_up = bool(alike) and not any(could_serve)
         if not (never_up or minimum.expired(policies, now_s)):
             return FLOOR_CHECK_S
         last = max((s for s in self.members if s.policy.missing), key=lambda s: s.parked_mono_s)

@@ -52,6 +52,9 @@ class EngineProcess:
     admin_key: str = field(default="", repr=False)
     api_key: str = field(default="", repr=False)
 
+    survivors: Sequence[ProcessId] = ()
+    """The processes that `end` could not kill."""
+
     @classmethod
     async def start(
         cls,
@@ -214,7 +217,8 @@ class EngineProcess:
         for node, place in {place.node: place for place in self.places}.items():
             with contextlib.suppress(PlaceLost):
                 await place.call(remove_files, self.scratch.get(node), self.shared_memory[node])
-        return sorted(set().union(*survivors), key=lambda p: p.pid)
+        self.survivors = left = sorted(set().union(*survivors), key=lambda p: p.pid)
+        return left
 
     def record(self, slot: int, group: str, role: str) -> EngineRecord:
         return EngineRecord(

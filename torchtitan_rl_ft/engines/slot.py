@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.concurrency.tasks import cancel_and_wait
 from torchtitan_rl_ft.engines.client import MEMORY, EngineClient
+from torchtitan_rl_ft.engines.device_errors import has_device_error
 from torchtitan_rl_ft.engines.engine import Engine, Incident
 from torchtitan_rl_ft.engines.groups import SlotPlan
 from torchtitan_rl_ft.engines.incarnation import Incarnation
@@ -22,12 +23,15 @@ from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, NoRoom, PlaceLost, Process
 from torchtitan_rl_ft.supervisor.launchers.colocated import ColocatedEngines
+from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 from torchtitan_rl_ft.supervisor.process import ROOM_RETRY_S, SupervisedProcess
 from torchtitan_rl_ft.supervisor.restarts import RestartPolicy, Retry
+from torchtitan_rl_ft.supervisor.stuck import Stuck
 
 PARKED_LOG_LINES = 4
 """Fewer than the supervisor shows of serving's log, which must also fit this message."""
@@ -61,6 +65,8 @@ class Slot(SupervisedProcess):
         """Why the slot is parked. It stays parked until an engine serves or stands by in it."""
         self.parked_mono_s = 0.0
         self.leaving = self.adopting = False
+        self.device_failed = False
+        """An engine here could not be killed, or has logged an error of its GPU."""
         self.lent: LentSlot | None = None
         """Set while a trainer has the slot's devices. No engine starts meanwhile."""
         self._incarnation: Incarnation | None = None
@@ -254,6 +260,19 @@ class Slot(SupervisedProcess):
     def wanted(self) -> bool:
         return not self.leaving and self.lent is None
 
+    @property
+    def gpus(self) -> Sequence[str]:
+        if not isinstance(self.launcher, LocalLauncher) or self.plan.external_url is not None:
+            return ()
+        positions = self._shared.commands.devices(self.index)
+        ids = dict(enumerate(gpu.id for gpu in visible_gpus())) if positions else {}
+        return [ids.get(position, str(position)) for position in positions]
+
+    def keep_off(self, stuck: Stuck) -> None:
+        """A new engine has its own ports and files, so only GPUs can be in its way."""
+        if stuck.gpus:
+            super().keep_off(stuck)
+
     def no_room(self, cause: str) -> None:
         """Waiting is no fault, but the slot does not count for `rollout.min_engines` meanwhile."""
         self._park(f"{self.name} {cause}", cause, ROOM_RETRY_S)
@@ -300,6 +319,11 @@ class Slot(SupervisedProcess):
         self._refused = engine.process.returncode == ExitCode.CONFIG and not self.was_ready
         self._excused = (engine.evicted or engine.incident.excused) and not engine.convicted
         self._served |= engine.has_served
+        logs = [server.log for server in engine.process.processes]
+        self.device_failed |= not self._served and has_device_error(logs)
+        if survivors := engine.process.survivors:
+            self.device_failed = True
+            await self.fence(survivors)
         if pause.excuses_failure():
             self._refused, self._excused = False, not self._always_wrong
             return reason

@@ -128,10 +128,11 @@ class Escalate(TypedEvent, frozen=True):
 
 
 class Park(TypedEvent, frozen=True):
-    """A process exceeded its restart budget, or has no node. Phase: parked, recovered, removed."""
+    """A process exceeded its restart budget, or has no room. Phase: parked, recovered, removed."""
 
     delay_s: float | None = None  # until the next retry; None if only a user can retry it
     waits_for_node: bool = False  # no node has room for it; it has not failed
+    blocked: bool = False  # it starts again once a process that cannot be killed is gone
 
 
 class Scale(TypedEvent, frozen=True):

@@ -127,7 +127,8 @@ class Scaler:
             raise server.RequestError(400, f"cannot scale to {groups} replica groups: {why}")
         changes, gpus, nodes = {}, self._engine_gpus(more), await self._nodes()
         if engines is not None:
-            changes["engines"] = [await self._scale_engines(engines, gpus), engines]
+            changes["engines"] = [previous := await self._scale_engines(engines, gpus), engines]
+            self._devices.engines_added |= engines > previous and gpus is not None
         elif more and gpus is not None:  # serving refuses if an engine is on the new groups' GPUs
             await self._scale_engines(None, gpus)
         if groups is not None:

@@ -25,7 +25,7 @@ def notice(event: ev.TypedEvent) -> str | None:
             return f"{subject} has left node {first_line(node)}, which is being drained"
         case ev.Spawn(phase=None) if where:
             return f"{subject} starts{where}"
-        case ev.Park(waits_for_node=True):
+        case ev.Park(waits_for_node=True) | ev.Park(blocked=True):
             return f"{subject} {cause}"
         case ev.Exit(phase="fault"):
             return _exit_line(event, cause)

@@ -6,7 +6,8 @@
                budget is used up
 
 Each start creates a new incarnation of the process. A subclass says how to launch an incarnation
-and how to watch it. This class emits the events, from which ETTR is computed.
+and how to watch it. This class emits the events, from which ETTR is computed. If an incarnation
+cannot be killed, the subclass calls `fence`, and the next one starts elsewhere or waits.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import asyncio
 import contextlib
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -24,8 +25,9 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.host import oom_kills
 from torchtitan_rl_ft.host.log_tail import last_lines
+from torchtitan_rl_ft.host.process import until_gone
 from torchtitan_rl_ft.liveness.error_record import Entry, ErrorRecord
-from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.supervisor.launchers.base import (
     Needs,
@@ -36,6 +38,7 @@ from torchtitan_rl_ft.supervisor.launchers.base import (
     ProcessLauncher,
 )
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy, Retry
+from torchtitan_rl_ft.supervisor.stuck import Stuck, named
 
 ROOM_RETRY_S = 1.0
 ROOM_GRACE_S = 5.0
@@ -79,6 +82,9 @@ class SupervisedProcess(ABC):
         self.waits_for_node = False
         self.last_failure = ""
         self._records: dict[Path, ErrorRecord] = {}  # by run folder
+        self._in_the_way: Stuck | None = None  # on this host
+        self._blocked = False  # it is parked for an `obstacle`
+        self._held_places: dict[asyncio.Task[None], Stuck] = {}  # on other nodes
 
     @abstractmethod
     async def launch(self, log: Path) -> Process:
@@ -101,6 +107,11 @@ class SupervisedProcess(ABC):
         """False ends the wait for a place."""
         return True
 
+    @property
+    def gpus(self) -> Sequence[str]:
+        """The GPUs of the current incarnation on this host. A place on a cluster has its own."""
+        return ()
+
     def launch_failed(self, error: OSError) -> None:
         self.last_failure = f"cannot be started: {error}"
         self._blame_nodes(self.last_failure)
@@ -118,7 +129,10 @@ class SupervisedProcess(ABC):
                     self.process = None
         finally:
             self.process = None
+            for holding in (held := list(self._held_places)):
+                holding.cancel()
             await self.release_places()
+            await asyncio.gather(*held, return_exceptions=True)
 
     async def release_places(self) -> None:
         """The next start reserves new ones."""
@@ -152,9 +166,12 @@ class SupervisedProcess(ABC):
     async def _reserve(self) -> bool:
         """Keep the last places if they are still good. Otherwise wait for new ones, parked, so that
         a node that joins is used at once. Returns False if the process is no longer wanted."""
+        was_parked = self.policy.parked
+        if not await self._until_unblocked():
+            return False
         if self.places and not await self.launcher.may_reuse(self.places, self.needs):
             await self.release_places()
-        began_s, was_parked = time.monotonic(), self.policy.parked
+        began_s = time.monotonic()
         while not self.places:
             try:
                 self.places = await self.launcher.reserve(self.needs)
@@ -162,7 +179,7 @@ class SupervisedProcess(ABC):
                 grace_s = max(ROOM_GRACE_S, e.expected_s)
                 if not self.waits_for_node and time.monotonic() - began_s >= grace_s:
                     self.waits_for_node = True
-                    self.no_room(f"waits for a node: {e}")
+                    self.no_room("; ".join([f"waits for a node: {e}", *self._holders()]))
                 await self.wait_for_room()
                 if not self.wanted:
                     return False
@@ -244,6 +261,64 @@ class SupervisedProcess(ABC):
             **fields,
         )
 
+    # Processes that cannot be killed ----------------------------------------------------
+
+    async def fence(self, survivors: Sequence[ProcessId]) -> None:
+        """Report the `survivors` of `Process.end`, and keep the next start off what they hold."""
+        if not any(place.node for place in self.places):
+            stuck = Stuck(survivors, self.gpus_of(survivors))
+            ev.emit(self, ev.Warn, cause=str(stuck))
+            self.keep_off(stuck)
+            return
+        for place in self.places:
+            with contextlib.suppress(PlaceLost):
+                if here := await place.call(until_gone, survivors, 0.0):
+                    self._hold(place, Stuck(here, place.gpus, place.node))
+        await self.release_places()
+
+    def gpus_of(self, survivors: Sequence[ProcessId]) -> Sequence[str]:
+        return self.gpus
+
+    def keep_off(self, stuck: Stuck) -> None:
+        """Make the next start on this host wait for `stuck`."""
+        self._in_the_way = stuck
+
+    def obstacle(self) -> Stuck | None:
+        """What the next start on this host has to wait for."""
+        return stuck if (stuck := self._in_the_way) is not None and stuck.lasts else None
+
+    async def _until_unblocked(self) -> bool:
+        """Wait, parked, while there is an obstacle. Returns False if no longer wanted."""
+        try:
+            while (stuck := self.obstacle()) is not None:
+                if not self._blocked:
+                    self._blocked = True
+                    self.no_room(f"cannot start again: {stuck}")
+                await self.wait_for_room()
+                if not self.wanted:
+                    return False
+            return True
+        finally:
+            self._blocked = False
+
+    def _hold(self, place: Place, stuck: Stuck) -> None:
+        """Keep `place` reserved while `stuck` lasts, or the cluster would hand out its GPUs."""
+
+        async def hold() -> None:
+            try:
+                with contextlib.suppress(PlaceLost):
+                    await place.call(until_gone, stuck.processes)
+            finally:
+                await self.launcher.release([place])
+
+        ev.emit(self, ev.Warn, cause=str(stuck))
+        self.places = [other for other in self.places if other is not place]
+        self._held_places[holding := asyncio.create_task(hold())] = stuck
+        holding.add_done_callback(self._held_places.pop)
+
+    def _holders(self) -> list[str]:
+        return [str(stuck) for stuck in self._held_places.values()]
+
     # Restarts ---------------------------------------------------------------------------
 
     async def count_conviction(self, cause: str) -> None:
@@ -265,7 +340,7 @@ class SupervisedProcess(ABC):
     async def back_off(self, retry: Retry, **fields: Any) -> None:
         """Report the restart or the parking, then sleep until the start is due."""
         if retry.parked:
-            self.park(retry.reason, retry.delay_s)
+            self.park(retry.reason + self.on_gpus(), retry.delay_s)
         elif self.last_failure:
             fields.setdefault("attempt", self.starts + 1)
             ev.emit(self, ev.Restart, cause=self.last_failure, delay_s=retry.delay_s, **fields)
@@ -274,12 +349,19 @@ class SupervisedProcess(ABC):
 
     def park(self, cause: str, delay_s: float | None) -> None:
         self.policy.parked = True
-        waits: dict[str, Any] = {"waits_for_node": True} if self.waits_for_node else {}
+        reasons = {"waits_for_node": self.waits_for_node, "blocked": self._blocked}
+        waits: dict[str, Any] = {name: True for name, holds in reasons.items() if holds}
         ev.emit(self, ev.Park, phase="parked", cause=cause, delay_s=delay_s, **waits)
 
     def unpark(self, phase: str = "recovered") -> None:
         if self.policy.recovered():
             ev.emit(self, ev.Park, phase=phase)
+
+    def on_gpus(self) -> str:
+        """The end of a message about repeated failures, which may be a GPU's. Empty on a CPU."""
+        where = [f"{named(p.gpus)} of node {p.node}" for p in self.places if p.gpus]
+        where += [named(self.gpus)] if self.gpus else []
+        return f"; it ran on {' and '.join(where)}" if where else ""
 
     def with_log(self, problem: str, n_lines: int = 8) -> str:
         """Append the path and the last lines of the latest log to an error message."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -14,10 +14,13 @@ from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.exit_codes import SECOND_OPINION, ExitCode, MemoryExit
 from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.host.log_tail import last_lines
-from torchtitan_rl_ft.liveness import clock
+from torchtitan_rl_ft.host.process import until_gone
+from torchtitan_rl_ft.liveness import clock, phase_file
+from torchtitan_rl_ft.liveness.device_claims import revoke_claims
 from torchtitan_rl_ft.plugins.call_log import died_in_call
-from torchtitan_rl_ft.run_folder import SAVE_STEPS_ENV, START_NUMBER_ENV, RunFolder
+from torchtitan_rl_ft.run_folder import SAVE_STEPS_ENV, START_NUMBER_ENV, ProcessId, RunFolder
 from torchtitan_rl_ft.storage import pause
+from torchtitan_rl_ft.storage.errors import unless_storage_fails
 from torchtitan_rl_ft.supervisor import fatal
 from torchtitan_rl_ft.supervisor.borrowing import EngineDevices
 from torchtitan_rl_ft.supervisor.devices import TrainerDevices
@@ -48,6 +51,7 @@ from torchtitan_rl_ft.supervisor.progress import FirstCommit, RunProgress
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, Retry
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 from torchtitan_rl_ft.supervisor.standby import Standbys
+from torchtitan_rl_ft.supervisor.stuck import Stuck, named
 
 EXIT_PHASES = {
     Action.FINISHED: "finished",
@@ -61,6 +65,9 @@ DOUBT = "a new process must check an implausible gradient"
 
 MAX_CHANGES = 24
 """Free restarts within one step. No micro-batch can be halved this often."""
+
+FAILURES_TO_MOVE = 2
+"""A replica group tries free GPUs of its host after failing this often without a new step."""
 
 
 @dataclass(frozen=True)
@@ -128,7 +135,7 @@ class Job:
 class Role(SupervisedProcess):
     def __init__(self, spec: RoleSpec, job: Job) -> None:
         launcher, needs = job.launcher, None
-        trains = spec.kind in (RoleKind.WORKER, RoleKind.STANDBY)
+        trains = self._trains = spec.kind in (RoleKind.WORKER, RoleKind.STANDBY)
         self._forks = job.forks if trains else None
         self._preload = job.cluster.preload if trains and job.cluster else None
         if trains and job.cluster is not None:
@@ -144,6 +151,8 @@ class Role(SupervisedProcess):
         if not self.kind.optional:
             self.policy.progress = job.progress.highest_step
         self._verdict: ExitVerdict | None = None  # of the last exit
+        self._failures_on_gpus = 0  # since it got them, or took part in a new step
+        self._borrows_gpus = False  # it is a promoted standby on an engine's GPUs
         self.finished_s: float | None = None
         """When it completed its part or left at a step boundary."""
         self.failure: tuple[float, JobOutcome] | None = None
@@ -163,6 +172,10 @@ class Role(SupervisedProcess):
     @property
     def on_draining_node(self) -> bool:
         return any(place.draining.is_set() for place in self.places)
+
+    @property
+    def gpus(self) -> Sequence[str]:
+        return () if self._borrows_gpus else self._job.devices.of(self.name)
 
     def fail_job(self) -> None:
         """End the job with this role's last failure."""
@@ -210,6 +223,7 @@ class Role(SupervisedProcess):
         former = self._job.roles[standby.name]
         self.places, former.places, former.process = former.places, self.places, None
         self._job.devices.promote(standby.name, self.name)
+        self._borrows_gpus, self._failures_on_gpus = not former.gpus, 0
         self.attach(standby.process)
         self.spawned("promoted")
         return True
@@ -226,6 +240,7 @@ class Role(SupervisedProcess):
         return await super().start()
 
     async def launch(self, log: Path) -> Process:
+        self._borrows_gpus = False
         env = {**self._job.env, **self.spec.env, **self._job.devices.env(self.name)}
         env[START_NUMBER_ENV] = str(self.start_number)
         if self.kind is RoleKind.WORKER and (steps := self._steps_to_save()):
@@ -283,6 +298,7 @@ class Role(SupervisedProcess):
                 await FirstCommit(self._job.folder.events, self.name).wait()
             await self._job.progress.until_above(highest)
         self.policy.worked()
+        self._failures_on_gpus = 0
         self.unpark()
 
     async def _handle_exit(self, process: Process, returncode: int | None) -> str:
@@ -296,28 +312,64 @@ class Role(SupervisedProcess):
         self._job.end_if_fatal()
         verdict = self._verdict = self._judge(process, returncode)
         phase = EXIT_PHASES.get(verdict.action, "fault")
-        named = process.lost or how == KERNEL_KILL or self._lacks_memory(returncode)
-        reason = how if named and verdict.action is Action.RESTART else verdict.reason
+        explained = process.lost or how == KERNEL_KILL or self._lacks_memory(returncode)
+        reason = how if explained and verdict.action is Action.RESTART else verdict.reason
         if phase == "finished":
             self.finished_s = clock.now()
         elif phase == "fault":
             hang = self._job.progress.take_hang(self.name)
-            cause = (
-                f"{self.name}: {f'hung: {hang}' if hang else how} ({reason}); log: {process.log}"
-            )
+            what = f"hung: {hang}" if hang else how
+            cause = f"{self.name}: {what} ({reason}){self.on_gpus()}; log: {process.log}"
             if returncode == ExitCode.NUMERIC and self.kind is RoleKind.WORKER:
                 cause = reason  # this group is only the first to stop
             outcome = JobOutcome(verdict.exit_code, cause, last_lines(process.log))
             self.failure = time.monotonic(), outcome
         self.exited(phase, how, returncode, attempt=self.start_number)
-        if not self.spec.hands_over_children:  # its orphans must not run beside its successor
-            await process.end(self._job.cleanup_timeout_s)
+        if survivors := await self._end(process):
+            await self.fence(survivors)
+        elif phase == "fault" and not self._lacks_memory(returncode):
+            self._failures_on_gpus += 1
         if verdict.action is Action.DONE:
             planned = verdict.exit_code == ExitCode.REQUEUE
             self._job.end(JobOutcome(verdict.exit_code, verdict.reason, planned=planned))
         elif verdict.action is Action.FAIL:
             self.fail_job()
         return reason
+
+    async def _end(self, process: Process) -> list[ProcessId]:
+        """End what must not run beside its successor. Returns the survivors."""
+        if self.spec.hands_over_children:
+            return await until_gone([process.id], self._job.cleanup_timeout_s)
+        return await process.end(self._job.cleanup_timeout_s)
+
+    def gpus_of(self, survivors: Sequence[ProcessId]) -> Sequence[str]:
+        """Those of the surviving ranks, if each survivor is known to be a rank."""
+        files = (phase_file.path_of(self._job.folder.phases, p.pid) for p in survivors)
+        ranks = [r.rank for r in map(phase_file.read, files) if r and r.id in survivors]
+        by_rank = {str(rank): gpu for rank, gpu in enumerate(self.gpus)}
+        found = [gpu for rank, gpu in by_rank.items() if rank in ranks]
+        return found if len(found) == len(survivors) else self.gpus
+
+    def keep_off(self, stuck: Stuck) -> None:
+        """A trainer needs its GPUs, and any other role the locks and ports of its own process."""
+        assert self.process is not None
+        if self.gpus:
+            self._job.devices.block(self.name, stuck)
+        if self._trains:
+            with unless_storage_fails():
+                revoke_claims(self._job.folder, self.name)
+        elif self.process.id in stuck.processes:
+            super().keep_off(replace(stuck, processes=[self.process.id]))
+
+    def obstacle(self) -> Stuck | None:
+        """Moves to free GPUs first, if its own are blocked or keep failing."""
+        devices, old = self._job.devices, self._job.devices.of(self.name)
+        suspect = devices.obstacle(self.name) or self._failures_on_gpus >= FAILURES_TO_MOVE
+        if suspect and devices.move(self.name):
+            self._failures_on_gpus = 0
+            cause = f"moves from {named(old)} to {named(devices.of(self.name))}"
+            ev.emit(self, ev.Warn, cause=cause)
+        return devices.obstacle(self.name) or super().obstacle()
 
     def _judge(self, process: Process, returncode: int | None) -> ExitVerdict:
         job, ending = self._job, not self.wanted

@@ -48,12 +48,17 @@ class Shutdown:
         self.role_grace_s = TERM_GRACE_SHARE * timeout_s
         self.hurry = False
         """Set to end every grace period."""
+        self._exiting_since_s: dict[ProcessId, float] = {}
 
     def observe(self) -> set[ProcessId]:
         """Record the run's processes and what they hold. Call it periodically."""
         present = {*process.descendants(), *self._session_processes()} - self._spared()
         self._footprint.processes -= {p for p in self._footprint.processes if not p.alive()}
         self._footprint.observe(present)
+        since_s, now_s = self._exiting_since_s, time.monotonic()
+        self._exiting_since_s = {
+            p: since_s.get(p, now_s) for p in present if not process.can_run(p)
+        }
         return present
 
     async def grace(
@@ -73,6 +78,9 @@ class Shutdown:
         ending = [r for r in roles if not (kept and r.spec.outlives_parent)]
         children = [r.process for r in ending if r.process]
         everything = self.observe()
+        # They have outlasted an earlier kill. Waiting again would use up a scheduler's notice.
+        long_ago_s = time.monotonic() - process.EXIT_WAIT_S
+        stuck = {p for p, since_s in self._exiting_since_s.items() if since_s < long_ago_s}
 
         async def stop_roles(limit_s: float) -> None:
             for child in children:
@@ -88,7 +96,7 @@ class Shutdown:
         async def kill_here(deadline: float) -> None:
             known = everything
             # This process adopts orphans, so no descendant escapes.
-            while left := self._to_kill({*known, *process.descendants()}, kept):
+            while left := self._to_kill({*known, *process.descendants()} - stuck, kept):
                 self._footprint.observe(left)
                 known = set(await process.kill_until_gone(left, deadline))
                 if known:
@@ -109,6 +117,7 @@ class Shutdown:
         elif session is not None:
             await cleanup.step("end the session", session.dispose)
         await cleanup.step("record the ends", record_exits)
+        self._footprint.processes -= stuck
         if kept:
             self._footprint.forget(self._session_processes())
         self._footprint.remove_shared_memory()

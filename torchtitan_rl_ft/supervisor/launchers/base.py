@@ -99,6 +99,9 @@ class Place(Protocol):
     address: str
     """The IP address on which servers in this place listen."""
 
+    gpus: Sequence[str]
+    """The GPUs of its processes. Empty for a local place, whose caller chooses them."""
+
     lost: str | None
     """Why the place is gone for good, or None."""
 
@@ -151,7 +154,8 @@ class Process(Protocol):
         ...
 
     async def wait(self) -> int | None:
-        """Wait for the exit and return `returncode`. Several callers may wait at once."""
+        """Wait for the exit and return `returncode`. Several callers may wait at once. A slow exit
+        is not awaited, so call `end` before anything reuses what the process has held."""
         ...
 
     def resume(self) -> None:

@@ -21,6 +21,7 @@ from torchtitan_rl_ft.concurrency.tasks import in_background
 from torchtitan_rl_ft.host.local_folder import private_folder
 from torchtitan_rl_ft.host.memory import HELD_MEMORY_ENV, HeldMemory
 from torchtitan_rl_ft.host.network import ADDRESS_ENV, interface_of
+from torchtitan_rl_ft.liveness.device_claims import revoke_claims
 from torchtitan_rl_ft.run_folder import LIVE_ENV, ProcessId, RunFolder
 from torchtitan_rl_ft.storage.board import BOARD_ENV, Board
 from torchtitan_rl_ft.supervisor.launchers import file_sync
@@ -182,7 +183,9 @@ class PlaceActor:
 
     async def end(self, target: ProcessId, timeout_s: float) -> list[ProcessId]:
         process = self._processes.get(target)
-        return await process.end(timeout_s) if process else []
+        if survivors := await process.end(timeout_s) if process else []:
+            revoke_claims(self._live)
+        return survivors
 
     async def call(self, function: Callable[..., Any], *args: Any) -> Any:
         return await self._place.call(function, *args)

@@ -13,7 +13,7 @@ import logging
 import secrets
 import time
 from collections import deque
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from signal import Signals
@@ -76,6 +76,7 @@ class RemotePlace:
         """With a `sync`, the place runs trainers: its processes get epochs."""
         self.id, self.identity, self.role = actor.id, identity, identity.role
         self.node, self.node_id, self.address = identity.node, identity.node_id, identity.address
+        self.gpus: Sequence[str] = identity.shared + identity.gpus
         self.draining = asyncio.Event()
         self.lost: str | None = None
         self._actor, self._timeout_s, self._health, self._sync = actor, timeout_s, health, sync
