@@ -38,6 +38,7 @@ def record(signum, _):
 
 signal.signal(signal.SIGINT, record)
 signal.signal(signal.SIGTERM, record)
+signal.signal(signal.SIGHUP, record)
 pathlib.Path("pid").write_text(str(os.getpid()))
 while not os.path.exists("end") and threading.active_count() > 1:  # the watcher of the parent
     time.sleep(0.01)
@@ -173,6 +174,20 @@ def test_a_handler_that_exits_lets_the_job_save(start_script):
     assert wait_for(lambda: words("signals")) == ["SIGTERM"]
     Path("end").touch()
     assert script.wait() == 75
+
+
+@pytest.mark.parametrize(
+    ("order", "exit_code"),
+    [("SIGHUP", -signal.SIGHUP), ("SIGHUP SIGTERM", 75), ("SIGTERM SIGHUP", 75)],
+)
+def test_a_script_waits_for_the_save_after_sighup(start_script, order, exit_code):
+    script, job = start_script("signal.signal(15, lambda *_: sys.exit(75)); run('job.toml')")
+    for name in order.split():
+        script.send_signal(signal.Signals[name])
+        wait_for(lambda name=name: name in words("signals"))
+    assert script.poll() is None
+    Path("end").touch()
+    assert script.wait() == exit_code and not job.alive()
 
 
 @pytest.mark.parametrize("saving", [False, True])

@@ -1,6 +1,6 @@
 """The job of `torchtitan init`, with the tiny model, in the layouts for one, two and three GPUs.
-One run passes through all of them, with kills in each and a SIGTERM between them. Its trainers and
-engines are colocated, and must take turns throughout."""
+One run passes through all of them, with kills in each and a shutdown or SIGTERM between them. Its
+trainers and engines are colocated, and must take turns throughout."""
 
 import signal
 import sys
@@ -16,6 +16,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.job.session import GPUS_FILE
 from torchtitan_rl_ft.reports.report import summary_of
+from torchtitan_rl_ft.run_folder import ProcessId
 
 pytestmark = [pytest.mark.extended, pytest.mark.ci]
 
@@ -67,7 +68,10 @@ def test_a_run_follows_its_gpus_through_kills_and_preemptions(tmp_path):
                 job.wait_step(job.step() + 1)  # this batch may be from before the kill
                 job.wait_until_whole()
             assert job.events(Kind.COMMIT)[-1].data["participants"] == min(gpus, 2)
-            job.processes[SUPERVISOR].send_signal(signal.SIGTERM)
+            if gpus == 1:
+                shut_down(job)
+            else:
+                job.processes[SUPERVISOR].send_signal(signal.SIGTERM)
             assert job.end() == ExitCode.REQUEUE, job.story()
             assert job.newest_checkpoint() == job.step()
             trained = sum(row["participants"] for row in job.metrics()[done:])
@@ -88,6 +92,14 @@ def test_a_run_follows_its_gpus_through_kills_and_preemptions(tmp_path):
         assert max(row["logprob_diff/mean"] for row in job.metrics()) < 1e-4
         assert_turns(job, since=events)
         assert job.left(10) == []
+
+
+def shut_down(job):
+    root = ProcessId.of(job.processes[SUPERVISOR].pid)
+    everything = {root, *process.descendants(root), *job.session_processes()}
+    for signum in (signal.SIGHUP, signal.SIGTERM, signal.SIGHUP):
+        for each in everything:
+            process.kill(each, signum)
 
 
 def kill_in_the_engines_turn(job):

@@ -111,7 +111,8 @@ def test_sigterm_to_the_launcher_ends_the_ranks(folder):
     assert run(folder, script) == 128 + signal.SIGTERM
 
 
-def test_asked_to_leave_all_ranks_do_so_in_their_own_time(folder):
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGHUP"])
+def test_asked_to_leave_all_ranks_do_so_in_their_own_time(folder, monkeypatch, name):
     """One is told first and ends first; the other is not ended for it."""
     # sigwait: a Python handler does not interrupt a sleep that begins just after the signal.
     script = """
@@ -122,12 +123,14 @@ def test_asked_to_leave_all_ranks_do_so_in_their_own_time(folder):
         if rank == 0:
             while not (run / "ready-1").exists():
                 time.sleep(0.01)
-            os.kill(os.getppid(), signal.SIGTERM)
+            os.kill(os.getppid(), signal.Signals[os.environ["SENT"]])
         signal.sigwait([signal.SIGTERM])
         time.sleep(0.8 * rank)
         (run / f"left-{rank}").touch()
         sys.exit(75)
     """
+    monkeypatch.setenv("SENT", name)
+    monkeypatch.setattr(trainer, "leave_readers", lambda: None)  # the output is pytest's
     assert run(folder, script, graceful=True) == 75
     assert (folder.path / "left-1").exists()
 

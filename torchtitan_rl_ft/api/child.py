@@ -69,7 +69,7 @@ def _reset_signals() -> None:
 
 
 def _end_with(parent: int, relayed: list[str]) -> None:
-    """Stop the job as Ctrl-C does when `parent` dies, unless a scheduler has sent SIGTERM to both.
+    """Stop the job as Ctrl-C does when `parent` dies, unless a signal has made it save already.
     PR_SET_PDEATHSIG would cut that save short, and can signal once for each of its threads."""
     while os.getppid() == parent:
         time.sleep(PARENT_POLL_S)

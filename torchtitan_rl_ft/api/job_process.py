@@ -7,16 +7,18 @@ import contextlib
 import json
 import os
 import selectors
+import shutil
 import signal
 import site
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Generator, Iterable
 from pathlib import Path
 from typing import Any, TextIO
 
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host import hangup
 from torchtitan_rl_ft.host.caller import JobState
 from torchtitan_rl_ft.plugins.objects import SCRIPT_ENV
 
@@ -67,7 +69,11 @@ def run_to_end(
             env=_environment(modules, plain="stdout" in relayed) | {SCRIPT_ENV: objects},
             start_new_session=_forwards_ctrl_c(),
         )
-        _wait(child, selector)
+        with _forwarding_hangups(child) as received:
+            _wait(child, selector)
+    if received:
+        shutil.rmtree(objects, ignore_errors=True)  # no `finally` of the caller will run
+        hangup.die_if_alone(received)
     state = JobState(cause="")
     for line in reports.split(b"\n")[:-1]:
         state.update(json.loads(line))
@@ -81,6 +87,28 @@ def _forwards_ctrl_c() -> bool:
     If Ctrl-C cannot raise in this thread, as under `asyncio.run`, the job stays in the group."""
     usual = signal.getsignal(signal.SIGINT) in (signal.default_int_handler, signal.SIG_IGN)
     return usual and threading.current_thread() is threading.main_thread()
+
+
+@contextlib.contextmanager
+def _forwarding_hangups(child: subprocess.Popen[bytes]) -> Generator[set[int]]:
+    """If SIGHUP would end the caller, send it to the job instead, and add it to the yielded set.
+    The caller then waits for the save, and its handler of SIGTERM still decides its exit code."""
+    received: set[int] = set()
+
+    def forward(signum: int, _: object) -> None:
+        if not received:  # a shell repeats its terminal's signal
+            received.add(signum)
+            child.send_signal(signum)
+
+    is_main = threading.current_thread() is threading.main_thread()
+    if not is_main or signal.getsignal(signal.SIGHUP) is not signal.SIG_DFL:
+        yield received
+        return
+    signal.signal(signal.SIGHUP, forward)
+    try:
+        yield received
+    finally:
+        signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 
 def _wait(child: subprocess.Popen[bytes], selector: selectors.BaseSelector) -> None:

@@ -18,6 +18,7 @@ from typing import Any, NoReturn
 
 from torchtitan_rl_ft.environments import names, worker
 from torchtitan_rl_ft.environments.hosting import EnvironmentHost
+from torchtitan_rl_ft.host import hangup
 from torchtitan_rl_ft.host.forking.safety import fork_hazard
 from torchtitan_rl_ft.plugins import network
 from torchtitan_rl_ft.plugins.stacks import log_stack_on_signals
@@ -28,6 +29,7 @@ LOAD, FORK, DETACH = b"l", b"f", b"d"
 
 
 def serve(control_fd: int) -> None:
+    hangup.unblock_for_users_code()
     log_stack_on_signals()
     network.install(is_worker=True)
     names.take(names.TEMPLATE)

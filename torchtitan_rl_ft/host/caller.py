@@ -16,7 +16,7 @@ class JobState(TypedDict, total=False):
     run_folder: str
     started: bool  # the run folder's last run segment belongs to this job
     was_complete: bool  # the run left this job nothing to do
-    saving: bool  # SIGTERM has asked the job to save and exit
+    saving: bool  # a signal has asked the job to save and exit
     cause: str  # why the job ends
     detail: list[str]  # further lines, such as the end of a log
     problems: list[str]  # of the ConfigError that refused the job

@@ -7,10 +7,12 @@ closes and the program never runs, so no unrecorded process is left behind.
 """
 
 import os
+import signal
 import sys
 
 
 def main(command: list[str]) -> None:
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})  # see hangup.py
     if not os.read(0, 1):
         sys.exit("not started: the parent process has died")
     nothing = os.open(os.devnull, os.O_RDONLY)

@@ -32,7 +32,8 @@ def die_with(parent: int) -> None:
 def main(argv: list[str]) -> None:
     die_with(int(argv[0]))
     command = argv[1:]
-    signal.pthread_sigmask(signal.SIG_SETMASK, ())  # Ray's processes block SIGINT
+    # Ray's processes block SIGINT. For SIGHUP, see hangup.py.
+    signal.pthread_sigmask(signal.SIG_SETMASK, {signal.SIGHUP})
     try:
         os.execvp(command[0], command)
     except OSError as e:

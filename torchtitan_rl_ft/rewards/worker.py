@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.host import hangup
 from torchtitan_rl_ft.plugins import loading, network
 from torchtitan_rl_ft.plugins.awaiting import awaited, event_loop, is_async
 from torchtitan_rl_ft.plugins.network import Contact, Trace
@@ -255,6 +256,7 @@ def serve(
 
 
 def main() -> None:
+    hangup.unblock_for_users_code()
     log_stack_on_signals()
     with logging_stack_on_exit():
         serve(**json.loads(sys.argv.pop()))

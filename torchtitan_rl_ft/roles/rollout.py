@@ -25,6 +25,7 @@ from torchtitan_rl_ft.events import log
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host import hangup
 from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.host.storage import mount_of
 from torchtitan_rl_ft.images.packs import ImageLost
@@ -99,6 +100,7 @@ def main(resolved: Resolved) -> int:
     Raises ConfigError for a model without a tokenizer, a plug-in that cannot be loaded, or a dump
     that cannot be trained on.
     """
+    hangup.unblock_for_users_code()
     logging.basicConfig(
         level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s"
     )

@@ -37,6 +37,7 @@ from torchtitan_rl_ft.engines.records import RecordsCorrupt
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host import hangup
 from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.job.session import claim_of, kept_after, record_gpus
 from torchtitan_rl_ft.liveness import clock
@@ -96,6 +97,8 @@ as if the engine had died, so the client must give the connection up first."""
 
 def main(resolved: Resolved) -> int:
     """Serve until /v1/shutdown, SIGTERM, SIGINT or the session's expiry. Returns the exit code."""
+    if not _by_hand():  # it outlives its parent, so it may have started without the mask
+        hangup.block()
     sections, folder = resolved.sections, resolved.run_folder
     model_path = model_folder(resolved)
     on_gpus = sections.job.use_gpus if JobPlan.of(sections).on_cluster else has_accelerator()

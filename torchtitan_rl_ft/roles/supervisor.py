@@ -30,7 +30,7 @@ from torchtitan_rl_ft.host.forking.server import runs_module
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.memory import HeldMemory
 from torchtitan_rl_ft.host.stderr import say
-from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
+from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe, outlast_readers
 from torchtitan_rl_ft.job import setup as job
 from torchtitan_rl_ft.job import user_code
 from torchtitan_rl_ft.job.mirror.background import BackgroundMirror
@@ -87,6 +87,7 @@ def main(
 
     Raises ConfigError, before anything starts, if the run folder does not allow a start.
     """
+    outlast_readers()
     storage = StorageWatch(resolved.run_folder, resolved.sections.recovery.storage_timeout_s)
 
     def check_again() -> Start:
@@ -255,11 +256,13 @@ async def _supervise(
         if outcome.planned and outcome.exit_code == ExitCode.REQUEUE and not pause.cause():
             reason = exits.reason_of(folder, session.owner)
             outcome = replace(outcome, cause=reason or outcome.cause)
-        return await mirror.finish(outcome, supervisor.wait_after_end) if mirror else outcome
+        if mirror:
+            outcome = await mirror.finish(outcome, supervisor.wait_after_end)
     finally:
         held.close()
         for task in (shown, watching):
             await cancel_and_wait(task)
+    return supervisor.final_outcome(outcome)
 
 
 def _fork_server(

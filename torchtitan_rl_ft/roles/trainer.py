@@ -25,11 +25,12 @@ from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.exit_codes import SECOND_OPINION, ExitCode, MemoryExit
-from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.host import hangup, process
 from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.host.forking.server import execute, fork_own_server
 from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.host.ports import free_ports
+from torchtitan_rl_ft.host.unread_output import leave_readers
 from torchtitan_rl_ft.liveness import clock, regroup
 from torchtitan_rl_ft.liveness.loop_beats import beating
 from torchtitan_rl_ft.platform.loopback import advertised_host
@@ -188,7 +189,9 @@ def main(resolved: Resolved) -> int:
         detector = None
         if not is_supervised():  # started by hand: no supervisor watches the ranks
             detector = HangDetector(resolved, events, only=name)
-        return asyncio.run(_launch(group, detector, forks))
+        exit_code = asyncio.run(_launch(group, detector, forks))
+    hangup.die_if_alone(group.received)
+    return exit_code
 
 
 async def _launch(group: RankGroup, detector: HangDetector | None, forks: ForkServer | None) -> int:
@@ -255,12 +258,15 @@ class RankGroup:
         forks: ForkServer | None = None,
     ) -> None:
         """With `graceful`, SIGTERM asks the ranks to leave or save, and SIGINT stops
-        them. With `regrouping`, a dead rank is restarted alone."""
+        them. Without a supervisor, SIGHUP then acts as SIGTERM. With `regrouping`, a dead rank is
+        restarted alone."""
         self._folder, self._name, self._command, self._env = folder, name, command, env
         self._graceful, self._regrouping = graceful, regrouping
         self._launcher = LocalLauncher(forks)
         self._ranks: dict[int, Process] = {}
         self.on_sigterm: Callable[[], object] = lambda: None
+        self.received: set[int] = set()
+        """The signals that have asked the ranks to leave or save."""
 
     async def run(self) -> int:
         """Run the ranks. Returns 0 if all succeeded, REQUEUE if they stopped at a step boundary,
@@ -269,7 +275,9 @@ class RankGroup:
         for signum in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(signum, stop.set)
         if self._graceful:
-            loop.add_signal_handler(signal.SIGTERM, self._ask_to_exit)
+            loop.add_signal_handler(signal.SIGTERM, self._ask_to_exit, signal.SIGTERM)
+            if not (is_supervised() or hangup.is_ignored()):
+                loop.add_signal_handler(signal.SIGHUP, self._ask_to_exit, signal.SIGHUP)
         async with beating(self._folder.phases, self._name, "launcher"):
             (place,) = await self._launcher.reserve(Needs(self._name))
             try:
@@ -328,7 +336,10 @@ class RankGroup:
                 lost.clear()
         return None
 
-    def _ask_to_exit(self) -> None:
+    def _ask_to_exit(self, signum: signal.Signals) -> None:
+        if signum == signal.SIGHUP:
+            leave_readers()
+        self.received.add(signum)
         self._signal_ranks(signal.SIGTERM)
         self.on_sigterm()
 

@@ -55,8 +55,11 @@ class GracefulExit:
         step, which may still commit."""
         self._ask, self._saving, self.training = ask, saving, training
         self._limit_s, self._hurry_limit_s = limit_s, hurry_limit_s
-        self._asked_mono_s: float | None = None
         self._interrupted_mono_s: float | None = None
+        self._first_mono_s: float | None = None  # of SIGTERM or SIGINT
+        self.began_by = ""
+        """The name of the first signal."""
+
         self.deadline_mono_s = math.inf
         """Set by a second SIGTERM."""
 
@@ -66,32 +69,45 @@ class GracefulExit:
 
     @property
     def asked(self) -> bool:
-        return self._asked_mono_s is not None
+        return bool(self.began_by)
 
     @property
     def interrupted(self) -> bool:
         return self._interrupted_mono_s is not None
+
+    @property
+    def only_hung_up(self) -> bool:
+        """Whether SIGHUP has come, and no other signal."""
+        return self.asked and self._first_mono_s is None
+
+    def on_sighup(self, give_up: Callable[[str], None]) -> None:
+        """SIGHUP starts the exit, but never counts towards a second signal: a shutdown sends it
+        with SIGTERM, and a shell repeats that of its terminal."""
+        if not self.asked:
+            self._begin("SIGHUP", give_up)
 
     def on_sigint(self, give_up: Callable[[str], None]) -> bool:
         """The first SIGINT starts the exit. Returns False for a second one."""
         if not self.asked:
             self._begin("SIGINT", give_up)
         self._interrupted_mono_s = self._interrupted_mono_s or time.monotonic()
+        self._first_mono_s = self._first_mono_s or self._interrupted_mono_s
         return time.monotonic() - self._interrupted_mono_s < SAME_INTERRUPT_S
 
     def on_sigterm(self, give_up: Callable[[str], None]) -> None:
         """The first SIGTERM starts the exit, and a second shortens its time limit. Calls
         `give_up(why)` at the limit."""
         now_s = time.monotonic()
-        if self._asked_mono_s is None:
+        self._first_mono_s = self._first_mono_s or now_s
+        if not self.asked:
             self._begin("SIGTERM", give_up)
-        elif now_s - self._asked_mono_s > SAME_SIGNAL_S:
+        elif now_s - self._first_mono_s > SAME_SIGNAL_S:
             why = f"no checkpoint within {self._hurry_limit_s:g} s of the second SIGTERM"
             self.deadline_mono_s = now_s + self._hurry_limit_s
             self._set_timer(self._hurry_limit_s, why, give_up)
 
     def _begin(self, name: str, give_up: Callable[[str], None]) -> None:
-        self._asked_mono_s = time.monotonic()
+        self.began_by = name
         if self._closed:  # no step is left to wait for, and a limit would end the last upload
             return
         self._task = asyncio.create_task(self._keep_asking(f"{name} to the supervisor"))

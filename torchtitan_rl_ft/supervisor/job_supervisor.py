@@ -41,6 +41,14 @@ ROLE_GRACE_S = 4.0
 """How long its roles then get to exit. The last upload follows, and the notice is running out."""
 
 
+def _stopped_by(signum: signal.Signals, outcome: JobOutcome) -> JobOutcome:
+    """No scheduler has asked for this exit, so the job does not ask to be requeued."""
+    cause = f"stopped by {signum.name}"
+    if not outcome.planned:
+        cause = outcome.cause if outcome.cause.startswith(cause) else f"{cause}: {outcome.cause}"
+    return replace(outcome, exit_code=ExitCode.INTERRUPTED, cause=cause)
+
+
 class JobSupervisor:
     def __init__(
         self,
@@ -63,6 +71,7 @@ class JobSupervisor:
         self._shutdown = Shutdown(job.folder, session, job.cleanup_timeout_s, stop_signal, spared)
         self._tasks: set[asyncio.Task[None]] = set()
         self._forking: asyncio.Task[None] | None = None
+        self._cause_without_hangup: str | None = None
 
     async def run(self, specs: Sequence[RoleSpec]) -> JobOutcome:
         """Start the roles, wait for the job's end, and stop them. A role's fault never raises."""
@@ -91,9 +100,11 @@ class JobSupervisor:
         finally:
             if job.graceful is not None:
                 await job.graceful.close()
-                if job.graceful.interrupted and outcome.exit_code == ExitCode.REQUEUE:
-                    cause = "stopped by SIGINT" + ("" if outcome.planned else f": {outcome.cause}")
-                    outcome = replace(outcome, exit_code=ExitCode.INTERRUPTED, cause=cause)
+                if outcome.exit_code == ExitCode.REQUEUE and job.graceful.interrupted:
+                    outcome = _stopped_by(signal.SIGINT, outcome)
+                elif outcome.exit_code == ExitCode.REQUEUE and job.graceful.only_hung_up:
+                    self._cause_without_hangup = outcome.cause
+                    outcome = _stopped_by(signal.SIGHUP, outcome)
             outcome = await self._shutdown.run([*job.roles.values()], [*self._tasks], outcome)
             fatal.clear(job.folder)
         return outcome
@@ -103,6 +114,18 @@ class JobSupervisor:
         if self.job.graceful is not None:
             limit_s = min(limit_s, self.job.graceful.deadline_mono_s - time.monotonic())
         await self._shutdown.grace(done, limit_s, time.monotonic)
+
+    def final_outcome(self, outcome: JobOutcome) -> JobOutcome:
+        """Call it last in the event loop. A shutdown's SIGTERM may have followed its SIGHUP only
+        during the clean-up or the last upload, and still asks for a requeue."""
+        if (graceful := self.job.graceful) is None or not graceful.asked:
+            return outcome
+        # The loop's end would restore the default action, and the summary is still to come.
+        asyncio.get_running_loop().remove_signal_handler(signal.SIGHUP)
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
+        if self._cause_without_hangup is None or graceful.only_hung_up or graceful.interrupted:
+            return outcome
+        return replace(outcome, exit_code=ExitCode.REQUEUE, cause=self._cause_without_hangup)
 
     def add(self, spec: RoleSpec) -> Role:
         """Start another role, with a full restart budget."""
@@ -170,10 +193,10 @@ class JobSupervisor:
         waited_s = 0.0
         while (outcome := self._storage_outcome()) is None:
             await asyncio.sleep(CHECK_INTERVAL_S)
-            asked = self.job.graceful is not None and self.job.graceful.asked
-            waited_s = waited_s + CHECK_INTERVAL_S if asked and pause.cause() else 0.0
+            asked_by = self.job.graceful.began_by if self.job.graceful else ""
+            waited_s = waited_s + CHECK_INTERVAL_S if asked_by and pause.cause() else 0.0
             if waited_s >= EXIT_PAUSE_S:
-                return self._abandon_graceful_exit("stopped by SIGTERM while the storage fails")
+                return self._abandon_graceful_exit(f"stopped by {asked_by} while the storage fails")
         self._shutdown.hurry = True
         self.job.end(outcome)
 
@@ -191,8 +214,11 @@ class JobSupervisor:
 
     def _saves_on(self, signum: signal.Signals) -> bool:
         """Start the graceful exit, unless this signal must end the job at once."""
-        if (graceful := self.job.graceful) is None or signum == signal.SIGHUP:
+        if (graceful := self.job.graceful) is None:
             return False
+        if signum == signal.SIGHUP:
+            graceful.on_sighup(self._abandon_graceful_exit)
+            return True
         if signum == signal.SIGTERM:
             graceful.on_sigterm(self._abandon_graceful_exit)
             return True

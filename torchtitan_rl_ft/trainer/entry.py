@@ -19,13 +19,14 @@ from collections.abc import Callable
 
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.exit_codes import SECOND_OPINION, ExitCode, MemoryExit
+from torchtitan_rl_ft.host import hangup
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.platform.patching import patch
 from torchtitan_rl_ft.plugins import kept_code
 from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder, is_supervised, job_inputs
 from torchtitan_rl_ft.storage import output
-from torchtitan_rl_ft.trainer.process import heartbeat
+from torchtitan_rl_ft.trainer.process import heartbeat, signals
 
 
 def import_libraries(*more: str) -> None:
@@ -45,6 +46,7 @@ def import_libraries(*more: str) -> None:
 
 
 def main() -> int:
+    hangup.unblock_for_users_code()
     output.relay_native_errors()
     heartbeat.begin_early()
     clock.watch()
@@ -134,4 +136,7 @@ def _train(train: Callable[[], None]) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    try:
+        sys.exit(main())
+    finally:
+        signals.die_if_hung_up()

@@ -70,6 +70,8 @@ def _become(
 ) -> NoReturn:
     if program.bound:
         die_with(caller)
+    if program.bound or program.held:
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
     if program.new_session:
         os.setsid()
     show_as(program.argv, program.env)

@@ -117,8 +117,8 @@ class RecoverySection:
     # Early exit -------------------------------------------------------------------------
     exit_signal_handler: bool = False
     """On SIGTERM, give up the current step, save the last one and exit with code 75, which asks the
-    scheduler to requeue the job (docs/reference/schedulers.md). Ctrl-C and `torchtitan stop` then
-    save too, and the job exits with 130. False: all three stop the job without a save."""
+    scheduler to requeue the job (docs/reference/schedulers.md). Ctrl-C, `torchtitan stop` and
+    SIGHUP then save too, and the job exits with 130. False: all four stop it without a save."""
 
     exit_notice_s: Annotated[
         float | None, POSITIVE_OR_NONE, Unused(when("recovery.exit_signal_handler", False))

@@ -143,7 +143,7 @@ def main(channel_fd: str, scratch: str, key: str, *command: str) -> None:
             return
     if parent is not None:
         die_with(parent)
-    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    signal.pthread_sigmask(signal.SIG_SETMASK, {signal.SIGHUP})  # as in parent_bound.py
     ours.set_inheritable(True)
     env[SERVER_ENV] = json.dumps([os.getpid(), server.pid, ours.fileno(), key])
     os.execvpe(argv[0], argv, env)

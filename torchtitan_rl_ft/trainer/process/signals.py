@@ -1,6 +1,6 @@
 """`recovery.exit_signal_handler`: on SIGTERM, ask the ledger to stop this group or the job.
 
-Without that option, SIGTERM ends the rank at once.
+Without that option, SIGTERM ends the rank at once. A rank without a supervisor treats SIGHUP alike.
 """
 
 from __future__ import annotations
@@ -14,7 +14,10 @@ import threading
 from collections.abc import Callable
 from typing import NoReturn
 
+from torchtitan_rl_ft.host import hangup
+from torchtitan_rl_ft.host.unread_output import leave_readers
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.run_folder import is_supervised
 
 logger = logging.getLogger(__name__)
 
@@ -22,7 +25,18 @@ OTHERS_FIRST_S = 0.2  # if the whole job has the signal, no group should leave i
 ASK_TIMEOUT_S = 5.0
 ASK_AGAIN_S = 2.0  # a ledger that restarts forgets the request
 
-_signalled = threading.Event()  # global, so that it outlives in-process restarts
+_received: set[int] = set()  # global, so that it outlives in-process restarts
+
+
+def _receive(signum: int, _: object = None) -> None:
+    if signum == signal.SIGHUP:
+        leave_readers()
+    _received.add(signum)
+
+
+def die_if_hung_up() -> None:
+    """A rank that has saved or left for SIGHUP alone ends by that signal."""
+    hangup.die_if_alone(_received)
 
 
 def exit_now(code: int) -> NoReturn:
@@ -31,6 +45,7 @@ def exit_now(code: int) -> NoReturn:
     try:
         atexit._run_exitfuncs()
         sys.stdout.flush()
+        die_if_hung_up()
     finally:
         os._exit(code)
 
@@ -45,8 +60,12 @@ class SignalWatch:
         self._read_fd, self._write_fd = os.pipe()
         os.set_blocking(self._write_fd, False)
         signal.set_wakeup_fd(self._write_fd, warn_on_full_buffer=False)
+        self._signals = {signal.SIGTERM}
+        if not (is_supervised() or hangup.is_ignored()):
+            self._signals.add(signal.SIGHUP)
         # This handler catches a signal during an in-process restart, when nobody reads the pipe.
-        signal.signal(signal.SIGTERM, lambda *_: _signalled.set())
+        for signum in self._signals:
+            signal.signal(signum, _receive)
         # SIGINT must still end the rank at once, and a shell's background jobs ignore it.
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         self._thread = threading.Thread(target=self._run, name="exit-signal", daemon=True)
@@ -63,10 +82,11 @@ class SignalWatch:
             os.close(self._read_fd)  # a thread that is still asking does not read again
 
     def _run(self) -> None:
-        while not _signalled.is_set():
-            if signal.SIGTERM in os.read(self._read_fd, 64):
-                _signalled.set()
-                logger.warning("SIGTERM: asking the ledger to stop")
+        while not _received:
+            if arrived := self._signals.intersection(os.read(self._read_fd, 64)):
+                for signum in arrived:
+                    _receive(signum)
+                logger.warning("%s: asking the ledger to stop", signal.Signals(max(arrived)).name)
                 self._closed.wait(OTHERS_FIRST_S)
             elif self._closed.is_set():
                 return
