@@ -27,6 +27,7 @@ ANSWERS = {r"\frac{1}{2}": "0.5", 7: "7", 1e-07: "10^{-7}", "(3, 4)": "(3,4)"}
 OTHER_CHANGES = (  # of these recipes since 0.2.0; they do not concern the data
     *("rl.max_policy_age", "rl.clip_ratio_high"),
     *("recovery.exit_signal_handler", "recovery.auto_continue_train"),
+    "recovery.checkpoint_interval_in_mins",
 )
 both_recipes = pytest.mark.parametrize("name", [DENSE, MOE])
 
@@ -143,6 +144,11 @@ def test_a_released_command_line_means_the_same_job_and_says_why(name, keys):
 def test_a_file_on_top_of_the_registry_function_keeps_its_source():
     Path("job.toml").write_text('job.config = "qwen3_8b_math"\nrl.data_source = "my:Source"')
     assert job("job.toml").sections.data == released(DENSE).sections.data
+
+
+def test_a_file_on_top_of_the_registry_function_can_turn_off_saving():
+    Path("job.toml").write_text('job.config = "qwen3_8b_math"\ncheckpoint.enable = false')
+    assert job("job.toml").get("recovery.checkpoint_interval_in_mins") == 0
 
 
 @pytest.mark.parametrize("key", ["--rl.epochs=2", "--data.eval_fraction=0.2"])

@@ -61,13 +61,13 @@ def test_the_8b_recipe_saves_within_the_notice_of_the_examples():
 
 def test_a_large_save_and_its_upload_are_compared_with_the_notice():
     """235.09e9 parameters of 12 bytes take 353 s from eight nodes, and 7,053 s to the mirror."""
-    rare = "--checkpoint.interval=50"
-    (told,) = findings(LARGE, rare)
+    rare = "--checkpoint.interval=50", "--recovery.checkpoint_interval_in_mins=600"
+    (told,) = findings(LARGE, *rare)
     assert told.ok and "353 s at 1 GB/s from each of 8 nodes" in told.text
-    (text,) = warnings(LARGE, rare, "--recovery.exit_notice_s=300")
+    (text,) = warnings(LARGE, *rare, "--recovery.exit_notice_s=300")
     assert "recovery.exit_notice_s = 300" in text and "would repeat the steps" in text
-    assert findings(LARGE, rare, "--recovery.exit_notice_s=360") == []
-    (text,) = warnings(LARGE, rare, MIRROR, "--recovery.exit_notice_s=360")
+    assert findings(LARGE, *rare, "--recovery.exit_notice_s=360") == []
+    (text,) = warnings(LARGE, *rare, MIRROR, "--recovery.exit_notice_s=360")
     assert "uploading it roughly 118 minutes at 0.4 GB/s" in text and "with its disk" in text
 
 
@@ -94,7 +94,39 @@ def test_a_save_and_an_upload_are_compared_with_the_interval(monkeypatch, keys, 
 
 
 def test_only_a_limit_that_is_set_is_compared_with_the_last_upload():
-    rare = "--checkpoint.interval=50"
-    assert warnings(LARGE, rare, MIRROR) == []
-    (text,) = warnings(LARGE, rare, MIRROR, "--recovery.mirror_timeout_s=900")
+    rare = "--checkpoint.interval=50", "--recovery.checkpoint_interval_in_mins=600"
+    assert warnings(LARGE, *rare, MIRROR) == []
+    (text,) = warnings(LARGE, *rare, MIRROR, "--recovery.mirror_timeout_s=900")
     assert "137 minutes" in text and "recovery.mirror_timeout_s = 900" in text
+
+
+NO_SIGNAL, NO_RESUME = "--recovery.no-exit_signal_handler", "--recovery.no-auto_continue_train"
+NO_TIME = "--recovery.checkpoint_interval_in_mins=0"
+
+
+@pytest.mark.parametrize(
+    ("keys", "cost"),
+    [
+        (
+            f"{NO_SIGNAL} {NO_TIME}",
+            "a preemption would cost up to 20 steps of training (roughly 100",
+        ),
+        (NO_SIGNAL, "a preemption would cost the training of up to 10 minutes and one step"),
+        (NO_TIME, "a preemption that leaves no time to save would cost up to 20 steps"),
+        (NO_RESUME, "the same command would not resume after a preemption"),
+        ("--checkpoint.no-enable --rollout.no-journal", "a preemption would cost the whole run"),
+    ],
+    ids=["neither", "signal", "time", "resume", "checkpoints"],
+)
+@pytest.mark.parametrize("command", [Command.CHECK, Command.RUN], ids=["check", "run"])
+def test_a_gpu_job_hears_once_what_a_preemption_would_cost(monkeypatch, command, keys, cost):
+    step_takes(monkeypatch, 300, 0)
+    (told,) = findings(SMALL, "--checkpoint.interval=20", *keys.split(), command=command)
+    assert told.ok and told.text.startswith(cost)
+    for key in re.findall(r"--recovery\.(?:no-)?(\w+)", keys):
+        assert f"recovery.{key} = " in told.text.partition(": set ")[2]
+
+
+@pytest.mark.parametrize("key", ["--job.use_gpus=false", "--rollout.debug_mode=rollout_only"])
+def test_a_job_without_gpus_or_training_does_not(key):
+    assert findings(SMALL, NO_SIGNAL, NO_TIME, NO_RESUME, key) == []

@@ -407,6 +407,10 @@ class _Draft:
                 for key, value in off.items():
                     if self.get(key) and self.origins[key].source is not Source.COMMAND_LINE:
                         self.put(key, value, origin)
+        key = "recovery.checkpoint_interval_in_mins"  # likewise for a file on top of a recipe
+        of_recipe = self.origins[key].source is Source.REGISTRY
+        if of_recipe and self.get(key) and not self.get("checkpoint.enable"):
+            self.put(key, 0.0, Origin(Source.CHOSEN, "checkpoint.enable is false"))
 
     def keep_run_folder(self) -> None:
         """Earlier releases ignored a registry function's `dump_folder`, so its run may be in the
