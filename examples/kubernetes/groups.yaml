@@ -30,9 +30,12 @@ spec:
             - --job.dump_folder=/runs/run-1
             - --recovery.exit_signal_handler
             - --recovery.auto_continue_train
-          env: &token
-            - name: TORCHTITAN_RL_FT_TOKEN
+          env: &without_gpus
+            - &token
+              name: TORCHTITAN_RL_FT_TOKEN
               valueFrom: {secretKeyRef: {name: torchtitan-rl-ft, key: token}}
+            # A container that asks for no GPU may otherwise see all of the node's.
+            - {name: NVIDIA_VISIBLE_DEVICES, value: void}
           volumeMounts: &mounts
             - {name: runs, mountPath: /runs}
             - {name: shm, mountPath: /dev/shm}
@@ -40,26 +43,27 @@ spec:
           name: serving
           command: ["torchtitan", "run", "--role", "serving"]
           resources: {limits: {nvidia.com/gpu: 2}}    # one for each engine
+          env: [*token]
       containers:
         - name: rollout
           image: &image registry.example/torchtitan-rl-ft:latest
           command: ["torchtitan", "run", "--role", "rollout"]
           args: *config
-          env: *token
+          env: *without_gpus
           volumeMounts: *mounts
         - name: trainer-0
           image: *image
           command: ["torchtitan", "run", "--role", "trainer", "--fault_tolerance.replica_id=0"]
           resources: {limits: {nvidia.com/gpu: 1}}
           args: *config
-          env: *token
+          env: [*token]
           volumeMounts: *mounts
         - name: trainer-1
           image: *image
           command: ["torchtitan", "run", "--role", "trainer", "--fault_tolerance.replica_id=1"]
           resources: {limits: {nvidia.com/gpu: 1}}
           args: *config
-          env: *token
+          env: [*token]
           volumeMounts: *mounts
       volumes:
         - name: runs

@@ -48,13 +48,15 @@ spec:
               # Build it from the Dockerfile in the root of the repository.
               image: &image registry.example/torchtitan-rl-ft:latest
               workingDir: /runs    # holds assets/hf/Qwen3-8B and data/math.jsonl
-              env: &env
-                - {name: RAY_USAGE_STATS_ENABLED, value: "0"}
-                - {name: RAY_USAGE_STATS_REPORT_URL, value: disabled}
+              env:
+                - &stats {name: RAY_USAGE_STATS_ENABLED, value: "0"}
+                - &report {name: RAY_USAGE_STATS_REPORT_URL, value: disabled}
                 # At 95 % of a pod's memory, Ray would kill all its roles.
-                - {name: RAY_memory_monitor_refresh_ms, value: "0"}
+                - &monitor {name: RAY_memory_monitor_refresh_ms, value: "0"}
                 # The replica groups of an evicted worker get this long to finish their step.
-                - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "900"}
+                - &drain {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "900"}
+                # A container that asks for no GPU may otherwise see all of the node's.
+                - {name: NVIDIA_VISIBLE_DEVICES, value: void}
               lifecycle:
                 preStop:           # Kubernetes signals only Ray, so tell the job to save, and wait
                   exec:
@@ -89,7 +91,7 @@ spec:
               - name: ray-worker
                 image: *image
                 workingDir: /runs
-                env: *env
+                env: [*stats, *report, *monitor, *drain]
                 securityContext: {capabilities: {add: [IPC_LOCK]}}   # to lock memory for RDMA
                 resources:
                   limits:          # `torchtitan check --nodes 4 --gpus 4` estimates the memory

@@ -267,6 +267,16 @@ def test_the_rayjob_resumes_on_shared_storage_and_has_room_for_its_recipe():
     assert shm > shared_memory_bytes(job, 8.2e9, on_cpu=False)
 
 
+def test_exactly_the_containers_that_ask_for_no_gpu_see_none():
+    pod = kubernetes_job("groups.yaml")["template"]["spec"]
+    ray = yaml.safe_load((EXAMPLES / "kubernetes" / "rayjob.yaml").read_text())["spec"]
+    groups = [ray["rayClusterSpec"]["headGroupSpec"], *ray["rayClusterSpec"]["workerGroupSpecs"]]
+    of_ray = [group["template"]["spec"]["containers"][0] for group in groups]
+    for container in (*pod["initContainers"], *pod["containers"], *of_ray):
+        hidden = {"name": "NVIDIA_VISIBLE_DEVICES", "value": "void"} in container["env"]
+        assert hidden == (not gpus(container)), container["name"]
+
+
 def test_the_rayjobs_workers_can_use_rdma():
     spec = yaml.safe_load((EXAMPLES / "kubernetes" / "rayjob.yaml").read_text())["spec"]
     assert allows_rdma(checked(["--job.config_file", *spec["entrypoint"].split()[2:]]))
