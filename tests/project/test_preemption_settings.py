@@ -1,4 +1,4 @@
-"""The recipes for GPUs and the guide's jobs survive a preemption, and AWS's notice reaches a job."""
+"""The GPU recipes and the guide's jobs survive a preemption, and AWS's notice reaches a job."""
 
 import os
 import re

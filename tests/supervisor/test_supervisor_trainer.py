@@ -322,6 +322,8 @@ def test_a_group_that_is_started_by_hand_keeps_its_name(folder, monkeypatch):
     named = []
 
     class Group:
+        received = ()
+
         def __init__(self, folder, name, *args, **options):
             named.append(name)
 
