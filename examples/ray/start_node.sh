@@ -24,6 +24,8 @@ export RAY_memory_monitor_refresh_ms=0  # at 95 % of a node's memory, Ray would 
 # After SIGTERM, the node's replica groups get this long to finish their step. Ray's default is 30 s.
 export RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S=${RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S:-900}
 
+trap '' HUP  # a shutdown sends it with SIGTERM, and it would end Ray before the job has saved
+
 if [ "$1" = head ]; then
     role=(--head --port=6379 --include-dashboard=false)
 else
