@@ -67,6 +67,9 @@ ROLE_WAIT_TIMEOUT_S = 60.0
 RANK_EXIT_TIMEOUT_S = 10.0
 """The time between SIGTERM and SIGKILL for the remaining ranks of a failed group."""
 
+RANK_GONE_S = 15.0
+"""A rank restarts alone only if its last process is gone this soon. The others wait meanwhile."""
+
 RANK_COMMAND = ("-m", "torchtitan_rl_ft.trainer.entry")
 
 _POLL_S = 0.1
@@ -319,6 +322,8 @@ class RankGroup:
                     for line in last_lines(self._ranks[rank].log, 4):
                         print(line, flush=True)
                 ends_group = finished or lost[rank] in (*MemoryExit, SECOND_OPINION)
+                if self._regrouping is not None and not ends_group:  # its GPU must be free
+                    ends_group = await process.until_gone([self._ranks[rank].id], RANK_GONE_S)
                 regrouping = None if ends_group else self._regrouping
                 if regrouping is None or not regrouping.may_restart(rank, lost[rank]):
                     return _exit_code(lost[rank])

@@ -243,7 +243,7 @@ class JobSupervisor:
 
             def saved() -> bool:
                 elsewhere = (r.settled for r in phase_file.remote_records(phases))
-                return not any(rank.alive() for rank in ranks) and not any(elsewhere)
+                return not any(map(process.can_run, ranks)) and not any(elsewhere)
 
             await self._shutdown.grace(saved, self._worker_end_timeout_s)
             await self._shutdown.grace(lambda: not phase_file.anyone_saves(phases), math.inf)
