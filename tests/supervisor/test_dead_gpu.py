@@ -10,13 +10,18 @@ from pretend_groups import groups_on, quick, started  # noqa: F401
 from stand_in_job import FOREVER, Job, end_all, sh
 from waiting import until, wait_for
 
+from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import Kind, read_events
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.host.gpus import Gpu, GpuUse
 from torchtitan_rl_ft.liveness import epochs
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.reports.notices import notice
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.supervisor import devices
+from torchtitan_rl_ft.supervisor.stuck import in_the_way
 
 QUICK = {"exit_wait_s": 0.1, "cleanup_timeout_s": 1.0}
 FOUR_GPUS = list("0123")
@@ -95,12 +100,25 @@ def test_a_group_moves_to_a_free_gpu_and_the_job_completes(start, driver, tmp_pa
     assert job.outcome() == (ExitCode.DONE, "complete", []) and os.path.exists(f"/proc/{pid}")
 
 
-def test_a_job_without_enough_groups_exits_and_names_the_gpu(start, driver):
+def test_a_job_without_enough_groups_exits_and_names_the_gpu_also_when_resumed(start, driver):
     roles = [("trainer-0", "worker", on_gpu(3, calls(driver))), ("rollout", "driver", FOREVER)]
     job = start(roles, gpus=FOUR_GPUS)
     pid = kill_in_driver(driver)
     code, cause, _ = job.outcome()
     assert code == ExitCode.FAILED and f"process {pid}, which holds GPU 3" in cause
+    assert start(roles, gpus=FOUR_GPUS).outcome()[:2] == (code, cause)
+    assert len(job.events(Kind.SPAWN, "trainer-0")) == 1
+    assert in_the_way(job.folder, "engine-3", ["3"]).processes[0].pid == pid
+    assert in_the_way(job.folder, "engine-2", ["2"]) is None
+
+
+def test_no_group_moves_to_gpus_that_others_use(monkeypatch):
+    gpus = [Gpu(str(n)) for n in range(6)]
+    held = devices.TrainerDevices(JobPlan.of(Sections()).on_host(gpus))
+    monkeypatch.setattr(devices, "memory_in_use", lambda: [GpuUse(gpus[3], 8 << 30)])
+    assert held.free == [(gpus[3],), (gpus[2],)] and held.idle() == [(gpus[2],)]
+    held.engines_added = True
+    assert held.idle() == []
 
 
 def test_a_stuck_child_blocks_the_gpus_of_a_group_but_no_other_role(start, driver):

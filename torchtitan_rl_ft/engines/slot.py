@@ -31,7 +31,6 @@ from torchtitan_rl_ft.supervisor.launchers.colocated import ColocatedEngines
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 from torchtitan_rl_ft.supervisor.process import ROOM_RETRY_S, SupervisedProcess
 from torchtitan_rl_ft.supervisor.restarts import RestartPolicy, Retry
-from torchtitan_rl_ft.supervisor.stuck import Stuck
 
 PARKED_LOG_LINES = 4
 """Fewer than the supervisor shows of serving's log, which must also fit this message."""
@@ -267,11 +266,6 @@ class Slot(SupervisedProcess):
         positions = self._shared.commands.devices(self.index)
         ids = dict(enumerate(gpu.id for gpu in visible_gpus())) if positions else {}
         return [ids.get(position, str(position)) for position in positions]
-
-    def keep_off(self, stuck: Stuck) -> None:
-        """A new engine has its own ports and files, so only GPUs can be in its way."""
-        if stuck.gpus:
-            super().keep_off(stuck)
 
     def no_room(self, cause: str) -> None:
         """Waiting is no fault, but the slot does not count for `rollout.min_engines` meanwhile."""

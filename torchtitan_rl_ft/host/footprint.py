@@ -32,7 +32,8 @@ class Footprint:
         for process in processes:
             if process.alive():
                 self.processes.add(process)
-                self.shared_memory |= mapped_shared_memory(process.pid, self.before)
+                if not waits_in_kernel(process.pid):
+                    self.shared_memory |= mapped_shared_memory(process.pid, self.before)
 
     def forget(self, processes: Iterable[ProcessId]) -> None:
         """Stop tracking `processes` and the shared memory that they map."""
@@ -62,13 +63,17 @@ class Footprint:
         return sorted(removed)
 
 
+def waits_in_kernel(pid: int) -> bool:
+    """A process that waits in a driver may hold the lock of its memory maps, and whoever reads them
+    would wait with it. A poll should skip it."""
+    return process_stat(pid)[:1] == [b"D"]
+
+
 def mapped_shared_memory(pid: int, ignored: frozenset[Path] = frozenset()) -> set[Path]:
     """The named IPC segments that process `pid` maps, except the `ignored` ones."""
     with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
         segments = {SHM / name for name in names_in(SHM) if name.startswith(IPC_PREFIXES)} - ignored
-        # The maps of a process that has imported torch take milliseconds to read. If the process
-        # waits in a driver, it may hold their lock, and the reader would wait with it.
-        if segments and process_stat(pid)[:1] != [b"D"]:
+        if segments:  # the maps of a process that has imported torch take milliseconds to read
             maps = Path(f"/proc/{pid}/maps").read_text(errors="replace")
             return {path for path in segments if f" {path}\n" in maps}
     return set()

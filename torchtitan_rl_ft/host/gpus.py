@@ -16,6 +16,9 @@ from torchtitan_rl_ft.host.brief_command import run_briefly
 ON_GPUS_ENV = "TORCHTITAN_RL_FT_ON_GPUS"
 """Set for all processes of a job that has started on GPUs."""
 
+IDLE_BYTES = 1 << 30
+"""A GPU with less in use counts as idle. A desktop or an idle CUDA context takes less."""
+
 QUERY_TIMEOUT_S = 30.0
 _QUERY_ERRORS = (OSError, subprocess.SubprocessError, ValueError)
 

@@ -37,7 +37,7 @@ EXIT_WAIT_S = 5.0
 """A process that has been exiting for this long counts as ended, although it is not gone."""
 
 _EXIT_POLL_S = 1.0
-_PF_EXITING, _PF_SIGNALED = 0x4, 0x400  # linux/sched.h
+_PF_EXITING = 0x4  # linux/sched.h
 _SIGKILL_BIT = 1 << (signal.SIGKILL - 1)
 
 _adopted_before: list[int] = []
@@ -322,7 +322,7 @@ def _returncode(stat: list[bytes]) -> int | None:
     if not stat:
         return None
     killed = int(stat[28]) & _SIGKILL_BIT  # pending, because the main thread cannot wake up
-    if not (killed or stat[0] in b"ZX" or int(stat[6]) & (_PF_EXITING | _PF_SIGNALED)):
+    if not (killed or stat[0] in b"ZX" or int(stat[6]) & _PF_EXITING):
         return None
     if status := int(stat[49]):
         return os.waitstatus_to_exitcode(status)

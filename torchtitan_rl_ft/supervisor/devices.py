@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from torchtitan_rl_ft.host.gpus import Gpu, only
+from torchtitan_rl_ft.host.gpus import IDLE_BYTES, Gpu, memory_in_use, only
 from torchtitan_rl_ft.planning.job_plan import JobPlan
-from torchtitan_rl_ft.supervisor.stuck import Stuck
-
-Block = tuple[Gpu, ...]
-"""The GPUs of one replica group."""
 
 
 class TrainerDevices:
@@ -16,19 +12,20 @@ class TrainerDevices:
 
     def __init__(self, plan: JobPlan) -> None:
         self.gpus = plan.hosts[0].gpus if plan.hosts and not plan.on_cluster else ()
-        self.engines_added = False
-        """Engines may be using the free GPUs."""
         names = (name for roles in plan.sets_of("trainer", "standby") for name in roles.names)
         self._held = {name: plan.gpus[name] for name in names if name in plan.gpus}
         self._blocks = [*self._held.values(), *plan.room]
-        self._stuck: dict[Block, Stuck] = {}
+        self._colocated = plan.colocated
+        self.engines_added = False
+        """Engines may be starting on the free GPUs."""
 
     @property
-    def free(self) -> list[Block]:
+    def free(self) -> list[tuple[Gpu, ...]]:
         """The GPUs that further groups would get. Added engines may be using them."""
-        return [block for block in self._blocks if block not in self._taken()]
+        return [block for block in self._blocks if block not in self._held.values()]
 
     def of(self, role: str) -> list[str]:
+        """The ids of the role's GPUs."""
         return [gpu.id for gpu in self._held.get(role, ())]
 
     def env(self, role: str) -> dict[str, str]:
@@ -37,7 +34,7 @@ class TrainerDevices:
 
     def left_to_engines(self, more_groups: int) -> list[int]:
         """The positions of the GPUs that no trainer would hold after adding `more_groups`."""
-        held = {gpu for block in (*self._taken(), *self.free[:more_groups]) for gpu in block}
+        held = {gpu for block in (*self._held.values(), *self.free[:more_groups]) for gpu in block}
         return [position for position, gpu in enumerate(self.gpus) if gpu not in held]
 
     def promote(self, standby: str, group: str) -> None:
@@ -53,21 +50,15 @@ class TrainerDevices:
     def remove(self, group: str) -> None:
         self._held.pop(group, None)
 
-    def move(self, role: str) -> bool:
-        """Give `role` free GPUs, if there are any. Its old ones are handed out last."""
-        if role not in self._held or self.engines_added or not self.free:
-            return False
-        old, self._held[role] = self._held[role], self.free[0]
+    def idle(self) -> list[tuple[Gpu, ...]]:
+        """The `free` GPUs that nobody uses but colocated engines. Blocks, to ask the driver."""
+        if self.engines_added or not (free := self.free):
+            return []
+        uses = () if self._colocated else memory_in_use()
+        busy = {use.gpu for use in uses if use.used_bytes >= IDLE_BYTES}
+        return [block for block in free if busy.isdisjoint(block)]
+
+    def move(self, role: str, to: tuple[Gpu, ...]) -> None:
+        """Give `role` other GPUs. Its old ones are handed out last."""
+        old, self._held[role] = self._held[role], to
         self._blocks.sort(key=lambda block: block == old)
-        return True
-
-    def block(self, role: str, stuck: Stuck) -> None:
-        """Let nothing start on the GPUs of `role` while `stuck` lasts."""
-        self._stuck[self._held[role]] = stuck
-
-    def obstacle(self, role: str) -> Stuck | None:
-        stuck = self._stuck.get(self._held.get(role, ()))
-        return stuck if stuck is not None and stuck.lasts else None
-
-    def _taken(self) -> list[Block]:
-        return [*self._held.values(), *(b for b, stuck in self._stuck.items() if stuck.lasts)]

@@ -38,7 +38,7 @@ from torchtitan_rl_ft.supervisor.launchers.base import (
     ProcessLauncher,
 )
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy, Retry
-from torchtitan_rl_ft.supervisor.stuck import Stuck, named
+from torchtitan_rl_ft.supervisor.stuck import Stuck, in_the_way, named, record
 
 ROOM_RETRY_S = 1.0
 ROOM_GRACE_S = 5.0
@@ -82,8 +82,7 @@ class SupervisedProcess(ABC):
         self.waits_for_node = False
         self.last_failure = ""
         self._records: dict[Path, ErrorRecord] = {}  # by run folder
-        self._in_the_way: Stuck | None = None  # on this host
-        self._blocked = False  # it is parked for an `obstacle`
+        self._blocked = False  # it is parked until a stuck process of this host is gone
         self._held_places: dict[asyncio.Task[None], Stuck] = {}  # on other nodes
 
     @abstractmethod
@@ -109,7 +108,7 @@ class SupervisedProcess(ABC):
 
     @property
     def gpus(self) -> Sequence[str]:
-        """The GPUs of the current incarnation on this host. A place on a cluster has its own."""
+        """Its GPUs on this host. On a cluster, each place has its own."""
         return ()
 
     def launch_failed(self, error: OSError) -> None:
@@ -266,9 +265,8 @@ class SupervisedProcess(ABC):
     async def fence(self, survivors: Sequence[ProcessId]) -> None:
         """Report the `survivors` of `Process.end`, and keep the next start off what they hold."""
         if not any(place.node for place in self.places):
-            stuck = Stuck(survivors, self.gpus_of(survivors))
+            record(self._folder(), stuck := self.left_here(survivors))
             ev.emit(self, ev.Warn, cause=str(stuck))
-            self.keep_off(stuck)
             return
         for place in self.places:
             with contextlib.suppress(PlaceLost):
@@ -276,21 +274,17 @@ class SupervisedProcess(ABC):
                     self._hold(place, Stuck(here, place.gpus, place.node))
         await self.release_places()
 
-    def gpus_of(self, survivors: Sequence[ProcessId]) -> Sequence[str]:
-        return self.gpus
+    def left_here(self, survivors: Sequence[ProcessId]) -> Stuck:
+        """What the survivors hold on this host."""
+        return Stuck(survivors, self.gpus)
 
-    def keep_off(self, stuck: Stuck) -> None:
-        """Make the next start on this host wait for `stuck`."""
-        self._in_the_way = stuck
-
-    def obstacle(self) -> Stuck | None:
-        """What the next start on this host has to wait for."""
-        return stuck if (stuck := self._in_the_way) is not None and stuck.lasts else None
+    def stuck_on(self, gpus: Sequence[str]) -> Stuck | None:
+        return in_the_way(self._folder(), self.name, gpus)
 
     async def _until_unblocked(self) -> bool:
-        """Wait, parked, while there is an obstacle. Returns False if no longer wanted."""
+        """Wait, parked, while a stuck process is in the way. Returns False if no longer wanted."""
         try:
-            while (stuck := self.obstacle()) is not None:
+            while (stuck := self.stuck_on(self.gpus)) is not None:
                 if not self._blocked:
                     self._blocked = True
                     self.no_room(f"cannot start again: {stuck}")
@@ -324,11 +318,11 @@ class SupervisedProcess(ABC):
     async def count_conviction(self, cause: str) -> None:
         """Enter in the run's record that an incarnation has ended for wrong results."""
         folder, entry = self._folder().path, Entry("", "replaced", time.time(), self.name, cause)
-        record = self._records.setdefault(folder, ErrorRecord(folder))
-        record.add(entry)
+        errors = self._records.setdefault(folder, ErrorRecord(folder))
+        errors.add(entry)
         with contextlib.suppress(OSError):  # it counts all the same
-            await pause.patiently_async(folder, lambda: asyncio.to_thread(record.sync))
-        self.policy.convictions = record.count(entry)
+            await pause.patiently_async(folder, lambda: asyncio.to_thread(errors.sync))
+        self.policy.convictions = errors.count(entry)
 
     def next_retry(self) -> Retry:
         """Charge one start to the restart budget, and decide when it is due."""

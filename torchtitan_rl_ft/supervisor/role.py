@@ -152,7 +152,7 @@ class Role(SupervisedProcess):
             self.policy.progress = job.progress.highest_step
         self._verdict: ExitVerdict | None = None  # of the last exit
         self._failures_on_gpus = 0  # since it got them, or took part in a new step
-        self._borrows_gpus = False  # it is a promoted standby on an engine's GPUs
+        self._borrowed_gpus: list[str] = []  # an engine's, on which a promoted standby runs
         self.finished_s: float | None = None
         """When it completed its part or left at a step boundary."""
         self.failure: tuple[float, JobOutcome] | None = None
@@ -175,7 +175,7 @@ class Role(SupervisedProcess):
 
     @property
     def gpus(self) -> Sequence[str]:
-        return () if self._borrows_gpus else self._job.devices.of(self.name)
+        return self._borrowed_gpus or self._job.devices.of(self.name)
 
     def fail_job(self) -> None:
         """End the job with this role's last failure."""
@@ -223,7 +223,9 @@ class Role(SupervisedProcess):
         former = self._job.roles[standby.name]
         self.places, former.places, former.process = former.places, self.places, None
         self._job.devices.promote(standby.name, self.name)
-        self._borrows_gpus, self._failures_on_gpus = not former.gpus, 0
+        gpus = dict(enumerate(self._job.devices.gpus))
+        self._borrowed_gpus = [gpus[n].id for n in standby.borrowed if n in gpus]
+        self._failures_on_gpus = 0
         self.attach(standby.process)
         self.spawned("promoted")
         return True
@@ -237,10 +239,21 @@ class Role(SupervisedProcess):
                 return None
             if self._job.graceful is not None and self._job.graceful.asked:
                 return None
+        self._borrowed_gpus = []
+        if self.gpus and (self._failures_on_gpus >= FAILURES_TO_MOVE or self.stuck_on(self.gpus)):
+            await self._move_to_idle_gpus()
         return await super().start()
 
+    async def _move_to_idle_gpus(self) -> None:
+        devices, old = self._job.devices, self.gpus
+        for block in await asyncio.to_thread(devices.idle):
+            if block in devices.free and not self.stuck_on([gpu.id for gpu in block]):
+                devices.move(self.name, block)
+                self._failures_on_gpus = 0
+                ev.emit(self, ev.Warn, cause=f"moves from {named(old)} to {named(self.gpus)}")
+                return
+
     async def launch(self, log: Path) -> Process:
-        self._borrows_gpus = False
         env = {**self._job.env, **self.spec.env, **self._job.devices.env(self.name)}
         env[START_NUMBER_ENV] = str(self.start_number)
         if self.kind is RoleKind.WORKER and (steps := self._steps_to_save()):
@@ -327,6 +340,8 @@ class Role(SupervisedProcess):
         self.exited(phase, how, returncode, attempt=self.start_number)
         if survivors := await self._end(process):
             await self.fence(survivors)
+            with unless_storage_fails():
+                revoke_claims(self._job.folder, self.name)
         elif phase == "fault" and not self._lacks_memory(returncode):
             self._failures_on_gpus += 1
         if verdict.action is Action.DONE:
@@ -342,34 +357,16 @@ class Role(SupervisedProcess):
             return await until_gone([process.id], self._job.cleanup_timeout_s)
         return await process.end(self._job.cleanup_timeout_s)
 
-    def gpus_of(self, survivors: Sequence[ProcessId]) -> Sequence[str]:
-        """Those of the surviving ranks, if each survivor is known to be a rank."""
+    def left_here(self, survivors: Sequence[ProcessId]) -> Stuck:
+        """A trainer's successor needs only GPUs, and any other role's the locks and ports of its
+        own process. A survivor that is known to be a rank holds only that rank's GPU."""
+        assert self.process is not None
+        if not self._trains:
+            return Stuck(survivors, locks_of=self.name if self.process.id in survivors else "")
         files = (phase_file.path_of(self._job.folder.phases, p.pid) for p in survivors)
         ranks = [r.rank for r in map(phase_file.read, files) if r and r.id in survivors]
-        by_rank = {str(rank): gpu for rank, gpu in enumerate(self.gpus)}
-        found = [gpu for rank, gpu in by_rank.items() if rank in ranks]
-        return found if len(found) == len(survivors) else self.gpus
-
-    def keep_off(self, stuck: Stuck) -> None:
-        """A trainer needs its GPUs, and any other role the locks and ports of its own process."""
-        assert self.process is not None
-        if self.gpus:
-            self._job.devices.block(self.name, stuck)
-        if self._trains:
-            with unless_storage_fails():
-                revoke_claims(self._job.folder, self.name)
-        elif self.process.id in stuck.processes:
-            super().keep_off(replace(stuck, processes=[self.process.id]))
-
-    def obstacle(self) -> Stuck | None:
-        """Moves to free GPUs first, if its own are blocked or keep failing."""
-        devices, old = self._job.devices, self._job.devices.of(self.name)
-        suspect = devices.obstacle(self.name) or self._failures_on_gpus >= FAILURES_TO_MOVE
-        if suspect and devices.move(self.name):
-            self._failures_on_gpus = 0
-            cause = f"moves from {named(old)} to {named(devices.of(self.name))}"
-            ev.emit(self, ev.Warn, cause=cause)
-        return devices.obstacle(self.name) or super().obstacle()
+        of_ranks = [gpu for rank, gpu in enumerate(self.gpus) if str(rank) in ranks]
+        return Stuck(survivors, of_ranks if len(of_ranks) == len(survivors) else self.gpus)
 
     def _judge(self, process: Process, returncode: int | None) -> ExitVerdict:
         job, ending = self._job, not self.wanted

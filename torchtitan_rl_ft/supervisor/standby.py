@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -44,6 +44,9 @@ class Standby:
     taken: bool = False
     promoted: asyncio.Future[str] = field(default_factory=asyncio.Future)
     """Resolves to the name of the group that it has become."""
+
+    borrowed: Sequence[int] = ()
+    """The positions of the GPUs that it has taken from an engine."""
 
 
 def choose(standbys: Iterable[Standby], ready: Callable[[Standby], bool]) -> Standby | None:
@@ -106,7 +109,7 @@ class Standbys:
                 self._events, ev.Warn, cause=f"no devices for {standby.name}: {e}", subject=group
             )
             return None
-        placed = time.monotonic()
+        placed, standby.borrowed = time.monotonic(), devices or ()
         body = {"replica_id": replica_id(group), "attempt": start_number, "devices": devices}
         try:
             await asyncio.to_thread(self._ask, standby, body)

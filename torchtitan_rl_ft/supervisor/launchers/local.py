@@ -12,7 +12,7 @@ from signal import Signals
 from typing import Any
 
 from torchtitan_rl_ft.host import oom_kills, ports, process
-from torchtitan_rl_ft.host.footprint import mapped_shared_memory
+from torchtitan_rl_ft.host.footprint import mapped_shared_memory, waits_in_kernel
 from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.host.forking.early import EarlyStart, take_server
 from torchtitan_rl_ft.run_folder import ProcessId
@@ -96,7 +96,8 @@ class LocalProcess:
 
 def _inspect(root: ProcessId, known: frozenset[ProcessId]) -> Inspection:
     members = frozenset(p for p in known if p.alive()).union(process.descendants(root))
-    return Inspection(members, frozenset(m for p in members for m in mapped_shared_memory(p.pid)))
+    pids = [p.pid for p in members if not waits_in_kernel(p.pid)]
+    return Inspection(members, frozenset(m for pid in pids for m in mapped_shared_memory(pid)))
 
 
 async def call_here(function: Callable[..., Any], *args: Any) -> Any:
