@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import platform
 import re
 import socket
@@ -21,7 +22,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host import open_files
+from torchtitan_rl_ft.host import open_files, syscalls
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.network import INFINIBAND
 from torchtitan_rl_ft.host.ports import free_of
@@ -78,6 +79,7 @@ def examine(resolved: Resolved) -> Iterator[Finding]:
     start.failed.clear()
     resolved, weights = start.job, start.job.sections.weights
     yield system()
+    yield from kernel()
     yield from libraries()
     yield devices()
     yield from of_job
@@ -108,6 +110,19 @@ def system() -> Finding:
         f"{platform.system()} {platform.release()} on {platform.machine()}, {cores} cores, "
         f"{memory_gb:.0f} GB",
     )
+
+
+def kernel() -> Iterator[Finding]:
+    """Sandboxes report a recent version of Linux without having all its calls."""
+    try:
+        os.close(syscalls.pidfd_open(os.getpid()))
+    except OSError as e:
+        yield Finding(
+            "kernel",
+            False,
+            f"pidfd_open fails ({e.strerror}), so a job cannot wait for its processes",
+            "use Linux 5.3 or newer, and a container runtime that offers this call",
+        )
 
 
 def devices() -> Finding:

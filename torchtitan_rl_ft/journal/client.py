@@ -18,7 +18,7 @@ from torchtitan_rl_ft.journal.messages import CommitAnswer, Offer, Stop
 from torchtitan_rl_ft.journal.protocol import AttachAnswer, BatchRef, BeginAnswer, RefusedAction
 from torchtitan_rl_ft.journal.records import CommitRecord, Member, SealedBatch
 from torchtitan_rl_ft.journal.specimens import Origins, Scores, Specimen
-from torchtitan_rl_ft.liveness import clock
+from torchtitan_rl_ft.liveness import clock, pulse
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.version import Version
 
@@ -260,6 +260,7 @@ class LiveBeats:
             self._thread.join(timeout=2 * self._interval_s)
 
     def _run(self) -> None:
+        pulse.keep_house()
         # The first one goes out at once: loading a large model has kept this group silent.
         while not self._stop.is_set():
             assert self._current is not None

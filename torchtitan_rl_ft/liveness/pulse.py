@@ -10,6 +10,7 @@ An engine's interpreter may lack this package, so this file imports only the sta
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import faulthandler
 import gc
 import signal
@@ -17,6 +18,7 @@ import sys
 import threading
 import time
 import traceback
+import weakref
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
@@ -37,12 +39,17 @@ FOR_OTHERS = "others"
 FOR_ALL = "all"
 """A wait that ends only if every rank of the group joins it."""
 
+HOUSEKEEPER = b"rl_ft-keeper"
+"""The kernel's name for a thread that has called `keep_house`."""
+
 STDERR_FD = 2
+_PR_SET_NAME = 15
 
 Stack = tuple[tuple[str, int, str], ...]
 """Files, lines and functions, innermost first."""
 
 _waits: list[str] = []
+_housekeepers: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
 
 
 @contextlib.contextmanager
@@ -59,6 +66,15 @@ def current_wait() -> str:
     """The kind of the declared wait, or "" if there is none."""
     waits = list(_waits)
     return FOR_OTHERS if FOR_OTHERS in waits else "".join(waits[:1])
+
+
+def keep_house() -> None:
+    """Declare that this side thread runs whether or not its process advances, as a heartbeat does.
+    Neither its code nor its use of storage then counts as work. The kernel keeps the mark, so
+    activity.py sees it even while the GIL is held."""
+    if (thread := threading.current_thread()) is not threading.main_thread():
+        _housekeepers.add(thread)
+        ctypes.CDLL(None).prctl(_PR_SET_NAME, HOUSEKEEPER, 0, 0, 0)
 
 
 def offer_stacks() -> None:
@@ -84,6 +100,7 @@ def beats(progress: Callable[[], int]) -> Iterator[dict[str, Any]]:
     Args:
         progress: Returns a count that grows while the process makes progress.
     """
+    keep_house()
     main, works, count, quiet = threading.main_thread().ident or 0, 0, None, False
     known: set[Stack] = set()  # of the main thread, since the last progress
     while True:
@@ -97,7 +114,9 @@ def beats(progress: Callable[[], int]) -> Iterator[dict[str, Any]]:
                 found[thread].add(stack)
         before, count, waits = count, progress(), current_wait()
         is_new = bool(known and found[main] - known)
-        works += count != before or is_new or max(map(len, found.values())) >= VARIED
+        idle = {thread.ident for thread in threading.enumerate() if thread in _housekeepers}
+        is_varied = any(len(found[thread]) >= VARIED for thread in found.keys() - idle)
+        works += count != before or is_new or is_varied
         was_quiet, quiet = quiet, count == before and not waits
         known = known | found[main] if was_quiet and quiet else set()
         where = position_in(latest[main]) if main in latest else ""

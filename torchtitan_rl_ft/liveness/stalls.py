@@ -4,11 +4,15 @@ A *part* is a set of processes that wait for each other, such as the ranks of a 
 *pauses* while none of them reports progress, runs new code, waits for another part (pulse.py),
 moves data or has a child at work (activity.py). A long kernel is a pause too, and looks like a
 hang. So the limit on a pause comes from what the job has survived.
+
+A wait for storage does not end a pause, because a library's thread may write now and then while its
+process hangs. Instead that time does not count, and it excuses as much time between such waits.
 """
 
 from __future__ import annotations
 
 import math
+import re
 import statistics
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
@@ -39,7 +43,10 @@ stopped one counts as stalled."""
 _RUN_THE_MODEL = ("warm_up", "forward_backward", "waiting_for_batch")
 """They share their pauses. A group that waits may be asked to check an engine's log-probs."""
 
-_COMPILER_LOCKS = ("filelock/", "torch/utils/file_baton.py", "tvm_ffi/utils/lockfile.py")
+_COMPILER_LOCKS = re.compile(
+    r"filelock/|torch/utils/file_baton\.py|tvm_ffi/utils/lockfile\.py"
+    r"|.*sglang/kernels/jit/utils/compile/loader\.py:\d+ in _build_lock"
+)
 _COLLECTIVES = ("torch/distributed/", "torchft/", "sglang/srt/distributed/")
 
 
@@ -49,6 +56,7 @@ class Part:
 
     seen: list[Observed]
     pause_s: float = 0.0
+    excused_s: float = 0.0  # what waits for storage have earned in this pause
     stopped_s: float = 0.0
     limit_s: float = 0.0  # it never falls during a pause
     builds: bool = False  # a child is at work
@@ -76,7 +84,7 @@ class Part:
     def waits(self) -> bool:
         records = self.records
         excuses = any(r.waits == pulse.FOR_OTHERS or r.phase in IDLE_PHASES for r in records)
-        excuses |= any(r.where.startswith(_COMPILER_LOCKS) for r in records)
+        excuses |= any(_COMPILER_LOCKS.match(r.where) for r in records)
         return excuses or all(r.waits for r in records)
 
     def has(self, records: Sequence[PhaseRecord]) -> bool:
@@ -90,9 +98,11 @@ class Part:
         works = [(r.marks, r.works) for r in records] != [(r.marks, r.works) for r in self.records]
         self.seen = [o.seen(record, passed_s) for o, record in zip(self.seen, records, strict=True)]
         earlier, self.activities, self.builds, queued_s = self.activities, {}, False, 0.0
+        in_storage = False
         for rank, now in activities.items():
             before = earlier.get(rank, now)
             works |= now.moved_data(before, passed_s)
+            in_storage |= now.awaits_storage(earlier.get(rank, Activity()))
             self.builds |= _computes(rank) and now.children_worked(before, passed_s)
             queued_s = max(queued_s, now.queued_s - before.queued_s)
             peak_bytes = max(now.resident_bytes, before.resident_bytes)
@@ -100,9 +110,14 @@ class Part:
         was_stopped = self.stopped_s > 0
         self.stopped_s = max(self.stopped_s, QUIET_S) + passed_s if self.stopped else 0.0
         if works or self.waits or self.builds:
-            ended_s, self.pause_s, self.limit_s = self.pause_s, 0.0, 0.0
+            ended_s, self.pause_s, self.limit_s, self.excused_s = self.pause_s, 0.0, 0.0, 0.0
             return 0.0 if was_stopped else ended_s
-        self.pause_s += max(0.0, passed_s - queued_s)  # a busy host is not the part's fault
+        if in_storage:
+            self.excused_s = min(SHORTEST_S, self.excused_s + passed_s)
+        else:
+            idle_s = max(0.0, passed_s - queued_s)  # a busy host is not the part's fault
+            self.pause_s += max(0.0, idle_s - self.excused_s)
+            self.excused_s = max(0.0, self.excused_s - idle_s)
         return 0.0
 
     def suspects(self, among: Sequence[PhaseRecord] = ()) -> list[PhaseRecord]:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.follower import RunFollower
+from torchtitan_rl_ft.liveness import pulse
 from torchtitan_rl_ft.platform.heap import trim_heap
 from torchtitan_rl_ft.reports.following import follower_of
 
@@ -48,6 +49,7 @@ class EttrMetrics:
         return dict(self._values)
 
     def _run(self) -> None:
+        pulse.keep_house()
         began_s = self._clock()
         try:
             self._measure()

@@ -20,6 +20,7 @@ from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import EventSink, first_line, warn
 from torchtitan_rl_ft.events.metric_rows import Row, read_metrics, read_row
 from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.liveness import pulse
 
 CURSOR = ".written.json"
 POLL_S = 0.5
@@ -152,6 +153,7 @@ class MetricSinks:
             self._thread.join(CLOSE_TIMEOUT_S)
 
     def _run(self) -> None:
+        pulse.keep_house()
         failures = 0
         while not self._closing.wait(doubled(POLL_S, failures, RETRY_MAX_S)):
             fine = [self._guarded(name, f.follow) for name, f in self._followers.items()]

@@ -20,7 +20,7 @@ from torch.cuda._pin_memory_utils import pin_memory, unpin_memory
 from xxhash import xxh3_64_digest
 
 from torchtitan_rl_ft.host.syscalls import free_pages
-from torchtitan_rl_ft.liveness import progress
+from torchtitan_rl_ft.liveness import progress, pulse
 from torchtitan_rl_ft.platform.copies import copy_all
 from torchtitan_rl_ft.trainer.guards.state_hashes import hash_of_copy, hashes
 
@@ -54,9 +54,10 @@ class Buffer:
         """Create `tensors`, unless they exist. They show what the file holds."""
         if self.tensors:
             return
-        memory, offset = self._map(size_of(like)), 0
-        if on_gpu := [t for t in like.values() if t.is_cuda]:
-            self._pin(memory, on_gpu[0].device)
+        with pulse.waiting():  # one call maps all pages, and one pins them
+            memory, offset = self._map(size_of(like)), 0
+            if on_gpu := [t for t in like.values() if t.is_cuda]:
+                self._pin(memory, on_gpu[0].device)
         for name, t in like.items():
             flat = torch.empty(0, dtype=t.dtype, device="cpu")
             if t.numel():  # each has a storage of its own, because a save writes whole storages
@@ -69,6 +70,7 @@ class Buffer:
         self.allocate(tensors)
         copy_all((self.tensors[name], tensor) for name, tensor in tensors.items())
 
+    @pulse.waiting()  # one call unpins all pages, and one frees them
     def release(self, nbytes: int) -> None:
         """Give the memory back, even if an earlier process has allocated it."""
         self.wait_for_reader()

@@ -144,10 +144,13 @@ class MemorySnapshots:
         live = self._copy.live()
         nbytes, host = size_of(live), socket.gethostname()
         private = sum(nbytes for b in self._buffers if b.tensors and b.file is None)
-        by_rank = self._link.gather((host, (nbytes, private, _freed_since_peak(live))))
+        shared = sum(
+            nbytes for b in self._buffers if b.label() or (b.tensors and b.file is not None)
+        )
+        by_rank = self._link.gather((host, (nbytes, private, shared, _freed_since_peak(live))))
         here = [sizes for node, sizes in by_rank if node == host]
-        nbytes, private, freed = (sum(column) for column in zip(*here, strict=True))
-        held = self._held_bytes() + private
+        nbytes, private, shared, freed = (sum(column) for column in zip(*here, strict=True))
+        held = self._held_bytes(known=shared) + private
         room = available_bytes() + held - freed
         kept = min(held // nbytes, uses.count(nbytes, int(HYSTERESIS * room)))
         count = max(kept, uses.count(nbytes, room))
@@ -215,9 +218,13 @@ class MemorySnapshots:
         if label.loads:  # a group that keeps dying in one step may lack memory
             self._keep(max(self._uses.required, len(self._buffers) - label.loads))
 
-    def _held_bytes(self) -> int:
-        """Of all ranks on this node."""
-        return 0 if self._file is None else os.fstat(self._file).st_blocks * 512
+    def _held_bytes(self, known: int = 0) -> int:
+        """Of all ranks on this node. The file always has holes. Where the kernel counts them as
+        memory, as gVisor does, the result is `known`."""
+        if self._file is None:
+            return 0
+        stat = os.fstat(self._file)
+        return stat.st_blocks * 512 if stat.st_blocks * 512 < stat.st_size else known
 
     def _first(self, problem: str) -> str:
         """The problem of the first rank that has one."""

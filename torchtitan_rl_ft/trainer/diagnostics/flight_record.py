@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.liveness import pulse
 from torchtitan_rl_ft.run_folder import start_count
 
 if TYPE_CHECKING:
@@ -118,6 +119,7 @@ class FlightRecord:
         return _modified_ns(path) not in (None, self._before.get(path))
 
     def _watch(self) -> None:
+        pulse.keep_house()
         others = [r for r in self._ranks if r != self._rank]
         done: set[Path] = set()
         while others and not self._over.wait(POLL_S):

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Generator
 
 from torchtitan_rl_ft.journal.exits import REQUEUE
+from torchtitan_rl_ft.liveness import pulse
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.trainer.errors import RunStopped
 from torchtitan_rl_ft.trainer.group_link import GroupLink
@@ -36,6 +37,7 @@ def watching(poll: Callable[[], str]) -> Generator[None]:
 
     def run() -> None:
         global _reason
+        pulse.keep_house()
         while not (_reason or closed.wait(POLL_AGAIN_S)):
             with contextlib.suppress(RoleUnreachable, RoleRefused):  # the ledger is restarting
                 _reason = poll() or _reason

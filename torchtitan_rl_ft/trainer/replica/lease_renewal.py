@@ -8,6 +8,7 @@ from datetime import timedelta
 
 from torchft.coordination import LighthouseClient
 
+from torchtitan_rl_ft.liveness import pulse
 from torchtitan_rl_ft.liveness.leases import Leases
 
 logger = logging.getLogger(__name__)
@@ -38,6 +39,7 @@ class LeaseRenewal:
             logger.warning("could not release the lease; it will expire instead: %s", e)
 
     def _run(self) -> None:
+        pulse.keep_house()
         while not self._released.wait(self._interval_s):
             try:
                 self._lighthouse.heartbeat(self._member, HEARTBEAT_DEADLINE)
