@@ -1,4 +1,7 @@
-"""File locks, and files and folders that appear whole or not at all, even if the writer dies."""
+"""File locks, and files and folders that appear whole or not at all, even if the writer dies.
+
+Some volumes have no links, modes or settable times. The links and copies here also work on those.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ import fcntl
 import os
 import shutil
 import tempfile
-from collections.abc import Generator
+from collections.abc import Container, Generator
 from pathlib import Path
 from typing import IO, Any
 
@@ -18,7 +21,20 @@ from torchtitan_rl_ft.storage.pause import patiently
 
 NO_LOCKS = (errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK)
 
+_NOT_OFFERED = ("EACCES", "EINVAL", "EMLINK", "ENOSYS", "ENOTSUP", "EOPNOTSUPP", "EPERM", "EXDEV")
+"""How file systems refuse a link, a mode or a time."""
+
 _AT_FDCWD, _RENAME_EXCHANGE = -100, 2
+
+
+@contextlib.contextmanager
+def if_offered() -> Generator[None]:
+    """Leave the block if the file system refuses its link, mode or time."""
+    try:
+        yield
+    except OSError as e:
+        if errno.errorcode.get(e.errno or 0) not in _NOT_OFFERED:
+            raise
 
 
 def read_if_exists(path: Path) -> bytes | None:
@@ -51,11 +67,48 @@ def _write_atomic(path: Path, data: bytes) -> None:
     fsync_dir(path.parent)
 
 
+def write_once(path: Path, data: bytes) -> bool:
+    """Create `path` with all of `data`, for this user alone. False if it exists. Raises OSError."""
+    fd, temp = tempfile.mkstemp(dir=path.parent, prefix=".")
+    try:
+        with os.fdopen(fd, "wb") as f:
+            f.write(data)
+        with if_offered():
+            os.link(temp, path)  # unlike a rename, this replaces nothing
+            return True
+        with _locked(_beside(path, "lock")):
+            if is_first := not path.exists():
+                os.rename(temp, path)
+            return is_first
+    except FileExistsError:
+        return False
+    finally:
+        Path(temp).unlink(missing_ok=True)
+
+
+def write_note(path: Path, text: str) -> None:
+    """Create a symbolic link to `text`, or else a file that holds it. Raises OSError."""
+    with if_offered():
+        return os.symlink(text, path)
+    if not write_once(path, f"{text}\n".encode()):
+        raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(path))
+
+
+def read_note(path: Path) -> str:
+    """The text of `write_note`. Raises OSError."""
+    with if_offered():
+        return os.readlink(path)
+    return path.read_text().removesuffix("\n")
+
+
 def fsync_dir(path: Path) -> None:
     """Make renames inside `path` durable."""
     fd = os.open(path, os.O_RDONLY)
     try:
         os.fsync(fd)
+    except OSError as e:
+        if e.errno not in (errno.EINVAL, errno.EOPNOTSUPP):  # it has no such call for folders
+            raise
     finally:
         os.close(fd)
 
@@ -139,7 +192,8 @@ def replacing_folder(target: Path, *, first_wins: bool = False) -> Generator[Pat
         return Path(tempfile.mkdtemp(dir=target.parent, prefix=f".{target.name}."))
 
     def replace() -> None:
-        temp.chmod(0o755)
+        with if_offered():
+            temp.chmod(0o755)
         fsync_dir(temp)
         if target.exists() and not first_wins:
             shutil.rmtree(target)
@@ -159,11 +213,42 @@ def replacing_folder(target: Path, *, first_wins: bool = False) -> Generator[Pat
 
 
 def link_or_copy(source: Path, target: Path) -> None:
-    """Hard-link a file, or copy it across file systems. Raises OSError."""
+    """Hard-link a file, or copy it where that fails. Raises OSError."""
     try:
         os.link(source.resolve(), target)
     except OSError:
-        shutil.copy2(source, target)
+        copy_file(source, target)
+
+
+def copy_file(source: Path, target: Path) -> None:
+    """Copy a file, with its mode and times if the file system takes them. Raises OSError."""
+    shutil.copyfile(source, target)
+    _copy_attributes(source, target)
+
+
+def copy_tree(
+    source: Path, target: Path, *, skip: Container[str] = (), keep_links: bool = False
+) -> None:
+    """Like `copy_file`, for the content of a folder. `target` may exist. `skip` has names directly
+    in `source`. Raises OSError."""
+    target.mkdir(parents=True, exist_ok=True)
+    for name in os.listdir(source):
+        if name in skip:
+            continue
+        if keep_links and (source / name).is_symlink():
+            os.symlink(os.readlink(source / name), target / name)
+        elif (source / name).is_dir():
+            copy_tree(source / name, target / name, keep_links=keep_links)
+        else:
+            copy_file(source / name, target / name)
+    _copy_attributes(source, target)
+
+
+def _copy_attributes(source: Path, target: Path) -> None:
+    with if_offered():
+        return shutil.copystat(source, target)
+    with if_offered():  # it may have refused only the times
+        shutil.copymode(source, target)
 
 
 def _exchange(a: Path, b: Path) -> bool:

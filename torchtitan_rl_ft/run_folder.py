@@ -36,12 +36,12 @@ import os
 import secrets
 import shutil
 import socket
-import tempfile
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.files import write_atomic, write_note, write_once
+from torchtitan_rl_ft.home import state_home
 from torchtitan_rl_ft.storage.errors import unless_storage_fails
 from torchtitan_rl_ft.storage.listing import glob
 from torchtitan_rl_ft.storage.pause import patiently
@@ -263,11 +263,12 @@ class RunFolder:
         return max((int(n) for n in numbers if n.isdigit()), default=0) + 1
 
     def link_log(self, name: str, start_number: int, log: Path) -> None:
-        """Make `log` available as the log of start `start_number` of `name`."""
+        """Make `log` available as the log of start `start_number` of `name`. On a volume without
+        links, that log holds only the path of `log`."""
         link = self.log_file(name, start_number)
         link.parent.mkdir(parents=True, exist_ok=True)
         with contextlib.suppress(FileExistsError):  # a group that was started by hand
-            link.symlink_to(os.path.relpath(log, link.parent))
+            write_note(link, os.path.relpath(log, link.parent))
 
     # Roles ------------------------------------------------------------------------------
 
@@ -323,12 +324,7 @@ class RunFolder:
         path = self._secret_file()
         if create and not path.exists():
             path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-            fd, temp = tempfile.mkstemp(dir=path.parent)  # mode 0600
-            with os.fdopen(fd, "w") as f:
-                f.write(secrets.token_urlsafe(24))
-            with contextlib.suppress(FileExistsError):  # another role was first; use its secret
-                os.link(temp, path)
-            os.unlink(temp)
+            write_once(path, secrets.token_urlsafe(24).encode())  # another role may be first
         try:
             return path.read_text()
         except FileNotFoundError:
@@ -349,10 +345,3 @@ class RunFolder:
     def _secret_file(self) -> Path:
         name = str(self.path).strip("/").replace("/", "%")
         return state_home() / f"{name[-200:]}.token"
-
-
-def state_home() -> Path:
-    """The folder for state that is private to this user. Other hosts may share it, so a pid in it
-    means nothing without its host."""
-    state = os.environ.get("XDG_STATE_HOME") or str(Path.home() / ".local" / "state")
-    return Path(state) / "torchtitan_rl_ft"

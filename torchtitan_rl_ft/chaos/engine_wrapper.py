@@ -19,6 +19,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from torchtitan_rl_ft.chaos.proxy import HOST, TcpProxy
+from torchtitan_rl_ft.files import if_offered
 from torchtitan_rl_ft.host import parent_bound
 from torchtitan_rl_ft.host.ports import free_port
 from torchtitan_rl_ft.host.process import proc_file
@@ -39,7 +40,8 @@ def make_interpreter(path: Path, python: str = "") -> Path:
     words = [sys.executable, "-m", MARKER, python or sys.executable]
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(f'#!/bin/sh\nexec {shlex.join(words)} "$@"\n')
-    path.chmod(0o755)
+    with if_offered():
+        path.chmod(0o755)
     return path
 
 

@@ -6,14 +6,13 @@ that it strikes records that, and the span of the fault counts from there.
 
 from __future__ import annotations
 
-import os
 import uuid
 from pathlib import Path
 
 import msgspec
 
 from torchtitan_rl_ft.chaos.plan import BATCH, Fault, Span
-from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.files import write_atomic, write_once
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 
 
@@ -74,15 +73,7 @@ class Orders:
 
     def claim(self, name: str, now: Position) -> bool:
         """Record the first strike, unless another process was faster."""
-        new = self._struck / f".{uuid.uuid4().hex}"
-        new.write_bytes(msgspec.json.encode(now))
-        try:  # unlike a rename, this replaces nothing
-            os.link(new, self._struck / name)
-        except FileExistsError:
-            return False
-        finally:
-            new.unlink()
-        return True
+        return write_once(self._struck / name, msgspec.json.encode(now))
 
     def _file(self, name: str) -> Path:
         return self._open / f"{name}.json"

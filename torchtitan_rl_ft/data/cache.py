@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import tempfile
 import time
 from collections.abc import Generator
@@ -12,14 +11,15 @@ from typing import IO
 
 import xxhash
 
+from torchtitan_rl_ft.home import cache_home
+
 KEEP_UNUSED_S = 14 * 24 * 3600
 
 
 def cache_path(request: object, suffix: str) -> Path:
     """Entries are named by what was asked for, so that edited data replaces its entry."""
-    home = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
     name = xxhash.xxh3_128_hexdigest(ascii(request).encode())
-    return Path(home, "torchtitan_rl_ft", "data", name + suffix)
+    return cache_home() / "data" / (name + suffix)
 
 
 @contextlib.contextmanager

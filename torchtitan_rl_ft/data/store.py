@@ -27,6 +27,7 @@ from torchtitan_rl_ft.data.cache import cache_path, new_entry
 from torchtitan_rl_ft.data.image_files import PackNeeded
 from torchtitan_rl_ft.data.records import DataError, DataFile, ReadOptions
 from torchtitan_rl_ft.data.scan import INDEX, DataSummary, scan
+from torchtitan_rl_ft.files import if_offered
 from torchtitan_rl_ft.images.packs import SUFFIX
 
 logger = logging.getLogger(__name__)
@@ -101,9 +102,10 @@ def _cached(name: str, files: list[DataFile], options: ReadOptions, key: bytes) 
     with contextlib.suppress(OSError, ValueError):
         store = with_pack(read_store(path))
         if store.key == key and store.has_current_images():
-            os.utime(path)
-            if store.summary.pack:
-                os.utime(store.pack)
+            with if_offered():
+                os.utime(path)
+                if store.summary.pack:
+                    os.utime(store.pack)
             return store
     with new_entry() as out, new_entry() as images:
         store = with_pack(_finish(out, scan(name, files, options, out, images), key))

@@ -15,7 +15,7 @@ from typing import Any
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.export.layout import Layout, Specs
 from torchtitan_rl_ft.export.processors import limit_images
-from torchtitan_rl_ft.files import atomic_folder, fsync_tree, replace_folder
+from torchtitan_rl_ft.files import atomic_folder, copy_tree, fsync_tree, replace_folder
 from torchtitan_rl_ft.liveness.progress import SyncingWriter
 from torchtitan_rl_ft.models.files import INDEX_FILE, copy_metadata
 from torchtitan_rl_ft.models.hf_config import (
@@ -195,13 +195,7 @@ def _keep_added_files(old: Path, new: Path) -> None:
     if (record := read_record(old)) is None:
         return
     ours = [*record.get("files", []), *os.listdir(new)]
-    shutil.copytree(
-        old,
-        new,
-        symlinks=True,
-        dirs_exist_ok=True,
-        ignore=lambda folder, _: ours if Path(folder) == old else [],
-    )
+    copy_tree(old, new, skip=ours, keep_links=True)
 
 
 def write_json(path: Path, data: Mapping[str, Any]) -> None:

@@ -33,7 +33,7 @@ class Activity:
     stopped: bool = False  # by a signal
     in_storage: bool = False  # a working thread waits for a file system, as in `fsync`
     housekeeping: frozenset[tuple[int, int]] = frozenset()
-    """The same waits of threads that keep house (pulse.py), as the thread and its count of waits."""
+    """Such waits of threads that keep house (pulse.py): the thread, and its count of waits."""
 
     running_s: float = 0.0  # the main thread was on a CPU
     queued_s: float = 0.0  # it waited for one

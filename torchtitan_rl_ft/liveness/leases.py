@@ -7,13 +7,14 @@ missing or unreadable file proves nothing, and neither does a pid on another hos
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import socket
 from dataclasses import dataclass
 from pathlib import Path
 
-from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.files import if_offered, write_atomic
 from torchtitan_rl_ft.host.local_folder import synced_folder
 from torchtitan_rl_ft.host.process import can_run
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
@@ -39,10 +40,10 @@ class Leases:
         write_atomic(self._path(member), json.dumps(owner).encode())
 
     def renew(self, member: str) -> None:
-        try:
-            os.utime(self._path(member))
-        except FileNotFoundError:  # the lighthouse removes the lease of a long-silent group
-            self.acquire(member)
+        # The lighthouse removes the lease of a long-silent group.
+        with contextlib.suppress(FileNotFoundError), if_offered():
+            return os.utime(self._path(member))
+        self.acquire(member)
 
     def release(self, member: str) -> None:
         """Empty the file, which also works on a full disk."""

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from xxhash import xxh3_128
 
-from torchtitan_rl_ft.files import atomic_folder, read_if_exists
+from torchtitan_rl_ft.files import atomic_folder, if_offered, link_or_copy, read_if_exists
 from torchtitan_rl_ft.models import files
 from torchtitan_rl_ft.models.families.wrapped import WRAPPED
 from torchtitan_rl_ft.models.hf_config import optional_json
@@ -62,7 +62,7 @@ class Conversion:
 
     def write(self, target: Path) -> None:
         """Make `target` the converted model, or remove it if none is needed. Only weight files with
-        renamed tensors are copied; the others are links."""
+        renamed tensors are copied; the others are links, if the volume has any."""
         if not self.needed:
             return shutil.rmtree(target)
         with atomic_folder(target) as folder:
@@ -105,7 +105,9 @@ def _rename_tensors(source: Path, target: Path, renamed: Mapping[str, str]) -> N
             # A model in the run folder moves with it.
             beside = Path("..", source.parent.name, source.name)
             moves = (target.parent / beside).resolve() == source.resolve()
-            return target.symlink_to(beside if moves else source.absolute())
+            with if_offered():
+                return target.symlink_to(beside if moves else source.absolute())
+            return link_or_copy(source, target)
         text = json.dumps({renamed.get(name, name): t for name, t in header.items()}).encode()
         text += b" " * (-len(text) % 8)
         with open(target, "wb") as new:

@@ -21,6 +21,7 @@ from typing import Any
 from xxhash import xxh3_128
 
 from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.home import cache_home
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.run_folder import RUN_ENV
 
@@ -59,8 +60,7 @@ class Query:
 
     @property
     def _cached(self) -> Path:
-        home = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
-        return Path(home, "torchtitan_rl_ft", "transformers", self._name)
+        return cache_home() / "transformers" / self._name
 
     def _stored(self) -> Any:
         run = os.environ.get(RUN_ENV)

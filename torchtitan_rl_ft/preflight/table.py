@@ -16,6 +16,7 @@ from torchtitan_rl_ft.preflight import cluster
 from torchtitan_rl_ft.preflight.findings import Finding, refusal
 from torchtitan_rl_ft.preflight.rows import (
     busy_gpus,
+    home,
     host,
     kernels,
     keys,
@@ -87,6 +88,7 @@ TABLE = (
     Check("saving", saving.findings, BOTH, NODES, after=("GPUs", "model")),
     Check("kernels", kernels.recurrent_layers, BOTH | DOCTOR, NODES, after=("cluster", "model")),
     Check("CUDA", host.cuda, BOTH | DOCTOR, slow=True, here=True),
+    Check("home", home.findings, BOTH | DOCTOR, after=(), here=True),
     Check("writable", run_folder.writable, CHECK, FOLDER, after=("URLs",), here=True),
     Check("lock", run_folder.lock, CHECK, FOLDER, after=("URLs", "writable")),
     Check("mirror", mirror.mirror, BOTH | ROLE, after=("URLs", "keys"), slow=True, here=True),

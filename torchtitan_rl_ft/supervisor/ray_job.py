@@ -16,6 +16,7 @@ from pathlib import Path
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.files import copy_tree
 from torchtitan_rl_ft.plugins import objects
 
 JOB_CONFIG_ENV = "RAY_JOB_CONFIG_JSON_ENV_VAR"
@@ -74,7 +75,7 @@ def _replace_content(folder: Path, source: Path) -> None:
             shutil.rmtree(entry)
         else:
             entry.unlink()
-    shutil.copytree(source, folder, dirs_exist_ok=True)
+    copy_tree(source, folder)
 
 
 def _escaped(path: Path) -> str:

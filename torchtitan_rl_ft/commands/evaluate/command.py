@@ -107,7 +107,7 @@ def _prepare(
         if inputs := run.run_folder.latest_inputs():
             say(f"using the run's code and data in {inputs}; give a TOML file for edited ones")
         with contextlib.suppress(FileNotFoundError):
-            shutil.copy(run.run_folder.path / run_date.FILE, folder)
+            shutil.copyfile(run.run_folder.path / run_date.FILE, folder / run_date.FILE)
     split = args.split or ("" if of_run else "train")
     EvalRequest(split, args.prompts, args.pass_reward, scored.step).write(job.run_folder)
     return scored

@@ -92,7 +92,7 @@ class BackgroundMirror:
             if progress.advanced_s >= shown_s + POLL_S:
                 shown_s = progress.advanced_s
                 with contextlib.suppress(OSError):
-                    sign.touch()
+                    sign.write_bytes(b"\n")  # some volumes cannot set a time
             return not self._thread.is_alive() or expired()
 
         self._ending = ending

@@ -114,14 +114,15 @@ def copy_into(
         if target.base.path and is_downloaded(Path(target.base.path)):
             mark_downloaded(partial / copy.get(homes.CHECKPOINTS))
         if os.access(run.inputs, os.R_OK):  # not those of another user
-            shutil.copytree(run.inputs, RunFolder(partial).inputs)
+            files.copy_tree(run.inputs, RunFolder(partial).inputs)
             for pack in glob(run.images, f"data-*{SUFFIX}"):  # a script's data may be nowhere else
                 RunFolder(partial).images.mkdir(exist_ok=True)
                 files.link_or_copy(pack, RunFolder(partial).images / pack.name)
         for name, source in wanted.items():
             (partial / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(source, partial / name)
-            os.chmod(partial / name, source.stat().st_mode | 0o200)
+            with files.if_offered():
+                os.chmod(partial / name, source.stat().st_mode | 0o200)
         if fetch:
             fetch(partial / copy.get(homes.CHECKPOINTS))
         folder = RunFolder(partial)

@@ -14,7 +14,7 @@ from torchtitan_rl_ft.config.derived.debug_mode import dump_path
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.jsonl import parse_object
 from torchtitan_rl_ft.export.writer import read_record
-from torchtitan_rl_ft.files import fsync_dir
+from torchtitan_rl_ft.files import fsync_dir, if_offered
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.reports.responses import STEP_FILE
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -109,7 +109,8 @@ def remove_lines(path: Path, key: str, unwanted: Callable[[int], bool]) -> None:
         return
     temp = path.with_name(f".{path.name}.partial")
     with open(path, "rb") as old, open(temp, "wb") as new:
-        shutil.copymode(path, temp)
+        with if_offered():
+            shutil.copymode(path, temp)
         new.writelines(filter(stays, old))
         new.flush()
         os.fsync(new)

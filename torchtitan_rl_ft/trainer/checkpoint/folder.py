@@ -17,6 +17,7 @@ from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.host.storage import refresh
 from torchtitan_rl_ft.journal.checkpoints import MARKER
 from torchtitan_rl_ft.liveness import progress
+from torchtitan_rl_ft.storage.listing import glob
 from torchtitan_rl_ft.storage.pause import patiently
 from torchtitan_rl_ft.trainer.errors import FoldersDiffer
 from torchtitan_rl_ft.trainer.group_link import GroupLink
@@ -28,10 +29,10 @@ LOCK_FILE = ".commit.lock"  # not listed in the marker, like all names with this
 def require_same_folder(folder: Path, link: GroupLink) -> None:
     """Rank 0 puts a random id in the folder, and every rank must find it there. Collective over the
     group. Raises FoldersDiffer, OSError."""
-    written = link.ask(lambda: patiently(folder, lambda: _folder_id(folder)))
+    name, written = link.ask(lambda: patiently(folder, lambda: _folder_id(folder)))
     refresh(folder.parent, folder)
     try:
-        found = patiently(folder, (folder / ID_FILE).read_text)
+        found = patiently(folder, (folder / name).read_text)
     except OSError:
         found = ""
     seen = link.gather((f"{socket.gethostname()}:{folder}", found))
@@ -43,14 +44,13 @@ def require_same_folder(folder: Path, link: GroupLink) -> None:
             )
 
 
-def _folder_id(folder: Path) -> str:
-    path, own = folder / ID_FILE, folder / f"{ID_FILE}.{secrets.token_hex(8)}"
+def _folder_id(folder: Path) -> tuple[str, str]:
+    """The name and content of a file that never changes. Groups that start together may each
+    create one."""
+    path = next(iter(glob(folder, f"{ID_FILE}*")), folder / f"{ID_FILE}.{secrets.token_hex(8)}")
     if not path.exists():
-        write_atomic(own, secrets.token_hex(8).encode())
-        with contextlib.suppress(FileExistsError):  # another group was first
-            os.link(own, path)
-        own.unlink()
-    return path.read_text()
+        write_atomic(path, secrets.token_hex(8).encode())
+    return path.name, path.read_text()
 
 
 class WriteLock:

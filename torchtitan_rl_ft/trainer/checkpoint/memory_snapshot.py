@@ -144,9 +144,8 @@ class MemorySnapshots:
         live = self._copy.live()
         nbytes, host = size_of(live), socket.gethostname()
         private = sum(nbytes for b in self._buffers if b.tensors and b.file is None)
-        shared = sum(
-            nbytes for b in self._buffers if b.label() or (b.tensors and b.file is not None)
-        )
+        in_file = [b for b in self._buffers if b.file is not None and (b.tensors or b.label())]
+        shared = nbytes * len(in_file)
         by_rank = self._link.gather((host, (nbytes, private, shared, _freed_since_peak(live))))
         here = [sizes for node, sizes in by_rank if node == host]
         nbytes, private, shared, freed = (sum(column) for column in zip(*here, strict=True))
