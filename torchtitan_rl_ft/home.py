@@ -46,6 +46,7 @@ CACHES = (
     Cache("HF_DATASETS_CACHE", ".cache/huggingface/datasets", _HUB_HOME, True),
     Cache("HF_MODULES_CACHE", ".cache/huggingface/modules", _HUB_HOME),
     Cache("HF_XET_CACHE", ".cache/huggingface/xet", _HUB_HOME),
+    Cache("MPLCONFIGDIR", ".config/matplotlib", ("XDG_CONFIG_HOME",)),
     # In an engine, this one also holds the kernels of FlashInfer, DeepGEMM, Inductor and Triton.
     Cache("SGLANG_CACHE_DIR", ".cache/sglang"),
     Cache("SGLANG_JIT_CACHE_DIR", ".cache/sglang/jit"),
@@ -116,7 +117,7 @@ def unwritable_caches(env: Mapping[str, str]) -> list[Cache]:
 def chosen_caches(env: Mapping[str, str]) -> Iterator[tuple[str, Path]]:
     """The variables with which the user has placed caches, and their folders."""
     for name in dict.fromkeys(n for cache in CACHES for n in (cache.variable, *cache.also_set_by)):
-        if env.get(name):
+        if env.get(name) and name != "XDG_CONFIG_HOME":  # it is usually only read
             yield name, Path(os.path.expanduser(env[name]))
 
 

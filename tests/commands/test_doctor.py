@@ -38,6 +38,13 @@ def tried(monkeypatch: pytest.MonkeyPatch) -> list[Probe]:
     return results
 
 
+def test_a_sandbox_without_pidfd_open_is_a_fault(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert not list(doctor.kernel())
+    monkeypatch.setattr(doctor.syscalls, "pidfd_open", Mock(side_effect=OSError(38, "absent")))
+    finding = found("kernel", resolved())
+    assert finding.ok is False and "pidfd_open fails (absent)" in finding.text
+
+
 def test_a_machine_on_which_all_works(
     tried: list[Probe], capsys: pytest.CaptureFixture[str]
 ) -> None:

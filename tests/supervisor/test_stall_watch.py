@@ -15,6 +15,7 @@ from torchtitan_rl_ft.supervisor.stall_watch import StallWatch
 
 PASS = "forward_backward"
 COLLECTIVE = "torch/distributed/distributed_c10d.py:1 in all_reduce"
+LOADER = "sglang/kernels/jit/utils/compile/loader.py"
 PIDS = itertools.count(1)
 
 
@@ -108,6 +109,8 @@ async def test_a_stopped_process_needs_no_history_and_has_no_excuse():
         (lambda s: Activity(main_bytes=s * 10**4), False),
         (lambda s: Activity(resident_bytes=s * 10**6), False),
         (lambda s: Activity(in_storage=True), False),
+        (lambda s: Activity(in_storage=s % 3 > 0), False),  # a save of many short waits
+        (lambda s: Activity(housekeeping=frozenset({(7, 1)})), False),  # the server stalls
         (lambda s: Activity(running_s=s / 10, queued_s=s * 0.9), False),
         (lambda s: None, False),  # a silent node
         (lambda s: Activity(running_s=s), True),
@@ -122,6 +125,21 @@ async def test_what_the_kernel_counts_as_work(activity, killed):
 
 
 @pytest.mark.parametrize(
+    ("activity", "kill_s"),
+    [
+        (lambda s: Activity(housekeeping=frozenset({(7, s)})), 16),
+        (lambda s: Activity(in_storage=s % 10 == 0), 20),
+    ],
+    ids=["lease", "library"],
+)
+async def test_regular_writes_to_a_slow_volume_hide_no_hang_and_raise_no_limit(activity, kill_s):
+    group = await Group().train()
+    group.activity = activity
+    assert await group.pause(100) == kill_s
+    assert group.watch.limits.longest_s[PASS] <= 1
+
+
+@pytest.mark.parametrize(
     ("ranks", "blamed"),
     [
         ([{"where": COLLECTIVE}, {"where": "a.py"}], "trainer-0 rank 1 at a.py"),
@@ -129,6 +147,8 @@ async def test_what_the_kernel_counts_as_work(activity, killed):
         ([{"where": "a"}, {"where": "b"}], "trainer-0 rank 0 at a or trainer-0 rank 1 at b"),
         ([{"waits": FOR_ALL}, {"where": "a.py"}], "trainer-0 rank 1 at a.py"),
         ([{"where": "filelock/_api.py:1 in acquire"}, {"where": COLLECTIVE}], None),
+        ([{"where": f"{LOADER}:264 in _build_lock"}, {"where": COLLECTIVE}], None),
+        ([{"where": f"{LOADER}:273 in _load"}], f"trainer-0 rank 0 at {LOADER}:273 in _load"),
         ([{"waits": FOR_ALL}, {"waits": FOR_ALL}], None),
         ([{"waits": FOR_OTHERS}, {"where": COLLECTIVE}], None),
     ],

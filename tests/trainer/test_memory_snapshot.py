@@ -16,9 +16,10 @@ from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.host.memory import HELD_MEMORY_ENV, HeldMemory
 from torchtitan_rl_ft.journal.messages import RestorableResponse
 from torchtitan_rl_ft.journal.protocol import LedgerView, why_not_restorable
-from torchtitan_rl_ft.planning.host_copies import CopyUses
+from torchtitan_rl_ft.liveness import pulse
+from torchtitan_rl_ft.planning.host_copies import ROOM_PER_COPY, CopyUses
 from torchtitan_rl_ft.trainer.checkpoint import host_copy, memory_snapshot, storage
-from torchtitan_rl_ft.trainer.checkpoint.host_copy import HostCopy, size_of
+from torchtitan_rl_ft.trainer.checkpoint.host_copy import Buffer, HostCopy, size_of
 from torchtitan_rl_ft.trainer.checkpoint.memory_snapshot import MemorySnapshots
 from torchtitan_rl_ft.trainer.checkpoint.random_state import RandomState
 from torchtitan_rl_ft.trainer.colocation.offload import Offload
@@ -103,6 +104,23 @@ def die_while_copying(rank, step):
     with pytest.MonkeyPatch.context() as patch, pytest.raises(KeyboardInterrupt):
         patch.setattr(memory_snapshot, "hashes", Mock(side_effect=KeyboardInterrupt))
         rank.commit(step)
+
+
+def test_holes_that_a_sandbox_reports_as_memory_are_no_room(room_for, monkeypatch):
+    def fstat(fd, real=os.fstat):
+        return Mock(st_size=(size := real(fd).st_size), st_blocks=-(-size // 512))
+
+    room_for(ROOM_PER_COPY[0] + 0.1)
+    monkeypatch.setattr(memory_snapshot, "os", Mock(fstat=fstat, close=os.close))
+    Rank().commit(1, 2, 3)
+    assert held_copies() == 1 and Rank().restore() == 3
+
+
+def test_mapping_and_pinning_a_copy_is_a_declared_wait(monkeypatch):
+    waits, real = [], Buffer._map
+    monkeypatch.setattr(Buffer, "_map", lambda *a: waits.append(pulse.current_wait()) or real(*a))
+    Rank().commit(1)
+    assert waits == [pulse.FOR_OTHERS]
 
 
 def test_a_replacement_gets_the_last_step_and_its_random_state():

@@ -182,6 +182,7 @@ class _Connection:
             self._works.pop(number, None)
 
     def _watch(self, set_device: Callable[[], None]) -> None:
+        pulse.keep_house()
         set_device()
         waiting_for, since_s = None, 0.0
         try:
