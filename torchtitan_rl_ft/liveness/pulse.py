@@ -43,7 +43,7 @@ HOUSEKEEPER = b"rl_ft-keeper"
 """The kernel's name for a thread that has called `keep_house`."""
 
 STDERR_FD = 2
-_PR_SET_NAME = 15
+_prctl, _PR_SET_NAME = ctypes.CDLL(None).prctl, 15
 
 Stack = tuple[tuple[str, int, str], ...]
 """Files, lines and functions, innermost first."""
@@ -74,7 +74,7 @@ def keep_house() -> None:
     activity.py sees it even while the GIL is held."""
     if (thread := threading.current_thread()) is not threading.main_thread():
         _housekeepers.add(thread)
-        ctypes.CDLL(None).prctl(_PR_SET_NAME, HOUSEKEEPER, 0, 0, 0)
+        _prctl(_PR_SET_NAME, HOUSEKEEPER, 0, 0, 0)
 
 
 def offer_stacks() -> None:
