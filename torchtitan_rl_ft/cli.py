@@ -15,6 +15,7 @@ import sys
 from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from torchtitan_rl_ft import home
 from torchtitan_rl_ft.commands import key_help
 from torchtitan_rl_ft.commands.arguments import ROLES, parse
 from torchtitan_rl_ft.commands.init import JOB_FILE, in_place_of_a_file, lacks_a_file, write_job
@@ -55,7 +56,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         args.own_process, args.from_script = argv is None, False
         if overrides and (hint := _WITHOUT_KEYS.get(args.command)):
             raise ConfigError(f"`{args.command}` takes no --section.key arguments: {hint}")
-        return _COMMANDS[args.command](args, overrides)
+        return _command(args, overrides)
     except ConfigError as e:
         for problem in e.problems:
             say(f"error: {problem}")
@@ -72,12 +73,20 @@ def run_job(
     args, _ = parse(list(command))
     args.file = args.target = file
     args.own_process = args.from_script = True
-    return _COMMANDS[args.command](args, _script_overrides(file, values))
+    return _command(args, _script_overrides(file, values))
 
 
 def job_of(file: str | None, values: Mapping[str, object]) -> Resolved:
     """The job that `run_job` would use. Raises ConfigError."""
     return _resolve(file, None, _script_overrides(file, values), command="run")
+
+
+def _command(args: argparse.Namespace, overrides: list[Override]) -> int:
+    home.move_caches()
+    try:
+        return _COMMANDS[args.command](args, overrides)
+    except home.NoPrivateFolder as e:
+        raise ConfigError(str(e)) from None
 
 
 def _script_overrides(file: str | None, values: Mapping[str, object]) -> list[Override]:

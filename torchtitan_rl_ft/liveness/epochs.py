@@ -5,8 +5,8 @@ supervisor revokes the epoch before it starts a replacement. A process that retu
 or a partition is then refused, however long it was away.
 
 A valid epoch is a symbolic link on the supervisor's host that names the supervisor, so all epochs
-of a job end with it. Unlike a file, a link appears together with its content. Hosts may share the
-folder of the links, so an epoch ends in a tag of the host on which its pid has a meaning.
+of a job end with it. On a volume without links, it is a file with the same text. Hosts may share
+the folder of the epochs, so an epoch ends in a tag of the host on which its pid has a meaning.
 """
 
 from __future__ import annotations
@@ -17,7 +17,9 @@ import secrets
 import socket
 from pathlib import Path
 
-from torchtitan_rl_ft.run_folder import ProcessId, state_home
+from torchtitan_rl_ft.files import read_note, write_note
+from torchtitan_rl_ft.home import state_home
+from torchtitan_rl_ft.run_folder import ProcessId
 
 EPOCH_ENV = "TORCHTITAN_RL_FT_EPOCH"
 EPOCH_HEADER = "X-Torchtitan-Epoch"
@@ -31,7 +33,7 @@ def grant() -> str:
         if not is_valid(link.name):  # its supervisor was killed
             revoke(link.name)
     epoch, me = secrets.token_hex(8) + tag, ProcessId.current()
-    (_folder() / epoch).symlink_to(f"{me.pid} {me.start_time}")
+    write_note(_folder() / epoch, f"{me.pid} {me.start_time}")
     return epoch
 
 
@@ -43,7 +45,7 @@ def is_valid(epoch: str) -> bool:
     if not epoch.isalnum():  # it comes from a request, and becomes a file name
         return False
     try:
-        pid, start_time = os.readlink(_folder() / epoch).split()
+        pid, start_time = read_note(_folder() / epoch).split()
         return ProcessId(int(pid), float(start_time)).alive()
     except (OSError, ValueError):
         return False
