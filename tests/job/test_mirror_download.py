@@ -56,6 +56,48 @@ def test_a_download_needs_no_job_and_writes_only_its_folder(scene, tmp_path):
     assert Manifests(Store(str(moved.absolute()))).newest.tip == 4
 
 
+def write_responses(scene, *steps):
+    (folder := scene.run / "responses").mkdir(exist_ok=True)
+    for step in steps:
+        (folder / f"step-{step}.jsonl").write_text(f'{{"step": {step}, "response": "{steps}"}}\n')
+
+
+def test_responses_are_sent_once_and_follow_the_folder(scene):
+    write_responses(scene, 1, 2, 3, 5, 6)  # the journal ends with step 5
+    uploader = scene.upload()
+    thinned = block_name(scene.held().files["responses/step-3.jsonl"].blocks[0])
+    (scene.run / "responses/step-3.jsonl").unlink()
+    write_responses(scene, 4)
+    with mock.patch.object(Store, "_write", autospec=True, side_effect=Store._write) as write:
+        uploader.update(mirror_scene.END)
+    sent = [call.args[2] for call in write.call_args_list if b'"response": "(' in call.args[2]]
+    assert sent == [(scene.run / "responses/step-4.jsonl").read_bytes()]
+    assert not (scene.files / thinned).exists()
+    expected = content(scene.run, "responses/step-[1-5].jsonl")
+    assert content(scene.start("second"), "responses/step-*") == expected
+    scene.command("rollback", scene.run, "--to-step", 4)
+    assert content(scene.start("third"), "responses/*") == content(scene.run, "responses/*")
+    assert "responses/step-5.jsonl" not in scene.held().files
+
+
+def test_responses_that_vanish_or_are_lost_stop_nothing(scene):
+    write_responses(scene, 1, 2, 3)
+    thin_out = lambda step: (scene.run / "responses/step-3.jsonl").unlink()  # noqa: E731
+    scene.uploader().update(mirror_scene.END, begins=thin_out)
+    lose(scene, "responses/step-2.jsonl")
+    assert "continues without that file" in scene.command("download", scene.url, "new")
+    assert set(content(Path("new"), "responses/*")) == {"responses/step-1.jsonl"}
+
+
+def test_an_earlier_step_has_no_later_responses(scene):
+    scene.change({"recovery.keep_every_nth_checkpoint": 1})
+    write_responses(scene, 4, 5)
+    scene.save_step_5()
+    scene.upload()
+    scene.command("download", scene.url, "new", "--step", 4)
+    assert set(content(Path("new"), "responses/*")) == {"responses/step-4.jsonl"}
+
+
 def test_bad_input_gets_one_error_and_changes_nothing(scene, lasting):
     before = set(Path().rglob("*"))
     for *words, message in [

@@ -81,7 +81,7 @@ class Blocks:
         self.refresh()
         if lost := [name for name, entry in entries.items() if not self.has([entry])]:
             raise MirrorError(f"the mirror {self._store.url} has not kept {lost[0]}")
-        return entries
+        return {name: e for name, e in entries.items() if e.size or not sources[name].optional}
 
     def _entry(self, source: Source) -> Entry | None:
         identity, entry = self._known.get(source.path, (None, None))

@@ -32,6 +32,8 @@ from torchtitan_rl_ft.journal.read_only import read_journal
 from torchtitan_rl_ft.journal.stored_run import FILE_NAME
 from torchtitan_rl_ft.models import hub
 from torchtitan_rl_ft.reports.redaction import Redactor
+from torchtitan_rl_ft.reports.responses import dropped_file, kept_steps, step_file
+from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.storage.listing import glob
 
 SCRATCH = ".mirror"
@@ -56,12 +58,22 @@ class Source:
     sha256: str = ""
     """The start of the hash that the run has recorded for it."""
 
+    optional: bool = False
+    """The job may remove it before it is read, and the upload then leaves it out."""
+
     @property
     def identity(self) -> tuple[object, ...]:
         return self.path, self.stat.st_ino, self.stat.st_size, self.stat.st_ctime_ns
 
     def blocks(self) -> Iterator[bytes]:
-        with contextlib.nullcontext(self.file) if self.file else open(self.path, "rb") as file:
+        """Yields nothing for an `optional` file that is gone."""
+        with contextlib.ExitStack() as stack:
+            try:
+                file = self.file or stack.enter_context(open(self.path, "rb"))
+            except FileNotFoundError:
+                if self.optional:
+                    return
+                raise
             file.seek(0)
             if self.redactor is None:
                 yield from iter(lambda: file.read(BLOCK_BYTES), b"")
@@ -138,6 +150,7 @@ def captured(job: Resolved, redactor: Redactor, damaged: Collection[str]) -> Gen
                 is_held or str(name).startswith((JOURNAL, "export")) or _is_made_again(job, path)
             ):
                 hold(path, str(name))
+        sources |= _responses(run, target.tip, redactor)
         exports = {
             f.path.name: (f.step, _open_all(f.path, f.path.name, stack))
             for f in step_files(job, sealed=0)
@@ -155,6 +168,17 @@ def held_open(checkpoint: Path) -> Generator[dict[str, Source]]:
         for name, mark in checkpoints.read_marker(checkpoint).files.items():
             sources[f"{folder}/{name}"].sha256 = mark.sha256
         yield sources
+
+
+def _responses(run: RunFolder, tip: int, redactor: Redactor) -> dict[str, Source]:
+    """Those of the steps that the journal's copy has. A long run removes some after each step."""
+    steps = (step_file(run, step) for step in kept_steps(run) if step <= tip)
+    found = {}
+    for path in (*steps, dropped_file(run)):
+        with contextlib.suppress(FileNotFoundError):
+            source = Source(path, None, path.stat(), redactor, optional=True)
+            found[f"{run.responses.name}/{path.name}"] = source
+    return found
 
 
 def _open_all(folder: Path, name: str, stack: contextlib.ExitStack) -> dict[str, Source]:

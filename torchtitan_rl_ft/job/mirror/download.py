@@ -64,7 +64,10 @@ REPORT_EVERY_S = 30.0
 ATTEMPTS = 5
 """A running job may replace the upload that is being read."""
 
-_RESULTS = ("export", "eval", "events", "metrics", "transcripts", "plugins/", "memory/", "nodes")
+_RESULTS = (
+    *("export", "eval", "events", "metrics", "transcripts", "responses/"),
+    *("plugins/", "memory/", "nodes"),
+)
 """The names of the files that training does not need start with these."""
 
 _CODE = re.compile(r"^(inputs|working_dir|snapshots|plugins/steps)(/|$)|\.(pyc?|so)$")

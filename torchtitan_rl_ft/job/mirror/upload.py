@@ -187,7 +187,7 @@ class Uploader:
             self._blocks.sent_bytes += entries[name].size
         if absent and (lost := self._absent(entries)):
             raise MirrorError(f"the mirror {self.store.url} has not kept {lost[0]}")
-        files = {name: held.files[name] for name in capture.sources} | entries
+        files = {name: e for name, e in held.files.items() if name in capture.sources} | entries
         if ending or files != held.files:
             self._commit(held := replace(held, files=files, ending=ending), found)
         self._remove(exports.unused(held))
