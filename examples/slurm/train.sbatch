@@ -6,7 +6,7 @@
 # It asks for a whole node of eight GPUs. Options of sbatch win: --gres=gpu:4, --time=24:00:00.
 #
 # Before the time limit, and on preemption (docs/reference/schedulers.md), Slurm signals this shell, which
-# forwards the signal. The job saves its last complete step and exits with 75. Only that code is
+# forwards the signal. The job saves its last complete step and exits with 75. That code is
 # requeued; an invalid configuration (2) or a stop on NaN (3) is not.
 #SBATCH --job-name=torchtitan-rl-ft
 #SBATCH --nodes=1
@@ -38,8 +38,16 @@ trap 'kill -TERM "$job" 2>/dev/null' TERM
 # A signal interrupts `wait`; keep waiting until the job has saved and exited.
 while wait "$job"; code=$?; kill -0 "$job" 2>/dev/null; do :; done
 
+# Code 1 may pass, as when the hub is away. `RETRIES=3 sbatch ...` requeues three of them in a row.
+again=$((code == 75))
+failures=${SLURM_SUBMIT_DIR:-.}/.torchtitan-rl-ft-$SLURM_JOB_ID.failures
+if [ "$code" -eq 1 ] && [ "${RETRIES:-0}" -gt 0 ] && echo >>"$failures"; then
+    again=$(($(wc -l <"$failures") <= RETRIES))
+fi
+[ "$code" -eq 1 ] && [ "$again" -eq 1 ] || rm -f "$failures"
+
 # scancel also sends SIGTERM, and a requeue would bring the cancelled job back.
-if [ "$code" -eq 75 ] && squeue -h -j "$SLURM_JOB_ID" -o '%T %r' | grep -qE 'RUNNING|TimeLimit'; then
+if [ "$again" -eq 1 ] && squeue -h -j "$SLURM_JOB_ID" -o '%T %r' | grep -qE 'RUNNING|TimeLimit'; then
     scontrol requeue "$SLURM_JOB_ID"  # the next start resumes from the same run folder
 fi
 exit "$code"
