@@ -60,7 +60,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except ConfigError as e:
         for problem in e.problems:
             say(f"error: {problem}")
-        return ExitCode.CONFIG
+        return e.exit_code
     except KeyboardInterrupt:
         return ExitCode.INTERRUPTED
 

@@ -10,7 +10,7 @@ class ExitCode(IntEnum):
     """The run, or this role's part of it, is complete."""
 
     FAILED = 1
-    """A fault that a restart may fix."""
+    """A fault that a restart or another host may fix, also one that prevents the start."""
 
     CONFIG = 2
     """The input is wrong. A restart would hit the same error."""
@@ -41,3 +41,25 @@ class MemoryExit(IntEnum):
 
 SECOND_OPINION = 7
 """A supervised trainer asks for a successor, to check an absurd gradient. No job exits with it."""
+
+
+class Transient(str):
+    """The message of a problem that a later start, or one on another host, may not have. A job that
+    is refused for such problems alone exits with FAILED instead of CONFIG.
+
+    Formatting gives a plain string. Use `like` to reword a problem, and `str` before storing it.
+    """
+
+
+def is_transient(problem: str | BaseException | None) -> bool:
+    """An error is transient if its message is, or that of the error which it was raised from."""
+    if isinstance(problem, BaseException):
+        messages = getattr(problem, "problems", problem.args[:1])
+        own = bool(messages) and all(isinstance(each, Transient) for each in messages)
+        return own or is_transient(problem.__cause__)
+    return isinstance(problem, Transient)
+
+
+def like(problem: str | BaseException, text: str) -> str:
+    """Return `text`, which is Transient if `problem` is."""
+    return Transient(text) if is_transient(problem) else text

@@ -27,12 +27,13 @@ from torchtitan_rl_ft.supervisor.launchers.ray_launcher import RayLauncher
 RUN = ("run", "rl_ft.toml", *ON_RAY, "--job.dump_folder=run")
 
 
-def refusal(host, *words, **env):
-    """The one error of `torchtitan run`, and all that it printed."""
+def refusal(host, *words, code=ExitCode.CONFIG, errors=1, **env):
+    """The first error of `torchtitan run`, and all that it printed."""
     done = host.run(*COMMAND, *RUN, *words, env=env, check=False, timeout_s=120)
-    assert done.returncode == ExitCode.CONFIG and "Traceback" not in done.stderr, done.stderr
-    (error,) = re.findall(r"torchtitan: error: (.*)", done.stderr)
-    return error, done.stderr
+    assert done.returncode == code and "Traceback" not in done.stderr, done.stderr
+    found = re.findall(r"torchtitan: error: (.*)", done.stderr)
+    assert len(found) == errors, done.stderr
+    return found[0], done.stderr
 
 
 def doctor(host, *words, **env):
@@ -51,8 +52,9 @@ def plant(host, path, text):
 def test_no_cluster_a_wrong_token_private_storage_too_few_devices_and_blocked_ports(tmp_path):
     with RayHosts(tmp_path, workers=2) as hosts:
         head, outsider = hosts.head, hosts.add_worker(ray=False)
-        assert "no Ray node runs on host node3" in refusal(outsider)[0]
-        assert "no Ray cluster answers" in refusal(head, f"--cluster.address={head.address}:1")[0]
+        assert "no Ray node runs on host node3" in refusal(outsider, code=1)[0]
+        error, _ = refusal(head, f"--cluster.address={head.address}:1", code=1)
+        assert "no Ray cluster answers" in error
         assert not outsider.processes("raylet")
         for env in ({"RAY_AUTH_TOKEN": "wrong"}, {}, {"RAY_AUTH_MODE": None}):
             error, _ = refusal(head, RAY_AUTH_TOKEN_PATH=None, **env)
@@ -101,7 +103,7 @@ def test_nodes_that_differ_or_do_not_answer(tmp_path):
             "#!/bin/sh\necho GPU-a, 81920, A; echo GPU-b, 81920, A",
         )
         hosts.start_ray(with_gpus, PATH=f"/tmp/bin:{with_gpus.env['PATH']}")
-        error, _ = refusal(head, "--job.use_gpus")
+        error, _ = refusal(head, "--job.use_gpus", code=1)
         assert error.startswith("on node node1, Ray offers 2 GPUs but 0 are visible")
 
         twin = hosts.add_worker(ray=False)
@@ -122,7 +124,7 @@ def test_nodes_that_differ_or_do_not_answer(tmp_path):
         assert refusal(head)[0].startswith(f"on node {bare.name}, Ray cannot run torchtitan_rl_ft")
 
         with_gpus.freeze()
-        error, _ = refusal(head, "--cluster.node_timeout_s=1")
+        error, _ = refusal(head, "--cluster.node_timeout_s=1", errors=2)  # and the versions
         assert error.startswith(f"node node2 ({with_gpus.address}) did not answer within")
 
 

@@ -28,8 +28,8 @@ def said(capsys, *argv, code=0):
     return text
 
 
-def error(capsys, *argv):
-    (line,) = re.findall(r"error: (.*)", said(capsys, *argv, code=ExitCode.CONFIG))
+def error(capsys, *argv, code=ExitCode.CONFIG):
+    (line,) = re.findall(r"error: (.*)", said(capsys, *argv, code=code))
     return line
 
 
@@ -58,7 +58,6 @@ def test_check_names_the_node_that_the_job_cannot_lose(capsys):
         (["--nodes=2", "--gpus=2"], "needs 8 GPUs (1 x 4, 4 x 1), and the cluster has 4 free"),
         (["--nodes=2", "--gpus=0"], "add --gpus N"),
         (["--nodes=0"], "--nodes must be from 1"),
-        (["--cluster.launcher=ray"], "To plan without a cluster, add --nodes"),
     ],
 )
 def test_check_refuses_a_cluster_that_will_not_do(capsys, arguments, expected):
@@ -85,11 +84,13 @@ def test_what_ray_does_not_support_is_refused_by_name(capsys, tmp_path, argument
 
 
 def test_run_without_a_cluster_makes_no_run_folder(capsys, tmp_path, monkeypatch):
-    assert "no Ray node runs on host" in error(capsys, "run", *ON_RAY)
+    assert "no Ray node runs on host" in error(capsys, "run", *ON_RAY, code=ExitCode.FAILED)
+    check = "check", "qwen3_8b_math.toml", "--quick", "--cluster.launcher=ray"
+    assert "To plan without a cluster, add --nodes" in error(capsys, *check, code=ExitCode.FAILED)
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         address = f"--cluster.address=127.0.0.1:{closed.getsockname()[1]}"
-        assert "no Ray cluster answers" in error(capsys, "run", *ON_RAY, address)
+        assert "no Ray cluster answers" in error(capsys, "run", *ON_RAY, address, code=1)
     monkeypatch.setenv("RAY_ADDRESS", "local")
     assert error(capsys, "run", *ON_RAY).endswith("RAY_ADDRESS = 'local'")
     monkeypatch.setitem(sys.modules, "ray", None)

@@ -114,6 +114,14 @@ def test_a_job_needs_neither_the_hub_nor_its_download_again(hub, tmp_path, monke
     assert opened(started).state_dict() == cursor and hub.requests == 0
 
 
+@pytest.mark.parametrize(("status", "code"), [(401, 2), (404, 2), (429, 1), (502, 1)])
+def test_only_an_outage_of_the_hub_is_transient(hub, status, code):
+    hub.failures = [status] * 3
+    with pytest.raises(ConfigError) as refused:
+        opened(job())
+    assert refused.value.exit_code == code
+
+
 def test_an_overloaded_hub_is_asked_again_a_few_times(hub):
     hub.failures = [503, 429, 429, 429, 429]
     with pytest.raises(ConfigError, match="429"):

@@ -28,7 +28,7 @@ def spec(folder, name, role, *rest):
 
 if __name__ == "__main__":
     real_spec, job._spec = job._spec, spec
-    host_check._probe = lambda python, colocated: (None, None)  # torch would find no GPU
+    host_check._probe = lambda *_, **__: host_check.Trial()  # torch would find no GPU
     trainer.RANK_COMMAND = WAIT
     trainer.roles_of_trainers = lambda rollout: ()
     SGLangCommands._program = lambda self, programs: [sys.executable, FAKE_ENGINE]

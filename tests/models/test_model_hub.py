@@ -3,12 +3,14 @@
 import hashlib
 import json
 import shutil
+import socket
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from huggingface_hub import constants
 
+import torchtitan_rl_ft
 from torchtitan_rl_ft.config.derived.frozen_models import frozen_preview
 from torchtitan_rl_ft.config.derived.model_folder import model_folder, preview_folder, provide_model
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -135,8 +137,34 @@ def test_a_new_run_starts_offline_from_the_cache(hub, monkeypatch):
     weights = provided_weights(job())
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     assert provided_weights(job(run="second")) == weights
-    with pytest.raises(ConfigError, match="could not be downloaded.*offline"):
+    with pytest.raises(ConfigError, match="could not be downloaded.*offline") as refused:
         provide_model(job("--model.revision=v2", run="third"))
+    assert refused.value.exit_code == 2
+
+
+@pytest.mark.parametrize(("status", "code"), [(401, 2), (403, 2), (404, 2), (429, 1), (503, 1)])
+def test_only_an_outage_of_the_hub_is_transient(hub, monkeypatch, status, code):
+    monkeypatch.setattr("torchtitan_rl_ft.models.hub.RETRY_WAITS_S", ())
+    hub.failures = [status]
+    with pytest.raises(ConfigError) as refused:
+        provide_model(job())
+    assert refused.value.exit_code == code
+
+
+def test_a_script_still_catches_an_unreachable_hub(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("HF_ENDPOINT", f"http://127.0.0.1:{closed.getsockname()[1]}")
+        for name, value in {
+            "HF_HUB_CACHE": "cache",
+            "HF_HUB_OFFLINE": "0",
+            "no_proxy": "*",
+        }.items():
+            monkeypatch.setenv(name, value)
+        with pytest.raises(ConfigError, match="could not be downloaded") as refused:
+            torchtitan_rl_ft.run("rl_ft.toml", {"model.hf_assets_path": "acme/tiny"})
+    assert refused.value.exit_code == 1
 
 
 def test_a_run_cannot_change_its_revision(hub):

@@ -211,7 +211,7 @@ def test_check_names_what_run_refuses(scene, check, run, change, keys, words, co
     more = getattr(scene, change)()
     keys = [*keys, *more] if isinstance(more, list) else keys
     named, _ = check(*keys, code=code)
-    refused = run(*keys)
+    refused = run(*keys, code=1 if change == "taken_port" else 2)
     assert words in " ".join(refused)
     assert named == refused
 

@@ -11,11 +11,19 @@ from inprocess_places import PretendRay
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
+from torchtitan_rl_ft.exit_codes import Transient
 from torchtitan_rl_ft.host import network
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
-from torchtitan_rl_ft.preflight import host_check, node_facts, reachability, storage, survey
+from torchtitan_rl_ft.preflight import (
+    host_check,
+    node_facts,
+    old_gpus,
+    reachability,
+    storage,
+    survey,
+)
 from torchtitan_rl_ft.preflight.checks import all_problems, all_warnings, check_trainer_host
 from torchtitan_rl_ft.preflight.layout import ClusterLayout
 from torchtitan_rl_ft.preflight.node_facts import SurveyedNode
@@ -237,10 +245,46 @@ def test_missing_gpus_are_named():
 async def test_the_gpus_of_each_node_are_tried(monkeypatch):
     for module in (node_facts, host_check):
         monkeypatch.setattr(module, "visible_gpus", lambda: (Gpu("0"), Gpu("1")))
-    monkeypatch.setattr(host_check, "_probe", lambda *_, **__: ("the driver is too old", None))
+    trial = host_check.Trial("the driver is too old")
+    monkeypatch.setattr(host_check, "_probe", lambda *_, **__: trial)
     async with Cluster({"head": 0, "a": 2, "b": 2}) as ray:
         with pytest.raises(ConfigError, match="on nodes a and b, the driver is too old"):
             (await ray.survey(job("--job.use_gpus"))).require()
+
+
+async def exit_code(ray, resolved):
+    with pytest.raises(ConfigError) as refused:
+        (await ray.survey(resolved)).require()
+    return refused.value.exit_code
+
+
+async def test_a_nodes_gpu_error_is_transient_unless_the_job_cannot_fit_either(monkeypatch):
+    for module in (node_facts, host_check):
+        monkeypatch.setattr(module, "visible_gpus", lambda: (Gpu("0"), Gpu("1")))
+    trial = host_check.Trial(Transient("an ECC error"))
+    monkeypatch.setattr(host_check, "_probe", lambda *_, **__: trial)
+    async with Cluster({"head": 0, "a": 2, "b": 2}) as ray:
+        assert await exit_code(ray, job("--job.use_gpus")) == 1
+        assert await exit_code(ray, job("--job.use_gpus", "--rollout.engines=9")) == 2
+
+
+async def test_a_lack_of_room_is_transient_only_if_nodes_are_missing():
+    async with Cluster({"head": 0, "a": 2}) as ray:
+        assert await exit_code(ray, job()) == 2
+        assert await exit_code(ray, job("--cluster.expected_nodes=3")) == 1
+        assert await exit_code(ray, started_before(job("--rollout.min_engines=2"))) == 1
+
+
+async def test_old_gpus_are_named_on_the_nodes_that_may_get_roles(monkeypatch):
+    gpus = Gpu("0", name="H100", uuid="GPU-a"), Gpu("1", name="Tesla T4", uuid="GPU-b")
+    for module in (host_check, old_gpus):
+        monkeypatch.setattr(module, "visible_gpus", lambda: gpus)
+    monkeypatch.setenv("CUDA_DEVICE_ORDER", "PCI_BUS_ID")
+    monkeypatch.setattr(host_check, "_ask_driver", lambda _: ("GPU-a, 9.0\nGPU-b, 7.5\n", None))
+    async with Cluster({"head": 0, "a": 1, "b": 2}) as ray:
+        problem = await survey.old_gpu_problem(job(), ray)
+        assert problem.startswith("on node b, the job cannot use GPU 1 (Tesla T4")
+        assert await survey.old_gpu_problem(job('--cluster.exclude_nodes=["b"]'), ray) is None
 
 
 async def test_rays_memory_monitor_is_named_on_the_nodes_that_take_roles(monkeypatch):

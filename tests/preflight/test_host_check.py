@@ -16,13 +16,16 @@ from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.commands import doctor
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.engines.launch import SGLangCommands, has_accelerator
+from torchtitan_rl_ft.exit_codes import is_transient
+from torchtitan_rl_ft.host import gpus
 from torchtitan_rl_ft.host.gpus import ON_GPUS_ENV, Gpu, assume_gpus
 from torchtitan_rl_ft.job.setup import role_env, trainer_spec
+from torchtitan_rl_ft.models.hub import HubModel
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.planning.disk import disk_uses
 from torchtitan_rl_ft.planning.memory import trainer_rank
-from torchtitan_rl_ft.platform import torchtitan_cpu
-from torchtitan_rl_ft.preflight import host_check
+from torchtitan_rl_ft.platform import cuda_probe, torchtitan_cpu
+from torchtitan_rl_ft.preflight import host_check, old_gpus
 from torchtitan_rl_ft.preflight.devices import settle_device
 from torchtitan_rl_ft.run_folder import START_NUMBER_ENV
 from torchtitan_rl_ft.weights.transports.probe import Probe
@@ -42,7 +45,7 @@ Tensor = object
 def fail(): raise RuntimeError("CUDA unknown error")
 cuda = types.SimpleNamespace(
     init=lambda: None, device_count=lambda: 4, get_device_capability=lambda i: (9, 0),
-    get_arch_list=lambda: ["sm_100", "sm_75", "compute_120"], DeferredCudaCallError=KeyError,
+    get_device_name=lambda i: f"Card {i}", DeferredCudaCallError=KeyError,
 )
 """
 
@@ -80,25 +83,96 @@ def gpu_host(tmp_path, monkeypatch):
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("torch", "driver", "message"),
+    ("torch", "driver", "message", "code"),
     [
-        ("cuda.init = fail", 12, "supports CUDA 12; install NVIDIA's driver 580 or newer"),
-        ("cuda.init = fail", 13, "reset the GPU (CUDA unknown error)"),
-        ("cuda.init = fail; version.cuda = None", 13, "install a build of torch for GPUs"),
-        ("cuda.device_count = lambda: 3", 13, "it finds 3 of 4"),
-        ("cuda.get_device_capability = lambda i: (7, 0)", 13, "7.5 or more, not 7.0"),
-        ("os.kill(os.getpid(), 9)", 13, "failed (killed by SIGKILL)"),
+        ("cuda.init = fail", 12, "supports CUDA 12; install NVIDIA's driver 580 or newer", 2),
+        ("cuda.init = fail", 13, "reset the GPU (CUDA unknown error)", 1),
+        ("cuda.init = fail; version.cuda = None", 13, "install a build of torch for GPUs", 2),
+        ("cuda.device_count = lambda: 3", 13, "it finds 3 of 4", 1),
+        ("cuda.get_device_capability = lambda i: (7, 0)", 13, "Card 0, compute capability 7.0", 2),
+        ("import absent", 13, "No module named 'absent'", 2),
+        ("os.kill(os.getpid(), 9)", 13, "failed (killed by SIGKILL)", 1),
     ],
 )
-def test_unusable_gpus_stop_every_command(gpu_host, capsys, monkeypatch, torch, driver, message):
+def test_unusable_gpus_stop_every_command(
+    gpu_host, capsys, monkeypatch, torch, driver, message, code
+):
     gpu_host(torch, driver)
-    assert cli.main(["run", "rl_ft_debug.toml", "--job.dump_folder=run"]) == 2
+    assert cli.main(["run", "rl_ft_debug.toml", "--job.dump_folder=run"]) == code
     (error,) = re.findall("error: .*", capsys.readouterr().err)
     assert message in error and not Path("run").exists()
     monkeypatch.setattr("torchtitan_rl_ft.preflight.deep_checks.run", lambda job: ("tiny", MODEL))
-    assert cli.main(["check", "rl_ft_debug.toml"]) == 2 and error in capsys.readouterr().err
+    assert cli.main(["check", "rl_ft_debug.toml"]) == code and error in capsys.readouterr().err
     monkeypatch.setattr(doctor, "probe", lambda weights: Probe(None, 0.7, "1.23.0"))
     assert cli.main(["doctor"]) == 1 and message in capsys.readouterr().out
+
+
+def test_a_trial_that_hangs_is_transient(gpu_host, monkeypatch):
+    gpu_host("import signal; signal.pause()")
+    monkeypatch.setattr(host_check, "PROBE_TIMEOUT_S", 0.1)
+    (problem,) = host_check.gpu_report(job().sections).problems
+    assert "timed out" in problem and is_transient(problem)
+
+
+def test_an_old_card_counts_only_if_the_job_would_use_it(gpu_host):
+    gpu_host("cuda.get_device_capability = lambda i: (6, 1) if i == 1 else (9, 0)")
+    (problem,) = host_check.gpu_report(job().sections).problems
+    assert "GPU 1 (Card 1, compute capability 6.1)" in problem
+    assert "set CUDA_VISIBLE_DEVICES=0,2,3" in problem
+    assert host_check.gpu_report(job("--rollout.engines=1").sections).problems == []
+
+
+@pytest.fixture
+def driver(tmp_path, monkeypatch):
+    """Makes a host whose `nvidia-smi` is this shell script."""
+
+    def make(script, mask="0"):
+        (program := tmp_path / "nvidia-smi").write_text(f"#!/bin/sh\n{script}\n")
+        program.chmod(0o755)
+        monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", mask)
+        monkeypatch.setattr(gpus, "_installed", gpus._installed.__wrapped__)
+        monkeypatch.setattr(gpus, "_count_device_files", lambda: 0)
+
+    return make
+
+
+def one_gpu(name, capability):
+    return f"case $1 in *cap) echo GPU-a, {capability};; *) echo GPU-a, 15360, {name};; esac"
+
+
+@pytest.mark.parametrize(("command", "code"), [("run", 2), ("check", 2), ("doctor", 1)])
+def test_an_old_gpu_is_refused_before_any_download(driver, monkeypatch, capsys, command, code):
+    driver(one_gpu("Tesla T4", 7.5))
+    monkeypatch.setattr(HubModel, "_download", lambda *_, **__: pytest.fail("a download"))
+    monkeypatch.setattr("torchtitan_rl_ft.data.hub._fetch", lambda *_: pytest.fail("a download"))
+    monkeypatch.setattr(doctor, "probe", lambda weights: Probe(None, 0.7, "1.23.0"))
+    Path("job.toml").write_text(
+        'job.layout = "auto"\nmodel.hf_assets_path = "acme/tiny"\ndata.path = "acme/sums"\n'
+        'rl.epochs = 1\nrl.reward = "exact_match"\n'
+    )
+    assert cli.main([command, "job.toml"]) == code
+    assert "".join(capsys.readouterr()).count("GPU 0 (Tesla T4, compute capability 7.5)") == 1
+
+
+@pytest.mark.parametrize(
+    ("script", "mask", "words", "code"),
+    [
+        ("echo No devices were found; exit 6", "0", "No devices were found", 1),
+        ("exit 6", "", "nccl needs GPUs", 2),
+        (one_gpu("H100", 9.0), "0,1,2,3", "names GPU 1, which", 1),
+        (one_gpu("H100", 9.0), "0", "needs 4 GPUs", 2),
+    ],
+    ids=["driver fails", "hidden", "vanished", "too few"],
+)
+def test_too_few_gpus_are_transient_if_some_have_failed(driver, capsys, script, mask, words, code):
+    driver(script, mask)
+    assert cli.main(["run", "rl_ft_debug.toml", "--fault_tolerance.process_group=nccl"]) == code
+    assert words in capsys.readouterr().err
+
+
+def test_the_probe_and_the_checks_have_the_same_minimum():
+    assert cuda_probe.MIN_CAPABILITY == old_gpus.MIN_CAPABILITY
 
 
 @pytest.mark.parametrize("toolkit", [12, 13])
@@ -149,7 +223,8 @@ def test_the_real_torch_notices_gpus_that_are_only_listed(tmp_path):
     env["CUDA_VISIBLE_DEVICES"] = ",".join(f"GPU-{i}abc" for i in range(4))
     command = [sys.executable, "-m", "torchtitan_rl_ft", "run", "rl_ft_debug.toml"]
     done = subprocess.run(command, env=env, capture_output=True, text=True)
-    assert done.returncode == 2 and re.search(r"torch 2\S+ cannot use the GPUs", done.stderr)
+    assert re.search(r"torch 2\S+ cannot use the GPUs", done.stderr)
+    assert done.returncode == (2 if "install a build of torch" in done.stderr else 1)
 
 
 @pytest.mark.extended

@@ -16,11 +16,11 @@ from torchtitan_rl_ft.api.overrides import Overrides
 from torchtitan_rl_ft.commands.init import lacks_a_file
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.exit_codes import ExitCode, Transient
 from torchtitan_rl_ft.host.caller import JobState
 from torchtitan_rl_ft.job import user_code
 from torchtitan_rl_ft.run_folder import is_supervised
-from torchtitan_rl_ft.supervisor import library_env
+from torchtitan_rl_ft.supervisor import fatal, library_env
 
 
 def call(
@@ -59,9 +59,10 @@ def call(
         storing = contextlib.nullcontext("")
     with storing as objects:
         state = job_process.run_to_end(file, given.values, given.objects.packaged, objects, command)
-    if state["exit_code"] == ExitCode.CONFIG:
+    problems, code = state.get("problems"), state["exit_code"]
+    if problems or code == ExitCode.CONFIG or state["cause"].startswith(fatal.NOT_NOW):
         late = "\n    ".join([state["cause"], *state.get("detail", [])])  # found by a role
-        raise ConfigError(state.get("problems") or late)
+        raise ConfigError(map(str if code == ExitCode.CONFIG else Transient, problems or [late]))
     return state
 
 

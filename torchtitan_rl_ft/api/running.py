@@ -42,6 +42,8 @@ def run(
     Raises:
         ConfigError: The configuration, the data, the model, the run folder, or one of your
             functions or settings cannot be used. `torchtitan run` exits with 2 in these cases.
+            It is also raised if a broken GPU, the hub or the cluster prevents the start. Its
+            `exit_code` is then 1.
         KeyboardInterrupt: You pressed Ctrl-C or interrupted the notebook. The job has stopped.
 
     Example:

@@ -27,7 +27,10 @@ from torchtitan_rl_ft.preflight.findings import Finding
 from torchtitan_rl_ft.preflight.host_check import capacity_report
 from torchtitan_rl_ft.preflight.start import Start
 
-INVALID = ("URLs", "layout", "steps", "keys", "cluster", "GPUs", "model", "teacher", "data")
+INVALID = (
+    *("URLs", "GPU models", "layout", "steps", "keys", "cluster", "GPUs"),
+    *("model", "teacher", "data"),
+)
 """The checks whose refusals are errors."""
 
 WOULD_REFUSE = "`torchtitan run` would refuse to start"
@@ -89,7 +92,7 @@ def main(start: Start, say: Callable[[str], None], *, all_keys: bool = False) ->
 
 
 def _is_error(start: Start, given: Resolved, refusal: Finding) -> bool:
-    """Whether a refusal makes `check` exit with 2. Scripts rely on it passing all others."""
+    """Whether a refusal makes `check` fail. Scripts rely on it passing all others."""
     if refusal.name == "disk":  # room for a fallback to the disk transport does not count
         as_given = start.job.with_choice(TRANSPORT, given.get(TRANSPORT), "as configured")
         if not capacity_report(as_given, start.size).problems:

@@ -5,14 +5,18 @@ from __future__ import annotations
 import difflib
 from collections.abc import Iterable, Sequence
 
+from torchtitan_rl_ft.exit_codes import ExitCode, Transient
+
 MOST_LISTED = 8
 
 
 class ConfigError(Exception):
-    """A job cannot run with its configuration or input. Starting it again would not help.
+    """A job cannot start, usually because its configuration or input is wrong.
 
     Attributes:
         problems: One message for each problem, which says what is wrong, where, and how to fix it.
+        exit_code: The exit code of `torchtitan run`. It is 2 if the input must change, and 1 if a
+            later start or another host may work, as after a GPU's error or an outage of the hub.
 
     Example:
         ```python
@@ -30,6 +34,11 @@ class ConfigError(Exception):
     def __init__(self, problems: str | Iterable[str]) -> None:
         self.problems = [problems] if isinstance(problems, str) else list(problems)
         super().__init__("\n".join(self.problems))
+
+    @property
+    def exit_code(self) -> int:
+        may_pass = self.problems and all(isinstance(each, Transient) for each in self.problems)
+        return ExitCode.FAILED if may_pass else ExitCode.CONFIG
 
 
 def near_miss(word: str, known: Iterable[str]) -> str:

@@ -19,8 +19,9 @@ import msgspec
 from torchtitan_rl_ft.data.cache import cache_path
 from torchtitan_rl_ft.data.records import DataError, DataFile
 from torchtitan_rl_ft.data.splits import SplitChoice
+from torchtitan_rl_ft.exit_codes import Transient
 from torchtitan_rl_ft.files import write_atomic
-from torchtitan_rl_ft.models.hub import hub_status, retrying
+from torchtitan_rl_ft.models.hub import hub_status, is_outage, retrying
 
 logger = logging.getLogger(__name__)
 
@@ -97,10 +98,15 @@ def _current_commit(repo: str, revision: str, known: _Download | None) -> str:
         if known:
             logger.warning("%s: using the cached copy; the hub request failed: %s", repo, reason)
             return known.commit
-        raise DataError(
+        raise _error(
+            e,
             f"{repo}: no such file or folder, and the Hugging Face Hub did not provide such a "
-            f"data set ({reason}); check the name, and set HF_TOKEN if it is private"
+            f"data set ({reason}); check the name, and set HF_TOKEN if it is private",
         ) from e
+
+
+def _error(cause: Exception, problem: str) -> DataError:
+    return DataError(Transient(problem) if is_outage(cause) else problem)
 
 
 def _load(repo: str, commit: str, subset: str) -> dict[str, list[str]]:
@@ -112,5 +118,5 @@ def _load(repo: str, commit: str, subset: str) -> dict[str, list[str]]:
     except Exception as e:  # the library raises many unrelated types
         reason = " ".join(str(e).partition("Example of usage")[0].split())
         advice = "; set data.subset to one of the configs" * ("Config" in reason)
-        raise DataError(f"{repo} cannot be loaded from the hub: {reason}{advice}") from e
+        raise _error(e, f"{repo} cannot be loaded from the hub: {reason}{advice}") from e
     return {str(name): [f["filename"] for f in s.cache_files] for name, s in splits.items()}

@@ -45,6 +45,7 @@ from torchtitan_rl_ft.data.unseen import (
     unread_images,
     unseen_warnings,
 )
+from torchtitan_rl_ft.exit_codes import like
 from torchtitan_rl_ft.images.marks import marks_in
 from torchtitan_rl_ft.images.packs import ImageLost, read_image
 from torchtitan_rl_ft.models.vision import is_text_model, pixel_settings, vision_of
@@ -113,7 +114,7 @@ class DatasetSource:
                 if each.pack:
                     self._renderer.show_images(each)
         except ValueError as e:
-            raise ConfigError(str(e).split("\n")) from e
+            raise ConfigError(like(e, line) for line in str(e).split("\n")) from e
         self.rows = len(self._data)
         packs = {each.pack.checksum: each.pack for each in self._datasets if each.pack}.values()
         self.image_count, self.image_bytes = sum(p.count for p in packs), sum(p.size for p in packs)

@@ -35,10 +35,12 @@ def end_job_if_deterministic(folder: RunFolder, error: Exception, step: int) -> 
     io_error = isinstance(error, OSError) or isinstance(error.__cause__, OSError)
     repeated = not io_error and note.read() == (step, message)
     if repeated or isinstance(error, ConfigError | NothingToLearn | ImageLost):
-        code = ExitCode.CONFIG if isinstance(error, ConfigError) else ExitCode.FAILED
+        code = error.exit_code if isinstance(error, ConfigError) else ExitCode.FAILED
+        may_pass = isinstance(error, ConfigError) and code == ExitCode.FAILED
+        cause = f"{fatal.NOT_NOW * may_pass}rollout: {message}"
         log = folder.log_file("rollout", start_count())
         trace = last_lines(log) if repeated else []
-        fatal.declare(folder, code, "\n".join([f"rollout: {message}", f"log: {log}", *trace]))
+        fatal.declare(folder, code, "\n".join([cause, f"log: {log}", *trace]))
     else:
         with contextlib.suppress(OSError):
             note.write(step, message)

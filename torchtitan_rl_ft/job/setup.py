@@ -27,6 +27,7 @@ from torchtitan_rl_ft.config.derived.model_folder import (
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
+from torchtitan_rl_ft.exit_codes import Transient
 from torchtitan_rl_ft.files import NO_LOCKS
 from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.host.storage import mount_warnings, sharing_problem, without_locks
@@ -42,6 +43,7 @@ from torchtitan_rl_ft.rollout.evaluation.series import close_unlisted_series
 from torchtitan_rl_ft.run_folder import RUN_ENV, SECRET_ENV, STANDBY_ENV, RunFolder
 from torchtitan_rl_ft.serving.policy.versions import VersionsCorrupt, VersionStore
 from torchtitan_rl_ft.session_folder import ServingAt, SessionUnreadable
+from torchtitan_rl_ft.supervisor.exits import DRAIN_NOTE
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec, interpreter_env
 from torchtitan_rl_ft.weights.initial import check_tied_head
 
@@ -81,7 +83,7 @@ def require_unlocked(folder: RunFolder) -> None:
     try:
         with _lock_errors(folder):
             if not files.lock(fd, shared=True) and existing == path:
-                raise _held(folder, _other_host(fd))
+                raise ConfigError(_held(folder, _other_host(fd)))
     finally:
         os.close(fd)
 
@@ -103,7 +105,19 @@ def _lock(fd: int, folder: RunFolder, wait: bool) -> None:
         say(f"waiting up to {LOST_LOCK_WAIT_S:g} s for host {host} to release {folder.path}")
         if _acquire(fd, LOST_LOCK_WAIT_S):
             return
-    raise _held(folder, host)
+    # Without `wait`, the job would not resume the run that it then finds.
+    may_pass = wait and (host or _is_ending(folder))
+    raise ConfigError((Transient if may_pass else str)(_held(folder, host)))
+
+
+def _is_ending(folder: RunFolder) -> bool:
+    """Whether the supervisor on this host has been told to exit, or waits for its last upload."""
+    signs = (folder.path / name for name in ("exit.json", DRAIN_NOTE))
+    with suppress(OSError):
+        locked_s = (folder.path / LOCK_FILE).stat().st_mtime
+        recent = (s for s in (*signs, folder.uploading) if s.exists())
+        return any(sign.stat().st_mtime >= locked_s for sign in recent)
+    return False
 
 
 def _other_host(fd: int) -> str:
@@ -112,7 +126,7 @@ def _other_host(fd: int) -> str:
     return "" if host == socket.gethostname() else host
 
 
-def _held(folder: RunFolder, host: str) -> ConfigError:
+def _held(folder: RunFolder, host: str) -> str:
     problem = (
         f"another `torchtitan run` is running in {folder.path}: wait for it, or set "
         "job.dump_folder to another folder"
@@ -122,7 +136,7 @@ def _held(folder: RunFolder, host: str) -> ConfigError:
             f". It runs on {host}; if that host is lost, wait until its lock expires, or see "
             "docs/reference/schedulers.md#the-lock-of-a-lost-head"
         )
-    return ConfigError(problem)
+    return problem
 
 
 def _acquire(fd: int, limit_s: float) -> bool:
@@ -137,7 +151,8 @@ def _acquire(fd: int, limit_s: float) -> bool:
 def decide_start(resolved: Resolved, *, session_lost: bool = False) -> start_state.JobStart:
     """Raises ConfigError if the state of the folder or session forbids a start."""
     if os.path.exists(resolved.run_folder.rollback):
-        raise ConfigError(f"a rollback of {resolved.run_folder.path} is unfinished: try again")
+        problem = f"a rollback of {resolved.run_folder.path} is unfinished: try again"
+        raise ConfigError(Transient(problem))
     try:
         found = start_state.observe(resolved)
     except SessionUnreadable as e:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.exit_codes import like
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.weights.server.leftovers import remove_leftovers, user_memory
@@ -37,7 +38,7 @@ def decide(
         try:
             choice = choose(resolved, parameters=parameters)
         except TransportUnavailable as e:
-            raise ConfigError(f"{resolved.where(KEY)}: {e}") from None
+            raise ConfigError(like(e, f"{resolved.where(KEY)}: {e}")) from None
     return resolved.with_choice(KEY, choice.transport, choice.reason), choice
 
 

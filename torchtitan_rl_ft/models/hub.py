@@ -12,6 +12,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import TypeVar
 
+from torchtitan_rl_ft.exit_codes import Transient
 from torchtitan_rl_ft.files import atomic_folder, link_or_copy
 from torchtitan_rl_ft.models import files
 from torchtitan_rl_ft.models.files import has_weights
@@ -24,6 +25,9 @@ T = TypeVar("T")
 RECORD_FILE = "hub.json"
 RETRY_WAITS_S = (1.0, 4.0, 15.0, 40.0, 60.0)
 
+_BROKEN_TRANSFER = re.compile(r"CAS (service|client) error|Consistency check failed", re.I)
+"""Xet's client, and a download that ends early, report their failures only as text."""
+
 
 def hub_status(error: BaseException | None) -> int:
     """The HTTP status behind an error of the hub's libraries, or 0."""
@@ -32,6 +36,24 @@ def hub_status(error: BaseException | None) -> int:
             return response.status_code
         error = error.__cause__
     return 0
+
+
+def is_outage(error: BaseException | None) -> bool:
+    """Whether the hub was unreachable or overloaded, as opposed to refusing the request."""
+    import httpx
+    from huggingface_hub.errors import OfflineModeIsEnabled
+
+    chain: list[BaseException] = []
+    while error is not None and error not in chain:  # `datasets` raises its errors from None
+        chain.append(error)
+        error = error.__cause__ or error.__context__
+    settings = OfflineModeIsEnabled | httpx.UnsupportedProtocol | httpx.LocalProtocolError
+    if any(isinstance(each, settings) for each in chain):
+        return False
+    if status := next(filter(None, map(hub_status, chain)), 0):
+        return status in (408, 429) or status >= 500
+    network = httpx.TransportError | ConnectionError | TimeoutError
+    return any(isinstance(each, network) or _BROKEN_TRANSFER.search(str(each)) for each in chain)
 
 
 def retrying(name: str, request: Callable[[], T]) -> T:
@@ -131,6 +153,8 @@ class HubModel:
                 "the model directory does not exist, and a hub model of this name could not be "
                 f"downloaded ({cause}): check the spelling, the connection and the disk"
             )
+            if is_outage(e):
+                problem = Transient(problem)
         else:
             return Path(snapshot)
         raise ModelConfigError(problem)

@@ -7,6 +7,7 @@ checks.py         the rules on a job's values, which are defined in rules/
 auto_layout.py    gives the planner of a layout its inputs
 inputs.py         opens the data, the reward and the environment
 host_check.py     a host's GPUs, disk and limits
+old_gpus.py       the GPUs that no job can use
 devices.py        the GPUs of a job, and of a role that is started by hand
 cluster.py        plans a job on its cluster, with the following
 connection.py     joins the cluster, or says why that is impossible

@@ -7,12 +7,13 @@ import contextlib
 import logging
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.concurrency.tasks import race
 from torchtitan_rl_ft.config.derived.command import argv_of
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.exit_codes import like
 from torchtitan_rl_ft.host.local_folder import synced_folder
 from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.job.session import Session
@@ -40,7 +41,31 @@ def request_scope(resolved: Resolved) -> contextlib.AbstractContextManager[None]
 def connects(start: Start) -> None:
     """Join the cluster before `run` makes the run folder or downloads a model."""
     if start.job.sections.cluster.on_ray:
-        connect(start.job.sections.cluster.address)
+        _joined(start)
+
+
+def _joined(start: Start) -> Any:
+    """The module `ray_cluster`. A start makes one attempt. Raises ConfigError."""
+    if start.unreachable is not None:
+        raise start.unreachable
+    try:
+        return connect(start.job.sections.cluster.address)
+    except ConfigError as e:
+        start.unreachable = e
+        raise
+
+
+def old_gpus(start: Start) -> str | None:
+    """Name the GPUs that cannot work on the nodes that have joined. The survey, which follows the
+    download of the model, asks later nodes and reports those that do not answer."""
+    from torchtitan_rl_ft.preflight.survey import old_gpu_problem
+
+    try:
+        cluster = _joined(start)
+    except ConfigError:  # it is reported after the problems of the keys
+        return None
+    logging.getLogger(cluster.__name__).addHandler(logging.NullHandler())
+    return asyncio.run(old_gpu_problem(start.job, cluster))
 
 
 def findings(start: Start) -> Iterator[Finding]:
@@ -74,7 +99,9 @@ def _survey_for(start: Start) -> Survey:
         try:
             connects(start)
         except ConfigError as e:
-            raise ConfigError(f"{e}. To plan without a cluster, add --nodes N --gpus N") from None
+            problem = f"{e}. To plan without a cluster, add --nodes N --gpus N"
+            raise ConfigError(like(e, problem)) from None
+    connects(start)
     return survey(start.job, Session(start.job), start.planner, starting=start.is_real)
 
 

@@ -13,6 +13,7 @@ from typing import Any
 import psutil
 
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.exit_codes import Transient, like
 from torchtitan_rl_ft.preflight.rules.cluster import address_problem
 
 CONNECT_TIMEOUT_S = 5
@@ -31,14 +32,15 @@ def connect(address: str) -> Any:
     if address == "auto" and os.environ.get("RAY_ADDRESS"):
         where, target = "RAY_ADDRESS", os.environ["RAY_ADDRESS"]
     if problem := address_problem(target) or _absence(target):
-        raise ConfigError(f"{problem}: {where} = {target!r}")
+        raise ConfigError(like(problem, f"{problem}: {where} = {target!r}"))
     with _environment(_ONE_ATTEMPT):
         from torchtitan_rl_ft.supervisor.launchers import ray_cluster
 
         try:
             ray_cluster.connect(address)
         except Exception as e:  # Ray raises many types
-            raise ConfigError(f"{failure(e)}: {where} = {target!r}") from None
+            problem = failure(e)
+            raise ConfigError(like(problem, f"{problem}: {where} = {target!r}")) from None
     return ray_cluster
 
 
@@ -60,7 +62,8 @@ def failure(error: BaseException) -> str:
             "RAY_AUTH_MODE=token, and RAY_AUTH_TOKEN_PATH to a file with the cluster's token"
         )
     reason = str(error.__cause__ or error).strip().rpartition("\n")[2]
-    return f"cannot join the Ray cluster ({reason}); check it with `ray status`"
+    problem = f"cannot join the Ray cluster ({reason}); check it with `ray status`"
+    return problem if "Version mismatch" in text else Transient(problem)
 
 
 def _absence(target: str) -> str | None:
@@ -69,9 +72,10 @@ def _absence(target: str) -> str | None:
         try:
             socket.create_connection((host, int(port)), CONNECT_TIMEOUT_S).close()
         except (OSError, UnicodeError) as e:
-            return f"no Ray cluster answers ({e}); correct the address, or {_START}"
+            problem = f"no Ray cluster answers ({e}); correct the address, or {_START}"
+            return Transient(problem) if isinstance(e, OSError) else problem
     if not any(p.info["name"] == "raylet" for p in psutil.process_iter(["name"])):
-        return (
+        return Transient(
             f"no Ray node runs on host {socket.gethostname()}; run the command on the cluster's "
             f"head, or {_START}"
         )

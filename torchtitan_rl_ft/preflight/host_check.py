@@ -5,22 +5,27 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import subprocess
 import sys
 from collections import defaultdict
+from collections.abc import Sequence
 from pathlib import Path
 from shutil import disk_usage
+from typing import NamedTuple
 
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.engines import environment
+from torchtitan_rl_ft.exit_codes import Transient, like
 from torchtitan_rl_ft.host import open_files, process
-from torchtitan_rl_ft.host.gpus import visible_gpus
+from torchtitan_rl_ft.host.gpus import QUERY_TIMEOUT_S, is_identified, mask_variable, visible_gpus
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.planning.concurrency import peak_groups, peak_load
 from torchtitan_rl_ft.planning.disk import DiskUse, disk_uses
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.planning.text import amount, itemized
+from torchtitan_rl_ft.preflight import old_gpus
 from torchtitan_rl_ft.preflight.checks import CheckReport
 
 PROBE_TIMEOUT_S = 300.0
@@ -32,27 +37,47 @@ GPU_CHECK_S = 3 * PROBE_TIMEOUT_S
 OTHER_FILES = 256
 """An allowance for a role's logs, pipes and control connections."""
 
+_BAD_INSTALLATION = re.compile(
+    r"\A\s*\Z|^(ModuleNotFound|Import|Syntax|Attribute)Error|cannot open shared object", re.M
+)
+"""The errors of a probe whose interpreter lacks a library, or is not Python and says nothing."""
 
-def gpu_report(sections: Sections) -> CheckReport:
-    """Whether trainers and engines can use this host's visible GPUs, if there are any."""
+_NAMES_A_GPU = re.compile(r"\d+$|GPU-|MIG-")
+
+
+def gpu_report(sections: Sections, offered: int | None = None) -> CheckReport:
+    """Whether trainers and engines can use this host's visible GPUs, if there are any. On a node,
+    `offered` is the number that Ray may give to roles."""
     if not visible_gpus():
         return CheckReport([], [])
     plan, python = JobPlan.of(sections), sections.rollout.engine_python
     has_engines = plan.count("engine") > 0
-    problem = warning = None
+    trial, warning = Trial(), None
     if plan.trains and (python or not has_engines):
-        problem, _ = _probe(sys.executable, colocated=False)
-    if has_engines and not problem:
-        problem, cuda = _probe(python or sys.executable, colocated=plan.colocated)
-        if python:
-            problem = problem and f"with rollout.engine_python = {python!r}, {problem}"
-        elif not (problem := problem or environment.host_problem(python)) and cuda:
-            warning = environment.toolkit_warning(cuda)
+        trial = _probe(sys.executable, colocated=False)
+    if has_engines and not trial.problem:
+        trial = _probe(python or sys.executable, colocated=plan.colocated)
+        if python and trial.problem:
+            text = f"with rollout.engine_python = {python!r}, {trial.problem}"
+            trial = trial._replace(problem=like(trial.problem, text))
+    problem = old_gpus.problem(trial.models, sections, offered) or trial.problem
+    if has_engines and not (python or problem):
+        problem = environment.host_problem(python)
+        warning = environment.toolkit_warning(trial.cuda) if trial.cuda and not problem else None
     return CheckReport([problem] if problem else [], [warning] if warning else [])
 
 
-def _probe(python: str, *, colocated: bool) -> tuple[str | None, str | None]:
-    """(the problem, torch's version of CUDA). A broken driver may hang or crash the child."""
+class Trial(NamedTuple):
+    """What `platform/cuda_probe.py` has found."""
+
+    problem: str | None = None
+    cuda: str | None = None
+    may_pass: bool = False
+    models: Sequence[old_gpus.Model] = ()
+
+
+def _probe(python: str, *, colocated: bool) -> Trial:
+    """A broken driver may hang or crash the child. Python's own errors are the installation's."""
     command = [python, str(environment.PROGRAMS / "cuda_probe.py"), str(len(visible_gpus()))]
     try:
         done = subprocess.run(
@@ -64,13 +89,63 @@ def _probe(python: str, *, colocated: bool) -> tuple[str | None, str | None]:
         )
     except (OSError, subprocess.TimeoutExpired) as e:
         failure = str(e)
+        may_pass = not isinstance(e, FileNotFoundError | PermissionError)
     else:
         answers = [line for line in done.stdout.splitlines() if line.startswith(('["', "[null"))]
         if answers:  # libraries print too
-            problem, cuda = json.loads(answers[-1])
-            return problem, cuda
+            trial = Trial(*json.loads(answers[-1]))
+            return trial._replace(problem=Transient(trial.problem)) if trial.may_pass else trial
         failure = ": ".join([process.describe(done.returncode), *done.stderr.splitlines()[-1:]])
-    return f"the trial of the GPUs failed ({failure}): check the installation and the driver", None
+        may_pass = done.returncode < 0 or not _BAD_INSTALLATION.search(done.stderr)
+    problem = f"the trial of the GPUs failed ({failure}): check the installation and the driver"
+    return Trial(Transient(problem) if may_pass else problem, may_pass=may_pass)
+
+
+def old_gpu_problem(sections: Sections, offered: int | None = None) -> str | None:
+    """The part of `gpu_report` that names old GPUs. On most hosts it only asks the driver, and if
+    that does not say, it finds nothing."""
+    gpus = visible_gpus()
+    if not any(gpu.uuid for gpu in gpus):
+        return None
+    rows = re.findall(r"^(\S+), (\d+)\.(\d+)$", _ask_driver("uuid,compute_cap")[0], re.MULTILINE)
+    capabilities = {uuid: (int(major), int(minor)) for uuid, major, minor in rows}
+    if min(capabilities.values(), default=old_gpus.MIN_CAPABILITY) >= old_gpus.MIN_CAPABILITY:
+        return None
+    if all(is_identified(gpu) and gpu.uuid in capabilities for gpu in gpus):
+        return old_gpus.problem([(g.name, capabilities[g.uuid]) for g in gpus], sections, offered)
+    return old_gpus.problem(_probe(sys.executable, colocated=False).models, sections, offered)
+
+
+def missing_gpus() -> str | None:
+    """The sign that this host should have more GPUs than are visible, if there is one."""
+    mask = os.environ.get(variable := mask_variable(os.environ))
+    named = [entry.strip() for entry in (mask or "").split(",")]
+    if mask is not None and not _NAMES_A_GPU.match(named[0]):  # the user has hidden them
+        return None
+    output, failure = _ask_driver("uuid")
+    if failure:
+        return f"`nvidia-smi` fails ({failure})"
+    absent = named[len(visible_gpus()) :][:1] if output and len(set(named)) == len(named) else []
+    if absent and _NAMES_A_GPU.match(absent[0]):
+        return f"{variable} names GPU {absent[0]}, which `nvidia-smi` does not list"
+    return None
+
+
+def _ask_driver(fields: str) -> tuple[str, str | None]:
+    """The rows of `nvidia-smi`, and why it has failed. A host without the program has neither."""
+    command = ["nvidia-smi", f"--query-gpu={fields}", "--format=csv,noheader,nounits"]
+    try:
+        done = subprocess.run(
+            command, capture_output=True, errors="replace", timeout=QUERY_TIMEOUT_S
+        )
+    except OSError:
+        return "", None
+    except subprocess.TimeoutExpired:
+        return "", f"no answer within {QUERY_TIMEOUT_S:g} s"
+    if done.returncode == 0:
+        return done.stdout, None
+    said = (done.stdout + done.stderr).strip().splitlines()[:1]
+    return "", ": ".join([process.describe(done.returncode), *said])
 
 
 def capacity_report(job: Resolved, model: ModelSize | None) -> CheckReport:

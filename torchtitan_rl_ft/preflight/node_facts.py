@@ -15,6 +15,7 @@ import psutil
 
 import torchtitan_rl_ft
 from torchtitan_rl_ft.config.errors import listed
+from torchtitan_rl_ft.exit_codes import Transient
 from torchtitan_rl_ft.host.gpus import Gpu, GpuUse, memory_in_use, visible_gpus
 from torchtitan_rl_ft.host.network import limits_locked_memory, rdma_ports
 from torchtitan_rl_ft.preflight.probes import first_problem
@@ -163,8 +164,10 @@ def gpu_problem(members: Sequence[SurveyedNode]) -> str | None:
     return first_problem(
         (
             member.node.name,
-            f"Ray offers {member.logical_gpus} GPUs but {len(member.gpus)} are visible, and the "
-            "job runs on GPUs: repair the driver, or correct `ray start --num-gpus`",
+            Transient(
+                f"Ray offers {member.logical_gpus} GPUs but {len(member.gpus)} are visible, and "
+                "the job runs on GPUs: repair the driver, or correct `ray start --num-gpus`"
+            ),
         )
         for member in members
         if len(member.gpus) < member.logical_gpus

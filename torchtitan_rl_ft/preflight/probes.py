@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import listed
+from torchtitan_rl_ft.exit_codes import is_transient, like
 from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
 from torchtitan_rl_ft.supervisor.launchers.place_actor import Identity, PlaceSetup
@@ -56,13 +57,15 @@ class NodeProbe:
 
 
 def first_problem(found: Iterable[tuple[str, str | None]]) -> str | None:
-    """The first of the nodes' problems, with the names of all nodes that have it."""
+    """The first of the nodes' problems, with the names of all nodes that have it. A transient
+    one comes last, because a restart would meet the others again."""
     nodes = defaultdict(list)
     for name, problem in found:
         if problem is not None:
             nodes[problem].append(name)
-    for problem, names in nodes.items():
-        return f"on node{'s' * (len(names) > 1)} {listed(names)}, {problem}"
+    for problem in sorted(nodes, key=is_transient):
+        names = nodes[problem]
+        return like(problem, f"on node{'s' * (len(names) > 1)} {listed(names)}, {problem}")
     return None
 
 

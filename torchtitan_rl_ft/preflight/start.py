@@ -65,6 +65,9 @@ class Start:
     planner: Planner | None = None
     size: ModelSize | None = None
     cluster: ClusterLayout | None = None
+    unreachable: ConfigError | None = None
+    """Why the cluster could not be joined."""
+
     transport: TransportChoice | None = None
     session_lost: bool = False
     """`run` ends the recorded session: its cluster is gone, or a new layout replaces it."""

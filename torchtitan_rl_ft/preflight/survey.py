@@ -14,6 +14,7 @@ from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.config.errors import ConfigError, counted, listed
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.environment import host_problem
+from torchtitan_rl_ft.exit_codes import Transient, is_transient
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.planning.job_plan import JobPlan, Nodes
 from torchtitan_rl_ft.preflight import (
@@ -70,9 +71,9 @@ class Survey:
     warnings: list[str] = field(default_factory=list)
 
     def require(self) -> ClusterLayout:
-        """Raises ConfigError with the first problem."""
-        if problem := next(filter(None, self.problems.values()), None):
-            raise ConfigError(problem)
+        """Raises ConfigError with the first problem, and the first that a restart would meet."""
+        if found := list(filter(None, self.problems.values())):
+            raise ConfigError(dict.fromkeys([found[0], min(found, key=is_transient)]))
         assert self.layout is not None
         return self.layout
 
@@ -101,6 +102,7 @@ class Surveyor:
         self._versions = node_facts.installed_versions()
         self._probes: dict[str, NodeProbe] = {}
         self._answers: dict[str, SurveyedNode | Failed] = {}
+        self._joined = 0
 
     async def run(self, wait_s: float, say: Callable[[str], None]) -> Survey:
         """Waits up to `wait_s` while nodes or devices are missing."""
@@ -109,16 +111,29 @@ class Surveyor:
             if survey.layout is not None:
                 if not survey.problems["versions"]:  # or else the nodes run other checks
                     await self._try_nodes(survey, survey.layout)
-                survey.problems["room"] = survey.layout.room_problem(resuming=self._resuming)
+                survey.problems["room"] = self._room_problem(survey.layout)
                 survey.warnings += survey.layout.warnings()
             return survey
         finally:
             await asyncio.gather(*(probe.close() for probe in self._probes.values()))
 
+    def _room_problem(self, layout: ClusterLayout) -> str | None:
+        """A lack of room is transient if something shows that devices are absent or taken."""
+        problem = layout.room_problem(resuming=self._resuming)
+        if problem is None or layout.shortage is None:
+            return problem
+        settings, nodes = self._settings, [member.node for member in layout.members]
+        total = sum(node.total.get(layout.resource, 0) for node in nodes)
+        free = sum(node.free.get(layout.resource, 0) for node in nodes if not node.draining)
+        absent = self._joined < settings.expected_nodes or (not total and self._joined == 1)
+        absent |= any(isinstance(answer, Failed) for answer in self._answers.values())
+        may_pass = absent or free < total or settings.autoscale or self._resuming
+        return Transient(problem) if may_pass else problem
+
     async def _wait_for_nodes(self, wait_s: float, say: Callable[[str], None]) -> Survey:
         kept, end_s, once = await self._kept_engines(), time.monotonic() + wait_s, Once()
         while True:
-            nodes = await self._meet_nodes()
+            self._joined = len(nodes := await self._meet_nodes())
             survey, expected = self._judge(nodes, kept), self._settings.expected_nodes
             survey.warnings += bad_nodes.warnings(self._resolved, nodes)
             if survey.layout is None or any(survey.problems.values()):
@@ -192,7 +207,7 @@ class Surveyor:
         broken = first_problem((node.name, _import_problem(error)) for node, error in failed)
         problems = {
             "addresses": None,
-            "nodes": silent[0] if silent and not self._resuming else None,
+            "nodes": Transient(silent[0]) if silent and not self._resuming else None,
             "versions": broken or node_facts.version_problem(layout.members, self._versions),
             "host names": node_facts.name_problem(layout.members),
         }
@@ -211,11 +226,15 @@ class Surveyor:
         try:
             survey.problems["run folder"] = await storage.run_folder_problem(resolved, probes)
             survey.problems["model"] = await storage.model_problem(resolved, probes)
-            survey.problems["connections"] = await reachability.problem(resolved.sections, probes)
+            blocked = await reachability.problem(resolved.sections, probes)
+            # The ports were open for the run's earlier jobs.
+            survey.problems["connections"] = blocked and (
+                Transient(blocked) if self._resuming else blocked
+            )
             if not any(survey.problems.values()):
                 survey.problems["node setup"] = await self._role_problem(survey, layout, probes)
         except Failed as e:
-            survey.problems["nodes"] = str(e)
+            survey.problems["nodes"] = Transient(e)
 
     async def _role_problem(
         self, survey: Survey, layout: ClusterLayout, probes: Sequence[NodeProbe]
@@ -236,17 +255,43 @@ class Surveyor:
 
     async def _try_gpus(self, survey: Survey, probes: Sequence[NodeProbe]) -> str | None:
         sections, extra_s = self._resolved.sections, host_check.GPU_CHECK_S
-        calls = (probe.call(host_check.gpu_report, sections, extra_s=extra_s) for probe in probes)
+        calls = (
+            probe.call(host_check.gpu_report, sections, _offered(probe.node), extra_s=extra_s)
+            for probe in probes
+        )
         found = list(zip(probes, await asyncio.gather(*calls), strict=True))
         if warning := first_problem((p.node.name, text) for p, r in found for text in r.warnings):
             survey.warnings.append(warning)
         return first_problem((p.node.name, text) for p, r in found for text in r.problems)
 
 
+async def old_gpu_problem(job: Resolved, cluster: Any) -> str | None:
+    """Ask the nodes that offer GPUs now. Nodes that fail are left to the survey."""
+
+    async def ask(node: Node) -> tuple[str, str | None]:
+        probe = NodeProbe(cluster, node, ACTOR_START_S)
+        try:
+            problem = await probe.call(host_check.old_gpu_problem, job.sections, _offered(node))
+        except Failed:
+            problem = None
+        finally:
+            await probe.close()
+        return node.name, problem
+
+    excluded = job.sections.cluster.exclude_nodes
+    nodes = sorted(await asyncio.to_thread(cluster.nodes), key=lambda node: node.name)
+    asked = [node for node in nodes if _offered(node) and not node.is_among(excluded)]
+    return first_problem(await asyncio.gather(*map(ask, asked)))
+
+
+def _offered(node: Node) -> int:
+    return int(node.total.get("GPU", 0))
+
+
 def _head_problem(error: Failed) -> str:
     """Workers without a token cannot reach a driver that has one, so their actors die too."""
     if isinstance(error, Silent):
-        return str(error)
+        return Transient(error)
     return (
         f"{error}: start Ray from the Python environment of this command, and with token "
         "authentication (RAY_AUTH_MODE=token) if this command has a token"

@@ -11,6 +11,7 @@ from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.config.sections.data import paths_of
+from torchtitan_rl_ft.exit_codes import like
 from torchtitan_rl_ft.files import read_if_exists
 from torchtitan_rl_ft.journal.stored_run import StoredRun
 from torchtitan_rl_ft.models.vision import is_text_model
@@ -73,7 +74,7 @@ def _datasets(sections: Sections, model: Path) -> list[Dataset]:
     except DataNotFound:  # of the roles that are started by hand, only rollout needs the files
         return []
     except DataError as e:
-        raise ConfigError(str(e).split("\n")) from e
+        raise ConfigError(like(e, line) for line in str(e).split("\n")) from e
     return list({each.request: each for each in (train, *sets.values())}.values())
 
 

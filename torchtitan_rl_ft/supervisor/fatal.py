@@ -16,6 +16,10 @@ from torchtitan_rl_ft.storage import pause
 
 FILE = ".fatal.json"
 
+NOT_NOW = "the job cannot start now: "
+"""Begins the cause if a role refuses the job for a transient problem. The job exits with FAILED,
+and the Python API raises ConfigError, as for any refusal."""
+
 
 @dataclass(frozen=True)
 class Fatal:

@@ -16,6 +16,7 @@ from torchtitan_rl_ft.config.derived.groups import takes_versions
 from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
+from torchtitan_rl_ft.exit_codes import like
 from torchtitan_rl_ft.models.conversion import Conversion
 from torchtitan_rl_ft.models.files import has_weights
 from torchtitan_rl_ft.models.hf_config import read_hf_config
@@ -97,4 +98,5 @@ def frozen_errors(group: EngineGroup) -> Generator[None]:
     try:
         yield
     except ValueError as e:
-        raise ConfigError(f"rollout.groups: model = {group.model!r} of {group.name}: {e}") from None
+        problem = f"rollout.groups: model = {group.model!r} of {group.name}: {e}"
+        raise ConfigError(like(e, problem)) from None

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from torchtitan_rl_ft.config.derived.debug_mode import debug_mode
 from torchtitan_rl_ft.config.derived.experts import check_experts
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.exit_codes import like
 from torchtitan_rl_ft.models.architecture import Architecture
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.families.wrapped import WrappedArchitecture
@@ -204,7 +205,7 @@ def model_errors(resolved: Resolved) -> Generator[None]:
     try:
         yield
     except ModelConfigError as e:
-        raise ConfigError(f"{resolved.where(KEY)}: {e}") from None
+        raise ConfigError(like(e, f"{resolved.where(KEY)}: {e}")) from None
 
 
 def _wanted(resolved: Resolved) -> HubModel:

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.exit_codes import Transient
 from torchtitan_rl_ft.host import gpus, process
 from torchtitan_rl_ft.host.gpus import GpuUse
 from torchtitan_rl_ft.job.session import Session, living_processes
@@ -66,7 +67,8 @@ def _on_host(start: Start) -> Iterator[Finding]:
         text = _describe(use) + f", and {role} needs about {gib(needed)} of it" * bool(needed)
         text += ": end those processes, or choose other GPUs with CUDA_VISIBLE_DEVICES"
         hopeless = CERTAIN_SHARE * _largest_need(start, smallest, use)[0] > use.free_bytes
-        yield refusal(text) if hopeless and gpus.is_identified(use.gpu) else warning(text)
+        refused = hopeless and gpus.is_identified(use.gpu)
+        yield refusal(Transient(text)) if refused else warning(text)
 
 
 def _largest_need(start: Start, job: Resolved, use: GpuUse) -> tuple[int, str]:

@@ -9,27 +9,54 @@ from pathlib import Path
 from torchtitan_rl_ft.config.derived.frozen_models import frozen_preview
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.derived.start_state import holds_run
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.automatic import on_gpus
+from torchtitan_rl_ft.exit_codes import Transient
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.job import transport as job_transport
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.journal.checkpoints import NOT_PINNABLE
 from torchtitan_rl_ft.models.hub import is_hub_name
 from torchtitan_rl_ft.planning.fit import shortfalls
-from torchtitan_rl_ft.preflight import checks, host_check
+from torchtitan_rl_ft.preflight import checks, cluster, host_check
 from torchtitan_rl_ft.preflight.devices import require_gpus
 from torchtitan_rl_ft.preflight.findings import Finding, fact, refusal, warning
 from torchtitan_rl_ft.preflight.start import Command, Start
 from torchtitan_rl_ft.weights.transports.choice import small_memory_warning
 
 
-def gpu_count(start: Start) -> None:
-    require_gpus(start.job.sections, start.role)
+def gpu_models(start: Start) -> Iterator[Finding]:
+    """Refuse old GPUs before any check downloads a file. `cuda` and the survey repeat this."""
+    sections = start.job.sections
+    if not sections.job.use_gpus or (start.command is Command.CHECK and not start.has_model):
+        return
+    if not sections.cluster.on_ray:
+        problem = host_check.old_gpu_problem(sections)
+    else:  # a resumed run has its files, and does not wait for a silent node twice
+        problem = None if holds_run(start.job) else cluster.old_gpus(start)
+    if problem:
+        yield refusal(problem)
+
+
+def lack_of_gpus(start: Start, problem: str) -> str:
+    """Return `problem`, and make it transient if the host has lost GPUs."""
+    sections = start.job.sections
+    asks = start.this_host and sections.job.use_gpus and not sections.cluster.on_ray
+    sign = host_check.missing_gpus() if asks else None
+    return Transient(f"{problem}. GPUs may have failed, because {sign}") if sign else problem
+
+
+def gpu_count(start: Start) -> Iterator[Finding]:
+    try:
+        require_gpus(start.job.sections, start.role)
+    except ConfigError as e:
+        yield refusal(lack_of_gpus(start, str(e)))
 
 
 def process_group(start: Start) -> Iterator[Finding]:
     if start.role in (None, "trainer"):
-        yield from map(refusal, checks.check_trainer_host(start.job))
+        for problem in checks.check_trainer_host(start.job):
+            yield refusal(lack_of_gpus(start, problem))
 
 
 def memory(start: Start) -> Iterator[Finding]:
@@ -40,7 +67,11 @@ def memory(start: Start) -> Iterator[Finding]:
 def cuda(start: Start) -> Iterator[Finding]:
     """On Ray, the survey tries the GPUs of each node instead."""
     sections = start.job.sections
-    if start.plan.on_cluster or not (sections.job.use_gpus and visible_gpus()):
+    if start.plan.on_cluster or not sections.job.use_gpus:
+        return
+    if not visible_gpus():
+        if sign := host_check.missing_gpus():
+            yield warning(f"no GPU is visible, because {sign}")
         return
     report = host_check.gpu_report(sections)
     yield from map(refusal, report.problems)

@@ -14,6 +14,7 @@ from torchtitan_rl_ft.config.derived.mirror import mirror_of
 from torchtitan_rl_ft.config.derived.model_folder import preview_folder, source_folder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.exit_codes import is_transient
 from torchtitan_rl_ft.host.gpus import GpusBusy
 from torchtitan_rl_ft.host.storage import mount_warnings
 from torchtitan_rl_ft.job import resuming, setup
@@ -108,7 +109,7 @@ def _naming_mirror(job: Resolved) -> Generator[None]:
     try:
         yield
     except ConfigError as e:
-        if not (url := mirror_of(job)):
+        if is_transient(e) or not (url := mirror_of(job)):
             raise
         more = f"another run also needs another checkpoint.mirror than {url}"
         raise ConfigError([*e.problems, more]) from e

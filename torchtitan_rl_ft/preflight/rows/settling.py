@@ -20,6 +20,7 @@ from torchtitan_rl_ft.preflight import checks
 from torchtitan_rl_ft.preflight.auto_layout import Planner, kept_keys
 from torchtitan_rl_ft.preflight.findings import Finding, fact, warnings_of
 from torchtitan_rl_ft.preflight.prompt_limit import with_room_for_an_image
+from torchtitan_rl_ft.preflight.rows.host import lack_of_gpus
 from torchtitan_rl_ft.preflight.start import Command, Start
 
 
@@ -65,7 +66,7 @@ def _layout_on_host(start: Start, planner: Planner, host: Host) -> Iterator[Find
     kept = session.idle() if start.this_host and session.has_same_gpus() else None
     chosen = planner.on_host(start.job, host, kept.frozen if kept else None)
     if not chosen.fits:
-        raise ConfigError(chosen.text)
+        raise ConfigError(lack_of_gpus(start, chosen.text))
     if not chosen.keeps_engines:
         yield from _give_up_session(start)
     start.job = chosen.job

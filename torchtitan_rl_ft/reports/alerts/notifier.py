@@ -104,7 +104,7 @@ class Notifier:
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
         if isinstance(error, ConfigError):
-            self.set_outcome(ExitCode.CONFIG, "; ".join(map(first_line, error.problems)))
+            self.set_outcome(error.exit_code, "; ".join(map(first_line, error.problems)))
         elif isinstance(error, KeyboardInterrupt):
             self.set_outcome(ExitCode.INTERRUPTED, "stopped by SIGINT")
         elif error is not None:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
+from torchtitan_rl_ft.exit_codes import like
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.planning.shared_memory import shared_memory_bytes
 from torchtitan_rl_ft.weights.server.launch import for_node
@@ -47,7 +48,8 @@ def node_problem(check: NodeCheck, address: str) -> str | None:
         or choice.port_problem(weights)
         or probe(weights).problem
     )
-    return problem and f"weights cannot cross nodes (rollout.weight_transport): {problem}"
+    text = f"weights cannot cross nodes (rollout.weight_transport): {problem}"
+    return problem and like(problem, text)
 
 
 def _room(check: NodeCheck) -> int:

@@ -18,6 +18,7 @@ from pathlib import Path
 import aiohttp
 
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
+from torchtitan_rl_ft.exit_codes import Transient, like
 from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.host.ports import HOST, free_ports
 from torchtitan_rl_ft.host.process import Child, describe
@@ -60,12 +61,12 @@ def probe(weights: WeightsSection, limit_s: float = LIMIT_S) -> Probe:
             ucx = asyncio.run(asyncio.wait_for(trial, limit_s))
         return Probe(None, round(clock.real() - began_s, 3), ucx)
     except TimeoutError:
-        problem = f"a trial transfer did not end within {limit_s:g} s"
+        problem = Transient(f"a trial transfer did not end within {limit_s:g} s")
     except (ServerError, OSError) as e:
         problem = str(e)
     keys = ("ucx_devices", "ucx_tls", "ucx_port_range")
     settings = ", ".join(f"weights.{key} = {getattr(weights, key)!r}" for key in keys)
-    return Probe(f"NIXL does not work with {settings}: {problem}")
+    return Probe(like(problem, f"NIXL does not work with {settings}: {problem}"))
 
 
 async def _trial(weights: WeightsSection, folder: Path, limit_s: float) -> str:

@@ -1,0 +1,46 @@
+"""Which refusals of a start tell a scheduler to try again."""
+
+import pytest
+
+from torchtitan_rl_ft.api import calling, job_process
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.engines.start_failures import may_pass
+from torchtitan_rl_ft.exit_codes import Transient
+from torchtitan_rl_ft.job import setup
+from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.supervisor import fatal
+
+
+def test_a_mix_of_problems_needs_a_change():
+    assert ConfigError([Transient("a"), Transient("b")]).exit_code == 1
+    assert ConfigError([Transient("a"), "b"]).exit_code == 2
+
+
+@pytest.mark.parametrize(
+    ("file", "resumes", "code"),
+    [(None, True, 2), ("exit.json", True, 1), ("exit.json", False, 2), (setup.LOCK_FILE, True, 1)],
+    ids=["running here", "ending", "would not resume", "other host"],
+)
+def test_a_lock_is_transient_if_its_job_may_be_ending(tmp_path, monkeypatch, file, resumes, code):
+    monkeypatch.setattr(setup, "LOST_LOCK_WAIT_S", 0)
+    folder = RunFolder(tmp_path)
+    with setup.exclusive(folder):
+        if file:
+            (tmp_path / file).write_text("old-head")
+        with pytest.raises(ConfigError) as refused, setup.exclusive(folder, wait=resumes):
+            pass
+    assert refused.value.exit_code == code
+
+
+def test_engines_that_never_serve_are_judged_by_their_error():
+    assert may_pass("engine-0 exited\n    RuntimeError: CUDA error: uncorrectable ECC error")
+    assert not may_pass("engine-0 exited\n    ValueError: unknown attention backend")
+    assert not may_pass("engine-0 exited\n    RuntimeError: CUDA error: out of memory")
+
+
+def test_a_script_catches_a_roles_transient_refusal(monkeypatch):
+    state = {"exit_code": 1, "cause": f"{fatal.NOT_NOW}serving: no engine answers"}
+    monkeypatch.setattr(job_process, "run_to_end", lambda *_: state)
+    with pytest.raises(ConfigError, match="no engine answers") as refused:
+        calling.call("run", ["run"], "rl_ft.toml", None)
+    assert refused.value.exit_code == 1
