@@ -47,7 +47,7 @@ class Transient(str):
     """The message of a problem that a later start, or one on another host, may not have. A job that
     is refused for such problems alone exits with FAILED instead of CONFIG.
 
-    Formatting gives a plain string. Use `like` to reword a problem, and `str` before storing it.
+    Formatting gives a plain string. Store only those, and use `like` to reword a problem.
     """
 
 
@@ -60,6 +60,10 @@ def is_transient(problem: str | BaseException | None) -> bool:
     return isinstance(problem, Transient)
 
 
+def transient_if(may_pass: object, text: str) -> str:
+    return Transient(text) if may_pass else text
+
+
 def like(problem: str | BaseException, text: str) -> str:
     """Return `text`, which is Transient if `problem` is."""
-    return Transient(text) if is_transient(problem) else text
+    return transient_if(is_transient(problem), text)

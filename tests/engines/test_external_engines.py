@@ -22,6 +22,7 @@ from torchtitan_rl_ft.engines.external import EXTERNAL_API_KEY_ENV, EXTERNAL_KEY
 from torchtitan_rl_ft.engines.pool import PoolFailed
 from torchtitan_rl_ft.engines.records import EngineRecords
 from torchtitan_rl_ft.engines.scaling import ScaleRefused
+from torchtitan_rl_ft.engines.start_failures import may_pass
 from torchtitan_rl_ft.host.ports import HOST, free_ports
 from torchtitan_rl_ft.platform.sglang_server import ADMIN_KEY_ENV
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
@@ -178,6 +179,7 @@ async def test_an_address_that_never_answers_ends_the_pool_when_the_floor_needs_
         assert time.monotonic() - began > 1.0
         assert "0 of 2 engines are left, rollout.min_engines is 1: external-" in str(failure.value)
         assert "rollout.external_urls) did not become ready within 1.5 s" in str(failure.value)
+        assert may_pass(str(failure.value))
         assert "(engine_start_timeout_s): it did not answer" in str(failure.value)
 
 

@@ -27,7 +27,7 @@ from torchtitan_rl_ft.config.derived.model_folder import (
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.exit_codes import Transient
+from torchtitan_rl_ft.exit_codes import Transient, transient_if
 from torchtitan_rl_ft.files import NO_LOCKS
 from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.host.storage import mount_warnings, sharing_problem, without_locks
@@ -107,7 +107,7 @@ def _lock(fd: int, folder: RunFolder, wait: bool) -> None:
             return
     # Without `wait`, the job would not resume the run that it then finds.
     may_pass = wait and (host or _is_ending(folder))
-    raise ConfigError((Transient if may_pass else str)(_held(folder, host)))
+    raise ConfigError(transient_if(may_pass, _held(folder, host)))
 
 
 def _is_ending(folder: RunFolder) -> bool:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.exit_codes import Transient
+from torchtitan_rl_ft.exit_codes import transient_if
 from torchtitan_rl_ft.host.ports import LOCAL_PORTS, LOWEST_PORT, PORT_TRIES
 from torchtitan_rl_ft.preflight.probes import NodeProbe, first_problem
 
@@ -96,9 +96,10 @@ async def listen(node_id: str, address: str, ucx: range) -> list[PortListener] |
             break
         else:
             if error:
-                return (Transient if error == os.strerror(errno.EADDRINUSE) else str)(
+                return transient_if(
+                    error == os.strerror(errno.EADDRINUSE),
                     f"nothing can listen at {address} on ports {text} ({error}): free the ports, "
-                    "or correct `ray start --node-ip-address`"
+                    "or correct `ray start --node-ip-address`",
                 )
     return listeners
 

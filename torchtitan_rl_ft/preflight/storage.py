@@ -15,7 +15,7 @@ from torchtitan_rl_ft.config.loading.file_paths import marked_values
 from torchtitan_rl_ft.config.markers import NODE_FOLDER
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections.data import paths_of
-from torchtitan_rl_ft.exit_codes import Transient
+from torchtitan_rl_ft.exit_codes import transient_if
 from torchtitan_rl_ft.host.storage import sharing_problem, without_locks
 from torchtitan_rl_ft.preflight.probes import NodeProbe, ask_all
 
@@ -78,9 +78,10 @@ def write_problem(nonce: Path, folder: Path, key: str) -> str | None:
             "every node mounts at the same path"
         )
     except OSError as e:
-        return (Transient if e.errno in (errno.EIO, errno.ESTALE) else str)(
+        return transient_if(
+            e.errno in (errno.EIO, errno.ESTALE),
             f"{folder} cannot be written ({e.strerror}): mount it read-write, and run Ray as the "
-            "user who runs this command"
+            "user who runs this command",
         )
     return None
 

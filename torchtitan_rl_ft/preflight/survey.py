@@ -14,7 +14,7 @@ from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.config.errors import ConfigError, counted, listed
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.environment import host_problem
-from torchtitan_rl_ft.exit_codes import Transient, is_transient
+from torchtitan_rl_ft.exit_codes import Transient, is_transient, transient_if
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.planning.job_plan import JobPlan, Nodes
 from torchtitan_rl_ft.preflight import (
@@ -228,9 +228,7 @@ class Surveyor:
             survey.problems["model"] = await storage.model_problem(resolved, probes)
             blocked = await reachability.problem(resolved.sections, probes)
             # The ports were open for the run's earlier jobs.
-            survey.problems["connections"] = blocked and (
-                Transient(blocked) if self._resuming else blocked
-            )
+            survey.problems["connections"] = blocked and transient_if(self._resuming, blocked)
             if not any(survey.problems.values()):
                 survey.problems["node setup"] = await self._role_problem(survey, layout, probes)
         except Failed as e:

@@ -21,7 +21,7 @@ from torchtitan_rl_ft.environments.pool import EnvironmentPool
 from torchtitan_rl_ft.environments.processes import Disconnected
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.exit_codes import Transient
+from torchtitan_rl_ft.exit_codes import transient_if
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.call_log import CallLog, plugins_folder, take_crashes
 from torchtitan_rl_ft.plugins.guard import CallGuard
@@ -228,8 +228,8 @@ async def _open_after_outage(
                 try:
                     await call.failed(Result(error=str(e), by_service=True), 1, certain=True)
                 except ServiceDown as down:
-                    kind = Transient if isinstance(e.__cause__, Disconnected) else str
-                    raise ConfigError(kind(down)) from e
+                    is_away = isinstance(e.__cause__, Disconnected)
+                    raise ConfigError(transient_if(is_away, str(down))) from e
 
 
 @contextlib.asynccontextmanager

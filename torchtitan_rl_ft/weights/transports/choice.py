@@ -18,7 +18,7 @@ from typing import Literal
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
-from torchtitan_rl_ft.exit_codes import Transient
+from torchtitan_rl_ft.exit_codes import transient_if
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.ports import free_of
 from torchtitan_rl_ft.planning.job_plan import JobPlan
@@ -75,7 +75,8 @@ def choose(
         )
     if rollout.weight_transport == "nixl":
         raise TransportUnavailable(problem)
-    return TransportChoice("disk", str(problem), shortage and f"{TOO_SMALL}. {shortage}")
+    reason = f"{problem}"  # it is stored, so it must be a plain string
+    return TransportChoice("disk", reason, shortage and f"{TOO_SMALL}. {shortage}")
 
 
 def memory_problem(folder: str) -> str | None:
@@ -99,9 +100,10 @@ def port_problem(weights: WeightsSection) -> str | None:
     needed = SERVER_PORTS * weights.holders
     if not weights.ucx_ports or (free := free_of(weights.ucx_ports, enough=needed)) >= needed:
         return None
-    return (Transient if len(weights.ucx_ports) >= needed else str)(
+    return transient_if(
+        len(weights.ucx_ports) >= needed,
         f"weights.ucx_port_range = {weights.ucx_port_range!r} has {free} free ports, {needed} are "
-        f"needed: {SERVER_PORTS} for each weight server"
+        f"needed: {SERVER_PORTS} for each weight server",
     )
 
 
@@ -128,8 +130,9 @@ def room_problem(folder: str, needed: int, room: int) -> str | None:
         return None
     size = math.ceil(needed * SPARE_ROOM / 2**30)
     held_by_others = os.path.isdir(folder) and needed <= disk_usage(folder).total
-    return (Transient if held_by_others else str)(
+    return transient_if(
+        held_by_others,
         f"{folder} has room for {room / 1e9:.2f} GB, and the weight servers need "
         f"{needed / 1e9:.2f} GB: use `docker run --shm-size={size}g`, on Kubernetes an emptyDir "
-        "with `medium: Memory` at /dev/shm, or set weights.memory_folder to a larger tmpfs"
+        "with `medium: Memory` at /dev/shm, or set weights.memory_folder to a larger tmpfs",
     )
