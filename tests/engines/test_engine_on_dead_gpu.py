@@ -9,7 +9,6 @@ from serving_pool import open_pool
 
 from torchtitan_rl_ft.engines.pool import PoolFailed
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 
 
 @pytest.fixture(scope="module")
@@ -37,12 +36,12 @@ async def test_a_slot_is_parked_until_its_stuck_engine_is_gone(tmp_path, model):
 
 
 @pytest.mark.parametrize(
-    ("error", "never_up"),
+    ("error", "permanent"),
     [("CUDA error: uncorrectable ECC error encountered", False), ("unknown architecture", True)],
 )
-async def test_only_a_failed_gpu_is_worth_another_host(tmp_path, model, error, never_up):
-    keys = {"engines": 1, "engine_max_restarts": 1, "parking": ParkingTimes(30.0, 0.0)}
+async def test_only_a_failed_gpu_is_worth_another_host(tmp_path, model, error, permanent):
+    keys = {"engines": 1, "engine_max_restarts": 1}
     async with open_pool(tmp_path, model, faults={0: [{"die_at_start": error}]}, **keys) as pool:
         with pytest.raises(PoolFailed, match="it ran on GPU 0") as end:
             await pool.service.run_until_failed()
-    assert end.value.never_up == never_up
+    assert end.value.never_up and end.value.permanent == permanent

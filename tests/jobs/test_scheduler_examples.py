@@ -128,6 +128,15 @@ def test_slurm_hands_the_signal_on_and_waits_for_the_save(slurm, tmp_path):
     assert (tmp_path / "requeued").read_text() == "requeue 7\n"
 
 
+def test_slurm_retries_a_few_failures_in_a_row_if_asked(slurm, tmp_path, monkeypatch):
+    monkeypatch.setenv("RETRIES", "1")
+    monkeypatch.setenv("SLURM_SUBMIT_DIR", str(tmp_path))
+    for code, requeues in ((1, 1), (75, 2), (1, 3), (1, 3), (2, 3)):
+        assert slurm(str(code)).wait(timeout=20) == code
+        assert (tmp_path / "requeued").read_text() == "requeue 7\n" * requeues
+    assert not list(tmp_path.glob(".*.failures"))
+
+
 def test_slurm_without_a_job_is_wrong_input(slurm):
     assert slurm().wait(timeout=20) == ExitCode.CONFIG
 

@@ -44,6 +44,9 @@ class Scene:
     def untouched(self):
         pass
 
+    def closed_state(self):
+        self.patch.setenv("XDG_STATE_HOME", str(Path("job.toml").absolute()))
+
     def locked(self):
         self.stack.enter_context(exclusive(RunFolder("run")))
 
@@ -198,6 +201,7 @@ SORTING = "--rl.data_source=torchtitan_rl_ft.rollout.tasks.sorting:SortDigits"
         ("owned_session", [], "which is alive", 0),
         ("session_on_gpus", [], "runs on GPU-a", 0),
         ("damaged_session", [], "session.json", 0),
+        ("closed_state", [NEW], "set XDG_STATE_HOME", 0),
         ("stranger", [], "a serving role is alive", 0),
         ("untouched", [NIXL, "--weights.memory_folder=/absent"], "there is no /absent", 0),
         ("taken_port", [NIXL], "free ports", 0),

@@ -47,7 +47,7 @@ def main(
         exit_code = cli.run_job(file, values, command)
     except ConfigError as e:
         caller.report(problems=e.problems)
-        exit_code = ExitCode.CONFIG
+        exit_code = e.exit_code
     except KeyboardInterrupt:
         caller.report(cause="stopped by SIGINT")
         exit_code = ExitCode.INTERRUPTED

@@ -69,14 +69,15 @@ def examine(resolved: Resolved) -> Iterator[Finding]:
     """Raises ConfigError before the first finding if the job is too invalid to be examined."""
     start = Start(resolved, Command.DOCTOR)
     checks = table.selected(start)
-    of_machine = [check for check in checks if check.here or check.needs is not table.Need.JOB]
+    early = ("GPU models", "layout")  # their refusals are faults of this machine
+    later = (check for check in checks if check.name not in early)
+    of_machine = [check for check in later if check.here or check.needs is not table.Need.JOB]
     of_job = [
         f for check in checks if check not in of_machine for f in table.findings(start, check)
     ]
-    # A layout that does not fit is a fault of this machine.
-    if invalid := [f.text for f in of_job if f.ok is False and f.name != "layout"]:
+    if invalid := [f.text for f in of_job if f.ok is False and f.name not in early]:
         raise ConfigError(invalid)
-    start.failed.clear()
+    start.failed &= {"GPU models"}
     resolved, weights = start.job, start.job.sections.weights
     yield system()
     yield from kernel()

@@ -21,6 +21,7 @@ from torchtitan_rl_ft.engines.records import EngineRecord
 from torchtitan_rl_ft.engines.roles import TAKES_VERSIONS, EnginePromotion, EngineRole, promotions
 from torchtitan_rl_ft.engines.shared import Shared, Target
 from torchtitan_rl_ft.engines.slot import Slot
+from torchtitan_rl_ft.engines.start_failures import may_pass
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.engines.verdict import SUSPECT_DELAY_S, Health
 from torchtitan_rl_ft.events import types as ev
@@ -35,12 +36,13 @@ FLOOR_CHECK_S = 0.1
 
 class PoolFailed(Exception):
     """Parked slots have kept the pool below `rollout.min_engines` for too long. `never_up`: no
-    engine of the kind that is missing has ever served, and no node or GPU is to blame, so neither
-    waiting nor another host would help."""
+    engine of the kind that is missing has ever served, so waiting would not help. `may_pass`: even
+    so, a later job or another host may work."""
 
-    def __init__(self, message: str, *, never_up: bool) -> None:
+    def __init__(self, message: str, *, never_up: bool, may_pass: bool = False) -> None:
         super().__init__(message)
         self.never_up = never_up
+        self.permanent = never_up and not may_pass
 
 
 class EnginePool:
@@ -319,8 +321,7 @@ class EnginePool:
             return math.inf
         kinds = {s.plan.takes_versions for s in self.members if s.policy.parked}
         alike = [s for s in self.slots if s.plan.takes_versions in kinds]
-        could_serve = (s.can_serve or s.waits_for_node or s.device_failed for s in alike)
-        never_up = bool(alike) and not any(could_serve)
+        never_up = bool(alike) and not any(s.can_serve or s.waits_for_node for s in alike)
         if not (never_up or minimum.expired(policies, now_s)):
             return FLOOR_CHECK_S
         last = max((s for s in self.members if s.policy.missing), key=lambda s: s.parked_mono_s)
@@ -329,7 +330,8 @@ class EnginePool:
             cause = f"the engines have never served, and {cause}"
         elif minimum.timed_out(now_s):
             cause = f"after {minimum.timeout_s:g} s (recovery.below_minimum_timeout_s), {cause}"
-        raise PoolFailed(cause, never_up=never_up)
+        of_host = may_pass(cause) or any(slot.host_failed for slot in alike)
+        raise PoolFailed(cause, never_up=never_up, may_pass=of_host)
 
 
 def _slot(plan: SlotPlan, shared: Shared) -> Slot:

@@ -11,7 +11,6 @@ from typing import Any
 
 from torchtitan_rl_ft.concurrency.tasks import cancel_and_wait
 from torchtitan_rl_ft.engines.client import MEMORY, EngineClient
-from torchtitan_rl_ft.engines.device_errors import has_device_error
 from torchtitan_rl_ft.engines.engine import Engine, Incident
 from torchtitan_rl_ft.engines.groups import SlotPlan
 from torchtitan_rl_ft.engines.incarnation import Incarnation
@@ -20,6 +19,7 @@ from torchtitan_rl_ft.engines.process import EngineProcess
 from torchtitan_rl_ft.engines.records import EngineRecord, MemoryState, remove_files
 from torchtitan_rl_ft.engines.roles import EngineRole, RefillGate, SlotView
 from torchtitan_rl_ft.engines.shared import Shared
+from torchtitan_rl_ft.engines.start_failures import may_pass_by
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.exit_codes import ExitCode
@@ -64,8 +64,8 @@ class Slot(SupervisedProcess):
         """Why the slot is parked. It stays parked until an engine serves or stands by in it."""
         self.parked_mono_s = 0.0
         self.leaving = self.adopting = False
-        self.device_failed = False
-        """An engine here could not be killed, or has logged an error of its GPU."""
+        self.host_failed = False
+        """An engine here could not be killed, or has logged an error of its GPU or host."""
         self.lent: LentSlot | None = None
         """Set while a trainer has the slot's devices. No engine starts meanwhile."""
         self._incarnation: Incarnation | None = None
@@ -314,9 +314,9 @@ class Slot(SupervisedProcess):
         self._excused = (engine.evicted or engine.incident.excused) and not engine.convicted
         self._served |= engine.has_served
         logs = [server.log for server in engine.process.processes]
-        self.device_failed |= not self._served and has_device_error(logs)
+        self.host_failed |= not self._served and may_pass_by(logs)
         if survivors := engine.process.survivors:
-            self.device_failed = True
+            self.host_failed = True
             await self.fence(survivors)
         if pause.excuses_failure():
             self._refused, self._excused = False, not self._always_wrong

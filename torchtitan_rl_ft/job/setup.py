@@ -35,6 +35,7 @@ from torchtitan_rl_ft.job import inputs, resuming, transport, user_code
 from torchtitan_rl_ft.job.model_identity import record_model
 from torchtitan_rl_ft.job.session import SERVING, Session
 from torchtitan_rl_ft.job.start_warnings import StartWarnings
+from torchtitan_rl_ft.liveness.device_claims import revoke_claims
 from torchtitan_rl_ft.planning.job_plan import JobPlan, RoleSet
 from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.planning.threads import thread_env
@@ -202,6 +203,7 @@ def prepare(
         refuse_stranger(folder, session.serving)
     else:
         session.discard()
+    revoke_claims(folder)  # of an earlier job's ranks that cannot be killed
     # All other roles start anew. Remove their old addresses, which may point to another host or, in
     # a copied folder, to another run.
     for role in folder.roles():

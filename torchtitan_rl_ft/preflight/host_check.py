@@ -19,6 +19,7 @@ from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.engines import environment
 from torchtitan_rl_ft.exit_codes import Transient, like
 from torchtitan_rl_ft.host import open_files, process
+from torchtitan_rl_ft.host.brief_command import run_briefly
 from torchtitan_rl_ft.host.gpus import QUERY_TIMEOUT_S, is_identified, mask_variable, visible_gpus
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.planning.concurrency import peak_groups, peak_load
@@ -80,13 +81,8 @@ def _probe(python: str, *, colocated: bool) -> Trial:
     """A broken driver may hang or crash the child. Python's own errors are the installation's."""
     command = [python, str(environment.PROGRAMS / "cuda_probe.py"), str(len(visible_gpus()))]
     try:
-        done = subprocess.run(
-            command + ["--memory-saver"] * colocated,
-            env=os.environ | (environment.cuda_runtime(python) if colocated else {}),
-            capture_output=True,
-            errors="replace",
-            timeout=PROBE_TIMEOUT_S,
-        )
+        env = os.environ | (environment.cuda_runtime(python) if colocated else {})
+        done = run_briefly(command + ["--memory-saver"] * colocated, PROBE_TIMEOUT_S, env)
     except (OSError, subprocess.TimeoutExpired) as e:
         failure = str(e)
         may_pass = not isinstance(e, FileNotFoundError | PermissionError)
@@ -135,9 +131,7 @@ def _ask_driver(fields: str) -> tuple[str, str | None]:
     """The rows of `nvidia-smi`, and why it has failed. A host without the program has neither."""
     command = ["nvidia-smi", f"--query-gpu={fields}", "--format=csv,noheader,nounits"]
     try:
-        done = subprocess.run(
-            command, capture_output=True, errors="replace", timeout=QUERY_TIMEOUT_S
-        )
+        done = run_briefly(command, QUERY_TIMEOUT_S)
     except OSError:
         return "", None
     except subprocess.TimeoutExpired:

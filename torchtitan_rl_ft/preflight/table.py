@@ -2,7 +2,8 @@
 
 A check yields findings, or raises ConfigError to refuse the job. It leaves the run folder as it is.
 A row for CHECK alone predicts what `run` or a role finds by acting, such as by taking a lock, and
-takes its words from that code.
+takes its words from that code. A refusal whose text is `Transient` may pass by itself. If all
+refusals are, the command exits with 1 instead of 2.
 """
 
 from __future__ import annotations
@@ -72,8 +73,15 @@ TABLE = (
     Check("URLs", keys.urls, PREVIEW | BOTH | DOCTOR | ROLE, after=()),
     Check("objects", keys.script_objects, PREVIEW | BOTH | ROLE, after=("URLs",)),
     Check("input keys", keys.input_rules, PREVIEW, after=()),
-    Check("prompt limit", settling.prompt_limit, PREVIEW | BOTH | ROLE, after=("URLs", "objects")),
-    Check("layout", settling.layout, BOTH | DOCTOR | ROLE, after=()),
+    # Later checks download files, so all of them depend on this one, most through the layout.
+    Check("GPU models", host.gpu_models, BOTH | DOCTOR, after=(), slow=True, here=True),
+    Check(
+        "prompt limit",
+        settling.prompt_limit,
+        PREVIEW | BOTH | ROLE,
+        after=("URLs", "objects", "GPU models"),
+    ),
+    Check("layout", settling.layout, BOTH | DOCTOR | ROLE, after=("GPU models",)),
     Check("steps", settling.steps, PREVIEW | BOTH | ROLE, after=("URLs", "layout")),
     Check("keys", keys.rules, BOTH | DOCTOR | ROLE, after=("layout",)),
     Check("plug-ins", plugin_names.findings, RUN, after=("URLs", "keys")),
@@ -87,7 +95,7 @@ TABLE = (
     Check("memory", host.memory, BOTH, NODES, after=("GPUs", "model")),
     Check("saving", saving.findings, BOTH, NODES, after=("GPUs", "model")),
     Check("kernels", kernels.recurrent_layers, BOTH | DOCTOR, NODES, after=("cluster", "model")),
-    Check("CUDA", host.cuda, BOTH | DOCTOR, slow=True, here=True),
+    Check("CUDA", host.cuda, BOTH | DOCTOR, after=("keys", "GPU models"), slow=True, here=True),
     Check("home", home.findings, BOTH | DOCTOR, after=(), here=True),
     Check("writable", run_folder.writable, CHECK, FOLDER, after=("URLs",), here=True),
     Check("lock", run_folder.lock, CHECK, FOLDER, after=("URLs", "writable")),

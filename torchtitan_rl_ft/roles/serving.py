@@ -132,10 +132,8 @@ def main(resolved: Resolved) -> int:
         ev.emit(events, ev.Fault, cause=str(e), subject=NAME)
         print(f"torchtitan: error: serving: {e}", file=sys.stderr)
         # A new serving role would start the same engines the same way.
-        permanent = (
-            isinstance(e, SESSION_ERRORS)
-            or (isinstance(e, PoolFailed) and e.never_up)
-            or (isinstance(e, SidecarFailed) and e.permanent)
+        permanent = isinstance(e, SESSION_ERRORS) or (
+            isinstance(e, PoolFailed | SidecarFailed) and e.permanent
         )
         return ExitCode.CONFIG if permanent else ExitCode.FAILED
     finally:
@@ -347,8 +345,10 @@ async def _until_stopped(
     except (PoolFailed, WeightServersFailed) as e:
         # A restarted role would have new budgets, and the job would never end.
         never_up = isinstance(e, PoolFailed) and e.never_up
-        if (owner := ownership.record.owner) is not None and not never_up:
-            fatal.declare(RunFolder(owner.run_folder), ExitCode.FAILED, f"serving: {e}")
+        permanent = isinstance(e, PoolFailed) and e.permanent
+        if (owner := ownership.record.owner) is not None and not permanent:
+            cause = f"{fatal.NOT_NOW * never_up}serving: {e}"
+            fatal.declare(RunFolder(owner.run_folder), ExitCode.FAILED, cause)
         raise
 
 

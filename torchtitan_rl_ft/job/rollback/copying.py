@@ -108,7 +108,7 @@ def copy_into(
         copy = copy.with_choice(mirror.KEY, "", "the mirror belongs to the original")
     with files.atomic_folder(new.path) as partial:
         run, wanted = job.run_folder, files_to_copy(job, target, copy.get(homes.CHECKPOINTS))
-        for file in step_files(job, sealed=0):  # a mirror has neither these nor the inputs
+        for file in step_files(job, sealed=0):
             if file.kind == "responses" and file.step <= target.step:
                 wanted[file.path.relative_to(run.path)] = file.path
         if target.base.path and is_downloaded(Path(target.base.path)):

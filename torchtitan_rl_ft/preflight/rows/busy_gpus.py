@@ -19,9 +19,6 @@ from torchtitan_rl_ft.preflight.start import Start
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.session_folder import SessionUnreadable
 
-IGNORED_BYTES = 1 << 30
-"""A desktop or an idle CUDA context takes less."""
-
 BUSY_SHARE = 0.1
 """A GPU with more in use is named even if the job fits beside it."""
 
@@ -54,7 +51,7 @@ def findings(start: Start) -> Iterator[Finding]:
 
 
 def _on_host(start: Start) -> Iterator[Finding]:
-    uses = [use for use in _use_by_others(start) if use.used_bytes >= IGNORED_BYTES]
+    uses = [use for use in _use_by_others(start) if use.used_bytes >= gpus.IDLE_BYTES]
     if not uses:
         return
     smallest = start.job
@@ -117,7 +114,7 @@ def _on_nodes(start: Start) -> Iterator[Finding]:
 
 
 def _is_busy(use: GpuUse) -> bool:
-    return use.used_bytes >= max(IGNORED_BYTES, BUSY_SHARE * (use.gpu.memory_bytes or 0))
+    return use.used_bytes >= max(gpus.IDLE_BYTES, BUSY_SHARE * (use.gpu.memory_bytes or 0))
 
 
 def _describe(use: GpuUse) -> str:
