@@ -1,7 +1,9 @@
 """An engine restarts with the memory setting that its error calls for."""
 
 import asyncio
+import json
 import signal
+from types import SimpleNamespace
 
 import pytest
 from engine_commands import prepared
@@ -10,6 +12,7 @@ from serving_pool import open_pool
 
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.sections import RolloutSection
+from torchtitan_rl_ft.engines import out_of_memory
 from torchtitan_rl_ft.engines.launch import SGLangCommands
 from torchtitan_rl_ft.engines.out_of_memory import Fraction, Shortage, StaticFraction, shortage_in
 from torchtitan_rl_ft.engines.pool import PoolFailed
@@ -29,6 +32,15 @@ LINES = {
     "--mem-fraction-static=0.5. Raise --mem-fraction-static above 0.812 (minimum": Shortage(
         TOO_LOW.error, True, 0.812
     ),
+    "Failed to CUDA calloc async 10485760 bytes": Shortage("Failed to CUDA calloc"),
+    "[torch_memory_saver.cpp] cudaError error: 2 (out of memory)  file=csrc/core.cpp": Shortage(
+        "cudaError error: 2 (out of memory)"
+    ),
+    "[torch_memory_saver.cpp] CUresult error: 2 (out of memory)  file=csrc/utils.h": Shortage(
+        "CUresult error: 2 (out of memory)"
+    ),
+    "[torch_memory_saver.cpp] cuMemCreate CUDA_ERROR_OUT_OF_MEMORY (may not be an issue": None,
+    "[torch_memory_saver.cpp] CUresult error: 1 (invalid argument)": None,
     "KV pool holds 9 tokens. Lower --context-length, raise --mem-fraction-static, or": None,
     "ValueError: Not enough host memory available.": None,
     "RuntimeError: CUDA error: an illegal memory access was encountered": None,
@@ -51,6 +63,8 @@ def test_an_error_that_the_engine_has_survived_is_not_the_cause_of_its_end(tmp_p
     assert found(batch, error) == found(fatal, next(iter(LINES)), f"[DP1] {batch}") == TOO_HIGH
     assert found(error, batch) is None and found(error, fatal, "KeyError: 3") is None
     assert found("[W] CUDA out of memory while tuning, so this kernel is skipped") is None
+    exits = "[torch_memory_saver.cpp] CUresult error: 2 (out of memory)"
+    assert found(exits, fatal, "RuntimeError: Connection closed by peer")
 
 
 def search(path, start, low, high, floor=0.01):
@@ -113,6 +127,62 @@ def test_all_engines_and_a_resume_take_a_change_until_the_user_sets_another_valu
     resumed = prepared(commands("0.5"))
     assert fraction(resumed) == "0.45" and "0.45 instead of 0.5" in resumed.warning
     assert fraction(afresh := prepared(commands("0.6"))) == "0.6" and not afresh.warning
+
+
+def test_a_later_start_tries_the_configured_fraction(tmp_path):
+    model, folder = tiny_model(tmp_path / "model"), RunFolder(tmp_path / "run")
+    rollout = RolloutSection(engines=2, engine_args=["--mem-fraction-static", "0.5"])
+    commands = SGLangCommands(rollout, model, folder, on_cpu=True)
+
+    def start(slot):
+        command = prepared(commands, slot)
+        return option(command.nodes[0], ["--mem-fraction-static"]), command.warning
+
+    assert start(0) == start(1) == ("0.5", "")
+    for slot in (0, 1):
+        assert commands.adapt(slot, TOO_HIGH, 0)[0]
+    for slot in (0, 1):  # these are the remedy
+        assert start(slot) == ("0.45", "")
+        commands.started(slot)
+    commands = SGLangCommands(rollout, model, folder, on_cpu=True)
+    fraction, warning = start(0)
+    assert fraction == "0.5" and "0.5 again" in warning and start(1) == ("0.5", "")
+    assert commands.adapt(0, TOO_HIGH, 99)[0] and commands.adapt(1, TOO_HIGH, 0)[0]
+    assert start(0) == start(1) == ("0.45", "")
+
+
+@pytest.mark.parametrize("at_work", [False, True])
+@pytest.mark.parametrize("stopped_s", [0, 86_400])
+def test_a_lasting_shortage_costs_engines_under_two_percent(
+    tmp_path, monkeypatch, stopped_s, at_work
+):
+    """A start takes 100 s, and each session works for 600 s."""
+    now, changes = SimpleNamespace(s=1.0), MemoryChanges(RunFolder(tmp_path), Fraction, "")
+    monkeypatch.setattr(out_of_memory, "time", SimpleNamespace(time=lambda: now.s))
+    monkeypatch.setattr("os.fsync", lambda fd: None)
+    failures, sessions = 0, 300
+    for _ in range(sessions):
+        fraction = StaticFraction(changes, 0.9, 0.01)
+        fraction.recall()
+        fraction.try_configured()
+        now.s += 100
+        if fraction.value == 0.9:
+            assert fraction.adapt(0.9, Shortage("", at_work=at_work), 0, 100)[0]
+            failures, now.s = failures + 1, now.s + 100
+        assert fraction.value == 0.81
+        fraction.started(0.81)
+        now.s += 600 + stopped_s
+    assert failures > 3 and 100 * failures < 0.02 * 700 * sessions
+
+
+def test_a_record_of_one_field_is_used_and_then_tried(tmp_path):
+    changes = MemoryChanges(RunFolder(tmp_path), Fraction, "")
+    changes.write("engines", Fraction(0.7))
+    next(tmp_path.glob("memory/*.json")).write_text(json.dumps({"mem_fraction_static": 0.7}))
+    fraction = StaticFraction(changes, 0.9, 0.01)
+    assert fraction.recall() and not fraction.try_configured() and fraction.value == 0.7
+    fraction.started(0.7)
+    assert fraction.try_configured() and fraction.value == 0.9
 
 
 async def test_slow_crashes_end_the_pool_only_if_no_new_step_lies_between_them(tmp_path):

@@ -85,6 +85,9 @@ class FakeCommands:
     def adapt(self, slot, shortage, tries):
         return tries < 2, "a fake has two other settings"
 
+    def started(self, slot):
+        pass
+
     def fingerprint(self, slot: int) -> str:
         return fingerprint(self._command(slot))
 

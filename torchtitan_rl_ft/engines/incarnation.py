@@ -190,6 +190,7 @@ class Incarnation:
         await self._poll(self._has_started)
         await engine.process.observe()
         engine.up.set()
+        self._shared.commands.started(engine.slot)
         await self._record()
         start_s = round(clock.real() - began, 3)
         self._slot.ready(engine.client.url, adopted=adopted, start_s=start_s)

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from torchtitan_rl_ft.config.derived.frozen_models import frozen_folder
 from torchtitan_rl_ft.config.derived.groups import (
@@ -30,6 +30,7 @@ from torchtitan_rl_ft.engines.groups import SlotPlan, slot_plan
 from torchtitan_rl_ft.engines.out_of_memory import LOWEST, Fraction, Shortage, StaticFraction
 from torchtitan_rl_ft.host.gpus import expects_gpus
 from torchtitan_rl_ft.host.ports import HOST
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.models.size import read_dimensions
 from torchtitan_rl_ft.planning.engine_buffers import SCORED_TOKENS
 from torchtitan_rl_ft.planning.engine_options import (
@@ -86,6 +87,10 @@ class EngineCommands(Protocol):
         whether its next start differs, and how or why not."""
         ...
 
+    def started(self, slot: int) -> None:
+        """The slot's engine is up, so its settings work."""
+        ...
+
     def fingerprint(self, slot: int) -> str: ...
 
     def match(self, running: Mapping[int, str]) -> None:
@@ -108,6 +113,12 @@ class EngineCommands(Protocol):
         ...
 
 
+class _Start(NamedTuple):
+    search: StaticFraction
+    fraction: float
+    began_s: float
+
+
 class SGLangCommands:
     """SGLang servers that listen at the address of their first place."""
 
@@ -127,7 +138,8 @@ class SGLangCommands:
         self.on_cpu, self._load = on_cpu, load
         self._forked = forked and on_cpu and not rollout.engine_python
         self._fractions: dict[tuple[str, int], StaticFraction] = {}  # by group and size of GPU
-        self._started: dict[int, tuple[StaticFraction, float]] = {}  # by slot
+        self._started: dict[int, _Start] = {}  # by slot
+        self._short: set[int] = set()  # slots that ran out of memory, and have not started since
         # One proof serves all engines, so they keep SHA-256 if any of them may be a stock SGLang.
         own = not (rollout.engine_python or rollout.external_urls)
         self._hash = gpu_hash if not on_cpu else gpu_hash_on_cpu if own else cpu_hash
@@ -183,7 +195,9 @@ class SGLangCommands:
         if (fraction := self._fractions.get(key := (plan.group.name, gpu_bytes))) is None:
             fraction = self._fractions[key] = self._fraction(plan.group, gpu_bytes)
             warning = fraction.recall()
-        self._started[slot] = fraction, fraction.value
+        if slot not in self._short:
+            warning = fraction.try_configured() or warning
+        self._started[slot] = _Start(fraction, fraction.value, clock.now())
         if fraction.value != fraction.configured:  # after the user's, so that it wins
             shared.append(f"{STATIC_FRACTION}={fraction.value}")
         if len(hosts) > 1:
@@ -210,10 +224,15 @@ class SGLangCommands:
         )
 
     def adapt(self, slot: int, shortage: Shortage, tries: int) -> tuple[bool, str]:
-        if slot not in self._started:
+        self._short.add(slot)
+        if (start := self._started.get(slot)) is None:
             return True, "restarting it, because an earlier serving role chose its settings"
-        fraction, failed = self._started[slot]
-        return fraction.adapt(failed, shortage, tries)
+        return start.search.adapt(start.fraction, shortage, tries, clock.now() - start.began_s)
+
+    def started(self, slot: int) -> None:
+        self._short.discard(slot)
+        if (start := self._started.get(slot)) is not None:
+            start.search.started(start.fraction)
 
     def _fraction(self, group: EngineGroup, gpu_bytes: int) -> StaticFraction:
         model, fixed = self.model_path(group), self._fixed(group)

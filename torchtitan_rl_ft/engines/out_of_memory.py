@@ -2,28 +2,34 @@
 
 That fraction of a GPU holds the weights and the KV cache, and the rest is for activations. So a
 failed allocation calls for a lower one, and SGLang's "Not enough memory" for a higher one.
+The cause may pass, so a later start tries the configured fraction again.
 """
 
 from __future__ import annotations
 
 import contextlib
 import re
+import time
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from torchtitan_rl_ft.host.log_tail import tail
 from torchtitan_rl_ft.host.memory import FAILED_ALLOCATION
 from torchtitan_rl_ft.planning.engine_options import STATIC_FRACTION
-from torchtitan_rl_ft.planning.memory_changes import MemoryChanges
+from torchtitan_rl_ft.planning.memory_changes import PAYBACK, MemoryChanges, hold_s, lost_since
 
 FACTORS = (0.9, 0.85, 0.8, 0.75)
 """What each change within one step leaves of the part that was too large."""
 
 LOWEST, HIGHEST, SMALLEST_CHANGE = 0.01, 0.98, 0.002
 
+MAX_SKIPS = 64
+"""Each failed try doubles the number of starts that make none, up to this."""
+
 _TAIL_BYTES = 256 * 1024  # other ranks and the server go on logging after the error
 _NO_CACHE = r"Error: (Not enough (GPU )?memory|.*([Ii]ncrease|Raise) --mem-fraction-static)"
+_SAVER_EXITS = r"\[torch_memory_saver\.cpp\] \w+ error: .*"  # without a traceback
 
 
 @dataclass(frozen=True)
@@ -49,9 +55,10 @@ def shortage_in(logs: Iterable[Path]) -> Shortage | None:
 
 def _last_errors(log: Path) -> list[str]:
     """Those that ended a worker, or else those since the last batch, as of a failed update."""
-    earlier, _, fatal = tail(log, _TAIL_BYTES).partition("hit an exception")
+    whole = tail(log, _TAIL_BYTES)
+    earlier, _, fatal = whole.partition("hit an exception")
     text = fatal or re.split("Prefill batch|Decode batch", earlier)[-1]
-    return [
+    return re.findall(_SAVER_EXITS, whole) + [
         line
         for line in text.splitlines()
         if re.search("Error: |Exception: |[Ff]ail(ed to|ure)", line)
@@ -60,7 +67,17 @@ def _last_errors(log: Path) -> list[str]:
 
 @dataclass(frozen=True)
 class Fraction:
+    """The record in `memory/`. Those of release 0.4.0 have only the first field. Times are on the
+    wall clock."""
+
     mem_fraction_static: float
+    works: bool = False  # an engine has started since the last failure
+    before: float = 0.0  # during a try of the configured fraction: what to go back to
+    failed_tries: int = 0  # in a row
+    lost_since_s: float = 0.0  # from a failed try until an engine has started
+    cost_s: float = 0.0  # of the last failed try
+    next_try_s: float = 0.0
+    skips: int = 0  # the starts that must pass as well, since a job may have stopped meanwhile
 
 
 class StaticFraction:
@@ -70,28 +87,62 @@ class StaticFraction:
         """Below `floor`, the cache cannot hold the longest sample, which SGLang would cut short."""
         self.configured = self.value = self._recalled = configured
         self._changes, self._floor = changes, floor
+        self._record = Fraction(configured)
         self._too_low, self._too_high = 0.0, 1.0
         self._first_at_work = 0.0  # the fraction of the first engine that ran out at work
 
     def recall(self) -> str:
         """Take over the run's earlier change, and return a warning if there is one."""
-        self.value = min((f.mem_fraction_static for f in self._changes.read()), default=self.value)
-        self._recalled = self.value
+        self._record = next(iter(self._changes.read()), self._record)
+        self.value = self._recalled = self._record.mem_fraction_static
         if self.value == self.configured:
             return ""
         return (
             f"engines use {STATIC_FRACTION}={self.value} instead of {self.configured}, because "
-            f"they ran out of memory earlier in this run; remove {self._changes.folder} to undo it"
+            "they ran out of memory earlier in this run; a later start tries that value again"
         )
 
-    def adapt(self, failed: float, shortage: Shortage, tries: int) -> tuple[bool, str]:
-        """Like `EngineCommands.adapt`, for an engine that ran with the fraction `failed`. Another
-        engine may have changed it since."""
+    def try_configured(self) -> str:
+        """Call it for a start that no lack of memory has caused. Returns a warning if that start
+        and the later ones go back to the configured fraction."""
+        record = self._record
+        if self.value == self.configured or not record.works:
+            return ""
+        if record.skips or time.time() < record.next_try_s:
+            self._store(replace(record, skips=max(0, record.skips - 1)))
+            return ""
+        before, self.value = self.value, self.configured
+        self._too_low, self._too_high, self._first_at_work = 0.0, 1.0, 0.0
+        self._store(replace(record, mem_fraction_static=self.value, before=before))
+        return (
+            f"memory may be back: engines start with {STATIC_FRACTION}={self.value} again, instead "
+            f"of the {before} that a lack of memory earlier in this run called for"
+        )
+
+    def started(self, fraction: float) -> None:
+        """An engine is up with `fraction`."""
+        record, now_s = self._record, time.time()
+        if fraction != self.value or self.value == self.configured or record.works:
+            return
+        if record.lost_since_s:
+            cost_s = lost_since(record.lost_since_s, now_s)
+            next_try_s = now_s + hold_s(cost_s, record.failed_tries)
+            record = replace(record, lost_since_s=0.0, cost_s=cost_s, next_try_s=next_try_s)
+        self._store(replace(record, mem_fraction_static=self.value, works=True))
+
+    def adapt(
+        self, failed: float, shortage: Shortage, tries: int, lived_s: float = 0.0
+    ) -> tuple[bool, str]:
+        """Like `EngineCommands.adapt`, for an engine that ran with the fraction `failed` for
+        `lived_s`. Another engine may have changed it since."""
+        went_back = self._end_try(shortage, lived_s) and failed != self.value
         if shortage.at_work and not self._first_at_work:
             self._first_at_work = failed
-        changed = tries < len(FACTORS) and (failed != self.value or self._change(shortage, tries))
-        with contextlib.suppress(OSError):  # a resume then repeats the search
-            self._changes.write("engines", Fraction(self.value if changed else self._recalled))
+        changed = went_back or (
+            tries < len(FACTORS) and (failed != self.value or self._change(shortage, tries))
+        )
+        kept = self.value if changed else self._recalled
+        self._store(replace(self._record, mem_fraction_static=kept, works=False))
         if changed:
             return True, f"restarting it with {STATIC_FRACTION}={self.value} instead of {failed}"
         if self._first_at_work:  # the cause may be one prompt, which must not cost the cache
@@ -100,6 +151,30 @@ class StaticFraction:
             f"no {STATIC_FRACTION} is left to try after {failed}; free the GPU of other processes, "
             "or raise --tp-size or lower --max-running-requests in rollout.engine_args"
         )
+
+    def _end_try(self, shortage: Shortage, lived_s: float) -> bool:
+        """Returns whether the engines go back to the fraction that they had before a try."""
+        record, self._record = self._record, replace(self._record, before=0.0)
+        if not record.before or shortage.of_cache != (record.before > self.value):
+            return False
+        lasted = shortage.at_work and lived_s > PAYBACK * record.cost_s
+        failed_tries = 1 if lasted else record.failed_tries + 1
+        self._record = replace(
+            self._record,
+            failed_tries=failed_tries,
+            lost_since_s=time.time() - (0.0 if shortage.at_work else lived_s),
+            skips=min(2 ** (failed_tries - 1), MAX_SKIPS),
+        )
+        self._too_low, self._too_high = (
+            (self.value, 1.0) if shortage.of_cache else (0.0, self.value)
+        )
+        self.value = record.before
+        return True
+
+    def _store(self, record: Fraction) -> None:
+        self._record = record
+        with contextlib.suppress(OSError):  # a resume then repeats the search
+            self._changes.write("engines", record)
 
     def _change(self, shortage: Shortage, tries: int) -> bool:
         if shortage.of_cache:

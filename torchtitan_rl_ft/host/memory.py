@@ -16,6 +16,8 @@ HELD_MEMORY_ENV = "TORCHTITAN_RL_FT_HELD_MEMORY"
 FAILED_ALLOCATION = (
     r"(?i)(CUDA|HIP)\b.{0,16}out of memory|CU[A-Z]+_STATUS_ALLOC_FAILED|CUDA_ERROR_OUT_OF_MEMORY"
     r"|DefaultCPUAllocator: can't allocate memory"
+    r"|Failed to CUDA [cm]alloc"  # NCCL
+    r"|(cudaError|CUresult) error: 2 \(out of memory\)"  # torch_memory_saver
 )
 """Matches the errors of PyTorch and of the libraries below it."""
 

@@ -1,4 +1,5 @@
-"""The settings that a run has changed for lack of memory, in `memory/` of its folder."""
+"""The settings that a run has changed for lack of memory, in `memory/` of its folder, and how
+long it keeps them."""
 
 from __future__ import annotations
 
@@ -16,7 +17,23 @@ from torchtitan_rl_ft.storage.pause import patiently
 
 FOLDER = "memory"
 
+PAYBACK = 100
+"""After a failed try, a job works this many times as long as that has cost, before the next."""
+
+MAX_DOUBLINGS = 3
+LONGEST_LOSS_S = 1800.0
+
 T = TypeVar("T")
+
+
+def hold_s(cost_s: float, failed_tries: int) -> float:
+    """The time until the next try of an earlier setting. It doubles with each failure in a row."""
+    return PAYBACK * cost_s * 2 ** min(max(failed_tries - 1, 0), MAX_DOUBLINGS)
+
+
+def lost_since(then_s: float, now_s: float) -> float:
+    """Between two readings of the wall clock, the job may have stopped, or changed its host."""
+    return min(max(now_s - then_s, 0.0), LONGEST_LOSS_S)
 
 
 class MemoryChanges(Generic[T]):
