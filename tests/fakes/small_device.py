@@ -19,9 +19,9 @@ INNER_NORMS = ("ffn_norm", "post_attention_layernorm")  # in TorchTitan and in t
 
 
 def limit(run: Path, *rules: dict) -> None:
-    """From its `step` on, a rule fails rows of more than `tokens` tokens. Optional: `ranks` (such
-    as "0.1"), `forward` (not in the backward pass), `unless_checkpointed`, and another
-    `fault`: kill, hang or error."""
+    """From its `step` on, a rule fails rows of more than `tokens` tokens. Optional: `until` (its
+    last step), `ranks` (such as "0.1"), `forward` (not in the backward pass),
+    `unless_checkpointed`, and another `fault`: kill, hang or error."""
     write_atomic(run / FILE, json.dumps(rules).encode())
 
 
@@ -54,7 +54,8 @@ def _broken_rule(model, row) -> dict | None:
     rank = f"{os.environ.get('TORCHTITAN_RL_FT_REPLICA_ID')}.{os.environ['RANK']}"
     checkpointed = any(type(m).__name__.endswith("CheckpointWrapper") for m in model.modules())
     for rule in json.loads(read_if_exists(run / FILE) or "[]"):
-        applies = step >= rule["step"] and rank in rule.get("ranks", [rank])
+        applies = rule["step"] <= step <= rule.get("until", step)
+        applies = applies and rank in rule.get("ranks", [rank])
         spared = checkpointed and rule.get("unless_checkpointed")
         if applies and row.n_tokens > rule["tokens"] and not spared:
             return rule

@@ -15,6 +15,7 @@ KEYS = f"""
     --rollout.engines 1 --rl.eval_prompts 0 --checkpoint.interval 1000 --rl.entropy_coef 0.01
     --rl.loss_function {LOSS} --recovery.parked_retry_s 1 --recovery.auto_continue_train
 """.split()
+IMPATIENT = "--recovery.below_minimum_timeout_s", "4"  # with a sample that no longer fits
 LONE = "--fault_tolerance.replica_groups", "1"
 
 
@@ -35,13 +36,14 @@ def job(tmp_path):
 
 @pytest.mark.ci
 def test_a_colocated_group_tries_everything_and_its_resume_remembers(job):
-    keys = *KEYS, *LONE, "--rollout.placement", "colocated"
+    keys = *KEYS, *LONE, *IMPATIENT, "--rollout.placement", "colocated"
     rules = {"step": 2, "tokens": 20}, {"step": 3, "tokens": 0, "unless_checkpointed": True}
     limit(job.folder.path, *rules, {"step": 5, "tokens": 0})
     assert job.start(*keys).end(timeout_s=240) == ExitCode.FAILED, job.story()
     assert "raise fault_tolerance.ranks_per_group" in job.error_lines()[0]
     assert steps(job) == [1, 2, 3, 4] and job.newest_checkpoint() == 4
     console = job.out() + job.err()
+    assert "trying again in 1 s" in console
     assert "halving the micro-batch" in console and "turning on full activation" in console
 
     errors = len(warned(job, "out of GPU memory"))
@@ -86,7 +88,7 @@ def test_each_fault_that_returns_ends_a_group_of_two_ranks_with_the_cause(job):
     seconds = '["forward_backward=6", "first_forward_backward=6"]'
     limits = "--recovery.enable_ft_package", "--recovery.phase_timeouts", seconds
     for step, fault, more, cause in (
-        (2, None, in_process, "raise fault_tolerance.ranks_per_group"),
+        (2, None, in_process + IMPATIENT, "raise fault_tolerance.ranks_per_group"),
         (3, "error", in_process, "a bug in the model"),
         (5, "hang", limits, "hung: trainer-0 rank 1"),
     ):

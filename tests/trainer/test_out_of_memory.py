@@ -16,6 +16,7 @@ LORA = {"lora__rank": 4, "rl__kl_coef": 0.1}
 
 def new_run(path, *rules, groups=1, **keys):
     keys = {"optimizer__name": "SGD", "fault_tolerance__min_replica_size": groups, **keys}
+    keys["recovery__below_minimum_timeout_s"] = 4  # the wait for one sample
     run = TrainerRun(path, steps=STEPS, groups=groups, forked=True, rl__loss_function=LOSS, **keys)
     limit(path, *rules)
     return run
@@ -88,6 +89,20 @@ def test_groups_in_which_one_rank_runs_out_save_and_lose_no_step(tmp_path, undis
     run, restarts = train(tmp_path, *rules, groups=2, ranks=2)
     assert restarts >= 2 and run.events("checkpoint")[0]["step"] == 2
     assert_same_training(run, undisturbed)
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_group_waits_then_halves_and_grows_again(tmp_path, ranks):
+    keys = {"optimizer__name": "SGD", "rl__loss_function": LOSS}
+    with TrainerRun(tmp_path, steps=14, groups=1, ranks=ranks, forked=True, **keys) as run:
+        limit(tmp_path, {**HALVE, "until": 3, "ranks": [f"0.{ranks - 1}"]})
+        run.start_all()
+        restarts = until_all_end(run)
+    assert steps_of(run) == [*range(1, 15)] and bool(restarts) == (ranks > 1)
+    assert "trying again" in warned(run, "ran out of GPU memory")[0] and warned(run, "halving")
+    assert warned(run, "configured size again") and not warned(run, "going back")
+    passes = [row["perf/rank_micro_batches"] for row in run.metrics()]
+    assert passes[-1] <= max(passes[:2]) < max(passes[2:7])
 
 
 def test_a_group_with_checkpointing_heals_from_one_without(tmp_path):

@@ -48,7 +48,8 @@ from torchtitan_rl_ft.supervisor import fatal
 from torchtitan_rl_ft.trainer import rl_trainer
 from torchtitan_rl_ft.trainer.checkpoint.random_state import seed_all
 from torchtitan_rl_ft.trainer.errors import JobFailed, PassTooLarge
-from torchtitan_rl_ft.trainer.memory.savings import MemorySaver, Savings
+from torchtitan_rl_ft.trainer.memory.history import History
+from torchtitan_rl_ft.trainer.memory.savings import MemorySaver
 from torchtitan_rl_ft.trainer.model import trained_parameters
 from torchtitan_rl_ft.trainer.process import addresses, heartbeat, preemption
 from torchtitan_rl_ft.trainer.titan import dist_utils
@@ -508,7 +509,8 @@ def forked_a_standby_takes_over_the_id_the_savings_and_the_signals_at_its_promot
     def promote():
         wait_for(lambda: run.folder.role("standby-0"), "the standby", 30, interval_s=0.01)
         waiting = "exit-signal" in threads(), list(run.heap)
-        MemorySaver(rl_trainer.Resolved.read(run.folder.path), list)._store(Savings(40))
+        saver = MemorySaver(rl_trainer.Resolved.read(run.folder.path), list)
+        saver._store(History(40, group="trainer-0"))
         client = addresses.role_client(run.folder, "standby-0")
         client.post("/v1/promote", {"replica_id": 3, "attempt": 2}, deadline_s=30)
         return waiting

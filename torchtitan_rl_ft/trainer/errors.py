@@ -71,8 +71,9 @@ class SecondOpinionNeeded(Exception):
 
 
 class PassTooLarge(MemoryError):
-    """A pass ran out of memory. If the run has `adapted`, the next one needs less. That takes a
-    new process, unless the caller `can_repeat` all passes since its gradients were empty."""
+    """A pass ran out of memory. If the run has `adapted`, the next one needs less or comes later.
+    That takes a new process, unless the caller `can_repeat` all passes since its gradients were
+    empty."""
 
     def __init__(self, cause: str, adapted: bool = False, can_repeat: bool = False) -> None:
         super().__init__(cause)
@@ -80,7 +81,7 @@ class PassTooLarge(MemoryError):
 
 
 def until_it_fits(passes: Callable[[], T], reseed: Callable[[], None] = lambda: None) -> T:
-    """Run `passes`, which begin without gradients, again after each halving of the micro-batch."""
+    """Run `passes`, which begin without gradients, again after each wait or change of size."""
     while True:
         try:
             return passes()

@@ -50,7 +50,7 @@ from torchtitan_rl_ft.trainer.colocation.device_turns import first_turn
 from torchtitan_rl_ft.trainer.context_parallel.layout import GroupLayout, with_split_rows
 from torchtitan_rl_ft.trainer.diagnostics import flight_record
 from torchtitan_rl_ft.trainer.diagnostics.step_profiles import StepProfiles
-from torchtitan_rl_ft.trainer.errors import RunStopped
+from torchtitan_rl_ft.trainer.errors import RunStopped, until_it_fits
 from torchtitan_rl_ft.trainer.frozen_tower import FrozenTower
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.replicated import frozen_parameters
@@ -269,17 +269,22 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             compiling.prepare_for_gpus(deterministic=config.debug.deterministic)
         random_state = RandomState(self.link.rank, self.device)
         before = random_state.state_dict()
-        with (
-            # The dummy tokens are equal, so they would all go to the experts of one rank.
-            balanced_routing(self._models(), self.device, compiled=config.compile.enable),
-            contextlib.nullcontext() if self.batcher.fixed else compiling.any_length(),
-            long_work(self.link, compiling.finished_stages),
-        ):
+
+        def passes() -> None:
             for row in warm_up_rows(self.batcher, config.training.seq_len if compiles else None):
                 phase.enter("warm_up")
                 if config.rl.updates_per_batch > 1:
                     self.logprobs(row)
                 self.run_row(row, self.loss_fn).item()
+
+        with (
+            # The dummy tokens are equal, so they would all go to the experts of one rank.
+            balanced_routing(self._models(), self.device, compiled=config.compile.enable),
+            contextlib.nullcontext() if self.batcher.fixed else compiling.any_length(),
+            long_work(self.link, compiling.finished_stages),
+            contextlib.suppress(preemption.Preempted),  # during a wait; the loop will notice it
+        ):
+            until_it_fits(passes)
         phase.enter("starting")
         random_state.load_state_dict(before)
         self.discard()
@@ -353,7 +358,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
                 stopped = self._run_loop()
                 assert stopped is not None  # @record returns None after SystemExit(0)
         except Exception as e:
-            self.loop.saver.after_error(e)
+            self.loop.saver.after_error(e, self._memory.outside_pass(e))
             raise
         finally:
             self.loop.phases.heartbeat.stop()
@@ -496,6 +501,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         """Log a committed step, and add its throughput and peak memory to `metrics`."""
         self._copy_counters()
         metrics |= self._throughput.end_step(self.step, metrics)
+        self._memory.committed(self.step, self.batcher, self.link)
 
     def load_initial(self) -> None:
         """Load the weights of step 0. All groups read the same file."""

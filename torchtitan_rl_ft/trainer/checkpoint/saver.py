@@ -64,11 +64,11 @@ class Saver:
             self.state_check.compare_for_exit()
             self.checkpointer.save_for_exit(self._step)
 
-    def after_error(self, error: Exception) -> None:
+    def after_error(self, error: Exception, instead: PassTooLarge | None = None) -> None:
         """Save the last commit if `error` has left it intact. If any rank has met PassTooLarge
-        or ImageLost, all raise that."""
+        or ImageLost, or has one to raise `instead` of a lack of memory, all raise that."""
         if lacks_memory(error) or isinstance(error, ImageLost) or alarm.has_sounded():
-            self._after_alarm(error)
+            self._after_alarm(error, instead)
         elif leaves_state_intact(error):
             self._leave_quorum()
             self._save_without_ledger()
@@ -92,13 +92,14 @@ class Saver:
             wait_s = self.config.batch_wait_timeout_s
             save_after_failure(self.checkpointer, self.coordinator, self.group.replica_id, wait_s)
 
-    def _after_alarm(self, error: Exception) -> None:
+    def _after_alarm(self, error: Exception, instead: PassTooLarge | None) -> None:
         """The same batch may end all groups, so none can count on a heal."""
         link = self.ledger.link
         errors = [error if isinstance(error, (PassTooLarge, ImageLost)) else None]
         intact = self.ledger.phases.phase not in PHASES_THAT_OVERWRITE
         if self.group.config.semi_sync_method and lacks_memory(error) and not errors[0]:
             intact = False  # putting the window's base back takes memory too
+        errors = [errors[0] or instead]
         try:
             self._leave_quorum()
             alarm.reconnect(link)

@@ -15,7 +15,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.host.memory import FAILED_ALLOCATION
 from torchtitan_rl_ft.models.size import read_dimensions
 from torchtitan_rl_ft.planning.fit import trainer_remedy
-from torchtitan_rl_ft.run_folder import REPLICA_ENV
+from torchtitan_rl_ft.run_folder import REPLICA_ENV, STANDBY_ENV
 from torchtitan_rl_ft.trainer.process import identity
 
 
@@ -30,8 +30,13 @@ def remedy(job: Resolved, *, adapted: bool = False) -> str:
     return trainer_remedy(job, read_dimensions(model_folder(job)), adapted=adapted)
 
 
-def rank_name() -> str:
-    return identity.rank_name(_replica_id())
+def ran_out(error: BaseException) -> str:
+    on_host = isinstance(error, MemoryError) or "DefaultCPUAllocator" in str(error)
+    return f"{identity.rank_name(_replica_id())} ran out of {'host' if on_host else 'GPU'} memory"
+
+
+def group_name() -> str:
+    return os.environ.get(STANDBY_ENV, "").partition(":")[0] or f"trainer-{_replica_id()}"
 
 
 def warn(job: Resolved, cause: str, *, shared: bool = False) -> None:
@@ -45,9 +50,10 @@ def advising(job: Resolved) -> Generator[None]:
     """For an error outside of a pass: put the advice below the traceback, and on the console."""
     try:
         yield
-    except torch.OutOfMemoryError as e:
-        e.add_note(advice := f"{rank_name()} ran out of GPU memory: {remedy(job)}")
-        warn(job, advice)
+    except RuntimeError as e:
+        if lacks_memory(e):
+            e.add_note(advice := f"{ran_out(e)}: {remedy(job)}")
+            warn(job, advice)
         raise
 
 

@@ -1,32 +1,51 @@
-"""Makes a rank's passes smaller after one has run out of memory.
+"""Makes a rank's passes smaller after one has run out of memory, and larger when it is back.
 
-    the row had several samples     halve the micro-batch; a group of one rank repeats the pass
+    a larger size was being tried   go back to the size before
+    this size has fitted before     wait, and try it again: briefly, or for longer with one sample
+    the row had several samples     halve the micro-batch
     it had one                      turn on full activation checkpointing, in a new process
     that was on                     nothing is left
 
-Neither change alters the gradient, beyond the order of its sums. So groups need not agree on them:
-a running group keeps its own, and a new one takes over those of all others.
+A group of one rank repeats its passes. In a larger one the others wait in a collective, so it
+restarts, and its successor does the waiting. history.py says when a change is undone.
+
+No change alters the gradient, beyond the order of its sums. So groups need not agree on them: each
+keeps its own, and a new one takes over those of all others.
 """
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import gc
 import logging
 import os
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+import time
+from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, TypeVar
 
 import torch
 
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.liveness import clock, pulse
 from torchtitan_rl_ft.planning.memory_changes import MemoryChanges
+from torchtitan_rl_ft.run_folder import is_supervised
 from torchtitan_rl_ft.trainer.errors import PassTooLarge
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
 from torchtitan_rl_ft.trainer.memory import advice, alarm
+from torchtitan_rl_ft.trainer.memory.history import (
+    LONGEST_WAIT_S,
+    PATIENCE_S,
+    History,
+    Savings,
+    by_group,
+    inherited,
+    newest,
+)
+from torchtitan_rl_ft.trainer.process import heartbeat, preemption
 from torchtitan_rl_ft.trainer.titan import FullAC
 
 logger = logging.getLogger(__name__)
@@ -45,22 +64,8 @@ KEYS = (
 )
 """A run forgets its savings when one of these changes, or its parallelism, or its devices."""
 
-
-@dataclass(frozen=True)
-class Savings:
-    micro_batch_tokens: int = 0  # 0: as configured
-    full_checkpointing: bool = False
-
-    @classmethod
-    def of_all(cls, each: Iterable[Savings]) -> Savings:
-        each = list(each)
-        tokens = min(filter(None, (s.micro_batch_tokens for s in each)), default=0)
-        return cls(tokens, any(s.full_checkpointing for s in each))
-
-    def __str__(self) -> str:
-        size = f"micro-batches of at most {self.micro_batch_tokens} tokens (or one sample)"
-        parts = [size] if self.micro_batch_tokens else []
-        return " and ".join(parts + ["full activation checkpointing"] * self.full_checkpointing)
+POLL_S = 0.25
+STANDBY = "standby"
 
 
 class MemorySaver:
@@ -68,71 +73,223 @@ class MemorySaver:
         """`abandon_pass` drops all that an unfinished pass has left in the model and the loss."""
         self._job, self._abandon_pass = job, abandon_pass
         conditions = _device(), job.values["parallelism"], [job.get(key) for key in KEYS]
-        self._changes = MemoryChanges(job.run_folder, Savings, conditions)
+        self._changes = MemoryChanges(job.run_folder, History, conditions)
+        self._may_restart = is_supervised() and job.get("recovery.role_max_restarts") > 0
+        self._patience_s = min(PATIENCE_S, job.get("recovery.below_minimum_timeout_s"))
         self._checkpoints = False  # the model is built with full activation checkpointing
+        self._step = self._commits = 0
+        self._longest = self._fitted = 0  # of the rows that have passed; until the last commit
+        self._committed_s = clock.now()
+        self._passes_began_s: float | None = None  # since the last commit
+        self.history = self._recall()
 
     def applied_to(self, config: Any) -> Any:
         """The trainer's config from which to build the model."""
-        if Savings.of_all(self._changes.read()).full_checkpointing:
+        if self.history.full_checkpointing and not (self.history.may_try and self._may_restart):
             config = dataclasses.replace(config, activation_checkpoint=FullAC.Config())
         self._checkpoints = isinstance(config.activation_checkpoint, FullAC.Config)
         return config
 
     def catch_up(self, batcher: MicroBatcher, link: GroupLink) -> None:
-        """Take over the run's savings. Collective. Raises PassTooLarge if the model was built
-        before the run turned on checkpointing, as that of a standby may be."""
-        savings = Savings.of_all(link.gather(Savings.of_all(self._changes.read())))
-        batcher.limit = savings.micro_batch_tokens
-        cause = f"trainers use {savings}, because they ran out of memory earlier in this run"
-        if savings.full_checkpointing and not link.all_agree(self._checkpoints):
-            self._store(savings)  # this rank's device may be of another kind
+        """Take over the group's savings, and finish its wait. Collective. Raises PassTooLarge if
+        the model was built before the run turned on checkpointing, as that of a standby may be."""
+        if self.history.group != advice.group_name() and self.history.serial:  # a promotion
+            self._store(History(group=self.history.group, serial=self.history.serial))
+        records, built = zip(*link.gather((self._recall(), self._checkpoints)), strict=True)
+        history = self.history = newest(records)
+        why = "because they ran out of memory earlier in this run"
+        if history.full_checkpointing and history.may_try and self._may_restart and not any(built):
+            history = history.trying(Savings(history.micro_batch_tokens))
+            self.history = link.ask(lambda: self._store(history))
+            if link.is_leader:
+                advice.warn(self._job, "full activation checkpointing is turned off again")
+        if (history.full_checkpointing or any(built)) and not all(built):
+            self._store(history)  # this rank's device may be of another kind
             link.gather(None)
-            raise PassTooLarge(cause, adapted=True)
-        if savings != Savings() and link.is_leader:
-            advice.warn(
-                self._job, f"{cause}; remove {self._changes.folder} to undo it", shared=True
-            )
+            raise PassTooLarge(f"trainers use {history.savings}, {why}", adapted=True)
+        batcher.limit = history.micro_batch_tokens
+        if history.savings != Savings() and link.is_leader:
+            cause = f"trainers use {history.savings}, {why}; {self._how_it_ends()}"
+            advice.warn(self._job, cause, shared=True)
+        if (shortage := history.shortage) is not None:
+            with contextlib.suppress(preemption.Preempted):  # the loop will notice it
+                _wait(link.broadcast(min(shortage.next_try_s - time.time(), LONGEST_WAIT_S)))
+        self._committed_s, self._passes_began_s = clock.now(), None
 
     def run(self, row: MicroBatch, batcher: MicroBatcher, compute: Callable[[], T]) -> T:
-        """Run a pass over `row`. Raises PassTooLarge, after dropping all gradients."""
+        """Run a pass over `row`. Raises PassTooLarge, after dropping all gradients, and Preempted
+        during a wait."""
+        tokens = row.n_tokens or row.input_BS.shape[1]
+        if self._passes_began_s is None:
+            self._passes_began_s = clock.now()
         try:
-            return compute()
+            result = compute()
         except (RuntimeError, MemoryError) as e:
             if not advice.lacks_memory(e):
                 raise
-            logger.exception("a micro-batch of %d tokens does not fit", row.n_tokens)
-            on_host = isinstance(e, MemoryError) or "DefaultCPUAllocator" in str(e)
+            logger.exception("a micro-batch of %d tokens does not fit", tokens)
+            what = advice.ran_out(e)
+        else:
+            self._longest = max(self._longest, tokens)
+            return result
         # Outside the handler, whose traceback holds the activations.
         self._abandon_pass()
         gc.collect()
-        error = self._adapt(row, batcher, "host" if on_host else "GPU")
+        error = self._adapt(what, row, tokens, batcher)
+        batcher.limit = self.history.micro_batch_tokens
         if alarm.sound():
             advice.warn(self._job, str(error))
+        if error.can_repeat and (shortage := self.history.shortage) is not None:
+            _wait(min(shortage.next_try_s - time.time(), LONGEST_WAIT_S))
         raise error
 
-    def _adapt(self, row: MicroBatch, batcher: MicroBatcher, memory: str) -> PassTooLarge:
-        what = f"{advice.rank_name()} ran out of {memory} memory"
-        tokens = row.n_tokens or row.input_BS.shape[1]
-        if half := batcher.half_of(row):
-            batcher.limit = self._store(Savings(half)).micro_batch_tokens
-            change = (
-                f"with {len(row.samples)} samples of {tokens} tokens in all: halving the "
-                f"micro-batch to at most {batcher.limit} tokens, below training.local_batch_size"
-            )
-            return PassTooLarge(f"{what} {change}", adapted=True, can_repeat=alarm.is_alone())
-        what += f" with one sample of {tokens} tokens"
-        if not self._checkpoints:
-            self._store(Savings(full_checkpointing=True))
-            change = "turning on full activation checkpointing (activation_checkpoint.mode)"
-            return PassTooLarge(f"{what}: {change}", adapted=True)
-        remedy = advice.remedy(self._job, adapted=True)
-        remedy += "; or lower data.max_image_pixels in a new run" * bool(row.images)
-        return PassTooLarge(f"{what} and full activation checkpointing: {remedy}")
+    def outside_pass(self, error: Exception) -> PassTooLarge | None:
+        """If `error` is a lack of memory that may pass, as in an update, return the error with
+        which to end instead. A restart for that is not charged to the budget."""
+        is_ours = isinstance(error, PassTooLarge)
+        if is_ours or not (advice.lacks_memory(error) and self._may_restart):
+            return None
+        earlier, history = self.history, self._failed(restarts=True)
+        wait_s = history.next_wait_s(self._patience_s, restarts=True)
+        if earlier.before is not None:
+            change = self._going_back()
+        elif wait_s and history.fitted_tokens and (earlier.shortage or not earlier.recent):
+            history, change = history.waiting(wait_s), _waiting(wait_s)
+        else:
+            change = ""
+        with contextlib.suppress(OSError):  # it must not keep the group from saving
+            self._store(history)
+            if change:
+                advice.warn(self._job, cause := f"{advice.ran_out(error)} outside a pass: {change}")
+                return PassTooLarge(cause, adapted=True)
+        return None
 
-    def _store(self, more: Savings) -> Savings:
-        savings = Savings.of_all([*self._changes.read(), more])
-        self._changes.write(advice.rank_name(), savings)
-        return savings
+    def committed(self, step: int, batcher: MicroBatcher, link: GroupLink) -> None:
+        """Count a step, and double the micro-batch if that is due. Collective."""
+        passed_s, self._committed_s = clock.now() - self._committed_s, clock.now()
+        self._step, self._commits, self._passes_began_s = step, self._commits + 1, None
+        self._fitted = self._longest
+        # A quiet group only notes what fits, and ever more rarely.
+        if not self.history.quiet or self._commits.bit_count() == 1:
+            self.history = link.ask(lambda: self._count(passed_s, batcher))
+            batcher.limit = self.history.micro_batch_tokens
+
+    def _count(self, passed_s: float, batcher: MicroBatcher) -> History:
+        history = self.history
+        history = replace(history, fitted_tokens=max(history.fitted_tokens, self._fitted))
+        with contextlib.suppress(OSError):  # a step has been committed, which must be reported
+            if not history.quiet:
+                others = self._others() if history.shortage else []
+                groups = 1 + sum(not other.quiet for other in others)
+                history = history.committed(self._step, time.time(), passed_s, groups)
+            if grows := bool(history.micro_batch_tokens and history.may_try and self._may_retry):
+                tokens = 2 * history.micro_batch_tokens
+                tokens *= tokens < batcher.rows * batcher.seq_len
+                history = history.trying(Savings(tokens, history.full_checkpointing))
+            if history != self.history:
+                history = self._store(history)
+            if grows:
+                advice.warn(self._job, _growing(history))
+        return history
+
+    def _adapt(
+        self, what: str, row: MicroBatch, tokens: int, batcher: MicroBatcher
+    ) -> PassTooLarge:
+        earlier, alone, half = self.history, alarm.is_alone(), batcher.half_of(row)
+        what += f" with {len(row.samples)} samples" if half else " with one sample"
+        what += f" of {tokens} tokens" + " in all" * bool(half)
+        history = self._failed(restarts=not alone)
+        fitted, is_last = history.has_fitted(tokens), not half and self._checkpoints
+        # Waiting again and again would cost more than a change, unless that needs a restart.
+        returns = earlier.recent and not earlier.shortage and (half or not alone)
+        waits = self._may_retry and ((fitted and not returns) or (is_last and (fitted or alone)))
+        patience_s = self._patience_s if fitted and not half else 0.0
+        if earlier.before is not None:
+            change = self._going_back()
+        elif waits and (wait_s := history.next_wait_s(patience_s, restarts=not alone)):
+            history, change = history.waiting(wait_s), _waiting(wait_s)
+        elif half:
+            history = history.using(Savings.of_all([history, Savings(half)]))
+            if not (fitted or alone):  # a try costs a restart, and nothing speaks for it
+                history = history.backing_off()
+            change = (
+                f"halving the micro-batch to at most {history.micro_batch_tokens} tokens, below "
+                "training.local_batch_size"
+            )
+        elif not is_last:
+            history = replace(history, full_checkpointing=True)
+            change = "turning on full activation checkpointing (activation_checkpoint.mode)"
+        else:
+            self._store(history)
+            remedy = advice.remedy(self._job, adapted=True)
+            remedy += "; or lower data.max_image_pixels in a new run" * bool(row.images)
+            return PassTooLarge(f"{what} and full activation checkpointing: {remedy}")
+        if rebuilds := history.full_checkpointing and not self._checkpoints:
+            history = history.failed(self._step + 1, time.time(), 0.0, restarts=True)
+        self._store(history)
+        return PassTooLarge(f"{what}: {change}", adapted=True, can_repeat=alone and not rebuilds)
+
+    def _failed(self, *, restarts: bool) -> History:
+        """A group that has just joined learns from the others what has fitted."""
+        history, began_s = self.history, self._passes_began_s
+        lost_s = 0.0 if began_s is None else clock.now() - began_s
+        with contextlib.suppress(OSError):
+            known = [other.fitted_tokens for other in (history, *self._others())]
+            history = replace(history, fitted_tokens=max(self._fitted, *known))
+        return history.failed(self._step + 1, time.time(), lost_s, restarts=restarts)
+
+    @property
+    def _may_retry(self) -> bool:
+        """Whether the job goes on after another failed pass."""
+        return alarm.is_alone() or self._may_restart
+
+    def _going_back(self) -> str:
+        return f"going back to {self.history.before}, and waiting longer before the next try"
+
+    def _how_it_ends(self) -> str:
+        if not (self._may_restart if self.history.full_checkpointing else self._may_retry):
+            return f"remove {self._changes.folder} to undo it"
+        later = ", checkpointing only when a group starts" * self.history.full_checkpointing
+        return f"they undo it after clean steps{later}"
+
+    def _recall(self) -> History:
+        """A standby may replace any group, so it takes over the savings of all."""
+        group, groups = advice.group_name(), by_group(self._changes.read())
+        own = groups.get(group)
+        history = inherited(group, (h for n, h in groups.items() if not n.startswith(STANDBY)))
+        if own is not None and group.startswith(STANDBY):
+            return own.using(Savings.of_all([own, history]))
+        return own or history
+
+    def _others(self) -> list[History]:
+        return [h for h in by_group(self._changes.read()).values() if h.group != self.history.group]
+
+    def _store(self, history: History) -> History:
+        self.history = replace(history, serial=history.serial + 1)
+        self._changes.write(f"{history.group}.{os.environ.get('RANK', '0')}", self.history)
+        return self.history
+
+
+def _waiting(seconds: float) -> str:
+    return f"another process may hold it, so trying again in {seconds:.0f} s"
+
+
+def _growing(history: History) -> str:
+    if tokens := history.micro_batch_tokens:
+        return f"memory may be back: doubling the micro-batch to at most {tokens} tokens"
+    stays = "; full activation checkpointing stays until this group's next start"
+    return "micro-batches have their configured size again" + stays * history.full_checkpointing
+
+
+def _wait(seconds: float) -> None:
+    """The hang detector sees progress, and other groups wait for a group that is at work. Raises
+    Preempted."""
+    end_s = clock.real() + seconds
+    with pulse.waiting():
+        while (left_s := end_s - clock.real()) > 0:
+            preemption.raise_if_noticed()
+            heartbeat.report_progress()
+            time.sleep(min(left_s, POLL_S))
 
 
 def _device() -> str:
