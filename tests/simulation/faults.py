@@ -27,6 +27,7 @@ class Faults:
         self.late = False  # a planned fault struck in the calm steps
         self.wrong_in = {}  # by step, the one process that may compute it wrongly
         self.unreported = []  # the groups that have yet to report beside a wrong update
+        self.shortage_ends_s = None  # until the scenario's shortage begins
 
     def plan(self, kind, *, slot=None, step=None, at=None, times=1):
         """Strike when group `slot`, on its way to `step`, is at the point `at`. `kind` can also be
@@ -127,6 +128,27 @@ class Faults:
             seconds = self.lasts(self.rng.choice([3, 20, 120, 700]))
             self.world.timers.pauses.append((self.world.now, self.world.now + seconds))
 
+    # Memory ---------------------------------------------------------------------------------
+
+    def lacks_memory(self, process, tokens):
+        """For a pass over `tokens` tokens, or for an update if that is None."""
+        kind = "update out of memory" if tokens is None else "pass out of memory"
+        shortage = self.scenario.shortage
+        if shortage is None or process.slot >= shortage.groups:
+            return self.strikes(kind, process)
+        if shortage.in_update != (tokens is None) or (tokens or math.inf) <= shortage.room:
+            return False
+        if self.shortage_ends_s is None:
+            if process.step < shortage.step or self.calm:
+                return False
+            self.shortage_ends_s, self.delayed = self.world.now + shortage.seconds, True
+        if self.world.now >= self.shortage_ends_s:
+            return False
+        self.last_s, self.late = self.world.now, self.late or self.calm
+        self.lasts(self.shortage_ends_s - self.world.now if shortage.passes else 0)
+        self.world.emit("shortage", who=process.member.uuid, tokens=tokens)
+        return True
+
     # Parts that are wrong -------------------------------------------------------------------
 
     def _flippable(self, process):
@@ -157,7 +179,7 @@ class Faults:
             self.lasts(0)
 
     def after_update(self, process, weights):
-        if self.strikes("update out of memory", process):
+        if self.lacks_memory(process, None):
             weights += 1
             raise torch.OutOfMemoryError("CUDA out of memory")
         if self.scenario.groups == 1:

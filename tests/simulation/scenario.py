@@ -1,5 +1,6 @@
 """The job that a seed stands for, and the kinds of fault that it meets."""
 
+import math
 import random
 from dataclasses import dataclass, field
 
@@ -46,6 +47,25 @@ REWARDS = {
 """The scale of the advantages at each step. All of these jobs are healthy."""
 
 
+CALM_STEPS = 2
+STEPS_TO_GROW = 12
+
+
+@dataclass(frozen=True)
+class Shortage:
+    """From `step` on, another process takes the memory of the first `groups` for `seconds`."""
+
+    step: int
+    seconds: float
+    room: int = 0  # rows of this many tokens still fit
+    groups: int = 5
+    in_update: bool = False  # updates fail instead of passes
+
+    @property
+    def passes(self):
+        return self.seconds < math.inf
+
+
 @dataclass(kw_only=True)
 class Scenario:
     seed: int = 0
@@ -71,6 +91,9 @@ class Scenario:
     kinds: tuple = ()
     max_faults: int = 0
     quiet_steps: int = 0  # before the first fault
+    calm_steps: int = CALM_STEPS  # the last ones, which wait until all faults are over
+    shortage: Shortage | None = None
+    several_ranks: bool = False  # a group cannot repeat a pass that has run out of memory
 
     @classmethod
     def of(cls, seed):
@@ -106,6 +129,13 @@ class Scenario:
         )
         if "torn checkpoint" in job.kinds and job.save_interval == 2:
             job.save_interval = 1  # it needs an earlier checkpoint
+        job.several_ranks = rng.random() < 0.4
+        if job.rewards == "steady" and rng.random() < 0.12:
+            seconds, room = rng.choice([3, 3, 20, 70]), rng.choice([0, 0, 20])
+            job.shortage = Shortage(2, seconds, room, rng.randint(1, groups), rng.random() < 0.2)
+            job.kinds = tuple(kind for kind in job.kinds if not kind.endswith("out of memory"))
+            job.steps, job.calm_steps = job.steps + STEPS_TO_GROW, CALM_STEPS + STEPS_TO_GROW
+            job.save_interval = max(3, job.save_interval)  # for speed
         return job
 
     @property

@@ -33,7 +33,7 @@ def test_the_seeds_provoke_what_they_claim():
     seen = sum(map(survive, SEEDS), Counter())
     recoveries = "heal", "idle heal", "restore", "memory_snapshot", "supersede"
     answers = "wait", "drop", "stop", "transient_error", "persistent_error"
-    assert [what for what in (*CHANCES, *recoveries, *answers) if not seen[what]] == []
+    assert [what for what in (*CHANCES, "shortage", *recoveries, *answers) if not seen[what]] == []
     jobs = [Scenario.of(seed) for seed in SEEDS]
     assert {job.groups for job in jobs} == {1, 2, 3, 4, 5}
     assert {job.updates for job in jobs} == {1, 2, 3}

@@ -20,8 +20,8 @@ from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.trainer import builder
 from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager
 from torchtitan_rl_ft.trainer.colocation.device_turns import Turns
-from torchtitan_rl_ft.trainer.errors import PassTooLarge
 from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.memory.savings import MemorySaver
 from torchtitan_rl_ft.trainer.process import preemption
 from torchtitan_rl_ft.trainer.replica.group import replica_name
 from torchtitan_rl_ft.trainer.titan import AsyncMode
@@ -72,12 +72,13 @@ class TrainerProcess(Process):
         )
         model.connect(self.loop)
         try:
+            model.memory.catch_up(model.batcher, rank.link)
             builder.join(config, self.loop, rank, "secret")
             try:
                 self.end = self.loop.run(iter(()))
             except Exception as error:
                 self.end = error
-                self.loop.saver.after_error(error)
+                self.loop.saver.after_error(error, model.memory.outside_pass(error))
         except Exception as error:
             self.end = error
         if self.alive:
@@ -170,6 +171,8 @@ class Model(Bigram):
         self.process, self.world = process, process.world
         super().__init__(config, self.world.scenario.rate, **self.world.scenario.adamw)
         self.batcher.rows, self.seeded, self.inner_step = self.world.scenario.rows, False, None
+        self.memory = MemorySaver(self.world.job, self.abandon_pass)
+        self.memory.applied_to(config)
         # It travels with the optimizer's state, and tells the oracle which inner steps that holds.
         self.last_inner_step = torch.zeros(())
         optimizer = self.optimizers.optimizers[0]
@@ -204,17 +207,17 @@ class Model(Bigram):
         return loss
 
     def run_row(self, row, loss_fn):
+        return self.memory.run(row, self.batcher, lambda: self._run_row(row, loss_fn))
+
+    def _run_row(self, row, loss_fn):
         assert not self.process.offloaded, "a pass ran while the engines had the device"
         self.process.passes_in_silence += 1
         assert self.process.passes_in_silence == 1, "the hang detector saw no progress"
         self.process.work("pass", 1.0 if torch.is_grad_enabled() else 0.1)
         loss = super().run_row(row, loss_fn)
-        if self.world.faults.strikes("pass out of memory", self.process):
+        if self.world.faults.lacks_memory(self.process, row.n_tokens):
             self.process.passes_in_silence = 0
-            self.abandon_pass()
-            self.batcher.limit = self.batcher.half_of(row)
-            repeats = self.batcher.limit and self.world.rng.random() < 0.6
-            raise PassTooLarge("out of memory", adapted=True, can_repeat=bool(repeats))
+            raise torch.OutOfMemoryError("CUDA out of memory")
         return loss
 
     def load_initial(self):
@@ -230,6 +233,7 @@ class Model(Bigram):
             assert manager.batches == self.loop.state.batches_committed
             inner_steps += manager.round.last_inner_steps.values()
         self.world.oracle.commits[record.token] = record, inner_steps
+        self.memory.committed(record.step, self.batcher, GroupLink())
 
     def state_dict(self):
         return self.loop.learner.progress.state_dict()

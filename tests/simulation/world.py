@@ -1,6 +1,6 @@
 """A whole run in virtual time: a model of its supervisor, and what must hold at its end.
 
-Faults strike until the last two steps, which wait until all faults are over.
+Faults strike until the last steps, which wait until all faults are over.
 """
 
 import asyncio
@@ -31,13 +31,14 @@ from torchtitan_rl_ft.journal.client import LiveBeats
 from torchtitan_rl_ft.journal.exits import REQUEUE
 from torchtitan_rl_ft.liveness.error_record import Entry, ErrorRecord
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
+from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer import builder, errors
 from torchtitan_rl_ft.trainer.checkpoint import memory_snapshot
 from torchtitan_rl_ft.trainer.guards import state_check
+from torchtitan_rl_ft.trainer.memory import advice, alarm, savings
 from torchtitan_rl_ft.trainer.memory.advice import lacks_memory
 from torchtitan_rl_ft.trainer.process import preemption
 
-CALM_STEPS = 2
 DELAYS = [
     k for k in CHANCES if k.startswith(("kill", "freeze", "hang", "cut off", "storage", "pass"))
 ]
@@ -61,6 +62,16 @@ class World:
     def now(self):
         return self.timers.now
 
+    @property
+    def job(self):
+        """As much of the resolved job as `MemorySaver` reads."""
+        recovery = self.config.recovery
+        return SimpleNamespace(
+            run_folder=RunFolder(self.folder),
+            values={"parallelism": {}},
+            get=lambda key: getattr(recovery, key.removeprefix("recovery."), None),
+        )
+
     def run(self, outcome="done"):
         """Run it to this outcome. Raises AssertionError, or what the package should not raise."""
         recheck_s = max(0.5, self.scenario.pace_s / 12)  # fewer polls, for speed
@@ -77,6 +88,13 @@ class World:
             (state_check, "CHEAP_BYTES", 0 if self.scenario.large else 1 << 20),
             (memory_snapshot, "open_held_memory", lambda: os.dup(self.memory)),
             (memory_snapshot, "available_bytes", lambda: 1 << 50),
+            (savings, "is_supervised", lambda: True),
+            (alarm, "is_alone", lambda: not self.scenario.several_ranks),
+            (alarm, "_add", lambda amount: amount),
+            (alarm, "reconnect", lambda link: None),
+            (advice, "_replica_id", lambda: virtual_time.current().slot),
+            (advice, "remedy", lambda job, adapted: "it needs more GPUs"),
+            (advice, "warn", lambda job, cause, shared=False: self.emit("memory", cause=cause)),
         ]
         self.timers.set_exception_handler(self._fail)
         with (
@@ -133,7 +151,9 @@ class World:
 
     def _follow(self, ledger):
         self.outcome = self.outcome or (ledger.outcome and ledger.outcome.kind)
-        self.faults.calm |= ledger.journal.tip.step >= self.scenario.steps - CALM_STEPS
+        self.faults.calm |= (
+            ledger.journal.tip.step >= self.scenario.steps - self.scenario.calm_steps
+        )
         if ledger.exit_asked and self.outcome in (None, REQUEUE):
             for process in self.living():
                 self.after(self.rng.uniform(0, 0.2), setattr, process, "notice", "SIGTERM")
@@ -204,7 +224,7 @@ class World:
         if self.scenario.colocated and not all(p.offloaded for p in self.living()):
             return False
         settled = self.faults.calm and self.now > self.faults.over_s + 2 * self.scenario.pace_s
-        return step <= self.scenario.steps - (0 if settled else CALM_STEPS)
+        return step <= self.scenario.steps - (0 if settled else self.scenario.calm_steps)
 
     # What must hold -------------------------------------------------------------------------
 
@@ -255,7 +275,21 @@ class World:
         for key, value in self.oracle.state(record.token).metrics.items():
             assert line[key] == pytest.approx(value, rel=2e-3, abs=slack * (key == "loss")), key
 
+    def _check_shortage(self):
+        """One that passes ends no process but to wait or to shrink, and leaves nothing behind."""
+        ends = [p.end for p in self.processes if p.end is not None and lacks_memory(p.end)]
+        assert all(getattr(end, "adapted", False) for end in ends), f"it was given up: {ends}"
+        if not (self.scenario.several_ranks or self.scenario.shortage.in_update):
+            assert not ends, f"a group has restarted for a shortage: {ends}"
+        last = {p.slot: p.model for p in self.processes if p.passes}
+        for slot, model in last.items():
+            history = model.memory.history
+            assert not history.full_checkpointing, f"trainer-{slot} is left with checkpointing"
+            assert not model.batcher.limit, f"trainer-{slot} is left with {history}"
+
     def _check_end(self):
+        if self.scenario.shortage is not None and self.scenario.shortage.passes:
+            self._check_shortage()
         tip = self.rollout.journal.tip
         assert self.tip_saved or self.config.recovery.disable_last_saving, "the end is not saved"
         assert tip in self.exported or not self.scenario.exports, "the end is not exported"
