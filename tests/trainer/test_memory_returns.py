@@ -158,10 +158,11 @@ def test_a_preemption_ends_the_wait(group, monkeypatch):
 
 
 def test_records_without_a_history_hold_until_their_size_has_grown(group, tmp_path, monkeypatch):
-    (own,) = tmp_path.glob("memory/*.json")
+    (own,) = tmp_path.glob("memory/trainers/*.json")
+    own.unlink()
     for name, tokens in (("trainer-0.0", 400), ("trainer-5.1", 200)):
         record = {"micro_batch_tokens": tokens, "full_checkpointing": False}
-        own.with_name(own.name.replace("trainer-0.0", name)).write_text(json.dumps(record))
+        (tmp_path / "memory" / own.name.replace("trainer-0.0", name)).write_text(json.dumps(record))
     group.start()
     assert group.batcher.limit == 200 and group.said("earlier in this run")
     group.train(6)

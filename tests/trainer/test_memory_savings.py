@@ -68,5 +68,5 @@ def test_another_error_changes_nothing(saver):
 def test_a_damaged_record_is_left_out(saver, tmp_path):
     with pytest.raises(PassTooLarge, match="host memory"):
         fail(saver(), "DefaultCPUAllocator: can't allocate memory: you tried to allocate 9 bytes")
-    next(tmp_path.glob("memory/*.json")).write_text("{")
+    next(tmp_path.glob("memory/trainers/*.json")).write_text("{")
     assert limit_of(saver()) == 0

@@ -111,7 +111,7 @@ class StaticFraction:
         if record.skips or time.time() < record.next_try_s:
             self._store(replace(record, skips=max(0, record.skips - 1)))
             return ""
-        before, self.value = self.value, self.configured
+        before, self.value, self._recalled = self.value, self.configured, self.configured
         self._too_low, self._too_high, self._first_at_work = 0.0, 1.0, 0.0
         self._store(replace(record, mem_fraction_static=self.value, before=before))
         return (
@@ -122,7 +122,7 @@ class StaticFraction:
     def started(self, fraction: float) -> None:
         """An engine is up with `fraction`."""
         record, now_s = self._record, time.time()
-        if fraction != self.value or self.value == self.configured or record.works:
+        if fraction != self.value or record.works or record == Fraction(self.configured):
             return
         if record.lost_since_s:
             cost_s = lost_since(record.lost_since_s, now_s)

@@ -40,8 +40,8 @@ class MemoryChanges(Generic[T]):
     """The records that were made under equal `conditions`: the devices, and the user's settings.
     Each writer has its own file, so none needs a lock. Methods raise OSError."""
 
-    def __init__(self, run: RunFolder, kind: type[T], conditions: object) -> None:
-        self.folder, self._kind = run.path / FOLDER, kind
+    def __init__(self, run: RunFolder, kind: type[T], conditions: object, part: str = "") -> None:
+        self.folder, self._kind = run.path / FOLDER / part, kind
         text = json.dumps(conditions, sort_keys=True, default=str)
         self._suffix = f".{hashlib.sha256(text.encode()).hexdigest()[:12]}.json"
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from benchmarks.common.live.driver import SUPERVISOR, Job
 from benchmarks.soak.combinations.plan import RECOVERED_AT, STRUCK_AFTER, Combination
-from benchmarks.soak.watch import Watch
+from benchmarks.soak.watch import HANG_S, Watch
 
 import small_device
 import stretching
@@ -23,6 +23,7 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.events.processes import Processes
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.trainer.memory.history import PATIENCE_S
 
 ALL_STEPS = 1000
 FOREVER_S = 1e6
@@ -63,7 +64,8 @@ class Course:
     def _start(self, *more: str) -> None:
         self._allow(0)
         self._job.start(*self._keys, *more)
-        self._watch, self._processes = Watch(self._job), Processes()
+        waits_s = PATIENCE_S * self._combination.has("out of memory")
+        self._watch, self._processes = Watch(self._job, HANG_S + waits_s), Processes()
         self._events = JsonlTail(self._job.folder.events, parse=ev.decode_line)
 
     def _train(self, step: int) -> None:

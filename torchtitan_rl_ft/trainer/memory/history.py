@@ -63,7 +63,7 @@ class Shortage:
 
 @dataclass(frozen=True)
 class History(Savings):
-    """The record in `memory/`. Those of release 0.4.0 have only the fields of `Savings`."""
+    """The record in `memory/trainers/`. Release 0.4.0 kept only `Savings`, in `memory/`."""
 
     group: str = ""
     serial: int = 0  # the highest among the files of a group's ranks counts
@@ -171,8 +171,7 @@ def newest(records: Iterable[History]) -> History:
 
 
 def by_group(records: list[History]) -> dict[str, History]:
-    """Records without a group count only until a group has taken them over."""
-    names = {r.group for r in records if r.group} or {r.group for r in records}
+    names = {r.group for r in records}
     return {name: newest(r for r in records if r.group == name) for name in names}
 
 

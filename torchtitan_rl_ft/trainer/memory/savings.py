@@ -73,7 +73,8 @@ class MemorySaver:
         """`abandon_pass` drops all that an unfinished pass has left in the model and the loss."""
         self._job, self._abandon_pass = job, abandon_pass
         conditions = _device(), job.values["parallelism"], [job.get(key) for key in KEYS]
-        self._changes = MemoryChanges(job.run_folder, History, conditions)
+        self._changes = MemoryChanges(job.run_folder, History, conditions, "trainers")
+        self._released = MemoryChanges(job.run_folder, History, conditions)  # by 0.4.0
         self._may_restart = is_supervised() and job.get("recovery.role_max_restarts") > 0
         self._patience_s = min(PATIENCE_S, job.get("recovery.below_minimum_timeout_s"))
         self._checkpoints = False  # the model is built with full activation checkpointing
@@ -248,13 +249,13 @@ class MemorySaver:
 
     def _how_it_ends(self) -> str:
         if not (self._may_restart if self.history.full_checkpointing else self._may_retry):
-            return f"remove {self._changes.folder} to undo it"
+            return f"remove {self._changes.folder.parent} to undo it"
         later = ", checkpointing only when a group starts" * self.history.full_checkpointing
         return f"they undo it after clean steps{later}"
 
     def _recall(self) -> History:
         """A standby may replace any group, so it takes over the savings of all."""
-        group, groups = advice.group_name(), by_group(self._changes.read())
+        group, groups = advice.group_name(), by_group(self._changes.read() or self._released.read())
         own = groups.get(group)
         history = inherited(group, (h for n, h in groups.items() if not n.startswith(STANDBY)))
         if own is not None and group.startswith(STANDBY):
