@@ -10,6 +10,7 @@ import torch
 
 from simulation.rollout_process import SAMPLES
 from simulation.scenario import CHANCES
+from torchtitan_rl_ft.trainer.memory.history import LONGEST_WAIT_S
 
 PROCESS_FAULTS = ("kill", "kill all", "freeze", "hang", "cut off", "leave")
 JOB_FAULTS = ("kill rollout", "kill lighthouse", "kill serving", "storage pause", "preemption")
@@ -145,7 +146,8 @@ class Faults:
         if self.world.now >= self.shortage_ends_s:
             return False
         self.last_s, self.late = self.world.now, self.late or self.calm
-        self.lasts(self.shortage_ends_s - self.world.now if shortage.passes else 0)
+        back_s = self.shortage_ends_s + LONGEST_WAIT_S + self.world.restart_s[1]
+        self.lasts(back_s - self.world.now if shortage.passes else 0)
         self.world.emit("shortage", who=process.member.uuid, tokens=tokens)
         return True
 

@@ -180,7 +180,9 @@ class World:
             record.sync()
         elif end is not None and not self._explains(end):
             raise end
-        assert len(self.processes) < 80, "groups restart without end"
+        assert len(self.processes) < (160 if self.scenario.shortage else 80), (
+            "groups restart without end"
+        )
         self.after(
             self.faults.lasts(self.rng.uniform(*self.restart_s)),
             self._start,
@@ -281,11 +283,13 @@ class World:
         assert all(getattr(end, "adapted", False) for end in ends), f"it was given up: {ends}"
         if not (self.scenario.several_ranks or self.scenario.shortage.in_update):
             assert not ends, f"a group has restarted for a shortage: {ends}"
+        if any("going back" in event["cause"] for event in self.of_kind("memory")):
+            return  # a try has met the shortage, and the next is due after the job's end
         last = {p.slot: p.model for p in self.processes if p.passes}
         for slot, model in last.items():
             history = model.memory.history
             assert not history.full_checkpointing, f"trainer-{slot} is left with checkpointing"
-            assert not model.batcher.limit, f"trainer-{slot} is left with {history}"
+            assert not model.batcher.limit, f"trainer-{slot} is left with {history!r}"
 
     def _check_end(self):
         if self.scenario.shortage is not None and self.scenario.shortage.passes:

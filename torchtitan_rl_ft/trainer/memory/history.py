@@ -58,7 +58,7 @@ class Shortage:
     cost_s: float
     waits: int = 0
     restarts: bool = False  # the time until the commit is lost too
-    backs_off: bool = False  # the next try must wait until this cost is paid back
+    ends_try: bool = False  # the next try must wait until this cost is paid back
 
 
 @dataclass(frozen=True)
@@ -108,7 +108,7 @@ class History(Savings):
     def failed(self, step: int, now_s: float, lost_s: float, *, restarts: bool) -> History:
         """After a failure that has cost `lost_s` of passes. It ends a try."""
         if (old := self.shortage) is None:
-            shortage = Shortage(step, now_s, now_s, lost_s, backs_off=self.before is not None)
+            shortage = Shortage(step, now_s, now_s, lost_s, ends_try=self.before is not None)
         else:
             cost_s = old.cost_s + lost_since(old.next_try_s, now_s)
             shortage = replace(old, next_try_s=now_s, cost_s=cost_s)
@@ -138,10 +138,6 @@ class History(Savings):
         later = replace(old, next_try_s=old.next_try_s + seconds, cost_s=old.cost_s + seconds)
         return replace(self, shortage=replace(later, waits=old.waits + 1))
 
-    def backing_off(self) -> History:
-        assert self.shortage is not None
-        return replace(self, shortage=replace(self.shortage, backs_off=True))
-
     def committed(self, step: int, now_s: float, passed_s: float, groups: int) -> History:
         """After a step of `passed_s`. `groups` lack memory, and each one's tries delay them all."""
         if (shortage := self.shortage) is None:
@@ -153,7 +149,7 @@ class History(Savings):
         cost_s = shortage.cost_s + shortage.restarts * lost_since(shortage.next_try_s, now_s)
         if step < shortage.step:  # it repeats the steps after its checkpoint
             return replace(self, shortage=replace(shortage, next_try_s=now_s, cost_s=cost_s))
-        held_s = hold_s(groups * cost_s, self.failed_tries) if shortage.backs_off else 0.0
+        held_s = hold_s(groups * cost_s, self.failed_tries) if shortage.ends_try else 0.0
         return replace(
             self,
             shortage=None,

@@ -211,8 +211,6 @@ class MemorySaver:
             history, change = history.waiting(wait_s), _waiting(wait_s)
         elif half:
             history = history.using(Savings.of_all([history, Savings(half)]))
-            if not (fitted or alone):  # a try costs a restart, and nothing speaks for it
-                history = history.backing_off()
             change = (
                 f"halving the micro-batch to at most {history.micro_batch_tokens} tokens, below "
                 "training.local_batch_size"
