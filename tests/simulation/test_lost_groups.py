@@ -180,7 +180,9 @@ def test_a_group_that_lacks_memory_saves_its_last_commit(mode, error):
     world = run((fail, 0, 3, "pass done"), groups=1, snapshots=False, save_interval=9, **mode)
     intact = "semi_sync" not in mode or isinstance(error, PassTooLarge)
     assert fields(world, "checkpoint", "step") == [2] * intact + [5]
-    assert world.processes[0].end is error and world.processes[0].group.model.left_s
+    end = world.processes[0].end
+    assert end is error if isinstance(error, PassTooLarge) else "outside a pass" in str(end)
+    assert end.adapted and world.processes[0].group.model.left_s
 
 
 def test_a_half_applied_update_is_not_saved():

@@ -102,9 +102,12 @@ class TrainerProcess(Process):
             self.sleep(0)
 
     def work(self, point, share=1.0):
+        self.spend(point, share)
+        self.at(f"{point} done")
+
+    def spend(self, point, share):
         self.at(point)
         self.sleep(share * self.world.scenario.pace_s * self.world.rng.uniform(0.7, 1.3))
-        self.at(f"{point} done")
 
     def _write_export(self, order):
         self.work("export", 2.0)
@@ -207,13 +210,15 @@ class Model(Bigram):
         return loss
 
     def run_row(self, row, loss_fn):
-        return self.memory.run(row, self.batcher, lambda: self._run_row(row, loss_fn))
-
-    def _run_row(self, row, loss_fn):
         assert not self.process.offloaded, "a pass ran while the engines had the device"
         self.process.passes_in_silence += 1
         assert self.process.passes_in_silence == 1, "the hang detector saw no progress"
-        self.process.work("pass", 1.0 if torch.is_grad_enabled() else 0.1)
+        loss = self.memory.run(row, self.batcher, lambda: self._run_row(row, loss_fn))
+        self.process.at("pass done")
+        return loss
+
+    def _run_row(self, row, loss_fn):
+        self.process.spend("pass", 1.0 if torch.is_grad_enabled() else 0.1)
         loss = super().run_row(row, loss_fn)
         if self.world.faults.lacks_memory(self.process, row.n_tokens):
             self.process.passes_in_silence = 0
