@@ -78,7 +78,7 @@ class RecoverySection:
     """Seconds that the job waits while it has fewer groups than fault_tolerance.min_replica_size,
     fewer engines than rollout.min_engines, or lacks a required role, because the others ran out of
     restarts or nodes. Then it saves and exits. It does not wait for a part that starts, but keeps
-    failing at one step."""
+    failing at one step. It also limits a trainer's wait for GPU memory."""
 
     storage_timeout_s: NonNegativeFloat = 1800.0
     """Seconds that the job pauses while its storage fails or is full. Then it exits with code 75,

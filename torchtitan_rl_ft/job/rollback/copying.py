@@ -44,7 +44,7 @@ def files_to_copy(
     paths = [
         *(run.resolved_config, run.path / run_date.FILE, run.path / series.FILE),
         run.path / settings.MARK,
-        *(run.path / error_record.FILE, *glob(run.path, f"{memory_changes.FOLDER}/*.json")),
+        *(run.path / error_record.FILE, *glob(run.path, f"{memory_changes.FOLDER}/**/*.json")),
         *(run.model, converted_folder(job), metadata_folder(job)),
         *(run.journal / name for name in (FILE_NAME, f"{FILE_NAME}-wal", "resume.json")),
         *target.batch_files,
