@@ -10,13 +10,16 @@ import torch
 
 from simulation.rollout_process import SAMPLES
 from simulation.scenario import CHANCES
+from torchtitan_rl_ft.config.sections import RolloutSection
+from torchtitan_rl_ft.host.process import EXIT_WAIT_S
 from torchtitan_rl_ft.trainer.memory.history import LONGEST_WAIT_S
 
-PROCESS_FAULTS = ("kill", "kill all", "freeze", "hang", "cut off", "leave")
+PROCESS_FAULTS = ("kill", "kill all", "kill that never ends", "freeze", "hang", "cut off", "leave")
 JOB_FAULTS = ("kill rollout", "kill lighthouse", "kill serving", "storage pause", "preemption")
 SMALL = ("lost request", "lost reply", "late heartbeat")
 DELICATE = ("heal", "load", "save", "publish", "update", "compare", "committed", "corrupt")
 DELICATE += ("export",)
+GIVE_UP_S = EXIT_WAIT_S + RolloutSection().cleanup_timeout
 
 
 class Faults:
@@ -91,6 +94,11 @@ class Faults:
     def kill_all(self, _):
         for process in self.world.living():
             process.kill()
+
+    def kill_that_never_ends(self, process):
+        """It keeps its sockets and locks for good, and its device until the supervisor gives up."""
+        process.stuck_until_s = self.world.now + self.lasts(GIVE_UP_S)
+        process.kill()
 
     def freeze(self, process):
         process.freeze(self.lasts(self.rng.uniform(1, 40)))

@@ -11,6 +11,7 @@ CHANCES = {
     # At any request or piece of work of a group:
     "kill": 0.008,
     "kill all": 0.002,
+    "kill that never ends": 0.004,
     "freeze": 0.004,
     "hang": 0.003,
     "cut off": 0.005,

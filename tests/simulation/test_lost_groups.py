@@ -18,6 +18,19 @@ def kill_for(seconds):
     return strike
 
 
+@pytest.mark.parametrize("mode", MODES, ids=str)
+@pytest.mark.parametrize("point", ["pass", "sum"])
+def test_nobody_waits_for_a_process_that_never_ends(mode, point):
+    world = run(("kill that never ends", 1, 2, point), groups=3, **mode)
+    assert not world.seen["sum timed out"] and not world.rewinds
+    assert fields(world, "commit", "participants")[1] == 2 and len(world.processes) == 4
+
+
+def test_a_process_that_never_ends_keeps_no_step_from_being_saved():
+    world = run(("kill that never ends", None, 4, "save"), groups=2)
+    assert 3 in fields(world, "checkpoint", "step")
+
+
 def test_survivors_keep_their_gradients_and_divide_the_lost_share():
     world = run((kill_for(30), 2, 2, "pass"), groups=3)
     own, other = (computed(first_of(world, slot), 2) for slot in (0, 1))

@@ -36,6 +36,7 @@ class TrainerProcess(Process):
         self.member = Member(slot, f"{slot}-{pid}", pid, 0.0, "host")
         self.loop = self.group = self.checkpointer = self.end = None
         self.notice, self.point, self.stopped_s, self.cut_off_s = "", "start", 0.0, 0.0
+        self.stuck_until_s = 0.0  # set if it never ends: when its role moves to other devices
         self.trail, self.passes = [], []  # its points, and the samples that it has computed
         self.faulty = self.flipped = self.inherited = self.stays_wrong = self.offloaded = False
 
@@ -130,6 +131,8 @@ class TrainerProcess(Process):
             return
         self.stopped_s = self.world.now if self.running else self.stopped_s
         super().kill()
+        if self.stuck_until_s:
+            return self.world.ended(self)
         if self.checkpointer is not None:
             self.checkpointer.write_lock.release()
         if self.group and self.group.model and (self.end or not self.world.scenario.remote):

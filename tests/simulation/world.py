@@ -108,6 +108,9 @@ class World:
             finally:
                 self.timers.run_until_complete(self._end_job())
                 self.timers.close()
+                for process in self.processes:
+                    if process.stuck_until_s and process.checkpointer is not None:
+                        process.checkpointer.write_lock.release()
                 os.close(self.memory)
         return self
 
@@ -183,12 +186,8 @@ class World:
         assert len(self.processes) < (160 if self.scenario.shortage else 80), (
             "groups restart without end"
         )
-        self.after(
-            self.faults.lasts(self.rng.uniform(*self.restart_s)),
-            self._start,
-            process.slot,
-            self.jobs,
-        )
+        down_s = max(0.0, process.stuck_until_s - self.now) + self.rng.uniform(*self.restart_s)
+        self.after(self.faults.lasts(down_s), self._start, process.slot, self.jobs)
 
     def _explains(self, end):
         if isinstance(end, errors.HealFailed | RoleUnreachable):
@@ -223,7 +222,8 @@ class World:
             return False
         if step - 1 - self.served.version.step > self.scenario.ahead:
             return False
-        if self.scenario.colocated and not all(p.offloaded for p in self.living()):
+        holders = (p for p in self.processes if p.alive or self.now < p.stuck_until_s)
+        if self.scenario.colocated and not all(p.offloaded for p in holders):
             return False
         settled = self.faults.calm and self.now > self.faults.over_s + 2 * self.scenario.pace_s
         return step <= self.scenario.steps - (0 if settled else self.scenario.calm_steps)
