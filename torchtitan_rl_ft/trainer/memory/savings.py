@@ -173,6 +173,7 @@ class MemorySaver:
         # A quiet group only notes what fits, and ever more rarely.
         if not self.history.quiet or self._commits.bit_count() == 1:
             self.history = link.ask(lambda: self._count(passed_s, batcher))
+        if self.history.before is not None:  # a try
             batcher.limit = self.history.micro_batch_tokens
 
     def _count(self, passed_s: float, batcher: MicroBatcher) -> History:
