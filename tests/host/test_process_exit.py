@@ -97,6 +97,14 @@ def test_nobody_waits_for_a_rank_that_cannot_be_killed(tmp_path, driver):
     assert held_claims(run) == []
 
 
+async def test_brief_waits_add_up(tmp_path, driver):
+    child = rank_in_driver(tmp_path, driver, "main")
+    child.send(signal.SIGKILL)
+    while child.returncode is None:
+        await wait_up_to(child.wait(), process.EXIT_WAIT_S / 10)
+    assert child.returncode == -signal.SIGKILL and child.id.alive()
+
+
 async def test_a_process_that_only_waits_has_not_ended(tmp_path, driver):
     child = rank_in_driver(tmp_path, driver, "main")
     child.send(signal.SIGSTOP)

@@ -26,6 +26,7 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import IO, NamedTuple, Protocol
 
+from torchtitan_rl_ft.concurrency.tasks import wait_up_to
 from torchtitan_rl_ft.host import held_start, open_files, parent_bound, syscalls
 from torchtitan_rl_ft.run_folder import TICKS_PER_S, ProcessId
 from torchtitan_rl_ft.storage.polling import is_gone, read_small
@@ -80,6 +81,7 @@ class Child:
         self.log = log
         self.id = ProcessId.of(popen.pid)
         self.started_mono_s = time.monotonic()
+        self._exiting_since_s = math.inf
         self._exiting_with: int | None = None
 
     @property
@@ -88,16 +90,23 @@ class Child:
 
     @property
     def returncode(self) -> int | None:
-        """The return code as `subprocess` reports it, or None until the process has ended."""
+        """The return code as `subprocess` reports it. None until the process is gone, or has been
+        seen exiting for `EXIT_WAIT_S`."""
         returncode = self._popen.poll()
+        if returncode is None and self._exiting_with is None:
+            exiting_with, now_s = _returncode(_stat(self.pid)), time.monotonic()
+            if exiting_with is not None:
+                self._exiting_since_s = min(self._exiting_since_s, now_s)
+            if now_s - self._exiting_since_s >= EXIT_WAIT_S:
+                self._exiting_with = exiting_with
         return returncode if self._exiting_with is None else self._exiting_with
 
     async def wait(self) -> int:
-        """Like `wait_exit`."""
-        if (returncode := self.returncode) is not None:
-            return returncode
-        await wait_exit(self.id)
-        return self._ended()
+        while (returncode := self.returncode) is None:
+            if not self.id.alive():
+                return self._popen.wait()
+            await wait_up_to(wait_exit(self.id), _EXIT_POLL_S)
+        return returncode
 
     def resume(self) -> None:
         """Let a process that was started `held` run its program."""
@@ -113,15 +122,9 @@ class Child:
     def end(self) -> int:
         """Kill the process, and block like `wait`. Returns its return code."""
         self.send(signal.SIGKILL)
-        deadline_s = time.monotonic() + EXIT_WAIT_S
-        while self.returncode is None and time.monotonic() < deadline_s:
+        while (returncode := self.returncode) is None:
             time.sleep(0.002)
-        return self._ended()
-
-    def _ended(self) -> int:
-        if self._exiting_with is None and self.id.alive():
-            self._exiting_with = _returncode(_stat(self.pid))
-        return self._popen.wait() if self._exiting_with is None else self._exiting_with
+        return returncode
 
 
 def bound_to_parent(command: Sequence[str]) -> list[str]:
