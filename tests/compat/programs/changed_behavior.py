@@ -50,6 +50,8 @@ CANNOT_BE_NOTICED = {
     "A mirror also keeps lasting": "It adds files to a store whose layout is not documented.",
 }
 NEEDS_OTHER_MACHINES = {
+    "The GPU recipes also save": "It takes a job on GPUs that lasts ten minutes.",
+    "A replica group that fails twice": "It takes a host with idle GPUs.",
     "`check` estimates generation by": "Only jobs on GPUs are planned by their step time.",
     "A transfer of weights is divided": "It takes a node with more than two network devices.",
     "For an engine with `--attn-dp-size`": "Only engines on GPUs get graphs and a fraction.",
@@ -63,6 +65,9 @@ NEEDS_OTHER_MACHINES = {
 }
 # A program could notice these on one CPU, but none is recorded.
 NOT_PINNED = {
+    "SIGHUP saves first": "The exit code stays, and tests/supervisor/test_hangups.py holds it.",
+    "A sample that no longer fits": "Only time and the order of sums change. The exit code stays.",
+    "An `XDG_STATE_HOME` that cannot": "No such job ran, and its exit code was a wrong result.",
     "A script is refused if": "Such a script got wrong rewards. tests/api has the refusals.",
     "A new run is refused if its data": "The model could see a mask. tests/data has the refusals.",
     "Unless it is set, `rollout.max": "It takes three engines and over 64 groups at a time.",
