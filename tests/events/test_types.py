@@ -22,7 +22,7 @@ PACKAGE = Path(torchtitan_rl_ft.__file__).parent
 
 OPTIONAL = {
     Kind.RUN: {"ranks", "standby_ranks", "exit_code"},
-    Kind.PARK: {"delay_s", "waits_for_node"},
+    Kind.PARK: {"delay_s", "waits_for_node", "blocked"},
     Kind.PROMOTE: {"standby", "replaces"},
     Kind.FAULT: {"limit_s", "parts", "verdict", "lost_s"},
     Kind.WARN: {"shared"},

@@ -1,11 +1,11 @@
-"""Groups of two ranks that are forks of the fork server, on a real job."""
+"""Groups of two ranks that are forks of the fork server, on a real job. Its volume has no links."""
 
 import os
 import signal
 
 import psutil
 import pytest
-from job_run import SUPERVISOR, Job
+from job_run import FAKES, SUPERVISOR, Job
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.liveness import phase_file
@@ -27,10 +27,13 @@ def kill_and_train_on(job: Job, victim: psutil.Process) -> None:
 def test_ranks_return_without_imports_and_end_with_the_supervisor(tmp_path):
     with Job(tmp_path / "run") as job:
         job.env["PYTHONPROFILEIMPORTTIME"] = "1"  # every import is in its process's log
+        job.env["LINKLESS"] = str(tmp_path)
+        job.import_from(FAKES / "linkless_site")
         job.start(
             *("--training.steps", "100000", "--rollout.retain_ttl", "0", "--rollout.engines", "1"),
             *("--fault_tolerance.replica_groups", "1", "--fault_tolerance.min_replica_size", "1"),
             *("--fault_tolerance.ranks_per_group", "2", "--recovery.inprocess_restart"),
+            *("--checkpoint.interval", "4"),
         )
         job.wait_step(3)
         # Before the kills, after which the supervisor has orphans to reap.
@@ -54,5 +57,6 @@ def test_ranks_return_without_imports_and_end_with_the_supervisor(tmp_path):
             return any(" torch.nn\n" in log.read_text() for log in of_trainers)
 
         assert imports_torch("fork-server") and not imports_torch("trainer-*")
+        assert job.newest_checkpoint() >= 4 and (tmp_path / "refused").read_text()
         job.kill()
         job.wait_for_none_alive(30.0)

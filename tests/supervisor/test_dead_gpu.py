@@ -113,12 +113,32 @@ def test_a_job_without_enough_groups_exits_and_names_the_gpu_also_when_resumed(s
 
 
 def test_no_group_moves_to_gpus_that_others_use(monkeypatch):
-    gpus = [Gpu(str(n)) for n in range(6)]
+    gpus = [Gpu(str(n)) for n in range(7)]
     held = devices.TrainerDevices(JobPlan.of(Sections()).on_host(gpus))
-    monkeypatch.setattr(devices, "memory_in_use", lambda: [GpuUse(gpus[3], 8 << 30)])
-    assert held.free == [(gpus[3],), (gpus[2],)] and held.idle() == [(gpus[2],)]
+    uses = [GpuUse(gpus[4], 8 << 30), GpuUse(gpus[2], 1 << 20)]  # nothing is known of GPU 3
+    monkeypatch.setattr(devices, "memory_in_use", lambda: uses)
+    assert held.free == [(gpus[n],) for n in (4, 3, 2)] and held.idle() == [(gpus[2],)]
     held.engines_added = True
     assert held.idle() == []
+
+
+def test_a_blocked_group_takes_a_gpu_that_becomes_idle(start, driver, tmp_path):
+    (tmp_path / "busy-2").touch()
+    trainer = on_gpu(4, calls(driver))
+    roles = [("trainer-0", "worker", trainer), ("trainer-1", "worker", trainer)]
+    job = start(roles, gpus=list("01234"), parked_retry_s=0.1)
+    kill_in_driver(driver)
+    job.wait_for(Kind.PARK, "trainer-0")
+    (tmp_path / "busy-2").unlink()
+    assert gpu_of(job, "trainer-0", 2) == "2"
+
+
+def test_a_process_that_sticks_as_the_job_ends_is_known_to_the_next(start, driver):
+    job = start([("trainer-0", "worker", on_gpu(3, calls(driver)))], gpus=FOUR_GPUS)
+    pid = driver.next_caller()
+    job.process.send_signal(signal.SIGTERM)
+    assert job.outcome()[0] == ExitCode.INTERRUPTED
+    assert in_the_way(job.folder, "trainer-0", ["3"]).processes[0].pid == pid
 
 
 def test_a_stuck_child_blocks_the_gpus_of_a_group_but_no_other_role(start, driver):

@@ -15,7 +15,8 @@ HARNESS = textwrap.dedent(
     import asyncio, json, os, sys
     from torchtitan_rl_ft.config.sections import Sections
     from torchtitan_rl_ft.events.log import EventLog
-    from torchtitan_rl_ft.host.gpus import Gpu
+    from torchtitan_rl_ft.host.gpus import Gpu, GpuUse
+    from torchtitan_rl_ft.supervisor import devices
     from torchtitan_rl_ft.planning.job_plan import JobPlan
     from torchtitan_rl_ft.supervisor.devices import TrainerDevices
     from torchtitan_rl_ft.host import process
@@ -37,6 +38,8 @@ HARNESS = textwrap.dedent(
     process.EXIT_WAIT_S = job.get("exit_wait_s", process.EXIT_WAIT_S)
     specs = [RoleSpec(n, RoleKind(d), tuple(argv)) for n, d, argv in job["roles"]]
     sections, gpus = Sections(), [Gpu(name) for name in job.get("gpus", [])]
+    used = lambda gpu: (folder.path / f"busy-{gpu.id}").exists() << 40
+    devices.memory_in_use = lambda: [GpuUse(gpu, used(gpu)) for gpu in gpus]
     sections.recovery.standby = job.get("standby", "none")
 
     def ask(reason, timeout_s):

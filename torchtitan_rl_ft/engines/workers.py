@@ -35,7 +35,7 @@ def titles(server: ProcessId) -> dict[ProcessId, str]:
 async def exit_of(server: ProcessId, worker: ProcessId, title: str) -> WorkerGone | None:
     """Wait until `worker` exits. Returns None if its server has exited too."""
     returncode = await process.wait_exit(worker)
-    return WorkerGone(title, worker.pid, returncode) if server.alive() else None
+    return WorkerGone(title, worker.pid, returncode) if process.can_run(server) else None
 
 
 def listens(server: ProcessId, port: int) -> bool:

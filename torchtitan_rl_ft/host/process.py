@@ -210,10 +210,11 @@ def can_run(target: ProcessId) -> bool:
     return bool(stat) and _returncode(stat) is None and target.alive()
 
 
-async def wait_exit(target: ProcessId) -> int | None:
+async def wait_exit(target: ProcessId, poll_s: float | None = None) -> int | None:
     """Wait until `target` is gone, or has been exiting for `EXIT_WAIT_S`. It need not be a child.
 
     Returns its return code, or None if its parent reaped it first or another user owns it.
+    `poll_s` is how often to look whether it is exiting. That it is gone is seen at once.
     """
     try:
         fd = syscalls.pidfd_open(target.pid)
@@ -225,10 +226,10 @@ async def wait_exit(target: ProcessId) -> int | None:
     try:
         if not target.alive():  # the pid may already belong to another process
             return None
-        exiting_s = 0.0
+        exiting_s, poll_s = 0.0, poll_s or _EXIT_POLL_S
         while exiting_s < EXIT_WAIT_S and not gone.done():
-            await asyncio.wait([gone], timeout=_EXIT_POLL_S)
-            exiting_s = 0.0 if can_run(target) else exiting_s + _EXIT_POLL_S
+            await asyncio.wait([gone], timeout=poll_s)
+            exiting_s = 0.0 if can_run(target) else exiting_s + poll_s
         # The kernel shows 0 to a reader without permission.
         return _returncode(_stat(target.pid)) or None
     finally:

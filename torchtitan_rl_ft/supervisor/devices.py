@@ -51,12 +51,14 @@ class TrainerDevices:
         self._held.pop(group, None)
 
     def idle(self) -> list[tuple[Gpu, ...]]:
-        """The `free` GPUs that nobody uses but colocated engines. Blocks, to ask the driver."""
+        """The `free` GPUs that nobody uses but colocated engines. Blocks, to ask the driver, and
+        leaves out those of which it does not say."""
         if self.engines_added or not (free := self.free):
             return []
-        uses = () if self._colocated else memory_in_use()
-        busy = {use.gpu for use in uses if use.used_bytes >= IDLE_BYTES}
-        return [block for block in free if busy.isdisjoint(block)]
+        if self._colocated:
+            return free
+        idle = {use.gpu for use in memory_in_use() if use.used_bytes < IDLE_BYTES}
+        return [block for block in free if idle.issuperset(block)]
 
     def move(self, role: str, to: tuple[Gpu, ...]) -> None:
         """Give `role` other GPUs. Its old ones are handed out last."""

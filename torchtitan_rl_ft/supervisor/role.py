@@ -152,6 +152,7 @@ class Role(SupervisedProcess):
             self.policy.progress = job.progress.highest_step
         self._verdict: ExitVerdict | None = None  # of the last exit
         self._failures_on_gpus = 0  # since it got them, or took part in a new step
+        self._looked_s = 0.0  # for idle GPUs
         self._borrowed_gpus: list[str] = []  # an engine's, on which a promoted standby runs
         self.finished_s: float | None = None
         """When it completed its part or left at a step boundary."""
@@ -242,10 +243,12 @@ class Role(SupervisedProcess):
         self._borrowed_gpus = []
         if self.gpus and (self._failures_on_gpus >= FAILURES_TO_MOVE or self.stuck_on(self.gpus)):
             await self._move_to_idle_gpus()
+            if not self.wanted:  # the driver may have taken long to answer
+                return None
         return await super().start()
 
     async def _move_to_idle_gpus(self) -> None:
-        devices, old = self._job.devices, self.gpus
+        devices, old, self._looked_s = self._job.devices, self.gpus, time.monotonic()
         for block in await asyncio.to_thread(devices.idle):
             if block in devices.free and not self.stuck_on([gpu.id for gpu in block]):
                 devices.move(self.name, block)
@@ -276,6 +279,8 @@ class Role(SupervisedProcess):
         if self.waits_for_node and self.wanted and cluster and cluster.engine_devices:
             await cluster.engine_devices.ask_for(self.needs, self.start_number)
         await super().wait_for_room()
+        if self.gpus and time.monotonic() - self._looked_s >= self._job.limits.parked_retry_s:
+            await self._move_to_idle_gpus()
 
     def no_room(self, cause: str) -> None:
         self.failure = time.monotonic(), JobOutcome(ExitCode.FAILED, f"{self.name} {cause}")

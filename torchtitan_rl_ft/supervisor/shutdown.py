@@ -103,6 +103,9 @@ class Shutdown:
                     return  # reported below
 
         async def record_exits(_: float) -> None:
+            for role in ending:  # so that a resume keeps off its GPUs
+                if role.gpus and role.process and (survivors := await role.process.end(0.0)):
+                    await role.fence(survivors)
             if tasks:
                 await asyncio.wait(tasks, timeout=0.2)
             for task in tasks:

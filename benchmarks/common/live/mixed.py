@@ -33,7 +33,7 @@ FAULT_STEPS = 3
 
 def run(folder: Path, faults: int, *, quick: bool) -> dict[str, Any]:
     """The job under faults, then a fresh one. Both begin with fault-free steps, the reference.
-    Later steps would not do, because a smaller micro-batch slows them for good. The fresh job is
+    Later steps would not do, because a smaller micro-batch may still slow them. The fresh job is
     then preempted, which does not count towards the throughput."""
     calm_s: list[list[float]] = []
     windows: list[dict[str, Any]] = []

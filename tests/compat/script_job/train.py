@@ -46,7 +46,8 @@ class Width:
 
 def loss(tokens):
     """While the file `hold` exists, it runs out of memory once."""
-    if holding_after(2) and not Path("run/memory").exists():
+    if holding_after(2) and not Path("struck").exists():
+        Path("struck").touch()
         raise RuntimeError("CUDA out of memory. Tried to allocate 512.00 MiB.")
     return -tokens.ratio * tokens.advantage
 

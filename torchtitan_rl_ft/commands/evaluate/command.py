@@ -30,7 +30,6 @@ from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.plugins import settings
-from torchtitan_rl_ft.preflight.rows.busy_gpus import IGNORED_BYTES
 from torchtitan_rl_ft.reports.liveness import is_running
 from torchtitan_rl_ft.rollout.evaluation.series import stored_figures
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -115,7 +114,7 @@ def _prepare(
 
 def _avoid_busy_gpus(run: Resolved) -> None:
     """Memory that is free beside a running job may be what its next phase needs."""
-    busy = [use.gpu for use in gpus.memory_in_use() if use.used_bytes >= IGNORED_BYTES]
+    busy = [use.gpu for use in gpus.memory_in_use() if use.used_bytes >= gpus.IDLE_BYTES]
     idle = [gpu for gpu in gpus.visible_gpus() if gpu not in busy]
     if busy and idle:
         os.environ.update(gpus.only(idle))

@@ -16,6 +16,9 @@ from torchtitan_rl_ft.plugins.stacks import DUMP_SIGNAL
 from torchtitan_rl_ft.plugins.workers.channel import Channel, WorkerTimeout
 from torchtitan_rl_ft.run_folder import ProcessId
 
+EXIT_POLL_S = 30.0
+"""How often to look for a worker that is stuck in its exit. A job may have thousands."""
+
 EXIT_GRACE_S = 2.0
 """How long a worker may take to exit after either side has hung up."""
 
@@ -69,7 +72,8 @@ class Worker:
         self._channel, self.id, self._stacks = channel, ProcessId.of(pid), stacks
         self._unanswered, self._ids = 0, itertools.count()
         self._stopping: asyncio.Task[None] | None = None
-        self._exit = in_background(child.wait() if child else process.wait_exit(self.id))
+        exited = child.wait() if child else process.wait_exit(self.id, EXIT_POLL_S)
+        self._exit = in_background(exited)
         self._exit.add_done_callback(lambda _: channel.close())  # a fork may hold it open
 
     @property
