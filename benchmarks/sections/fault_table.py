@@ -57,7 +57,7 @@ ROWS = (
     ),
     Row(
         "A trainer runs out of memory",
-        "It [halves its micro-batch](docs/reference/out-of-memory.md)",
+        "It [waits, or halves its micro-batch](docs/reference/out-of-memory.md)",
         "ettr_mixed",
         _in_turn(NO_MEMORY),
     ),

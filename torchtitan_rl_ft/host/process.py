@@ -239,12 +239,12 @@ async def wait_exit(target: ProcessId, poll_s: float | None = None) -> int | Non
 
 async def until_gone(targets: Iterable[ProcessId], timeout_s: float = math.inf) -> list[ProcessId]:
     """Wait for processes that are exiting. Returns those that still exist after `timeout_s`."""
-    began_s = time.monotonic()
-    while targets := [p for p in targets if p.alive()]:
+    began_s, left = time.monotonic(), list(targets)
+    while left := [p for p in left if p.alive()]:
         if (waited_s := time.monotonic() - began_s) >= timeout_s:
             break
         await asyncio.sleep(min(0.01 + waited_s / 20, _EXIT_POLL_S))
-    return targets
+    return left
 
 
 def descendants(root: ProcessId | None = None) -> list[ProcessId]:
