@@ -102,8 +102,9 @@ def ettr_mixed(r: Result) -> list[str]:
         """This arm of [ettr_live](#ettr_live) has the load of its series of kills, and the time
         limits and restart budgets of `torchtitan init`. In every ten steps, one fault strikes
         during a training pass or a generation. Lack of memory is an injected
-        `torch.OutOfMemoryError`, after which the group keeps a smaller micro-batch. The job saves
-        a checkpoint every ten minutes, which also counts as a loss.""",
+        `torch.OutOfMemoryError`. At the measured commit, the group then kept a smaller micro-batch
+        without waiting first. The job saves a checkpoint every ten minutes, which also counts as a
+        loss.""",
         "\n".join(markdown_table(head, rows)),
         f"""The job keeps {r.value(kept):.1f} % of its throughput ({r.verdict(kept, " %")}). The
         reference is the mean step before the first fault and in a fresh job afterwards:
