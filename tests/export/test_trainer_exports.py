@@ -141,6 +141,23 @@ async def test_a_lost_writer_that_comes_back_reaches_neither_export(tmp_path):
     assert os.listdir(scene.run) == ["export"] and not scene.warnings()
 
 
+async def test_a_link_may_name_a_disk_that_only_the_head_has(tmp_path):
+    scene, disk = Scene(tmp_path), tmp_path / "disk"
+    (disk / "model").mkdir(parents=True)
+    scene.out.symlink_to(disk / "model")
+    task = scene.start()
+    order = await scene.order_for("a")
+    disk.rename(tmp_path / "unseen")
+    scene.write(order)
+    (tmp_path / "unseen").rename(disk)
+    scene.write(await scene.order_for("a"), plus=1)
+    await task
+    found = load_file(disk / "model/model.safetensors")
+    assert all(torch.equal(found[name], t + 1) for name, t in scene.weights.items())
+    assert read_record(scene.out)["step"] == 3 and not scene.warnings()
+    assert os.listdir(scene.run) == ["export"] and os.listdir(disk) == ["model"]
+
+
 async def test_a_failed_export_warns_and_leaves_the_earlier_one(tmp_path):
     scene = Scene(tmp_path, "--checkpoint.export_dtype=float16")
     await scene.export()

@@ -1,4 +1,5 @@
-"""Has the trainers export the policy that they hold. No weights pass through this role.
+"""Has the trainers export the policy that they hold. No weights pass through this role, unless the
+export is a link to storage that the trainers cannot reach.
 
     rollout                                 one trainer group
     creates .export.unfinished/ID  ------>  all ranks write and sync their parts of the files
@@ -21,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived.published import exported_dtype, narrowed, trained_dtype
 from torchtitan_rl_ft.export.writer import ExportError, adopt_export, check_target
+from torchtitan_rl_ft.files import copy_tree
 from torchtitan_rl_ft.journal.export_duty import ExportDuty, Unfinished
 from torchtitan_rl_ft.journal.messages import ExportOrder, ExportResult
 from torchtitan_rl_ft.rollout.evaluation.served_export import export_served
@@ -76,8 +78,10 @@ class PolicyExporter:
         """Returns None once the export is in place. Raises ExportError, OSError."""
         folder = await asyncio.to_thread(patiently, target, lambda: _new_folder(target))
         try:
-            order = ExportOrder(str(folder), adapter)
-            result = await self._duty.ask(order, version, self._patience_s)
+            result = await self._order(folder, version, adapter)
+            unreachable = isinstance(result, ExportResult) and str(folder) in result.error
+            if unreachable and target.is_symlink():
+                result = await self._order_and_copy(target, folder, version, adapter)
             if isinstance(result, Unfinished):
                 return result
             if result.error:
@@ -89,6 +93,24 @@ class PolicyExporter:
         finally:
             await asyncio.to_thread(_discard, folder)
 
+    async def _order(
+        self, folder: Path, version: Version, adapter: bool
+    ) -> ExportResult | Unfinished:
+        return await self._duty.ask(ExportOrder(str(folder), adapter), version, self._patience_s)
+
+    async def _order_and_copy(
+        self, link: Path, folder: Path, version: Version, adapter: bool
+    ) -> ExportResult | Unfinished:
+        """Fill `folder` by way of the run folder. `link` may name a disk of the head alone."""
+        staged = await asyncio.to_thread(patiently, link, lambda: _new_folder(_stage(link)))
+        try:
+            result = await self._order(staged, version, adapter)
+            if isinstance(result, ExportResult) and not result.error:
+                await asyncio.to_thread(patiently, folder, lambda: copy_tree(staged, folder))
+            return result
+        finally:
+            await asyncio.to_thread(_discard, staged)
+
     def _origin(self, result: ExportResult) -> dict[str, str]:
         """The record's fields that describe a whole model's weights."""
         origin = {"published_dtype": narrowed(trained_dtype(self._job), result.engine_dtype)}
@@ -97,8 +119,14 @@ class PolicyExporter:
 
 def remove_unfinished(target: Path) -> None:
     """Remove what killed attempts to export to `target` have left. Raises OSError."""
-    for folder in glob(_unfinished(target), "*"):
-        _discard(folder)
+    for place in (target, _stage(target)):
+        for folder in glob(_unfinished(place), "*"):
+            _discard(folder)
+
+
+def _stage(target: Path) -> Path:
+    """Stands for `target` in the run folder, if that is a link."""
+    return target.with_name(f"{target.name}-staged")
 
 
 def _new_folder(target: Path) -> Path:
