@@ -57,6 +57,7 @@ from torchtitan_rl_ft.journal.protocol import BatchRef
 from torchtitan_rl_ft.journal.records import BatchCorrupt, SealedBatch
 from torchtitan_rl_ft.journal.stored_run import StoredRun
 from torchtitan_rl_ft.models.hf_config import config_digest, read_hf_config
+from torchtitan_rl_ft.planning.layout import choices
 from torchtitan_rl_ft.plugins.protocols import PluginContext
 from torchtitan_rl_ft.rollout import plugins, settings
 from torchtitan_rl_ft.rollout.outdated_samples import ResumeNote, SampledWith, exceeds_seq_len
@@ -76,10 +77,7 @@ _OPTIMIZER_ENTRIES = {
 
 def earlier_job(resolved: Resolved) -> Resolved:
     """The last job in the run folder. Without its configuration, no key counts as changed."""
-    try:
-        return Resolved.read(resolved.run_folder.path, only_to_look=True)
-    except ConfigError:
-        return resolved
+    return choices.earlier_job(resolved) or resolved
 
 
 def changed_keys(earlier: Resolved, resolved: Resolved) -> list[str]:
