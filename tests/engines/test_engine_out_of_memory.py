@@ -151,6 +151,15 @@ def test_a_later_start_tries_the_configured_fraction(tmp_path):
     assert start(0) == start(1) == ("0.45", "")
 
 
+def test_a_shortage_that_outlasts_the_search_is_undone_too(tmp_path):
+    search = StaticFraction(MemoryChanges(RunFolder(tmp_path), Fraction, ""), 0.8, 0.1)
+    tries = 0
+    while search.adapt(search.value, TOO_HIGH, tries)[0]:
+        tries += 1
+    search.started(lowest := search.value)
+    assert lowest < 0.5 and search.try_configured() and search.value == 0.8
+
+
 @pytest.mark.parametrize("at_work", [False, True])
 @pytest.mark.parametrize("stopped_s", [0, 86_400])
 def test_a_lasting_shortage_costs_engines_under_two_percent(

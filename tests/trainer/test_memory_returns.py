@@ -2,6 +2,7 @@
 
 import json
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -130,6 +131,32 @@ def test_the_wait_has_a_bound(group, ranks, limit_s, patience_s):
     with pytest.raises(PassTooLarge, match="more GPUs"):
         group.train(1)
     assert patience_s <= group.now - began_s < patience_s + 5
+
+
+def test_a_long_sample_waits_again_unless_the_shortage_keeps_returning(group):
+    group.ranks, group.step_s, group.restart_s = 2, 0.1, 1.0
+    turned_on = []
+    for _ in range(4):
+        group.batcher = MicroBatcher(rows=1, seq_len=SAMPLE)
+        row = SimpleNamespace(n_tokens=SAMPLE, samples=[0], images=[])
+        with pytest.raises(PassTooLarge):
+            group.saver.run(row, group.batcher, Mock(side_effect=torch.OutOfMemoryError()))
+        group.start()
+        turned_on.append(group.checkpoints)
+        group.train(1)
+    assert turned_on == [False, False, False, True]
+
+
+def test_a_later_job_waits_afresh(group, monkeypatch):
+    group.step_s, group.restart_s, group.fits = 0.1, 1.0, lambda tokens: False
+    with pytest.raises(PassTooLarge, match="more GPUs"):
+        group.train(1)
+    monkeypatch.setattr(savings, "_job_id", lambda: "the next")
+    group.sleep(3600)
+    group.start()
+    over_s = group.now + 60
+    group.fits = lambda tokens: group.now > over_s
+    group.train(1)
 
 
 def test_checkpointing_ends_at_the_next_start_after_clean_steps(group):

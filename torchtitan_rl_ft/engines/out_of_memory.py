@@ -122,7 +122,8 @@ class StaticFraction:
     def started(self, fraction: float) -> None:
         """An engine is up with `fraction`."""
         record, now_s = self._record, time.time()
-        if fraction != self.value or record.works or record == Fraction(self.configured):
+        unchanged = self.value == self.configured and record == Fraction(self.configured)
+        if fraction != self.value or record.works or unchanged:
             return
         if record.lost_since_s:
             cost_s = lost_since(record.lost_since_s, now_s)

@@ -26,6 +26,9 @@ PATIENCE_S = 120.0
 
 LONGEST_WAIT_S = 20.0
 
+MAX_RETURNS = 3
+"""A shortage counts as lasting if it returns this often, each time while the last is `recent`."""
+
 SIMILAR = 1.25
 """A row that is this much longer than the longest that has fitted counts as the same size."""
 
@@ -69,6 +72,8 @@ class History(Savings):
     serial: int = 0  # the highest among the files of a group's ranks counts
     fitted_tokens: int = 0  # the longest row of a committed step
     shortage: Shortage | None = None
+    job: str = ""  # the one that wrote the record; a shortage ends with it
+    returns: int = 0  # shortages in a row that came while the last was `recent`
     before: Savings | None = None  # during a try: what to go back to
     failed_tries: int = 0  # in a row
     cost_s: float = 0.0  # of the worst recent shortage
@@ -109,12 +114,15 @@ class History(Savings):
         """After a failure that has cost `lost_s` of passes. It ends a try."""
         if (old := self.shortage) is None:
             shortage = Shortage(step, now_s, now_s, lost_s, ends_try=self.before is not None)
+            returns = self.returns + 1 if self.recent else 0
         else:
+            returns = self.returns
             cost_s = old.cost_s + lost_since(old.next_try_s, now_s)
             shortage = replace(old, next_try_s=now_s, cost_s=cost_s)
         return replace(
             self.using(self.before or self),
             shortage=replace(shortage, restarts=shortage.restarts or restarts),
+            returns=returns,
             before=None,
             failed_tries=self.failed_tries + (self.before is not None),
             hold_s=max(0.0, self.hold_s - self.clean_s),

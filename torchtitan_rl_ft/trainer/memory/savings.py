@@ -31,6 +31,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.liveness import clock, pulse
 from torchtitan_rl_ft.planning.memory_changes import MemoryChanges
 from torchtitan_rl_ft.run_folder import is_supervised
+from torchtitan_rl_ft.session_folder import Owner
 from torchtitan_rl_ft.trainer.errors import PassTooLarge
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
@@ -38,6 +39,7 @@ from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
 from torchtitan_rl_ft.trainer.memory import advice, alarm
 from torchtitan_rl_ft.trainer.memory.history import (
     LONGEST_WAIT_S,
+    MAX_RETURNS,
     PATIENCE_S,
     History,
     Savings,
@@ -203,7 +205,8 @@ class MemorySaver:
         history = self._failed(restarts=not alone)
         fitted, is_last = history.has_fitted(tokens), not half and self._checkpoints
         # Waiting again and again would cost more than a change, unless that needs a restart.
-        returns = earlier.recent and not earlier.shortage and (half or not alone)
+        too_often = history.returns > 0 if half else history.returns >= MAX_RETURNS and not alone
+        returns = too_often and not earlier.shortage
         waits = self._may_retry and ((fitted and not returns) or (is_last and (fitted or alone)))
         patience_s = self._patience_s if fitted and not half else 0.0
         if earlier.before is not None:
@@ -255,7 +258,8 @@ class MemorySaver:
     def _recall(self) -> History:
         """A standby may replace any group, so it takes over the savings of all."""
         group, groups = advice.group_name(), by_group(self._changes.read() or self._released.read())
-        own = groups.get(group)
+        if (own := groups.get(group)) is not None and own.job != _job_id():
+            own = replace(own, shortage=None)
         history = inherited(group, (h for n, h in groups.items() if not n.startswith(STANDBY)))
         if own is not None and group.startswith(STANDBY):
             return own.using(Savings.of_all([own, history]))
@@ -265,9 +269,14 @@ class MemorySaver:
         return [h for h in by_group(self._changes.read()).values() if h.group != self.history.group]
 
     def _store(self, history: History) -> History:
-        self.history = replace(history, serial=history.serial + 1)
+        self.history = replace(history, serial=history.serial + 1, job=_job_id())
         self._changes.write(f"{history.group}.{os.environ.get('RANK', '0')}", self.history)
         return self.history
+
+
+def _job_id() -> str:
+    """Empty for a group that was started by hand."""
+    return owner.attempt if (owner := Owner.from_environment()) else ""
 
 
 def _waiting(seconds: float) -> str:
