@@ -122,6 +122,8 @@ def test_a_program_that_cannot_be_killed_is_left_behind(tmp_path, driver, monkey
     monkeypatch.setattr(gpus, "_count_device_files", lambda: 2)
     assert gpus._installed.__wrapped__() == (gpus.Gpu("0"), gpus.Gpu("1"))
     left = ProcessId.of(driver.next_caller())
+    monkeypatch.setattr(subprocess, "Popen", None)  # it must not start another
+    assert len(gpus._installed.__wrapped__()) == 2
     driver.repair()
     wait_for(lambda: not left.alive())
 

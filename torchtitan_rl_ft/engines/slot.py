@@ -309,15 +309,17 @@ class Slot(SupervisedProcess):
     async def watch(self, process: Process) -> str:
         assert self._incarnation is not None
         incarnation, engine = self._incarnation, self._incarnation.engine
-        reason = await self._run_incarnation(incarnation)
+        try:
+            reason = await self._run_incarnation(incarnation)
+        finally:  # also when serving ends, so that the next job keeps off these GPUs
+            if survivors := engine.process.survivors:
+                self.host_failed = True
+                await self.fence(survivors)
         self._refused = engine.process.returncode == ExitCode.CONFIG and not self.was_ready
         self._excused = (engine.evicted or engine.incident.excused) and not engine.convicted
         self._served |= engine.has_served
         logs = [server.log for server in engine.process.processes]
         self.host_failed |= not self._served and may_pass_by(logs)
-        if survivors := engine.process.survivors:
-            self.host_failed = True
-            await self.fence(survivors)
         if pause.excuses_failure():
             self._refused, self._excused = False, not self._always_wrong
             return reason

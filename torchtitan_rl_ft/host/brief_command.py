@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import subprocess
 from collections.abc import Mapping, Sequence
 
 KILL_WAIT_S = 1.0
+
+_left_behind: dict[tuple[str, ...], subprocess.Popen[str]] = {}
 
 
 def run_briefly(
@@ -15,8 +16,11 @@ def run_briefly(
     """Run `argv` and capture its output. Raises OSError, subprocess.TimeoutExpired.
 
     After its timeout, `subprocess.run` kills the program and waits for it without a limit. This
-    function leaves a program behind if SIGKILL cannot end it.
+    function leaves a program behind if SIGKILL cannot end it, and does not start the same command
+    again while that lasts.
     """
+    if (earlier := _left_behind.get(tuple(argv))) is not None and earlier.poll() is None:
+        raise subprocess.TimeoutExpired(argv, timeout_s)
     pipe = subprocess.PIPE
     child = subprocess.Popen(
         argv, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, env=env, errors="replace"
@@ -25,7 +29,9 @@ def run_briefly(
         out, err = child.communicate(timeout=timeout_s)
     except BaseException:
         child.kill()
-        with contextlib.suppress(subprocess.TimeoutExpired):
+        try:
             child.communicate(timeout=KILL_WAIT_S)
+        except subprocess.TimeoutExpired:
+            _left_behind[tuple(argv)] = child
         raise
     return subprocess.CompletedProcess(argv, child.returncode, out, err)
