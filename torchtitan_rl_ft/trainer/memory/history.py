@@ -146,6 +146,13 @@ class History(Savings):
         later = replace(old, next_try_s=old.next_try_s + seconds, cost_s=old.cost_s + seconds)
         return replace(self, shortage=replace(later, waits=old.waits + 1))
 
+    def interrupted(self) -> History:
+        """After the end of its job. A failed try still holds the next one back."""
+        if (shortage := self.shortage) is None:
+            return self
+        held_s = hold_s(shortage.cost_s, self.failed_tries) if shortage.ends_try else 0.0
+        return replace(self, shortage=None, hold_s=max(self.hold_s, held_s))
+
     def committed(self, step: int, now_s: float, passed_s: float, groups: int) -> History:
         """After a step of `passed_s`. `groups` lack memory, and each one's tries delay them all."""
         if (shortage := self.shortage) is None:

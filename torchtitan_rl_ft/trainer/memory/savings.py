@@ -257,16 +257,15 @@ class MemorySaver:
 
     def _recall(self) -> History:
         """A standby may replace any group, so it takes over the savings of all."""
-        group, groups = advice.group_name(), by_group(self._changes.read() or self._released.read())
-        if (own := groups.get(group)) is not None and own.job != _job_id():
-            own = replace(own, shortage=None)
+        group, groups = advice.group_name(), _current(self._changes.read() or self._released.read())
+        own = groups.get(group)
         history = inherited(group, (h for n, h in groups.items() if not n.startswith(STANDBY)))
         if own is not None and group.startswith(STANDBY):
             return own.using(Savings.of_all([own, history]))
         return own or history
 
     def _others(self) -> list[History]:
-        return [h for h in by_group(self._changes.read()).values() if h.group != self.history.group]
+        return [h for h in _current(self._changes.read()).values() if h.group != self.history.group]
 
     def _store(self, history: History) -> History:
         self.history = replace(history, serial=history.serial + 1, job=_job_id())
@@ -274,8 +273,16 @@ class MemorySaver:
         return self.history
 
 
+def _current(records: list[History]) -> dict[str, History]:
+    """The history of each group, without the shortages of earlier jobs. A group that was started
+    by hand never restarts for a wait, so each of its starts counts as a job."""
+    return {
+        group: history if is_supervised() and history.job == _job_id() else history.interrupted()
+        for group, history in by_group(records).items()
+    }
+
+
 def _job_id() -> str:
-    """Empty for a group that was started by hand."""
     return owner.attempt if (owner := Owner.from_environment()) else ""
 
 
