@@ -18,9 +18,11 @@ from torchtitan_rl_ft.journal import service
 from torchtitan_rl_ft.journal.checkpoints import checker, finder
 from torchtitan_rl_ft.journal.exits import ExitNote, ExitRules, Exits
 from torchtitan_rl_ft.journal.messages import ExportOrder, ExportResult
+from torchtitan_rl_ft.journal.protocol import PUBLISH
 from torchtitan_rl_ft.journal.specimens import Origins, Span
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.liveness.clock import Deadline
+from torchtitan_rl_ft.rollout.deadlock import PATIENCE_S
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.rpc.server import RequestError
 
@@ -92,6 +94,8 @@ class RolloutProcess:
             step, served = len(journal.plan) + 1, world.served
             if served is None:
                 self.ledger.publish_awaited(f"{world.jobs}.{world.seen['kill serving']}")
+            elif self._publish_lost(served):
+                self.ledger.publish_awaited(f"deadlock {served.at_s}")
             elif self._export_due():
                 if served.version == journal.tip and journal.tip.step == len(journal.plan):
                     await race(self._export(journal.tip), self._until_overtaken(journal.tip))
@@ -99,6 +103,14 @@ class RolloutProcess:
                 self.ledger.set_outcome("done", "all steps are committed")
             elif journal.on_chain(served.version) and world.may_generate(step):
                 self._seal(step, served)
+
+    def _publish_lost(self, served):
+        """As in `DeadlockGuard`. A group that thaws may publish an old step over the newest."""
+        journal = self.journal
+        if served.version == journal.tip or self.world.now < served.at_s + PATIENCE_S:
+            return False
+        _, done = journal.duty(PUBLISH, journal.tip, journal.rewinds) or ("", False)
+        return done
 
     def _export_due(self):
         """As for an evaluation, no later batch is sealed before it."""

@@ -124,6 +124,9 @@ class World:
             others = {*CHANCES} - {*SMALL, "preemption", "leave"}
             if not any(self.seen[kind] for kind in others):
                 assert self.rollout.ledger.tip_saved(), "the job has exited without saving"
+            # If only the last batch is left, the first group to start may train it alone.
+            journal, steps = self.rollout.journal, self.scenario.steps
+            self.faults.late |= journal.tip.step + 1 == len(journal.plan) == steps
             await self._end_job()
             self.faults.lasts(0)
         assert self.outcome == expected, self.rollout.ledger.outcome
