@@ -104,6 +104,20 @@ async def test_weights_that_serving_lacks_are_published_once_more(tmp_path, help
                 await ended
 
 
+async def test_the_last_step_is_published_once_more_too(tmp_path):
+    host = Host(tmp_path, ScriptedServing(), steps=1)
+    async with Running(host) as ended:
+        host.publish()
+        await host.train(publish=False)
+        report_publish(host)
+        await until(lambda: host.kinds("warn"))
+        assert "wait for rollout to end the run" in host.kinds("warn")[0]["cause"]
+        assert host.ledger.next_now(1, MEMBER.uuid) == Offer((PUBLISH,))
+        host.publish()
+        await ended
+        assert host.ledger.outcome.kind == "done"
+
+
 async def test_a_sealed_batch_that_no_waiting_trainer_gets_fails_rollout(tmp_path):
     host = Host(tmp_path, ScriptedServing())
     async with Running(host) as ended:

@@ -18,11 +18,10 @@ from torchtitan_rl_ft.journal import service
 from torchtitan_rl_ft.journal.checkpoints import checker, finder
 from torchtitan_rl_ft.journal.exits import ExitNote, ExitRules, Exits
 from torchtitan_rl_ft.journal.messages import ExportOrder, ExportResult
-from torchtitan_rl_ft.journal.protocol import PUBLISH
 from torchtitan_rl_ft.journal.specimens import Origins, Span
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.liveness.clock import Deadline
-from torchtitan_rl_ft.rollout.deadlock import PATIENCE_S
+from torchtitan_rl_ft.rollout.deadlock import DeadlockGuard
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.rpc.server import RequestError
 
@@ -55,6 +54,16 @@ class RolloutProcess:
         )
         self.ledger.scoring.reviewer = self
         self.routes = {r.path.partition("{")[0]: r.handler for r in service.routes(self.ledger)}
+        self.guarded = SimpleNamespace(
+            journal=self.journal,
+            ledger=self.ledger,
+            events=self,
+            config=world.config,
+            policy=SimpleNamespace(unavailable=None),
+            background=SimpleNamespace(busy=True),
+            serving=SimpleNamespace(newest=None),
+        )
+        self.deadlock_guard = DeadlockGuard(self.guarded)
         self.alive = True
         self.spawn(self._run())
 
@@ -92,10 +101,9 @@ class RolloutProcess:
             self.ledger.try_exit()
             self.ledger.note_progress()
             step, served = len(journal.plan) + 1, world.served
+            self._guard(served)
             if served is None:
                 self.ledger.publish_awaited(f"{world.jobs}.{world.seen['kill serving']}")
-            elif self._publish_lost(served):
-                self.ledger.publish_awaited(f"deadlock {served.at_s}")
             elif self._export_due():
                 if served.version == journal.tip and journal.tip.step == len(journal.plan):
                     await race(self._export(journal.tip), self._until_overtaken(journal.tip))
@@ -104,13 +112,21 @@ class RolloutProcess:
             elif journal.on_chain(served.version) and world.may_generate(step):
                 self._seal(step, served)
 
-    def _publish_lost(self, served):
-        """As in `DeadlockGuard`. A group that thaws may publish an old step over the newest."""
-        journal = self.journal
-        if served.version == journal.tip or self.world.now < served.at_s + PATIENCE_S:
-            return False
-        _, done = journal.duty(PUBLISH, journal.tip, journal.rewinds) or ("", False)
-        return done
+    def _guard(self, served):
+        """The real guard sees the model as idle while it waits for the newest weights."""
+        journal, guarded = self.journal, self.guarded
+        guarded.serving.newest = served and served.version
+        guarded.background.busy = served is None or len(journal.plan) > journal.tip.step
+        guarded.background.busy |= guarded.serving.newest == journal.tip
+        state = SimpleNamespace(
+            rules=SimpleNamespace(total_steps=self.world.scenario.steps),
+            committed=journal.tip.step,
+            planned=len(journal.plan),
+            policy_step=None,
+            stopping=self.ledger.exit_asked,
+            dumps_idle=True,
+        )
+        self.deadlock_guard.check(state, holds_idle_workers=False)
 
     def _export_due(self):
         """As for an evaluation, no later batch is sealed before it."""

@@ -42,6 +42,11 @@ def test_the_seeds_provoke_what_they_claim():
     assert max(job.pace_s for job in jobs) >= 60
 
 
+def test_a_step_that_a_thawed_group_has_replaced_is_published_again():
+    warnings = World(Scenario.of(762)).run().of_kind("warn")
+    assert sum(warning["cause"].startswith("deadlock") for warning in warnings) == 1
+
+
 def test_a_seed_repeats_every_event():
     scenario = Scenario(seed=1, groups=3, async_saves=True, kinds=tuple(CHANCES), max_faults=12)
     first, again = World(scenario).run(), World(scenario).run()

@@ -240,6 +240,14 @@ class World:
             wrong = {f"trainer-{p.slot}" for p in self.processes if p.faulty or p.inherited}
             if not set(fields["parts"]) <= wrong:
                 self.failure = AssertionError(f"a healthy group was convicted: {fields}")
+        if str(fields.get("cause")).startswith("deadlock") and not self._published_late():
+            self.failure = AssertionError(f"a publish was lost: {fields}")
+
+    def _published_late(self):
+        """Whether a group that had been given up has replaced the newest step by an older one."""
+        steps = [event["step"] for event in self.of_kind("served")[-2:]]
+        given_up = self.seen["freeze"] or self.seen["cut off"]
+        return given_up and steps[-1] < steps[0]
 
     def of_kind(self, kind):
         return [event for event in self.events if event["kind"] == kind]

@@ -66,14 +66,18 @@ class DeadlockGuard:
     def _find(self, state: State, holds_idle_workers: bool) -> Cycle | None:
         # An evaluation does not count as work while suspended episodes may have its workers.
         works = self._context.background.busy and not holds_idle_workers
-        over = state.stopping or state.committed >= state.rules.total_steps
-        if works or over or not state.dumps_idle:
+        if works or state.stopping or not state.dumps_idle:
             return None
-        if state.planned > state.committed:
+        if state.committed >= state.rules.total_steps:
+            trainers = "the trainers wait for rollout to end the run"
+            if state.policy_step == state.committed:
+                return None  # the final evaluation and export have their own limits
+        elif state.planned > state.committed:
             return self._batch_not_taken(state.committed + 1)
-        trainers = f"the trainers wait for rollout to seal step {state.committed + 1}"
-        if state.policy_step == state.committed:
-            return Cycle(f"{trainers}, and {_rollout_waits(state, holds_idle_workers)}")
+        else:
+            trainers = f"the trainers wait for rollout to seal step {state.committed + 1}"
+            if state.policy_step == state.committed:
+                return Cycle(f"{trainers}, and {_rollout_waits(state, holds_idle_workers)}")
         if not self._publish_lost():
             return None
         return Cycle(
