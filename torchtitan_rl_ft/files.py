@@ -143,6 +143,14 @@ def replace_folder(source: Path, target: Path) -> None:
     patiently(target, replace)
 
 
+def finish_replacing(target: Path) -> None:
+    """Put the former `target` back if its replacement was killed between two renames. Raises
+    OSError."""
+    if _beside(target := target.resolve(), "previous").exists():
+        with _turn_to_replace(target):
+            pass
+
+
 def fsync_tree(folder: Path) -> None:
     for path in (*glob(folder, "**/*"), folder):
         fsync_dir(path)

@@ -19,6 +19,7 @@ from torchtitan_rl_ft.journal.export_duty import ExportDuty
 from torchtitan_rl_ft.journal.members import Members
 from torchtitan_rl_ft.journal.messages import ExportResult
 from torchtitan_rl_ft.journal.records import Member
+from torchtitan_rl_ft.liveness import progress
 from torchtitan_rl_ft.models.files import INDEX_FILE, check_weights, weight_files
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.rollout.evaluation import exporting
@@ -151,11 +152,26 @@ async def test_a_link_may_name_a_disk_that_only_the_head_has(tmp_path):
     scene.write(order)
     (tmp_path / "unseen").rename(disk)
     scene.write(await scene.order_for("a"), plus=1)
+    written = progress.count()
     await task
+    assert progress.count() > written
     found = load_file(disk / "model/model.safetensors")
     assert all(torch.equal(found[name], t + 1) for name, t in scene.weights.items())
     assert read_record(scene.out)["step"] == 3 and not scene.warnings()
     assert os.listdir(scene.run) == ["export"] and os.listdir(disk) == ["model"]
+
+
+async def test_a_kill_between_the_two_renames_on_nfs_loses_nothing(tmp_path):
+    scene = Scene(tmp_path)
+    await scene.export()
+    (scene.out / "README.md").write_text("a model card")
+    before = contents(scene.out)
+    scene.out.rename(scene.run / ".export.previous")
+    scene.exports = RunExports(scene.job, scene.duty, scene.events, None)
+    assert contents(scene.out) == before
+    await scene.export(plus=1)
+    assert (scene.out / "README.md").read_text() == "a model card"
+    assert os.listdir(scene.run) == ["export"]
 
 
 async def test_a_failed_export_warns_and_leaves_the_earlier_one(tmp_path):

@@ -22,9 +22,10 @@ from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived.published import exported_dtype, narrowed, trained_dtype
 from torchtitan_rl_ft.export.writer import ExportError, adopt_export, check_target
-from torchtitan_rl_ft.files import copy_tree
+from torchtitan_rl_ft.files import finish_replacing
 from torchtitan_rl_ft.journal.export_duty import ExportDuty, Unfinished
 from torchtitan_rl_ft.journal.messages import ExportOrder, ExportResult
+from torchtitan_rl_ft.liveness.progress import SYNC_BYTES, SyncingWriter
 from torchtitan_rl_ft.rollout.evaluation.served_export import export_served
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
 from torchtitan_rl_ft.storage.listing import glob
@@ -106,7 +107,7 @@ class PolicyExporter:
         try:
             result = await self._order(staged, version, adapter)
             if isinstance(result, ExportResult) and not result.error:
-                await asyncio.to_thread(patiently, folder, lambda: copy_tree(staged, folder))
+                await asyncio.to_thread(patiently, folder, lambda: _copy(staged, folder))
             return result
         finally:
             await asyncio.to_thread(_discard, staged)
@@ -118,7 +119,8 @@ class PolicyExporter:
 
 
 def remove_unfinished(target: Path) -> None:
-    """Remove what killed attempts to export to `target` have left. Raises OSError."""
+    """Undo what killed attempts to export to `target` have left. Raises OSError."""
+    finish_replacing(target)
     for place in (target, _stage(target)):
         for folder in glob(_unfinished(place), "*"):
             _discard(folder)
@@ -134,6 +136,17 @@ def _new_folder(target: Path) -> Path:
     remove_unfinished(target)
     (folder := _unfinished(target) / secrets.token_hex(4)).mkdir(parents=True)
     return folder
+
+
+def _copy(source: Path, target: Path) -> None:
+    """Copy a folder's content, and report progress, so that the trainers keep waiting."""
+    for path in source.iterdir():
+        if path.is_dir():
+            (target / path.name).mkdir(exist_ok=True)
+            _copy(path, target / path.name)
+            continue
+        with path.open("rb") as old, (target / path.name).open("wb") as new:
+            shutil.copyfileobj(old, SyncingWriter(new), SYNC_BYTES)
 
 
 def _discard(folder: Path) -> None:
