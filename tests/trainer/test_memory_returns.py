@@ -147,6 +147,13 @@ def test_a_long_sample_waits_again_unless_the_shortage_keeps_returning(group):
     assert turned_on == [False, False, False, True]
 
 
+def test_a_failed_try_is_no_return_of_the_shortage(group):
+    group.fits = lambda tokens: tokens <= FULL / 2
+    while group.said("going back") < 3:
+        group.train(10)
+    assert group.saver.history.returns == 0
+
+
 def test_a_later_job_waits_afresh(group, monkeypatch):
     group.step_s, group.restart_s, group.fits = 0.1, 1.0, lambda tokens: False
     with pytest.raises(PassTooLarge, match="more GPUs"):

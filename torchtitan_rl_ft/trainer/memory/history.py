@@ -73,7 +73,7 @@ class History(Savings):
     fitted_tokens: int = 0  # the longest row of a committed step
     shortage: Shortage | None = None
     job: str = ""  # the one that wrote the record; a shortage ends with it
-    returns: int = 0  # shortages in a row that came while the last was `recent`
+    returns: int = 0  # shortages in a row that came while the last was `recent`, without tries
     before: Savings | None = None  # during a try: what to go back to
     failed_tries: int = 0  # in a row
     cost_s: float = 0.0  # of the worst recent shortage
@@ -114,7 +114,7 @@ class History(Savings):
         """After a failure that has cost `lost_s` of passes. It ends a try."""
         if (old := self.shortage) is None:
             shortage = Shortage(step, now_s, now_s, lost_s, ends_try=self.before is not None)
-            returns = self.returns + 1 if self.recent else 0
+            returns = self.returns + (self.before is None) if self.recent else 0
         else:
             returns = self.returns
             cost_s = old.cost_s + lost_since(old.next_try_s, now_s)
