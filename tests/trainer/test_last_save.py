@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from torchtitan_rl_ft.journal.checkpoints import MARKER, folder_name
+from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.trainer.checkpoint import last_save
 from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator
@@ -79,9 +80,24 @@ def test_a_group_that_is_cut_off_from_the_head_does_not_save(path):
 
 
 def test_the_wait_for_a_frozen_writer_has_a_limit(path, writer):
-    assert not writes(path, wait_s=0.0)
+    assert writes(path, wait_s=0.0) and writer.poll() is None
+
+
+def test_a_writer_that_advances_is_awaited(path, writer, monkeypatch):
+    slept = []
+
+    def sleep(_):
+        slept.append(1)
+        (path / "__0_0.distcp").write_bytes(bytes(len(slept)))
+        if len(slept) == 20:
+            (path / MARKER).touch()
+
+    monkeypatch.setattr(clock, "now", lambda: 10.0 * len(slept))
+    monkeypatch.setattr(last_save.time, "sleep", sleep)
+    assert not writes(path)
 
 
 def test_without_locks_only_the_creator_of_the_folder_writes(path, monkeypatch):
     monkeypatch.setattr(fcntl, "flock", Mock(side_effect=OSError(errno.ENOLCK, "no locks")))
-    assert [writes(path, wait_s=0.0) for _ in range(2)] == [True, False]
+    monkeypatch.setattr(last_save.time, "sleep", lambda _: (path / MARKER).touch())
+    assert [writes(path) for _ in range(2)] == [True, False]

@@ -14,6 +14,7 @@ from torchtitan_rl_ft.storage.listing import glob
 from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator
 from torchtitan_rl_ft.trainer.checkpoint.folder import WriteLock
 from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager
+from torchtitan_rl_ft.trainer.checkpoint.storage import save_progress
 from torchtitan_rl_ft.trainer.group_link import PeerRankFailed
 
 POLL_S = 0.1
@@ -25,8 +26,9 @@ def save_after_failure(
     """Save without the ledger, which may be down. Collective over the group.
 
     The next ledger finds the checkpoint by its marker. If another group is writing the same
-    version, this one waits up to `wait_s` and takes over if that group dies. A group that is cut
-    off from the head of its cluster does not save, because it may have been replaced.
+    version, this one takes over if that group dies or writes nothing for `wait_s`. A process that
+    is stuck in a failed GPU's driver keeps its lock. A group that is cut off from the head of its
+    cluster does not save, because it may have been replaced.
     """
     version = usual.ledger.state.version
     if not checkpointer.enable or version.fresh:
@@ -59,13 +61,13 @@ class _LockCoordinator(LedgerCoordinator):
     wait_s: float
 
     def claim(self) -> bool:
-        deadline = Deadline(self.wait_s)
-        while (granted := self.ledger.link.ask(lambda: self._try_claim(deadline))) is None:
+        self._written, self._deadline = save_progress(self.path), Deadline(self.wait_s)
+        while (granted := self.ledger.link.ask(self._try_claim)) is None:
             self.ledger.phases.enter("checkpoint")  # this wait has its own limit
             time.sleep(POLL_S)
         return granted
 
-    def _try_claim(self, deadline: Deadline) -> bool | None:
+    def _try_claim(self) -> bool | None:
         """None while another group is writing."""
         try:
             locked = self.lock.acquire(self.path)
@@ -73,7 +75,10 @@ class _LockCoordinator(LedgerCoordinator):
             locked = False
         if any(glob(self.path.parent, f"{self.path.name}*/{MARKER}")):
             return False
-        return locked if locked or deadline.expired() else None
+        if (written := save_progress(self.path)) != self._written:
+            self._written = written
+            self._deadline.restart()
+        return True if locked or self._deadline.expired() else None
 
     def saved(self, marker: Marker, path: str) -> list[str]:
         events = self.ledger.events
