@@ -106,6 +106,23 @@ def test_a_kill_leaves_no_trace_with(tmp_path, keys):
     assert job.distance_from_reference() < LIMIT
 
 
+def test_a_shutdown_saves_although_it_ends_the_writer_of_pinned_memory(tmp_path):
+    keys = {
+        "training.steps": 500,
+        "checkpoint.interval": 500,
+        "checkpoint.async_mode": "async_with_pinned_mem",
+        "checkpoint.enable_first_step_checkpoint": True,
+        "recovery.exit_signal_handler": True,
+    }
+    with NullGpuJob(tmp_path, ONE_GROUP | FSDP | SEPARATE | keys, gpus=3) as job:
+        job.launch()
+        job.wait_event(Kind.CHECKPOINT, timeout_s=240)
+        job.wait_step(job.step() + 2)
+        job.shut_down()
+        assert job.end() == ExitCode.REQUEUE, job.story()
+    assert job.events(Kind.CHECKPOINT)[-1].step == job.step() > 1
+
+
 class PeftReference(Reference):
     def load_model(self):
         return load(self.run / "model", self.keys["lora.adapter_path"])

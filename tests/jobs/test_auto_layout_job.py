@@ -16,7 +16,6 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.job.session import GPUS_FILE
 from torchtitan_rl_ft.reports.report import summary_of
-from torchtitan_rl_ft.run_folder import ProcessId
 
 pytestmark = [pytest.mark.extended, pytest.mark.ci]
 
@@ -69,7 +68,7 @@ def test_a_run_follows_its_gpus_through_kills_and_preemptions(tmp_path):
                 job.wait_until_whole()
             assert job.events(Kind.COMMIT)[-1].data["participants"] == min(gpus, 2)
             if gpus == 1:
-                shut_down(job)
+                job.shut_down()
             else:
                 job.processes[SUPERVISOR].send_signal(signal.SIGTERM)
             assert job.end() == ExitCode.REQUEUE, job.story()
@@ -92,14 +91,6 @@ def test_a_run_follows_its_gpus_through_kills_and_preemptions(tmp_path):
         assert max(row["logprob_diff/mean"] for row in job.metrics()) < 1e-4
         assert_turns(job, since=events)
         assert job.left(10) == []
-
-
-def shut_down(job):
-    root = ProcessId.of(job.processes[SUPERVISOR].pid)
-    everything = {root, *process.descendants(root), *job.session_processes()}
-    for signum in (signal.SIGHUP, signal.SIGTERM, signal.SIGHUP):
-        for each in everything:
-            process.kill(each, signum)
 
 
 def kill_in_the_engines_turn(job):

@@ -166,6 +166,14 @@ class Job:
         self.processes[name].kill()
         self.processes[name].wait()
 
+    def shut_down(self) -> None:
+        """Signal every process of the job, as the shutdown of its host does."""
+        root = ProcessId.of(self.processes[SUPERVISOR].pid)
+        everything = {root, *process.descendants(root), *self.session_processes()}
+        for signum in (signal.SIGHUP, signal.SIGTERM, signal.SIGHUP):
+            for each in everything:
+                process.kill(each, signum)
+
     def kill_the_rest(self) -> None:
         """After `kill`, end the session too. All of it is stopped first, because a serving role
         that outlived its reaper by a moment would start another."""

@@ -42,12 +42,16 @@ class NullGpuJob(Job):
         if keys.get("rollout.placement") == "colocated":
             self.keys["rollout.engines"] = gpus
 
-    def run(self, *faults: str, ends: ExitCode = ExitCode.DONE) -> None:
-        """Start or resume the run, and wait for the job's end."""
+    def launch(self, *faults: str) -> None:
+        """Start or resume the run."""
         keys = self.keys | {"chaos.enable": bool(faults), "chaos.faults": faults}
         file = self.folder.path.with_name("job.toml")
         file.write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in keys.items()))
         self.spawn(SUPERVISOR, *COMMAND, "run", str(file))
+
+    def run(self, *faults: str, ends: ExitCode = ExitCode.DONE) -> None:
+        """Like `launch`, and wait for the job's end."""
+        self.launch(*faults)
         assert self.end(timeout_s=240) == ends, self.story()
         assert all(row["grad_norm"] > 0 for row in self.metrics())
 

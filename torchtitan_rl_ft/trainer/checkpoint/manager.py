@@ -172,6 +172,7 @@ class RLCheckpointManager(CheckpointManager):
         self._in_flight: _Save | None = None
         self._saves_last = True
         self._forced = False
+        self._pinned_writer = AsyncCheckpointerType.PROCESS
         self._weights_of = _saved_weights
 
     def bind(
@@ -337,6 +338,8 @@ class RLCheckpointManager(CheckpointManager):
         """Save the full state of `step`, even with `last_save_model_only`, and wait until it is
         durable. Does nothing if that step is saved. `coordinator` replaces the bound one."""
         self._coordinator = coordinator or self._coordinator
+        # A shutdown's signal has also ended PyTorch's writer process, which is never replaced.
+        self._pinned_writer = AsyncCheckpointerType.THREAD
         self.finish(wait=True)  # the save in flight may be of this step
         self.save_now(step)
         self.finish(wait=True)
@@ -394,8 +397,7 @@ class RLCheckpointManager(CheckpointManager):
             dcp.async_save, state_dict, storage_writer=writer, process_group=self.pg
         )
         if self.stager is not None:  # another process writes, from memory that PyTorch shares
-            kind = AsyncCheckpointerType.PROCESS
-            return start(async_checkpointer_type=kind, async_stager=self.stager)
+            return start(async_checkpointer_type=self._pinned_writer, async_stager=self.stager)
         buffer, writer.verify = self.host_copy.take(), self.host_copy.verifier()
         with contextlib.closing(storage.Stager(self.host_copy.by_storage())) as stager:
             buffer.reader = start(async_stager=stager)
