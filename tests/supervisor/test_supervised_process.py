@@ -99,6 +99,23 @@ async def test_a_failed_launch_is_retried(tmp_path):
     assert shell.events.events[0]["cause"] == "cannot be started: no pids left"
 
 
+async def test_a_sidecar_that_cannot_be_killed_is_named(tmp_path, monkeypatch):
+    shell = Shell(tmp_path, UP, UP)
+    async with running(shell):
+        await until(lambda: shell.was_ready)
+        stuck, end = shell.process, shell.process.end
+
+        async def survives(timeout_s):
+            await end(timeout_s)
+            return [stuck.id]
+
+        monkeypatch.setattr(stuck, "end", survives)
+        shell.unhealthy.put_nowait("no answer")
+        await until(lambda: shell.starts == 2)
+    (warning,) = (e["cause"] for e in shell.events.events if e["kind"] == "warn")
+    assert f"SIGKILL does not end process {stuck.id.pid}" in warning
+
+
 async def test_a_sidecar_that_refuses_its_configuration_is_not_restarted(tmp_path):
     with pytest.raises(SidecarFailed, match="(?s)the shell refused.*bad flag") as failure:
         await Shell(tmp_path, "echo bad flag; exit 2").run()

@@ -211,7 +211,8 @@ def can_run(target: ProcessId) -> bool:
 
 
 async def wait_exit(target: ProcessId, poll_s: float | None = None) -> int | None:
-    """Wait until `target` is gone, or has been exiting for `EXIT_WAIT_S`. It need not be a child.
+    """Wait until `target` is gone, or has been exiting for `EXIT_WAIT_S`, counted in whole polls.
+    It need not be a child.
 
     Returns its return code, or None if its parent reaped it first or another user owns it.
     `poll_s` is how often to look whether it is exiting. That it is gone is seen at once.

@@ -128,6 +128,8 @@ class SupervisedProcess(ABC):
                     self.process = None
         finally:
             self.process = None
+            if self._held_places:  # a task that is cancelled before it starts releases nothing
+                await asyncio.sleep(0)
             for holding in (held := list(self._held_places)):
                 holding.cancel()
             await self.release_places()

@@ -248,8 +248,10 @@ class Role(SupervisedProcess):
         return await super().start()
 
     async def _move_to_idle_gpus(self) -> None:
-        devices, old, self._looked_s = self._job.devices, self.gpus, time.monotonic()
-        for block in await asyncio.to_thread(devices.idle):
+        devices, old = self._job.devices, self.gpus
+        idle = await asyncio.to_thread(devices.idle)
+        self._looked_s = time.monotonic()  # after the query, which a failed driver draws out
+        for block in idle:
             if block in devices.free and not self.stuck_on([gpu.id for gpu in block]):
                 devices.move(self.name, block)
                 self._failures_on_gpus = 0
@@ -279,7 +281,8 @@ class Role(SupervisedProcess):
         if self.waits_for_node and self.wanted and cluster and cluster.engine_devices:
             await cluster.engine_devices.ask_for(self.needs, self.start_number)
         await super().wait_for_room()
-        if self.gpus and time.monotonic() - self._looked_s >= self._job.limits.parked_retry_s:
+        is_due = time.monotonic() - self._looked_s >= self._job.limits.parked_retry_s
+        if self.gpus and self.wanted and is_due:
             await self._move_to_idle_gpus()
 
     def no_room(self, cause: str) -> None:

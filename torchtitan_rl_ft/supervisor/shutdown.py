@@ -104,7 +104,8 @@ class Shutdown:
 
         async def record_exits(_: float) -> None:
             for role in ending:  # so that a resume keeps off its GPUs
-                if role.gpus and role.process and (survivors := await role.process.end(0.0)):
+                survivors = await role.process.end(0.0) if role.gpus and role.process else []
+                if survivors and role.process:  # or its own task has just fenced them
                     await role.fence(survivors)
             if tasks:
                 await asyncio.wait(tasks, timeout=0.2)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from torchtitan_rl_ft.concurrency.tasks import race
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.stop_signal import wait_if_terminated
@@ -14,6 +15,7 @@ from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, Process, ProcessLauncher, how_it_ended
 from torchtitan_rl_ft.supervisor.process import KERNEL_KILL, SupervisedProcess
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
+from torchtitan_rl_ft.supervisor.stuck import Stuck
 
 MAX_STARTS = 5
 STARTS_WINDOW_S = 60.0
@@ -85,8 +87,8 @@ class Sidecar(SupervisedProcess):
             returncode = process.returncode  # before the kill below
             survivors = await process.end(END_TIMEOUT_S)
             self.exited("fault" if failure else "stop", failure or "serving ends", returncode)
-        if survivors:
-            await process.end(SLOW_EXIT_S)
+        if survivors and (survivors := await process.end(SLOW_EXIT_S)):
+            ev.emit(self, ev.Warn, cause=str(Stuck(survivors, node=process.place.node)))
         if returncode == ExitCode.CONFIG and not self.was_ready:
             problem = self.with_log(f"{self._title} refused its configuration")
             raise SidecarFailed(problem, permanent=True)
