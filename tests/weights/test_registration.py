@@ -145,6 +145,34 @@ async def test_chunks_that_a_sender_gains_meanwhile_do_not_delay_its_write(nodes
     assert POLICY.is_in((await b.receive(POLICY, a)).path) and len(a.pinned) == 1
 
 
+@pytest.mark.parametrize("patient", [False, True])
+async def test_another_registration_is_no_stall(nodes, monkeypatch, patient):
+    """The sender begins to register a second buffer between a receiver's `Register` and `Send`."""
+    a, b, _ = nodes
+    await a.upload(POLICY)
+    request = msgspec.structs.replace(await b.request(POLICY, a), patient=patient)
+    other, _ = await a.client.call(m.Reserve(2, len(POLICY.data)), tuple[str, str], LIMIT_S)
+    call, sends = ServerClient.call, []
+
+    async def register_then_send(client, message, answer, timeout_s):
+        if isinstance(message, m.Send) and not sends:
+            sends.append(message)
+            a.may_register.clear()
+            assert not await call(a.client, m.Register(other, 0.01), bool, LIMIT_S)
+            try:
+                return await call(client, message, answer, timeout_s)
+            finally:
+                a.may_register.set()
+        return await call(client, message, answer, timeout_s)
+
+    monkeypatch.setattr(ServerClient, "call", register_then_send)
+    copy = await b.client.call(request, m.Copy, LIMIT_S)
+    if not patient:
+        assert (copy.problem, copy.nbytes) == (m.REGISTERING, 0)
+        copy = await b.receive(POLICY, a)
+    assert not copy.problem and POLICY.is_in(copy.path) and b.registrations == 1
+
+
 async def test_an_earlier_registration_of_less_does_not_count(nodes):
     a, *_ = nodes
     copy = await a.upload(POLICY, POLICY.all_chunks[:4])

@@ -32,6 +32,10 @@ MANIFEST_ROUTE = "/v1/manifests/{digest}"
 UNKNOWN_MANIFEST = 428
 """The status of a request that names a manifest which the server lacks. It has had no effect."""
 
+SENDER_REGISTERS = 423
+"""The status of a `Send` that would have to wait for a buffer's registration or deregistration.
+Nothing was written, and nothing will be."""
+
 PACKED_HEADER = "X-Packed-Chunks"
 
 LARGE_BYTES = 1 << 20
@@ -159,6 +163,7 @@ class Send(msgspec.Struct):
     """From a receiver: write `pieces` of buffer `id` to `address` of the NIXL agent `agent`.
 
     Each piece is a note for the receiver and a byte range. Answered with `{}` when all are written.
+    It is refused with `SENDER_REGISTERS` well before the receiver would see a stall.
     The sender always writes: a NIXL read whose reader is killed can crash the other process.
     """
 

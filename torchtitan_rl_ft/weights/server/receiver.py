@@ -20,7 +20,14 @@ from torchtitan_rl_ft.weights.manifest import HASH_THREADS, Chunk, Manifest
 from torchtitan_rl_ft.weights.server.agent import Agent, NixlError, NixlUnavailable
 from torchtitan_rl_ft.weights.server.client import ServerClient, ServerError
 from torchtitan_rl_ft.weights.server.memory import MappedFile
-from torchtitan_rl_ft.weights.server.messages import MISMATCH, REGISTERING, Receive, Register, Send
+from torchtitan_rl_ft.weights.server.messages import (
+    MISMATCH,
+    REGISTERING,
+    SENDER_REGISTERS,
+    Receive,
+    Register,
+    Send,
+)
 from torchtitan_rl_ft.weights.server.pace import Pace
 from torchtitan_rl_ft.weights.server.window import Window
 
@@ -77,25 +84,34 @@ class Receiver:
     ) -> Received:
         """`memory` must be allocated. When this returns, the sender cannot write into it any more.
         Raises OSError."""
-        self._target = memory
+        self._target, deadline = memory, clock.Deadline(scaled_s(REGISTER_S, memory.nbytes))
         try:
-            return await self._receive(request, manifest, memory, sender)
+            while True:
+                received = await self._receive(request, manifest, memory, sender, deadline)
+                if received.problem != REGISTERING or not request.patient:
+                    return received
         finally:
             self._target = None
 
     async def _receive(
-        self, request: Receive, manifest: Manifest, memory: MappedFile, sender: ServerClient
+        self,
+        request: Receive,
+        manifest: Manifest,
+        memory: MappedFile,
+        sender: ServerClient,
+        deadline: clock.Deadline,
     ) -> Received:
+        """`deadline` is that of the registrations."""
         pieces, problem = await asyncio.gather(
             asyncio.to_thread(self._cut, manifest, request.chunks),
-            self._register(request, memory, sender),
+            self._register(request, memory, sender, deadline),
         )
         if problem or not pieces:  # the sender has not learned of the window, so that can stay
             self.counts["failed"] += problem not in ("", REGISTERING)
             return Received(ChunkSet(), problem)
         ranges = [(note, p[min(p)].start, p[max(p)].end) for note, p in pieces.items()]
         send = self._ask(request, manifest, ranges, self._windows[memory])
-        sent = asyncio.create_task(sender.call(send, dict, self._weights.fetch_timeout_s))
+        sent = asyncio.create_task(self._send(send, sender))
         answered = threading.Event()
         sent.add_done_callback(lambda _: answered.set())
         pace, began_s = Pace(POLL_S, sleep=answered.wait), clock.real()
@@ -103,13 +119,26 @@ class Receiver:
             received = await asyncio.to_thread(self._collect, memory, pieces, sent, pace)
         finally:
             sent.cancel()
-        self._fit_pieces(manifest.bytes_in(received.chunks), clock.real() - began_s)
+        if received.problem != REGISTERING:
+            self._fit_pieces(manifest.bytes_in(received.chunks), clock.real() - began_s)
         return received
 
-    async def _register(self, request: Receive, memory: MappedFile, sender: ServerClient) -> str:
+    async def _send(self, send: Send | Push, sender: ServerClient) -> bool:
+        """False if the sender has begun another registration, and writes nothing. Raises
+        ServerError."""
+        try:
+            await sender.call(send, dict, self._weights.fetch_timeout_s)
+        except ServerError as e:
+            if isinstance(send, Send) and e.status == SENDER_REGISTERS:
+                return False
+            raise
+        return True
+
+    async def _register(
+        self, request: Receive, memory: MappedFile, sender: ServerClient, deadline: clock.Deadline
+    ) -> str:
         """Have both sides register their buffers, at the same time and before the limits of the
         transfer begin. Returns why that has failed, or ""."""
-        deadline = clock.Deadline(scaled_s(REGISTER_S, memory.nbytes))
         if memory not in self._windows:
             both = self._open(memory, deadline), self._wait_for_sender(request, sender, deadline)
             own, theirs = await asyncio.gather(*both)
@@ -172,7 +201,7 @@ class Receiver:
         return Push(*what, *target, image.nbytes, self._nixl, self._weights.stall_timeout_s)
 
     def _collect(
-        self, memory: MappedFile, pieces: dict[str, Piece], sent: asyncio.Task[dict], pace: Pace
+        self, memory: MappedFile, pieces: dict[str, Piece], sent: asyncio.Task[bool], pace: Pace
     ) -> Received:
         """Poll until the sender answers or stalls, and hash each piece as its note arrives."""
         arrived, damaged, checks = list[int](), Piece(), deque[Future[Piece]]()
@@ -198,7 +227,8 @@ class Receiver:
                     raise NixlError(f"nothing arrived for {stall_s:g} s (weights.stall_timeout_s)")
                 if not notes:
                     pace.wait()
-            sent.result()
+            if not sent.result():
+                return Received(ChunkSet(), REGISTERING)
             for piece in pieces.values():  # written, although their notes are not here yet
                 check(piece)
         except (NixlError, ServerError) as e:

@@ -5,16 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from torchtitan_rl_ft.liveness import clock
+from torchtitan_rl_ft.rpc import RouteRefusal
 from torchtitan_rl_ft.weights.image import Range, lie_within, total
 from torchtitan_rl_ft.weights.limits import scaled_s
 from torchtitan_rl_ft.weights.server.agent import Agent, NixlError
 from torchtitan_rl_ft.weights.server.memory import MappedFile
-from torchtitan_rl_ft.weights.server.messages import Send
+from torchtitan_rl_ft.weights.server.messages import REGISTERING, SENDER_REGISTERS, Send
 from torchtitan_rl_ft.weights.server.pace import Pace
 
 POLL_S = 0.0001
@@ -34,6 +35,12 @@ MAX_PEERS = 64
 HANG_S = 60.0
 
 Piece = tuple[str, int, int]
+
+
+class Registering(RouteRefusal):
+    """The lanes are busy with the registration or deregistration of a buffer."""
+
+    status = SENDER_REGISTERS
 
 
 class _Lane:
@@ -83,6 +90,7 @@ class Sender:
         self._lanes: dict[int, _Lane] = {}
         self._threads = ThreadPoolExecutor(LANES, thread_name_prefix="send")
         self._turn = asyncio.Lock()
+        self._writing = False  # whether a transfer has the turn
         self._deadlines: dict[int, clock.Deadline] = {}  # for the next progress of each busy lane
         self._registering: dict[MappedFile, asyncio.Task[str]] = {}
         self.counts = {"done": 0, "failed": 0, "bytes": 0}
@@ -134,7 +142,7 @@ class Sender:
                 await self._on_lanes(lanes, nbytes, lambda lane, _: lane.deregister(lane.removed))
 
     async def send(self, request: Send, memory: MappedFile, held: list[Range]) -> None:
-        """Write the pieces, which must lie within `held`. Raises NixlError."""
+        """Write the pieces, which must lie within `held`. Raises NixlError, Registering."""
         pieces, ranges = deque(request.pieces), [piece[1:] for piece in request.pieces]
 
         def write(lane: _Lane, on_progress: Callable[[], None]) -> None:
@@ -147,7 +155,8 @@ class Sender:
                 pieces.clear()  # after a failure, the other lane stops too
 
         if lie_within(ranges, held):
-            error = await self._on_lanes(_lanes_for(ranges), memory.nbytes, write)
+            async with self._turn_to_write((request.stall_timeout_s or self._stall_timeout_s) / 5):
+                error = await self._run_lanes(_lanes_for(ranges), memory.nbytes, write)
         else:
             error = "the transfer includes bytes that are not held here"
         self.counts["failed" if error else "done"] += 1
@@ -155,13 +164,35 @@ class Sender:
             raise NixlError(error)
         self.counts["bytes"] += total(ranges)
 
+    @contextlib.asynccontextmanager
+    async def _turn_to_write(self, wait_s: float) -> AsyncIterator[None]:
+        """The receiver's clock is running, so a registration is awaited only for `wait_s`. That is
+        enough if its buffer is already registered, as most are. Raises Registering."""
+        while True:
+            try:
+                async with asyncio.timeout(wait_s):
+                    await self._turn.acquire()
+                break
+            except TimeoutError:
+                if not self._writing:
+                    raise Registering(REGISTERING) from None
+        self._writing = True
+        try:
+            yield
+        finally:
+            self._writing = False
+            self._turn.release()
+
     async def _on_lanes(self, lanes: Iterable[int], nbytes: int, work: _Work) -> str:
+        async with self._turn:
+            return await self._run_lanes(lanes, nbytes, work)
+
+    async def _run_lanes(self, lanes: Iterable[int], nbytes: int, work: _Work) -> str:
         """Run `work`, which may register `nbytes`, on these lanes. Returns an error as text: a
         traceback would keep the agent alive, and with it the failed write."""
         run = asyncio.get_running_loop().run_in_executor
-        async with self._turn:
-            running = (run(self._threads, self._run_lane, i, nbytes, work) for i in lanes)
-            return max(await asyncio.gather(*running))
+        running = (run(self._threads, self._run_lane, i, nbytes, work) for i in lanes)
+        return max(await asyncio.gather(*running))
 
     def _run_lane(self, index: int, nbytes: int, work: _Work) -> str:
         """A lane that fails is closed, because nothing else ends its writes."""
