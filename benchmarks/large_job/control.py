@@ -44,6 +44,9 @@ from torchtitan_rl_ft.weights.shard_writer import Written
 WRITERS = model.GROUP_RANKS // GPUS_PER_NODE
 NODES = WRITERS + model.ENGINES * model.ENGINE_RANKS // GPUS_PER_NODE
 QUIET_S = 4.0
+SETTLE_S = 2.0
+"""For the last work of a start or an update, which must not count as idle."""
+
 LIMIT_S = 3600.0
 """For every wait, because 25 busy processes share this machine."""
 
@@ -96,19 +99,24 @@ async def update(pool: Pool, trainer: Executor, step: int) -> dict[str, Any]:
         words = sparse_server.HASHED, sparse_server.REGISTERED
         return np.array([[sum(logged(server, word)) for word in words] for server in servers])
 
-    def clocks() -> np.ndarray:
-        return np.array([time.monotonic(), time.process_time(), *map(cpu_s, servers)])
+    def clocks(opening: bool) -> np.ndarray:
+        """Reading the servers' clocks is work of this process, so it lies outside the window."""
+        own = time.monotonic(), time.process_time()
+        nodes = [cpu_s(server) for server in servers]
+        return np.array([*((time.monotonic(), time.process_time()) if opening else own), *nodes])
 
     # Pings and polls go on without an update, and this machine takes longer for it than 25 would.
-    quiet = clocks()
+    before = counters()
+    quiet = clocks(opening=True)
     await asyncio.sleep(QUIET_S)
-    before, began = counters(), clocks()
-    idle = (began - quiet) / (began - quiet)[0]
+    idle = clocks(opening=False) - quiet
+    idle, began = idle / idle[0], clocks(opening=True)
     with patch.object(WeightServer, "call", watched_call):
         trainer_s = await asyncio.wrap_future(trainer.submit(publish, pool.url, step))
         while len(pool.seen("fetch", step=step)) < NODES - WRITERS or pool.service.version < step:
             await asyncio.sleep(0.5)
-    spent, (hashed, registered) = clocks() - began, (counters() - before).T
+        await asyncio.sleep(SETTLE_S)
+    spent, (hashed, registered) = clocks(opening=False) - began, (counters() - before).T
     _, serving_s, *node_s = spent - idle * spent[0]
     assert not (troubles := pool.seen("warn") + pool.seen("exit")), troubles
     control = {
@@ -168,6 +176,7 @@ async def measure(warm_up: int, trials: int) -> dict[str, Any]:
                 server.has_engines = False
             await pool.until(lambda: all(server.client for server in servers), LIMIT_S)
             gc.freeze()  # as the serving role does
+            await asyncio.sleep(SETTLE_S)
             found = [await update(pool, trainer, 1 + n) for n in range(warm_up + trials)]
             return {"trials": found[warm_up:], "spread_factor": spread_factor(pool)}
 
