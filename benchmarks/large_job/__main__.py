@@ -31,7 +31,10 @@ from torchtitan_rl_ft.planning.shared_memory import VERSIONS_HELD
 from torchtitan_rl_ft.weights.manifest import HASH_THREADS
 
 BEFORE = "13098dc6"
-"""Each message carried the manifest, nodes committed in turn, and a write used one port."""
+"""Each message carried the manifest, and nodes committed in turn."""
+
+PORTS_BEFORE = 2
+"""NIXL's own limit, for a user who listed all devices. The default is TCP, before and after."""
 
 
 def control_work(package: Path | str, warm_up: int, trials: int) -> dict[str, Any]:
@@ -76,7 +79,7 @@ def main() -> int:
         "before": control_work_before(),
         "after": control_work(ROOT, 2, 2 if args.quick else 4),
     }
-    before, after = parts_of(found["before"], 1), parts_of(found["after"], rates.PORTS)
+    before, after = parts_of(found["before"], PORTS_BEFORE), parts_of(found["after"], rates.PORTS)
     print(f"{'seconds':58}{'before':>8}{'after':>8}")
     for how in after:
         for part, seconds in after[how].items():

@@ -21,7 +21,8 @@ def large_job(r: Result) -> list[str]:
         470 GB to four engines on 16 other nodes. The control work is *measured*, as the CPU time of
         the real trainer's first rank, serving and 24 weight servers on the real manifest. No
         weights move, so their times are *calculated*. "Before" is commit 13098dc6, in which each
-        request carried the manifest, nodes committed in turn, and a transfer used one port.""",
+        request carried the manifest, nodes committed in turn, and a transfer used at most two
+        ports.""",
         "\n".join(markdown_table(["part", "how", "before, s", "after, s"], rows)),
         f"""The control work takes {r.value("control_s"):.1f} s ({r.verdict("control_s")}), and the
         whole update {r.value("update_s"):.1f} s ({r.verdict("update_s")}). Both are sums, although
@@ -29,9 +30,9 @@ def large_job(r: Result) -> list[str]:
         {r.value("calculated_shared_memory_gb"):.0f} GB of shared memory.""",
         f"""The calculation assumes {r.figures["rates"]["PORTS"]} RDMA ports of {rates["PORT"]} GB/s
         for each node, {rates["HASH"]} GB/s for each of eight hashing threads, and
-        {rates["RANK_COPY"]} GB/s between shared memory and each GPU. Nothing has run on such
-        hardware. A job's first two updates take minutes, because they allocate and register the
-        buffers.""",
+        {rates["RANK_COPY"]} GB/s between shared memory and each GPU. Both columns assume that
+        `weights.ucx_devices` names all ports; the default is TCP. Nothing has run on such hardware.
+        A job's first two updates take minutes, because they allocate and register the buffers.""",
     ]
 
 
