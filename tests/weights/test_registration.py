@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ctypes
+import itertools
 import queue
 import threading
 
@@ -254,6 +255,30 @@ async def test_a_sender_cannot_overwrite_verified_chunks(nodes):
         request.chunks = [index]
         with pytest.raises(ServerError, match="not in `manifest`"):
             await b.client.call(request, m.Copy, LIMIT_S)
+
+
+@pytest.mark.parametrize("writes", [3, None])
+async def test_every_piece_of_a_batch_is_hashed(nodes, monkeypatch, writes):
+    """Also those of the unfinished batch of a sender that stalls after a few writes."""
+    a, b, _ = nodes
+    policy = Policy.random(1, chunk_bytes=1 << 10)
+    flip((await a.upload(policy)).path, policy, tensor := policy.manifest.chunks[0].tensor)
+    data = memoryview(a.file(policy).read_bytes())
+    sent = policy.manifest.chunks[:writes]
+    intact = {index for index, chunk in enumerate(sent) if chunk.matches(data)}
+    write, count = FakeAgent.write, itertools.count()
+
+    def write_some(self, *arguments):
+        if next(count) < len(sent):
+            return write(self, *arguments)
+        return "stuck"
+
+    monkeypatch.setattr(receiver, "cut_pieces", lambda chunks, _: [{i: chunks[i]} for i in chunks])
+    monkeypatch.setattr(FakeAgent, "write", write_some)
+    monkeypatch.setattr(FakeAgent, "is_done", lambda _, handle: handle is None)
+    copy = await b.receive(policy, a)
+    assert len(policy.all_chunks) > 256 and copy.chunks == intact
+    assert writes or f"tensor {tensor} {m.MISMATCH}" == copy.problem
 
 
 @pytest.mark.parametrize("damaged", ["written", "received", "recycled"])

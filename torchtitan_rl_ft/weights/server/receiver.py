@@ -40,6 +40,10 @@ PIECES_PER_STALL = 16
 """Only a complete piece shows progress, and several share the link. So after a slow or stalled
 transfer, pieces shrink until this many would arrive within `weights.stall_timeout_s`."""
 
+MAX_BATCH = 16
+"""The most pieces in one task of a hashing thread. A large version has 22,000 pieces, and a task
+for each would take 0.3 s."""
+
 Piece = dict[int, Chunk]
 """Adjacent chunks, by index, that are sent in one write."""
 
@@ -203,17 +207,26 @@ class Receiver:
     def _collect(
         self, memory: MappedFile, pieces: dict[str, Piece], sent: asyncio.Task[bool], pace: Pace
     ) -> Received:
-        """Poll until the sender answers or stalls, and hash each piece as its note arrives."""
+        """Poll until the sender answers or stalls, and hash the pieces as their notes arrive."""
         arrived, damaged, checks = list[int](), Piece(), deque[Future[Piece]]()
+        batch = list[Piece]()
 
-        def damaged_in(piece: Piece) -> Piece:
-            return {i: chunk for i, chunk in piece.items() if not chunk.matches(memory.data)}
+        def damaged_in(chunks: Piece) -> Piece:
+            return {i: chunk for i, chunk in chunks.items() if not chunk.matches(memory.data)}
 
-        def check(piece: Piece) -> None:
-            arrived.extend(piece)
-            checks.append(self._hashers.submit(damaged_in, piece))
+        def check_batch() -> None:
+            chunks = {i: chunk for piece in batch for i, chunk in piece.items()}
+            batch.clear()
+            arrived.extend(chunks)
+            checks.append(self._hashers.submit(damaged_in, chunks))
             while checks and checks[0].done():  # thousands would keep the garbage collector busy
                 damaged.update(checks.popleft().result())
+
+        def check(note: str) -> None:
+            """Batches shrink towards the end, so that no thread is left hashing alone."""
+            batch.append(pieces.pop(note, {}))
+            if len(batch) >= min(MAX_BATCH, len(pieces) // (2 * HASH_THREADS)):
+                check_batch()
 
         problem, stall_s = "", self._weights.stall_timeout_s
         agent, silence = self._windows[memory].agent, clock.Deadline(stall_s)
@@ -221,7 +234,7 @@ class Receiver:
             while not sent.done():
                 pace.begin()
                 for note in (notes := agent.notes()):
-                    check(pieces.pop(note.decode(), {}))
+                    check(note.decode())
                     silence.restart()
                 if silence.expired():
                     raise NixlError(f"nothing arrived for {stall_s:g} s (weights.stall_timeout_s)")
@@ -229,13 +242,14 @@ class Receiver:
                     pace.wait()
             if not sent.result():
                 return Received(ChunkSet(), REGISTERING)
-            for piece in pieces.values():  # written, although their notes are not here yet
-                check(piece)
+            for late in list(pieces):  # written, although their notes are not here yet
+                check(late)
         except (NixlError, ServerError) as e:
             problem = str(e)
         if problem:
             self._windows.pop(memory).revoke()
             self.counts["abandoned"] += 1
+            check_batch()
         for found in checks:
             damaged.update(found.result())
         if damaged:
