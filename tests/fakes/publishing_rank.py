@@ -1,5 +1,6 @@
 """A lone rank with the real publisher, over the store of a weight server."""
 
+import msgspec
 import torch
 from upload_reader import UploadReader
 
@@ -28,7 +29,7 @@ class Rank:
         return self.status
 
     def post(self, route, body, deadline_s):
-        self.asked.append((route, body))
+        self.asked.append((route, body := msgspec.to_builtins(body)))
         if route in self.errors:
             raise self.errors.pop(route)
         if route == "/v1/reserve":

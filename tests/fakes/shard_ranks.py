@@ -19,6 +19,7 @@ from datetime import timedelta
 from pathlib import Path
 from unittest import mock
 
+import msgspec
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -90,7 +91,8 @@ class Serving:
     def get(self, route: str, deadline_s: float) -> object:
         return {"dtype": "bfloat16"}
 
-    def post(self, route: str, body: dict, deadline_s: float) -> object:
+    def post(self, route: str, request: object, deadline_s: float) -> object:
+        body = msgspec.to_builtins(request)
         if route == "/v1/publish":
             (self._folder / f"publish-{body['step']}.json").write_text(json.dumps(body))
             return {"version": 7, "installed": []}

@@ -23,7 +23,8 @@ can do without the answer."""
 
 
 class Request(Protocol[Answer]):
-    """The body of a POST, with its route and the type of its answer."""
+    """The body of a POST, with its route and the type of its answer. A struct that grows with the
+    model, and has only finite numbers, also sets `large = True`."""
 
     @property
     def route(self) -> str: ...
@@ -66,7 +67,13 @@ class RoleClient:
         """Get bytes, without a second copy. The deadline ends no transfer that advances."""
         return self._request("GET", path, deadline_s, read=_into_buffer)
 
-    def post(self, path: str, body: dict[str, Any], *, deadline_s: float) -> Any:
+    def post(self, path: str, body: dict[str, Any] | msgspec.Struct, *, deadline_s: float) -> Any:
+        """A struct is encoded ten times as fast, but NaN and infinity become null."""
+        if isinstance(body, msgspec.Struct):
+            data, headers = msgspec.json.encode(body), {"Content-Type": "application/json"}
+            return json.loads(
+                self._request("POST", path, deadline_s, content=data, headers=headers)
+            )
         return json.loads(self._request("POST", path, deadline_s, json=body))
 
     def _request(self, *args: Any, **kwargs: Any) -> Any:
@@ -120,7 +127,8 @@ class RoleClient:
 
 def call(client: RoleClient, request: Request[Answer], deadline_s: float) -> Answer:
     """Raises RoleUnreachable, RoleRefused."""
-    answer = client.post(request.route, msgspec.to_builtins(request), deadline_s=deadline_s)
+    body: Any = request if getattr(request, "large", False) else msgspec.to_builtins(request)
+    answer = client.post(request.route, body, deadline_s=deadline_s)
     return msgspec.convert(answer, request.answer)
 
 

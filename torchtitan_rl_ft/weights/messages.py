@@ -71,6 +71,7 @@ class PublishRequest(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     route = "/v1/publish"
     answer = Published
+    large = True
 
     step: int
     token: str
@@ -126,6 +127,7 @@ class CopyRequest(msgspec.Struct):
 
     route = "/v1/copy"
     answer = object
+    large = True
 
     upload: Upload
     manifest: Manifest
