@@ -146,7 +146,7 @@ async def weight_server(request: web.BaseRequest) -> web.Response:
             answer = copy = _copy(upload)
             if request.path == messages.Commit.route:
                 answer = messages.Committed(copy, [_checksums(copy.path) for _ in upload.layouts])
-            elif upload.chunks:
+            elif upload.chunks != ChunkSet().hex():
                 await _delay(TRANSFER_S)
             else:  # the receiver only prepares its buffer
                 answer = msgspec.structs.replace(copy, chunks=ChunkSet(), nbytes=0, complete=False)
@@ -160,7 +160,7 @@ class _Upload(msgspec.Struct):
 
     id: str | None
     manifest: str
-    chunks: list[int]
+    chunks: list[int] | str
     layouts: list[Any] = []
 
 

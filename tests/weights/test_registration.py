@@ -251,10 +251,21 @@ async def test_a_sender_cannot_overwrite_verified_chunks(nodes):
         request.chunks = POLICY.all_chunks
         copy = await b.client.call(request, m.Copy, LIMIT_S)
         assert not copy.problem and POLICY.is_in(copy.path)
-    for index in -1, len(POLICY.all_chunks):
-        request.chunks = [index]
+    for request.chunks in [-1], [count := len(POLICY.all_chunks)], f"{1 << count:x}":
         with pytest.raises(ServerError, match="not in `manifest`"):
             await b.client.call(request, m.Copy, LIMIT_S)
+    for request.chunks in "", "-1", "all":
+        with pytest.raises(ServerError, match="invalid request"):
+            await b.client.call(request, m.Copy, LIMIT_S)
+
+
+async def test_chunks_can_be_requested_as_a_mask(nodes):
+    a, b, _ = nodes
+    await a.upload(POLICY)
+    for mask, chunks in ("0", set()), ("1a", {1, 3, 4}):
+        request = msgspec.structs.replace(await b.request(POLICY, a), chunks=mask)
+        copy = await b.client.call(request, m.Copy, LIMIT_S)
+        assert (copy.problem, copy.chunks) == ("", chunks)
 
 
 @pytest.mark.parametrize("writes", [3, None])

@@ -27,6 +27,10 @@ class ChunkSet(Set[int]):
 
     _from_iterable = of  # pyrefly: ignore[bad-override]
 
+    def hex(self) -> str:
+        """The short form in messages."""
+        return f"{self.bits:x}"
+
     def indices(self) -> np.ndarray:
         """In ascending order."""
         packed = self.bits.to_bytes(self.bits.bit_length() // 8 + 1, "little")

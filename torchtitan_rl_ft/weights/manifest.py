@@ -195,13 +195,17 @@ class Manifest(msgspec.Struct, frozen=True, dict=True):
 
     def bytes_in(self, chunks: Iterable[int]) -> int:
         """The total size of the chunks with these indices."""
-        return int(np.diff(self.offsets)[ChunkSet.of(chunks).indices()].sum())
+        edges = self._edges(ChunkSet.of(chunks))
+        return int((edges[1::2] - edges[::2]).sum())
 
     def ranges_of(self, chunks: ChunkSet) -> list[Range]:
         """The bytes of these chunks, with adjacent chunks in one range."""
-        # A range begins or ends wherever a bit differs from the one before it.
-        edges = self.offsets[ChunkSet(chunks.bits ^ (chunks.bits << 1)).indices()].tolist()
+        edges = self._edges(chunks).tolist()
         return list(zip(edges[::2], edges[1::2], strict=True))
+
+    def _edges(self, chunks: ChunkSet) -> np.ndarray:
+        """A range begins or ends wherever a bit differs from the one before it."""
+        return self.offsets[ChunkSet(chunks.bits ^ (chunks.bits << 1)).indices()]
 
     def to_bytes(self) -> bytes:
         """Canonical JSON: equal manifests have equal bytes."""

@@ -223,7 +223,7 @@ class Transfers:
         request = Receive(
             partial.id if partial else None,
             transfer.manifest,
-            list(transfer.chunks),
+            transfer.chunks.hex(),
             transfer.sender.client.url,
             transfer.source_id,
             drop,

@@ -17,7 +17,6 @@ from aiohttp import web
 from torchtitan_rl_ft.concurrency.tasks import in_background
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rpc.server import RequestError
-from torchtitan_rl_ft.weights.chunk_set import ChunkSet
 from torchtitan_rl_ft.weights.engine_hashes import ENGINE_HASHES
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
 from torchtitan_rl_ft.weights.manifest import MANIFEST_FILE, Manifest
@@ -159,8 +158,9 @@ class WeightServerApp:
     async def receive(self, request: m.Receive) -> m.Copy:
         manifest, store = await self._manifests.resolve(request.manifest), self._store
         sender = ServerClient(self._http, request.sender_url, self._secret)
-        count = len(manifest.all_chunks)
-        if request.chunks and (min(request.chunks) < 0 or max(request.chunks) >= count):
+        count, listed = len(manifest.all_chunks), request.chunks
+        in_range = isinstance(listed, str) or all(0 <= index < count for index in listed)
+        if not in_range or request.wanted - manifest.all_chunks:
             raise RequestError(400, "`chunks` names a chunk that is not in `manifest`")
 
         def prepare() -> Buffer:
@@ -175,7 +175,7 @@ class WeightServerApp:
             await self._release_removed()
             await asyncio.to_thread(store.allocate, buffer)
             # A chunk that it holds is not verified again, so no sender may overwrite it.
-            request.chunks = list(ChunkSet.of(request.chunks) - buffer.chunks)
+            request.chunks = (request.wanted - buffer.chunks).hex()
             if buffer.no_memory:
                 return buffer.describe(buffer.no_memory)
             received = await self._receiver.receive(request, manifest, buffer.memory, sender)

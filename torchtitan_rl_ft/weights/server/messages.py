@@ -2,12 +2,13 @@
 
 Two things grow with the model, so each has a short form. A request may name a manifest by its
 digest, once that was posted to `MANIFEST_ROUTE`. And with `PACKED_HEADER`, the chunks of a
-`Copy` are a bit mask in hexadecimal digits instead of a list. The short forms are internal.
+`Copy` are a bit mask in hexadecimal digits instead of a list, as those of a `Receive` may be. The
+short forms are internal.
 """
 
 from __future__ import annotations
 
-from typing import Any, ClassVar, TypeVar
+from typing import Annotated, Any, ClassVar, TypeVar
 
 import msgspec
 
@@ -139,7 +140,7 @@ class Receive(msgspec.Struct):
     route: ClassVar[str] = "/v1/receive"
     id: str | None
     manifest: Manifest | str
-    chunks: list[int]
+    chunks: list[int] | Annotated[str, msgspec.Meta(pattern="^[0-9a-f]+$")]
     sender_url: str
     sender_id: str
     """Empty if the sender is a user's holder, which is asked with `Push` instead of `Send`."""
@@ -148,6 +149,10 @@ class Receive(msgspec.Struct):
     sender: str = ""
     patient: bool = True
     """Whether to wait for the sender to register its buffer, rather than answer `REGISTERING`."""
+
+    @property
+    def wanted(self) -> ChunkSet:
+        return _chunk_set(self.chunks)
 
 
 class Register(msgspec.Struct):
@@ -195,15 +200,15 @@ Request = (
 
 def encode_answer(answer: Any, packed: bool) -> bytes:
     def encode_chunks(chunks: ChunkSet) -> str | list[int]:
-        return f"{chunks.bits:x}" if packed else list(chunks)
+        return chunks.hex() if packed else list(chunks)
 
     return msgspec.json.encode(answer, enc_hook=encode_chunks)
 
 
 def decode_answer(body: bytes, kind: type[T]) -> T:
     """Raises msgspec.DecodeError."""
+    return msgspec.json.decode(body, type=kind, dec_hook=lambda _, chunks: _chunk_set(chunks))
 
-    def decode_chunks(_: type, chunks: str | list[int]) -> ChunkSet:
-        return ChunkSet(int(chunks, 16)) if isinstance(chunks, str) else ChunkSet.of(chunks)
 
-    return msgspec.json.decode(body, type=kind, dec_hook=decode_chunks)
+def _chunk_set(chunks: str | list[int]) -> ChunkSet:
+    return ChunkSet(int(chunks, 16)) if isinstance(chunks, str) else ChunkSet.of(chunks)

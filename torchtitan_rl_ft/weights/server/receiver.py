@@ -107,7 +107,7 @@ class Receiver:
     ) -> Received:
         """`deadline` is that of the registrations."""
         pieces, problem = await asyncio.gather(
-            asyncio.to_thread(self._cut, manifest, request.chunks),
+            asyncio.to_thread(self._cut, manifest, request.wanted),
             self._register(request, memory, sender, deadline),
         )
         if problem or not pieces:  # the sender has not learned of the window, so that can stay
@@ -178,10 +178,10 @@ class Receiver:
             return "" if e.status == HTTPStatus.NOT_FOUND else str(e)
         return ""
 
-    def _cut(self, manifest: Manifest, indices: list[int]) -> dict[str, Piece]:
+    def _cut(self, manifest: Manifest, indices: ChunkSet) -> dict[str, Piece]:
         """The pieces of a transfer, by the note that announces each."""
         chunks = manifest.chunks
-        pieces = cut_pieces({index: chunks[index] for index in sorted(indices)}, self._piece_bytes)
+        pieces = cut_pieces({index: chunks[index] for index in indices}, self._piece_bytes)
         transfer = secrets.token_hex(4)  # a note of the previous transfer may still arrive
         return {f"{transfer}-{n}": piece for n, piece in enumerate(pieces)}
 
