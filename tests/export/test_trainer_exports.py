@@ -28,6 +28,7 @@ from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.publishing.export_writer import ExportWriter
 from torchtitan_rl_ft.version import Version
+from torchtitan_rl_ft.weights.shards import ShardPlan
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -182,6 +183,15 @@ async def test_a_failed_export_warns_and_leaves_the_earlier_one(tmp_path):
     (cause,) = scene.warnings()
     assert "is not finite in float16" in cause and "use `torchtitan export" in cause
     assert contents(scene.out) == old and os.listdir(scene.run) == ["export"]
+
+
+async def test_an_unsupported_sharding_is_not_blamed_on_the_transport(tmp_path, monkeypatch):
+    monkeypatch.setattr(ShardPlan, "nbytes", 4)
+    scene = Scene(tmp_path)
+    await scene.export()
+    (cause,) = scene.warnings()
+    assert "sharding is not supported" in cause and "use `torchtitan export" in cause
+    assert "weight_transport" not in cause
 
 
 async def test_an_export_that_kills_its_writers_is_given_up(tmp_path):

@@ -46,6 +46,10 @@ Run = tuple[int, int]
 """Elements [begin, end) of a tensor in row-major order."""
 
 
+PUBLISH_ADVICE = '; set rollout.weight_transport = "disk"'
+"""Ends an error that a publish can avoid in this way, but not an export."""
+
+
 class ShardsUnclear(Exception):
     """The shards of a group's ranks do not add up to exactly one model."""
 
@@ -290,7 +294,7 @@ def check_cover(image: Image, written: Sequence[int]) -> None:
     if sum(written) != (needed := image.nbytes - len(image.header)):
         raise ShardsUnclear(
             f"this sharding is not supported: the ranks would write {sum(written)} bytes "
-            f'instead of {needed}; set rollout.weight_transport = "disk"'
+            f"instead of {needed}{PUBLISH_ADVICE}"
         )
 
 

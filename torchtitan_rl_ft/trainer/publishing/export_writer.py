@@ -39,7 +39,7 @@ from torchtitan_rl_ft.trainer.publishing.publisher import LiveWeights, Tensors
 from torchtitan_rl_ft.weights.image import Image
 from torchtitan_rl_ft.weights.publisher import chunks, is_finite
 from torchtitan_rl_ft.weights.shard_writer import store_shards
-from torchtitan_rl_ft.weights.shards import ShardPlan, ShardsUnclear, plan_of
+from torchtitan_rl_ft.weights.shards import PUBLISH_ADVICE, ShardPlan, ShardsUnclear, plan_of
 
 T = TypeVar("T")
 
@@ -71,7 +71,7 @@ class ExportWriter:
         try:
             plan = plan_of(tensors, link.rank, link.gather, getattr(torch, self._dtype))
         except ShardsUnclear as e:
-            raise ExportError(str(e)) from e
+            raise ExportError(str(e).removesuffix(PUBLISH_ADVICE)) from e
         files = self._create(folder, plan.image)
         trained = getattr(torch, trained_dtype(self._job))
 
