@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from enum import IntEnum
 
 
@@ -67,3 +68,21 @@ def transient_if(may_pass: object, text: str) -> str:
 def like(problem: str | BaseException, text: str) -> str:
     """Return `text`, which is Transient if `problem` is."""
     return transient_if(is_transient(problem), text)
+
+
+_GPU_FAULT = re.compile(
+    # The CUDA runtime
+    r"uncorrectable (ECC|NVLink) error|or a hardware error|busy or unavailable"
+    r"|unspecified launch failure|system not yet initialized"
+    # torch
+    r"|CUDA (error: )?unknown error|CUDA driver initialization failed"
+    r"|Unexpected error from cudaGetDeviceCount"
+    # NVML
+    r"|GPU is lost|Failed to initialize NVML",
+    re.IGNORECASE,
+)
+
+
+def names_gpu_fault(text: str) -> bool:
+    """Whether `text` has an error of a GPU or its driver, as opposed to one of the program."""
+    return bool(_GPU_FAULT.search(text))

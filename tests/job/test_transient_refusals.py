@@ -9,6 +9,7 @@ from torchtitan_rl_ft.exit_codes import Transient
 from torchtitan_rl_ft.job import setup
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor import fatal
+from torchtitan_rl_ft.supervisor.process import KERNEL_KILL
 
 
 def test_a_mix_of_problems_needs_a_change():
@@ -36,6 +37,21 @@ def test_engines_that_never_serve_are_judged_by_their_error():
     assert may_pass("engine-0 exited\n    RuntimeError: CUDA error: uncorrectable ECC error")
     assert not may_pass("engine-0 exited\n    ValueError: unknown attention backend")
     assert not may_pass("engine-0 exited\n    RuntimeError: CUDA error: out of memory")
+
+
+@pytest.mark.parametrize(
+    "cause",
+    [
+        KERNEL_KILL,
+        "did not come up within 300 s (engine_start_timeout_s)",
+        "pynvml.NVMLError_GpuIsLost: GPU is lost",
+        "Failed to initialize NVML: Unknown Error",
+        "RuntimeError: NCCL error: unhandled cuda error (run with NCCL_DEBUG=INFO for details)",
+        "CUDA error: an illegal memory access was encountered",
+    ],
+)
+def test_another_host_may_start_such_engines(cause):
+    assert may_pass(f"the engines have never served, and engine-0: {cause}")
 
 
 def test_a_script_catches_a_roles_transient_refusal(monkeypatch):

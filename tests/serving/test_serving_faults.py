@@ -303,9 +303,10 @@ async def test_an_engine_that_does_not_come_up_in_time_is_replaced(
     async with open_pool(
         tmp_path, model, engines=1, engine_start_timeout_s=0.05, engine_max_restarts=2
     ) as pool:
-        with pytest.raises(PoolFailed, match=r"within 0\.05 s \(engine_start_timeout_s\)"):
+        with pytest.raises(PoolFailed, match=r"within 0\.05 s \(engine_start_timeout_s\)") as end:
             async with asyncio.timeout(10):
                 await pool.service.run_until_failed()
+    assert not end.value.permanent
 
 
 async def test_a_newcomer_ends_at_the_version_published_while_it_booted(

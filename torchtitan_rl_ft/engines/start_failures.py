@@ -7,18 +7,20 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
+from torchtitan_rl_ft.exit_codes import names_gpu_fault
 from torchtitan_rl_ft.host.log_tail import tail
+from torchtitan_rl_ft.supervisor.process import KERNEL_KILL
 
 _TAIL_BYTES = 256 * 1024  # other ranks and the server go on logging after the error
 
 _OF_THE_HOST = re.compile(
-    # The CUDA runtime
-    r"uncorrectable (ECC|NVLink) error|or a hardware error|busy or unavailable"
-    r"|unspecified launch failure|system not yet initialized|no CUDA-capable device"
-    # torch
-    r"|CUDA (error: )?unknown error|CUDA driver initialization failed|no CUDA GPUs are available"
-    r"|Unexpected error from cudaGetDeviceCount"
+    # In a user's code these may be mistakes, but not in an engine's start.
+    r"no CUDA-capable device|no CUDA GPUs are available"
+    r"|NCCL error: unhandled cuda error|illegal memory access"
     r"|address already in use|EADDRINUSE"
+    rf"|{KERNEL_KILL}"
+    # verdict.py
+    r"|did not come up within .* \(engine_start_timeout_s\)"
     # external.py
     r"|external_urls\) did not become ready .*: it did not answer",
     re.IGNORECASE,
@@ -26,7 +28,7 @@ _OF_THE_HOST = re.compile(
 
 
 def may_pass(cause: str) -> bool:
-    return bool(_OF_THE_HOST.search(cause))
+    return names_gpu_fault(cause) or bool(_OF_THE_HOST.search(cause))
 
 
 def may_pass_by(logs: Iterable[Path]) -> bool:
