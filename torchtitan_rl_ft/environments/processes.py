@@ -21,6 +21,7 @@ from torchtitan_rl_ft.concurrency.tasks import in_background
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments import boot, template
 from torchtitan_rl_ft.environments.hosting import Answer, Setup
+from torchtitan_rl_ft.exit_codes import transient_if
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.plugins.network import Contact
 from torchtitan_rl_ft.plugins.stacks import DUMP_SIGNAL
@@ -175,7 +176,8 @@ def accepted(answer: Answer) -> Answer:
         raise Unserved(answer["error"])
     if "error" in answer:
         contact = Contact.of(answer)
-        raise (Disconnected if contact.failed else WorkerRefused)(answer["error"], contact)
+        problem = transient_if(answer.get("transient"), answer["error"])
+        raise (Disconnected if contact.failed else WorkerRefused)(problem, contact)
     return answer
 
 

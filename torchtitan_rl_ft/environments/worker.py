@@ -24,6 +24,7 @@ from torchtitan_rl_ft.environments.results import BadResult
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.plugins.awaiting import event_loop, log_waiting, wait_readable
 from torchtitan_rl_ft.plugins.connections import disconnected
+from torchtitan_rl_ft.plugins.load_errors import may_pass
 from torchtitan_rl_ft.plugins.stacks import logging_stack_on_exit
 from torchtitan_rl_ft.plugins.workers.child import ParentChannel, failure
 from torchtitan_rl_ft.rewards.judge import MISPLACED, Ticket, holding, misplaced
@@ -54,7 +55,7 @@ def _call(host: EnvironmentHost, request: dict[str, Any]) -> dict[str, Any]:
     try:
         return getattr(host, request["method"])(**request["arguments"]) or {}
     except (ConfigError, BadResult) as e:
-        return {"error": str(e), "disconnected": disconnected(e)}
+        return {"error": str(e), "disconnected": disconnected(e)} | _outlook(request, e)
     except BaseException as e:  # the user's code
         if (
             isinstance(e, Busy)
@@ -62,7 +63,12 @@ def _call(host: EnvironmentHost, request: dict[str, Any]) -> dict[str, Any]:
             and request["method"] == "reset"
         ):
             return {"busy": str(e)}
-        return failure(e) | {"unsupported": isinstance(e, Unsupported)}
+        return failure(e) | {"unsupported": isinstance(e, Unsupported)} | _outlook(request, e)
+
+
+def _outlook(request: dict[str, Any], error: BaseException) -> dict[str, Any]:
+    """Whether a later start may load the environment."""
+    return {"transient": may_pass(error)} if request["method"] in ("load", "describe") else {}
 
 
 def serve(host: EnvironmentHost, channel: socket.socket) -> None:

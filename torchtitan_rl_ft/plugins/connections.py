@@ -63,15 +63,15 @@ PARSING_ERRORS = (
 
 def disconnected(error: BaseException) -> bool:
     """Whether the error says that a connection or a service has failed."""
-    return any(_is_connection_error(each) or _is_unavailable(each) for each in _wrapped(error))
+    return any(_is_connection_error(each) or _is_unavailable(each) for each in wrapped(error))
 
 
 def http_status(error: BaseException) -> int:
     """The status of the HTTP error that it reports, or 0."""
-    return next(filter(None, map(_status, _wrapped(error))), 0)
+    return next(filter(None, map(_status, wrapped(error))), 0)
 
 
-def _wrapped(error: BaseException) -> Iterator[BaseException]:
+def wrapped(error: BaseException) -> Iterator[BaseException]:
     """The error and those inside it. Clients and frameworks wrap an error in their own."""
     seen: set[int] = set()
     left: list[BaseException | None] = [error]

@@ -21,6 +21,7 @@ from typing import Any
 from torchtitan_rl_ft.config.derived.plugin_spec import FORMS, PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
 from torchtitan_rl_ft.plugins import kept_code, network, objects, settings
+from torchtitan_rl_ft.plugins.load_errors import load_error
 from torchtitan_rl_ft.plugins.protocols import PluginContext
 from torchtitan_rl_ft.plugins.sources import Sources
 from torchtitan_rl_ft.plugins.stacks import wrap_exit
@@ -59,7 +60,7 @@ def load(key: str, spec: str, context: PluginContext) -> Any:
     try:
         return plugin_class(dataclasses.replace(context, options=options))
     except Exception as e:  # the user's code
-        raise ConfigError(f"{key} = {spec!r}: {type(e).__name__}: {e}") from e
+        raise load_error(e, f"{key} = {spec!r}: {type(e).__name__}: {e}") from e
 
 
 def function(key: str, spec: str) -> Callable[..., Any]:
@@ -138,7 +139,7 @@ def import_module(where: str, location: str) -> ModuleType:
             path = Path(kept[0]) if kept else Path(location).resolve()
             return settings.imported_file(location) or _import_file(path)
         except (Exception, SystemExit) as e:  # an import runs the user's code
-            raise ConfigError(f"{where}: importing {location}: {describe_error(e)}") from e
+            raise load_error(e, f"{where}: importing {location}: {describe_error(e)}") from e
 
 
 class _NameClashes:

@@ -21,6 +21,7 @@ from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.plugins import places
+from torchtitan_rl_ft.plugins.load_errors import load_error
 from torchtitan_rl_ft.run_folder import RunFolder, job_inputs
 from torchtitan_rl_ft.storage.listing import glob
 
@@ -98,7 +99,7 @@ def read(where: str, name: str) -> dict[Any, Any]:
     except (Exception, SystemExit) as e:  # unpickling runs the user's code
         remedy = REMEDY if _entered[1:] and not name.startswith(CHANGES) else "Run the script again"
         problem = f"{_entered[-1]} cannot be unpickled ({type(e).__name__}: {e})"
-        raise ConfigError(f"{where}: {problem}. {remedy}") from e
+        raise load_error(e, f"{where}: {problem}. {remedy}") from e
 
 
 def search_script_folders() -> None:

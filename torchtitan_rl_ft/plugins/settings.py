@@ -23,6 +23,7 @@ from typing import Any
 from torchtitan_rl_ft.config.errors import ConfigError, listed
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.plugins import objects, places
+from torchtitan_rl_ft.plugins.load_errors import load_error
 from torchtitan_rl_ft.run_folder import RunFolder
 
 MARK = "script_settings.json"
@@ -173,8 +174,8 @@ def _apply(where: str, plugin: str, group: dict[str, Any]) -> None:
     except ConfigError:
         raise
     except (Exception, SystemExit) as e:  # the user's code
-        raise ConfigError(
-            f"{where}: cannot restore {label} ({type(e).__name__}: {e}). Run the script again"
+        raise load_error(
+            e, f"{where}: cannot restore {label} ({type(e).__name__}: {e}). Run the script again"
         ) from e
     _applied.add(group["file"])
     _pass_to_spawned(where, plugin)

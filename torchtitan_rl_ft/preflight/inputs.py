@@ -25,6 +25,7 @@ from torchtitan_rl_ft.host.terminal import printable
 from torchtitan_rl_ft.images.marks import MARK, marks_in
 from torchtitan_rl_ft.images.packs import ImageLost
 from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.plugins.load_errors import load_error
 from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.plugins.protocols import (
     DataSource,
@@ -274,7 +275,7 @@ def _first_batch(resolved: Resolved, source: DataSource) -> Sequence[Prompt]:
     try:
         prompts = list(source.next(resolved.sections.rl.groups_per_step))
     except Exception as e:  # the user's code
-        raise ConfigError(f"{where}: next(n) raised {describe_error(e)}") from e
+        raise load_error(e, f"{where}: next(n) raised {describe_error(e)}") from e
     if not prompts:
         raise ConfigError(f"{where}: next(n) returned no prompts")
     return prompts

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.exit_codes import like
 from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.images.packs import ImageLost
 from torchtitan_rl_ft.plugins.awaiting import is_async
@@ -266,7 +267,7 @@ class PluginWorkers:
             self._greeting = self._greeting or await self.pool.start()
             return self._greeting
         except WorkerRefused as e:
-            raise ConfigError(str(e)) from e
+            raise ConfigError(like(e, str(e))) from e
         except WorkerDied as e:
             raise ConfigError(f"{self._name} cannot be imported: {e}") from e
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from torchtitan_rl_ft.exit_codes import transient_if
 from torchtitan_rl_ft.host.process import bound_to_parent
 from torchtitan_rl_ft.plugins.workers.channel import Channel, WorkerTimeout
 from torchtitan_rl_ft.plugins.workers.process import (
@@ -223,7 +224,7 @@ class WorkerPool:
         try:
             greeting = await worker.ask(None, self._start_timeout_s)
             if "error" in greeting:
-                raise WorkerRefused(greeting["error"])
+                raise WorkerRefused(transient_if(greeting.get("transient"), greeting["error"]))
         except BaseException as e:
             await self._remove(worker)
             if isinstance(e, WorkerTimeout):

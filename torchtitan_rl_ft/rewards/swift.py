@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
-from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.plugins.load_errors import load_error
 from torchtitan_rl_ft.plugins.protocols import PluginContext
 
 OPTION = "convention=swift"
@@ -73,9 +73,10 @@ def construct(reward_class: Any, spec: str, context: PluginContext, job: dict[st
     try:
         return reward_class(**{name: offered[name] for name in names if name in offered})
     except Exception as e:  # the user's code
-        raise ConfigError(
+        raise load_error(
+            e,
             f"rl.reward = {spec!r}: {type(e).__name__}: {e}. If it needs a setting of ms-swift, "
-            "add that as an option, as in file.py:Class?name=value&other=value"
+            "add that as an option, as in file.py:Class?name=value&other=value",
         ) from e
 
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.exit_codes import is_transient
 from torchtitan_rl_ft.host import hangup
 from torchtitan_rl_ft.plugins import loading, network
 from torchtitan_rl_ft.plugins.awaiting import awaited, event_loop, is_async
@@ -237,7 +238,7 @@ def serve(
     try:
         workers = {spec: load(spec, **plugin) for spec in specs}
     except ConfigError as e:
-        calls.channel.send({"error": str(e)})
+        calls.channel.send({"error": str(e), "transient": is_transient(e)})
         return
     linked = linked_sets({spec: worker.function for spec, worker in workers.items()})
     greeting = {spec: [*worker.greeting, linked[spec]] for spec, worker in workers.items()}
