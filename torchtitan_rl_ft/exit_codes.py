@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import signal
 from enum import IntEnum
 
 
@@ -86,3 +87,8 @@ _GPU_FAULT = re.compile(
 def names_gpu_fault(text: str) -> bool:
     """Whether `text` has an error of a GPU or its driver, as opposed to one of the program."""
     return bool(_GPU_FAULT.search(text))
+
+
+def was_killed(returncode: int | None) -> bool:
+    """Whether a child got SIGKILL, as it does when the host runs out of memory."""
+    return returncode == -signal.SIGKILL

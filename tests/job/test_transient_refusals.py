@@ -1,12 +1,17 @@
 """Which refusals of a start tell a scheduler to try again."""
 
+import sys
+
 import pytest
 
 from torchtitan_rl_ft.api import calling, job_process
+from torchtitan_rl_ft.config import registry
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.engines.start_failures import may_pass
-from torchtitan_rl_ft.exit_codes import Transient
+from torchtitan_rl_ft.exit_codes import Transient, is_transient
 from torchtitan_rl_ft.job import setup
+from torchtitan_rl_ft.models import queries
+from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor import fatal
 from torchtitan_rl_ft.supervisor.process import KERNEL_KILL
@@ -60,3 +65,21 @@ def test_a_script_catches_a_roles_transient_refusal(monkeypatch):
     with pytest.raises(ConfigError, match="no engine answers") as refused:
         calling.call("run", ["run"], "rl_ft.toml", None)
     assert refused.value.exit_code == 1
+
+
+@pytest.mark.parametrize(
+    ("program", "passes"), [("kill -9 $$", True), ("exec sleep 60", True), ("exit 1", False)]
+)
+def test_a_child_that_is_killed_or_late_may_work_later(tmp_path, monkeypatch, program, passes):
+    (python := tmp_path / "python").write_text(f"#!/bin/sh\n{program}\n")
+    python.chmod(0o700)
+    monkeypatch.setattr(sys, "executable", str(python))
+    monkeypatch.delitem(sys.modules, "transformers", raising=False)
+    if "sleep" in program:
+        monkeypatch.setattr(registry, "CHILD_TIMEOUT_S", 0.1)
+        monkeypatch.setattr(queries, "_TIMEOUT_S", 0.1)
+    with pytest.raises(ConfigError) as of_registry:
+        registry.registry_values("mine", "job")
+    with pytest.raises(ModelConfigError) as of_query:
+        queries._call("shapes", str(tmp_path))
+    assert is_transient(of_registry.value) == is_transient(of_query.value) == passes

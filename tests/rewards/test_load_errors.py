@@ -11,6 +11,7 @@ from rollout_parts import context
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.plugins import loading
+from torchtitan_rl_ft.plugins.workers.channel import Channel, WorkerTimeout
 from torchtitan_rl_ft.preflight.inputs import _first_batch
 from torchtitan_rl_ft.rewards.functions import PluginWorkers, WorkerSettings
 
@@ -60,10 +61,21 @@ async def environment_refusal(tmp_path, source):
         pytest.param(DOWNLOAD.format(""), 1, id="hub"),
         pytest.param(DOWNLOAD.format(", local_files_only=True"), 2, id="not cached"),
         pytest.param(OWN_SERVICE, 2, id="own service"),
+        pytest.param("import os; os.kill(os.getpid(), 9)", 1, id="killed"),
+        pytest.param("import os; os._exit(3)", 2, id="exits"),
     ],
 )
 async def test_an_import_in_a_worker(tmp_path, refusal, source, code):
     assert (await refusal(tmp_path, source)).exit_code == code
+
+
+@pytest.mark.parametrize("refusal", [reward_refusal, environment_refusal])
+async def test_an_import_that_takes_too_long(tmp_path, monkeypatch, refusal):
+    async def ask(*_):
+        raise WorkerTimeout("no answer")
+
+    monkeypatch.setattr(Channel, "ask", ask)
+    assert (await refusal(tmp_path, "")).exit_code == 1
 
 
 @pytest.mark.extended

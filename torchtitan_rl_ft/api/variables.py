@@ -42,6 +42,7 @@ from torchtitan_rl_ft.api.job_process import IN_JOB_ENV
 from torchtitan_rl_ft.api.pickling import CACHED, as_setting, is_own_module, result_of
 from torchtitan_rl_ft.config.derived.plugin_spec import SCRIPT
 from torchtitan_rl_ft.config.errors import ConfigError, listed
+from torchtitan_rl_ft.exit_codes import transient_if, was_killed
 from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.plugins.places import ATTRIBUTE, CELL, ITEM, RESULT, Path, Step
 from torchtitan_rl_ft.plugins.settings import import_as_script
@@ -329,10 +330,11 @@ def fresh_graph(
                 with contextlib.suppress(ProcessLookupError):  # also what the imports have started
                     os.killpg(child.pid, signal.SIGKILL)
         if child.returncode:
-            raise ConfigError(
+            problem = (
                 f"a new process exited with {child.returncode} while it imported "
                 f"{listed(list(modules))}, as the job's workers must. Try that import by itself"
             )
+            raise ConfigError(transient_if(was_killed(child.returncode), problem))
         return pickle.load(out)
 
 

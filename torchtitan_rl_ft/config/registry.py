@@ -21,7 +21,7 @@ from torchtitan_rl_ft.config.loading.file_paths import anchor_paths, folder_of
 from torchtitan_rl_ft.config.loading.file_values import Values, file_values
 from torchtitan_rl_ft.config.loading.toml_file import read_toml, shipped
 from torchtitan_rl_ft.config.schema.keys import Key
-from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.exit_codes import ExitCode, Transient, was_killed
 
 OWN_MODULE = "torchtitan_rl_ft"
 BASE = "base"
@@ -65,15 +65,16 @@ def _from_child(module: str, function: str) -> Values:
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=CHILD_TIMEOUT_S)
     except subprocess.TimeoutExpired:
-        raise ConfigError(
-            f"{_named(module, function)}: the function did not return within {CHILD_TIMEOUT_S:g} s"
-        ) from None
+        late = f"the function did not return within {CHILD_TIMEOUT_S:g} s"
+        raise ConfigError(Transient(f"{_named(module, function)}: {late}")) from None
     lines = done.stdout.splitlines()
     if done.returncode == ExitCode.DONE and lines:
         return json.loads(lines[-1])
     cause = (done.stderr.strip().splitlines() or ["no output"])[-1]
     if done.returncode == ExitCode.CONFIG:
         raise ConfigError(cause)
+    if was_killed(done.returncode):
+        raise ConfigError(Transient(f"{_named(module, function)}: its process was killed"))
     raise ConfigError(f"{_named(module, function)}: {cause}")
 
 

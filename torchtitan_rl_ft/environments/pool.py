@@ -28,7 +28,7 @@ from torchtitan_rl_ft.environments.masking import Mask
 from torchtitan_rl_ft.environments.processes import Disconnected, Template, Unserved, accepted, call
 from torchtitan_rl_ft.environments.protocol import Message, Tool
 from torchtitan_rl_ft.environments.worker import OVERTIME_S
-from torchtitan_rl_ft.exit_codes import like
+from torchtitan_rl_ft.exit_codes import is_transient, transient_if
 from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
@@ -363,7 +363,8 @@ class EnvironmentPool:
             except (WorkerDied, WorkerTimeout, OSError) as e:
                 named = str(e).startswith(("environment.", "rl.reward"))
                 problem = str(e) if named else f"{key} = {resolved.get(key)!r}: {e}"
-                raise ConfigError(like(e, problem)) from e
+                may_pass = is_transient(e) or isinstance(e, WorkerTimeout)
+                raise ConfigError(transient_if(may_pass, problem)) from e
             if pool._job:
                 max_age_s = UNCLAIMED_S + pool._config.timeout_s
                 pool._inherited = await asyncio.to_thread(handover.prepare, pool._folder, max_age_s)

@@ -21,7 +21,7 @@ from torchtitan_rl_ft.concurrency.tasks import in_background
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments import boot, template
 from torchtitan_rl_ft.environments.hosting import Answer, Setup
-from torchtitan_rl_ft.exit_codes import transient_if
+from torchtitan_rl_ft.exit_codes import transient_if, was_killed
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.plugins.network import Contact
 from torchtitan_rl_ft.plugins.stacks import DUMP_SIGNAL
@@ -124,9 +124,9 @@ class Template:
                 stack.pop_all()
             return worker
         except (EOFError, ConnectionError, ProcessLookupError) as e:
-            raise WorkerDied(
-                f"{self._python} ended ({process.describe(await self.close())})"
-            ) from e
+            returncode = await self.close()
+            problem = f"{self._python} ended ({process.describe(returncode)})"
+            raise WorkerDied(transient_if(was_killed(returncode), problem)) from e
         except (WorkerTimeout, WorkerRefused) as e:
             if isinstance(e, WorkerTimeout) and self._running:
                 self._running[0].send_signal(DUMP_SIGNAL)

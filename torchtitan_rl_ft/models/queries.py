@@ -20,6 +20,7 @@ from typing import Any
 
 from xxhash import xxh3_128
 
+from torchtitan_rl_ft.exit_codes import transient_if, was_killed
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.home import cache_home
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
@@ -95,9 +96,9 @@ def _call(function: str, folder: str) -> dict[str, Any]:
         )
     except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as e:
         last = (e.stderr or b"").decode(errors="replace").strip().rpartition("\n")[2]
-        raise ModelConfigError(
-            f"transformers could not be run ({last or e}): see `torchtitan doctor`"
-        ) from None
+        problem = f"transformers could not be run ({last or e}): see `torchtitan doctor`"
+        may_pass = isinstance(e, subprocess.TimeoutExpired) or was_killed(e.returncode)
+        raise ModelConfigError(transient_if(may_pass, problem)) from None
     return json.loads(out.read_bytes())
 
 

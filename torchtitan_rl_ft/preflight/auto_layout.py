@@ -14,6 +14,7 @@ from torchtitan_rl_ft.config.derived.lora import job_lora
 from torchtitan_rl_ft.config.derived.model_folder import model_errors, preview_folder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.exit_codes import like
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.models.architecture import Architecture
 from torchtitan_rl_ft.models.families import read_architecture
@@ -118,7 +119,7 @@ class Planner:
             if self.model is not None:
                 check_experts(job, self.model.experts, self.model.hidden_dim)
         except ModelConfigError as e:
-            yield str(e)
+            yield like(e, str(e))
 
 
 def _is_valid(job: Resolved) -> bool:

@@ -19,6 +19,7 @@ from torchtitan_rl_ft.config.derived.lora import job_lora
 from torchtitan_rl_ft.config.derived.model_folder import check_context, model_errors, preview_folder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.exit_codes import like
 from torchtitan_rl_ft.models.architecture import Architecture, Experts
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.files import carried_parameters
@@ -65,7 +66,7 @@ def _trainer_config(resolved: Resolved, scratch: Path) -> tuple[Any, Path]:
     try:
         spec = build_model_spec(model.name, model.flavor, assets, custom=config.model_spec)
     except ModelConfigError as e:
-        raise ConfigError(f"[model]: {e}") from None
+        raise ConfigError(like(e, f"[model]: {e}")) from None
     return overlay.refusing(lambda: dataclasses.replace(config, model_spec=spec)), Path(assets)
 
 

@@ -269,7 +269,7 @@ class PluginWorkers:
         except WorkerRefused as e:
             raise ConfigError(like(e, str(e))) from e
         except WorkerDied as e:
-            raise ConfigError(f"{self._name} cannot be imported: {e}") from e
+            raise ConfigError(like(e, f"{self._name} cannot be imported: {e}")) from e
 
     async def ask(self, questions: Questions) -> list[dict[str, Any]]:
         """One worker's answers, with "error" if a call failed. None follow a crash or a timeout.

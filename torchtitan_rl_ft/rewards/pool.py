@@ -13,7 +13,7 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from torchtitan_rl_ft.exit_codes import transient_if
+from torchtitan_rl_ft.exit_codes import Transient, transient_if
 from torchtitan_rl_ft.host.process import bound_to_parent
 from torchtitan_rl_ft.plugins.workers.channel import Channel, WorkerTimeout
 from torchtitan_rl_ft.plugins.workers.process import (
@@ -228,8 +228,8 @@ class WorkerPool:
         except BaseException as e:
             await self._remove(worker)
             if isinstance(e, WorkerTimeout):
-                limit_s = self._start_timeout_s
-                raise WorkerDied(f"its process did not start within {limit_s:g} s") from e
+                late = f"its process did not start within {self._start_timeout_s:g} s"
+                raise WorkerDied(Transient(late)) from e
             raise
         return worker, greeting
 

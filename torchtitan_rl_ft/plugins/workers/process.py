@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Coroutine, Mapping
 from typing import Any
 
 from torchtitan_rl_ft.concurrency.tasks import in_background
+from torchtitan_rl_ft.exit_codes import transient_if, was_killed
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.plugins.network import Contact
 from torchtitan_rl_ft.plugins.stacks import DUMP_SIGNAL
@@ -153,7 +154,7 @@ class Worker:
 
 def died(returncode: int | None, contact: Contact | None = None) -> WorkerDied:
     how = "" if returncode is None else f" ({process.describe(returncode)})"
-    return WorkerDied(f"its process ended{how}", contact)
+    return WorkerDied(transient_if(was_killed(returncode), f"its process ended{how}"), contact)
 
 
 async def kill(workers: Collection[Worker], others: Collection[ProcessId] = ()) -> None:

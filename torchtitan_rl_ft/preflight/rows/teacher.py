@@ -14,6 +14,7 @@ from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import EngineGroup
 from torchtitan_rl_ft.engines.context_length import UNUSED_BY_INPUT
+from torchtitan_rl_ft.exit_codes import like
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.planning.placement import engine_arguments
 from torchtitan_rl_ft.platform import sglang_cpu
@@ -37,9 +38,9 @@ def fits_policy(start: Start) -> Iterator[Finding]:
                 "from the policy's model family"
             )
     except ModelConfigError as e:
-        problems = [str(e)]
+        problems = [like(e, str(e))]
     for problem in problems:
-        yield refusal(f"{job.where('rl.teacher')}: {problem}")
+        yield refusal(like(problem, f"{job.where('rl.teacher')}: {problem}"))
 
 
 def _too_short(job: Resolved, group: EngineGroup, folder: Path) -> Iterator[str]:

@@ -15,6 +15,7 @@ from torchtitan_rl_ft.config.derived.model_folder import (
     unused_adapters,
 )
 from torchtitan_rl_ft.config.errors import near_miss
+from torchtitan_rl_ft.exit_codes import like
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.files import (
     ADAPTER_FILE,
@@ -60,7 +61,7 @@ def model_directory(job: CheckedJob) -> Iterator[str]:
         try:
             check_model(job.resolved, Path(path))
         except (ModelConfigError, OSError) as e:
-            yield f"{job.resolved.where(KEY)}: {e}"
+            yield like(e, f"{job.resolved.where(KEY)}: {e}")
 
 
 def context(job: CheckedJob) -> Iterator[str]:
@@ -74,7 +75,7 @@ def context(job: CheckedJob) -> Iterator[str]:
     try:
         check_context(job.resolved, model, rows=job.resolved.is_set("training.seq_len"))
     except ModelConfigError as e:
-        yield f"{job.resolved.where(KEY)}: {e}"
+        yield like(e, f"{job.resolved.where(KEY)}: {e}")
 
 
 def warnings(job: CheckedJob) -> Iterator[str]:
