@@ -22,6 +22,7 @@ from torchtitan_rl_ft.config.loading.file_values import Values, file_values
 from torchtitan_rl_ft.config.loading.toml_file import read_toml, shipped
 from torchtitan_rl_ft.config.schema.keys import Key
 from torchtitan_rl_ft.exit_codes import ExitCode, Transient, was_killed
+from torchtitan_rl_ft.host.brief_command import run_briefly
 
 OWN_MODULE = "torchtitan_rl_ft"
 BASE = "base"
@@ -63,7 +64,7 @@ def base_default(key: Key) -> Any:
 def _from_child(module: str, function: str) -> Values:
     command = [sys.executable, "-m", "torchtitan_rl_ft.config.registry_dump", module, function]
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=CHILD_TIMEOUT_S)
+        done = run_briefly(command, CHILD_TIMEOUT_S)
     except subprocess.TimeoutExpired:
         late = f"the function did not return within {CHILD_TIMEOUT_S:g} s"
         raise ConfigError(Transient(f"{_named(module, function)}: {late}")) from None

@@ -21,7 +21,7 @@ from torchtitan_rl_ft.concurrency.tasks import in_background
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments import boot, template
 from torchtitan_rl_ft.environments.hosting import Answer, Setup
-from torchtitan_rl_ft.exit_codes import transient_if, was_killed
+from torchtitan_rl_ft.exit_codes import Transient, transient_if, was_killed
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.plugins.network import Contact
 from torchtitan_rl_ft.plugins.stacks import DUMP_SIGNAL
@@ -100,17 +100,19 @@ class Template:
         return worker
 
     async def close(self) -> int | None:
-        """Returns its return code."""
+        """Returns its return code, or None if SIGKILL does not end it."""
         if self._running is None:
             return None
         (child, control), self._running, self._loaded = self._running, None, None
         control.close()
+        exited = in_background(child.wait())
         try:
-            await asyncio.wait([in_background(child.wait())], timeout=EXIT_GRACE_S)
+            await asyncio.wait([exited], timeout=EXIT_GRACE_S)
         finally:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(child.pid, signal.SIGKILL)
-        return await child.wait()
+        await asyncio.wait([exited], timeout=EXIT_GRACE_S)
+        return child.returncode
 
     async def _fork(self, detach: bool) -> Worker:
         try:
@@ -125,6 +127,8 @@ class Template:
             return worker
         except (EOFError, ConnectionError, ProcessLookupError) as e:
             returncode = await self.close()
+            if returncode is None:
+                raise WorkerDied(Transient(f"{self._python} has hung up, but not ended")) from e
             problem = f"{self._python} ended ({process.describe(returncode)})"
             raise WorkerDied(transient_if(was_killed(returncode), problem)) from e
         except (WorkerTimeout, WorkerRefused) as e:

@@ -23,6 +23,7 @@ from xxhash import xxh3_128
 from torchtitan_rl_ft.exit_codes import transient_if, was_killed
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.home import cache_home
+from torchtitan_rl_ft.host.brief_command import run_briefly
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.run_folder import RUN_ENV
 
@@ -89,13 +90,13 @@ def _call(function: str, folder: str) -> dict[str, Any]:
         from torchtitan_rl_ft.models.transformers_side import reply
 
         return reply(function, Path(folder))
-    command = [sys.executable, "-P", _PROGRAM, function, folder, out := Path(folder, "reply")]
+    out = Path(folder, "reply")
+    command = [sys.executable, "-P", str(_PROGRAM), function, folder, str(out)]
     try:
-        subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, check=True, timeout=_TIMEOUT_S
-        )
+        run_briefly(command, _TIMEOUT_S).check_returncode()
     except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as e:
-        last = (e.stderr or b"").decode(errors="replace").strip().rpartition("\n")[2]
+        said = e.stderr.decode(errors="replace") if isinstance(e.stderr, bytes) else e.stderr
+        last = (said or "").strip().rpartition("\n")[2]
         problem = f"transformers could not be run ({last or e}): see `torchtitan doctor`"
         may_pass = isinstance(e, subprocess.TimeoutExpired) or was_killed(e.returncode)
         raise ModelConfigError(transient_if(may_pass, problem)) from None

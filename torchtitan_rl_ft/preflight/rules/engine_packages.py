@@ -11,6 +11,7 @@ from torchtitan_rl_ft.config.derived.groups import (
     engine_groups,
     transfer_backend_of,
 )
+from torchtitan_rl_ft.host.brief_command import run_briefly
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob
 
 _MOONCAKE = (("mooncake",), "mooncake-transfer-engine-cuda13")
@@ -76,10 +77,10 @@ def _is_missing(job: CheckedJob, module: str) -> bool:
         return not job.machine.has_module(module)
     command = [rollout.engine_python, "-c", _PROBE, module]
     try:
-        answer = subprocess.run(command, capture_output=True, timeout=PROBE_TIMEOUT_S).stdout
+        answer = run_briefly(command, PROBE_TIMEOUT_S).stdout
     except (OSError, subprocess.TimeoutExpired):
         return False
-    return answer.split()[-1:] == [b"False"]
+    return answer.split()[-1:] == ["False"]
 
 
 def _install(job: CheckedJob, requirement: str) -> str:
