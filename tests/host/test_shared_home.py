@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import socket
+from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -14,8 +15,9 @@ from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.host import storage
+from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.job import setup as job
-from torchtitan_rl_ft.job.session import Session
+from torchtitan_rl_ft.job.session import Session, record_gpus, require_same_gpus
 from torchtitan_rl_ft.liveness import epochs
 from torchtitan_rl_ft.roles import supervisor
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder, state_home
@@ -164,6 +166,27 @@ def test_a_job_on_a_new_host_forgets_a_session_whose_locks_are_free(preempted):
 def test_a_session_that_still_runs_on_the_old_host_stays(preempted, lock):
     with getattr(preempted.folder, lock)(), pytest.raises(ConfigError, match="served on other"):
         preempted.take_over()
+
+
+@pytest.mark.parametrize(
+    ("changed", "code"), [({}, 1), ({"run_folder": "/another"}, 2), ({"by_hand": True}, 2)]
+)
+def test_a_retry_may_outwait_its_own_session(preempted, changed, code):
+    preempted.folder.write(replace(preempted.folder.read(), **changed))
+    with preempted.folder.serving_lock(), pytest.raises(ConfigError) as refused:
+        preempted.take_over()
+    assert refused.value.exit_code == code
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "code"), [("GPU-a", "", 1), ("", "GPU-a", 1), ("GPU-a", "GPU-b", 2)]
+)
+def test_gpus_without_a_uuid_may_be_the_sessions(preempted, before, now, code):
+    with assume_gpus([Gpu("0", uuid=before)]):
+        record_gpus(preempted.folder)
+    with assume_gpus([Gpu("0", uuid=now)]), pytest.raises(ConfigError) as refused:
+        require_same_gpus(preempted.folder)
+    assert refused.value.exit_code == code
 
 
 @pytest.mark.parametrize(("kind", "options"), [("nfs", "nolock"), ("fuse.sshfs", "rw")])

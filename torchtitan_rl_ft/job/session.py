@@ -19,7 +19,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.health_times import HealthTimes
 from torchtitan_rl_ft.engines.records import EngineRecords, RecordsCorrupt
-from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.exit_codes import ExitCode, Transient, transient_if
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.gpus import visible_gpus
@@ -167,7 +167,7 @@ class Session:
             return None
         # Serving makes the binding decision. This check also covers a dead serving role.
         if reason := why_not_attached(record, claim_of(self._resolved, self.owner)):
-            raise ConfigError(reason)
+            raise ConfigError(transient_if(self._is_left_elsewhere(record), reason))
         require_same_gpus(self.folder)
         return record
 
@@ -183,12 +183,16 @@ class Session:
         """False if the session was started with other visible GPUs than this job's."""
         return _recorded_gpus(self.folder) in (None, _identities())
 
-    def _ended_with_its_job(self, record: SessionRecord) -> bool:
-        """Whether the session ran on another host and has ended: it was not to be kept, or its
-        locks are free. Its job is dead, because this one holds the lock of its run folder."""
+    def _is_left_elsewhere(self, record: SessionRecord) -> bool:
+        """Whether an earlier job of this run has left the session on another host, where it will
+        expire. That job is dead, because this one holds the lock of its run folder."""
         elsewhere = record.serving.alive() is None and not record.by_hand
-        ours = record.run_folder == str(self._resolved.run_folder.path)
-        if not (elsewhere and ours):
+        return elsewhere and record.run_folder == str(self._resolved.run_folder.path)
+
+    def _ended_with_its_job(self, record: SessionRecord) -> bool:
+        """Whether the session was left on another host and has ended: it was not to be kept, or
+        its locks are free."""
+        if not self._is_left_elsewhere(record):
             return False
         if record.retain_ttl_s <= 0:
             return True
@@ -419,11 +423,15 @@ def require_same_gpus(session: SessionFolder) -> None:
         return
     ours = _identities()
     if bool(theirs) != bool(ours) or theirs[: len(ours)] != ours[: len(theirs)]:
-        raise ConfigError(
+        problem = (
             f"serving session {session.id} runs on {', '.join(theirs) or 'the CPU'}, but this job "
             f"sees {', '.join(ours) or 'no GPU'}: list the same GPUs first in "
             f"CUDA_VISIBLE_DEVICES, or end the session with `torchtitan stop {session.id}`"
         )
+        # A GPU has a number in place of its UUID if `nvidia-smi` has failed.
+        if theirs and ours and theirs[0].isdecimal() != ours[0].isdecimal():
+            problem = Transient(f"{problem}. `nvidia-smi` has failed for one of the two jobs")
+        raise ConfigError(problem)
 
 
 def _recorded_gpus(session: SessionFolder) -> list[str] | None:
