@@ -4,12 +4,14 @@ import os
 import sysconfig
 import tempfile
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from huggingface_hub import snapshot_download
 
 from torchtitan_rl_ft import home
 from torchtitan_rl_ft.preflight.rows.home import findings
+from torchtitan_rl_ft.trainer import entry
 
 
 @pytest.fixture(autouse=True)
@@ -70,6 +72,15 @@ def test_a_chosen_folder_is_never_replaced(tmp_path):
     (refused, why), (warned, warning), _ = said()
     assert refused is False and "XDG_STATE_HOME" in why
     assert warned is None and f"HF_HOME={closed}" in warning
+
+
+def test_a_rank_of_torchrun_moves_its_caches_before_the_imports(tmp_path, monkeypatch):
+    for name in ("hangup", "output", "heartbeat", "clock"):
+        monkeypatch.setattr(entry, name, Mock())
+    monkeypatch.setattr(entry, "import_libraries", Mock(side_effect=ImportError))
+    with pytest.raises(ImportError):
+        entry.main()
+    assert Path(os.environ["TRITON_HOME"]).is_relative_to(tmp_path / "job-tmp")
 
 
 def test_only_the_caches_that_cannot_be_written_move(tmp_path, read_only):
