@@ -11,6 +11,7 @@ from typing import Any
 
 from tokenizers import Tokenizer, models
 
+from torchtitan_rl_ft.exit_codes import is_transient
 from torchtitan_rl_ft.models.hf_config import HFConfig, ModelConfigError, optional_json
 from torchtitan_rl_ft.models.queries import Query
 
@@ -81,6 +82,8 @@ def _answer(folder: Path) -> dict[str, Any] | None:
         return query.answer() if query else None
     except ModelConfigError as e:
         stored_tokenizer(folder)  # its error is more exact
+        if is_transient(e):
+            raise
         raise ModelConfigError(f"{e}; save the tokenizer again with transformers") from None
 
 

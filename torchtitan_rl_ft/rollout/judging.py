@@ -21,7 +21,7 @@ from torchtitan_rl_ft.environments.pool import EnvironmentPool
 from torchtitan_rl_ft.environments.processes import Disconnected
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.exit_codes import transient_if
+from torchtitan_rl_ft.exit_codes import is_transient, transient_if
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.call_log import CallLog, plugins_folder, take_crashes
 from torchtitan_rl_ft.plugins.guard import CallGuard
@@ -229,7 +229,7 @@ async def _open_after_outage(
                     await call.failed(Result(error=str(e), by_service=True), 1, certain=True)
                 except ServiceDown as down:
                     is_away = isinstance(e.__cause__, Disconnected)
-                    raise ConfigError(transient_if(is_away, str(down))) from e
+                    raise ConfigError(transient_if(is_away or is_transient(e), str(down))) from e
 
 
 @contextlib.asynccontextmanager

@@ -25,7 +25,8 @@ async def require_checkpoint(group: EngineGroup, pool: EnginePool, shared: Share
             proof = await read_in_thread(derive_proof, path, manifest, layout)
     except TimeoutError:
         reason = f"group {group.name}: {path} was not read within {limit_s:g} s"
-        raise PoolFailed(f"{reason} (rollout.engine_start_timeout_s)", never_up=True) from None
+        reason += " (rollout.engine_start_timeout_s)"
+        raise PoolFailed(reason, never_up=True, may_pass=True) from None
     except (WeightsInvalid, OSError, ValueError) as e:
         raise PoolFailed(f"group {group.name}: {e}", never_up=True) from e
     numbered = NumberedVersion(FROZEN_VERSION, manifest.version, str(path), manifest.digest)
