@@ -93,6 +93,14 @@ def test_a_released_run_goes_back_again_and_again(run, command):
     assert_at(command, run, 0)
 
 
+def test_a_later_export_goes_although_a_killed_swap_has_hidden_it(run, command):
+    shutil.rmtree(run / "export", ignore_errors=True)
+    (hidden := run / ".export.previous").mkdir()
+    (hidden / "export.json").write_text('{"written_by": "torchtitan_rl_ft", "step": 5}')
+    command("rollback", run, "--to-step", 4)
+    assert not hidden.exists() and not (run / "export").exists()
+
+
 @pytest.mark.parametrize("run", RELEASES, indirect=True, ids=str)
 def test_into_and_a_dry_run_change_no_byte_of_the_original(run, command):
     before = content(run)

@@ -13,8 +13,9 @@ from typing import Any, NamedTuple
 from torchtitan_rl_ft.config.derived.debug_mode import dump_path
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.jsonl import parse_object
+from torchtitan_rl_ft.export import adapters
 from torchtitan_rl_ft.export.writer import read_record
-from torchtitan_rl_ft.files import fsync_dir, if_offered
+from torchtitan_rl_ft.files import finish_replacing, fsync_dir, if_offered
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.reports.responses import STEP_FILE
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -74,6 +75,9 @@ def remove_after(job: Resolved, step: int, sealed: int) -> None:
     for folder in folders:
         if (folder / TRASH).exists():
             shutil.rmtree(folder / TRASH)
+    for export in (run.export, run.export_best):  # or the next job would bring it back
+        finish_replacing(export)
+        finish_replacing(adapters.beside(export))
     files = list(step_files(job, sealed))
     later = [file.path for file in files if file.step > step]
     for path in [*later, *(run.path / name for name in OF_LAST_STEP)]:
