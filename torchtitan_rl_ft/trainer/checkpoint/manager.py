@@ -338,10 +338,13 @@ class RLCheckpointManager(CheckpointManager):
         """Save the full state of `step`, even with `last_save_model_only`, and wait until it is
         durable. Does nothing if that step is saved. `coordinator` replaces the bound one."""
         self._coordinator = coordinator or self._coordinator
-        # A shutdown's signal has also ended PyTorch's writer process, which is never replaced.
-        self._pinned_writer = AsyncCheckpointerType.THREAD
         self.finish(wait=True)  # the save in flight may be of this step
-        self.save_now(step)
+        # A shutdown's signal also ends PyTorch's writer process, which is never replaced.
+        self._pinned_writer = AsyncCheckpointerType.THREAD
+        try:
+            self.save_now(step)
+        finally:
+            self._pinned_writer = AsyncCheckpointerType.PROCESS
         self.finish(wait=True)
 
     def save_now(self, step: int, last_step: bool = False) -> None:
