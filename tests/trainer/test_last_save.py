@@ -83,12 +83,28 @@ def test_the_wait_for_a_frozen_writer_has_a_limit(path, writer):
     assert writes(path, wait_s=0.0) and writer.poll() is None
 
 
-def test_a_writer_that_advances_is_awaited(path, writer, monkeypatch):
-    slept = []
+def test_only_one_group_takes_over_from_a_stuck_writer(path, writer, monkeypatch):
+    now, others = [0.0], []
+
+    def sleep(_):
+        if others:
+            return (path / MARKER).touch()
+        now[0] += 100
+        others.append(writes(path, wait_s=0.0))
+
+    monkeypatch.setattr(clock, "now", lambda: now[0])
+    monkeypatch.setattr(last_save.time, "sleep", sleep)
+    assert not writes(path) and others == [True]
+
+
+@pytest.mark.parametrize("suffix", ["", "-0a0a0a0a"])
+def test_a_writer_that_advances_is_awaited(path, writer, monkeypatch, suffix):
+    slept, folder = [], path.with_name(path.name + suffix)
+    folder.mkdir(exist_ok=True)
 
     def sleep(_):
         slept.append(1)
-        (path / "__0_0.distcp").write_bytes(bytes(len(slept)))
+        (folder / "__0_0.distcp").write_bytes(bytes(len(slept)))
         if len(slept) == 20:
             (path / MARKER).touch()
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.checkpoints import MARKER, Marker, folder_name
@@ -12,7 +14,7 @@ from torchtitan_rl_ft.liveness.clock import Deadline
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.storage.listing import glob
 from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator
-from torchtitan_rl_ft.trainer.checkpoint.folder import WriteLock
+from torchtitan_rl_ft.trainer.checkpoint.folder import LOCK_FILE, WriteLock
 from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager
 from torchtitan_rl_ft.trainer.checkpoint.storage import save_progress
 from torchtitan_rl_ft.trainer.group_link import PeerRankFailed
@@ -51,6 +53,11 @@ def save_after_failure(
         checkpointer.write_lock.release()
 
 
+class _Progress(NamedTuple):
+    written: int
+    takeovers: int
+
+
 @dataclass(kw_only=True)
 class _LockCoordinator(LedgerCoordinator):
     """The group that locks an incomplete checkpoint writes it."""
@@ -61,7 +68,7 @@ class _LockCoordinator(LedgerCoordinator):
     wait_s: float
 
     def claim(self) -> bool:
-        self._written, self._deadline = save_progress(self.path), Deadline(self.wait_s)
+        self._seen, self._deadline = self._look(), Deadline(self.wait_s)
         while (granted := self.ledger.link.ask(self._try_claim)) is None:
             self.ledger.phases.enter("checkpoint")  # this wait has its own limit
             time.sleep(POLL_S)
@@ -75,10 +82,22 @@ class _LockCoordinator(LedgerCoordinator):
             locked = False
         if any(glob(self.path.parent, f"{self.path.name}*/{MARKER}")):
             return False
-        if (written := save_progress(self.path)) != self._written:
-            self._written = written
+        if locked:
+            return True
+        if (seen := self._look()) != self._seen:
+            self._seen = seen
             self._deadline.restart()
-        return True if locked or self._deadline.expired() else None
+        elif self._deadline.expired():
+            # Of several waiting groups, the one that creates this file takes over.
+            with contextlib.suppress(FileExistsError, FileNotFoundError):
+                (self.path / f"{LOCK_FILE}.{seen.takeovers}").touch(exist_ok=False)
+                return True
+        return None
+
+    def _look(self) -> _Progress:
+        """A group that has taken over writes to a folder with a suffix."""
+        written = sum(map(save_progress, glob(self.path.parent, f"{self.path.name}*")))
+        return _Progress(written, takeovers=len(list(glob(self.path, f"{LOCK_FILE}.*"))))
 
     def saved(self, marker: Marker, path: str) -> list[str]:
         events = self.ledger.events
