@@ -143,6 +143,12 @@ def replace_folder(source: Path, target: Path) -> None:
     patiently(target, replace)
 
 
+def hidden_by_a_kill(target: Path) -> Path | None:
+    """The folder that `finish_replacing` would put back, for readers that may change nothing."""
+    previous = _beside(target, "previous")
+    return previous if previous.exists() and not target.exists() else None
+
+
 def finish_replacing(target: Path) -> None:
     """Put the former `target` back if its replacement was killed between two renames. Raises
     OSError."""

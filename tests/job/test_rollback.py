@@ -97,8 +97,17 @@ def test_a_later_export_goes_although_a_killed_swap_has_hidden_it(run, command):
     shutil.rmtree(run / "export", ignore_errors=True)
     (hidden := run / ".export.previous").mkdir()
     (hidden / "export.json").write_text('{"written_by": "torchtitan_rl_ft", "step": 5}')
-    command("rollback", run, "--to-step", 4)
+    assert "export/ of step 5" in command("rollback", run, "--to-step", 4)
     assert not hidden.exists() and not (run / "export").exists()
+
+
+def test_a_copy_has_the_best_export_although_a_killed_swap_has_hidden_it(run, command):
+    shutil.rmtree(run / "export_best", ignore_errors=True)
+    (hidden := run / ".export_best.previous").mkdir()
+    (hidden / "export.json").write_text('{"written_by": "torchtitan_rl_ft", "step": 3}')
+    before = content(run)
+    command("rollback", run, "--to-step", 4, "--into", new := run.with_name("new"))
+    assert content(new / "export_best") == content(hidden) and content(run) == before
 
 
 @pytest.mark.parametrize("run", RELEASES, indirect=True, ids=str)

@@ -30,7 +30,7 @@ from torchtitan_rl_ft.job.mirror.manifest import Manifests
 from torchtitan_rl_ft.job.mirror.store import MirrorError, MirrorRefused, Store
 from torchtitan_rl_ft.job.mirror.upload import Uploader
 from torchtitan_rl_ft.job.rollback import applying, copying
-from torchtitan_rl_ft.job.rollback.later_files import step_files
+from torchtitan_rl_ft.job.rollback.later_files import hidden_exports, step_files
 from torchtitan_rl_ft.job.rollback.target import Target, find_target, spans
 from torchtitan_rl_ft.journal.errors import JournalError, JournalWriteError
 from torchtitan_rl_ft.journal.protocol import CheckpointRef
@@ -168,7 +168,7 @@ def _plan(job: Resolved, target: Target, into: RunFolder | None) -> Iterator[tup
     by_kind["training and metrics"] += range(step + 1, target.tip + 1)
     samples = "samples and transcripts" if job.run_folder.transcripts.exists() else "samples"
     by_kind[samples] += range(step + 1, target.sealed + 1)
-    for file in step_files(job, target.sealed):
+    for file in (*step_files(job, target.sealed), *hidden_exports(job.run_folder)):
         if file.step > step:
             by_kind[file.kind].append(file.step)
     lost = [f"{kind} of {_steps(steps)}" for kind, steps in by_kind.items() if steps]

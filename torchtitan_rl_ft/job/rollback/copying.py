@@ -15,7 +15,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.data import run_date
 from torchtitan_rl_ft.images.packs import SUFFIX
 from torchtitan_rl_ft.job.rollback import applying
-from torchtitan_rl_ft.job.rollback.later_files import step_files
+from torchtitan_rl_ft.job.rollback.later_files import hidden_exports, step_files
 from torchtitan_rl_ft.job.rollback.target import Target
 from torchtitan_rl_ft.journal.checkpoints import is_downloaded, mark_downloaded
 from torchtitan_rl_ft.journal.stored_run import FILE_NAME
@@ -59,6 +59,9 @@ def files_to_copy(
         *(f.path for f in results if f.kind.startswith(("evaluations", "export_best"))),
     ]
     sources = {path.relative_to(run.path): path for path in paths}
+    for export in hidden_exports(run):
+        if export.kind.startswith("export_best") and export.step <= target.step:
+            sources[Path(export.kind)] = export.path
     if target.base.path:
         sources[Path(checkpoints, Path(target.base.path).name)] = Path(target.base.path)
     return {

@@ -15,7 +15,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.jsonl import parse_object
 from torchtitan_rl_ft.export import adapters
 from torchtitan_rl_ft.export.writer import read_record
-from torchtitan_rl_ft.files import finish_replacing, fsync_dir, if_offered
+from torchtitan_rl_ft.files import finish_replacing, fsync_dir, hidden_by_a_kill, if_offered
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.reports.responses import STEP_FILE
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -54,6 +54,19 @@ def step_files(job: Resolved, sealed: int) -> Iterator[StepFile]:
                 yield StepFile("dumps", step, path)
 
 
+def hidden_exports(run: RunFolder) -> Iterator[StepFile]:
+    """The exports whose replacement was killed halfway. The next job would restore them."""
+    for export in _replaced_exports(run):
+        path = hidden_by_a_kill(export)
+        if path and isinstance(step := (read_record(path) or {}).get("step"), int):
+            yield StepFile(f"{export.name}/", step, path)
+
+
+def _replaced_exports(run: RunFolder) -> list[Path]:
+    models = [run.export, run.export_best]
+    return [*models, *map(adapters.beside, models)]
+
+
 def _numbered(job: Resolved) -> list[tuple[str, Path, str]]:
     run, version = job.run_folder, r"step-(\d+)-[0-9a-z]{1,8}(-\w+)?"
     checkpoints = run.path / job.get("checkpoint.folder")
@@ -75,9 +88,8 @@ def remove_after(job: Resolved, step: int, sealed: int) -> None:
     for folder in folders:
         if (folder / TRASH).exists():
             shutil.rmtree(folder / TRASH)
-    for export in (run.export, run.export_best):  # or the next job would bring it back
-        finish_replacing(export)
-        finish_replacing(adapters.beside(export))
+    for export in _replaced_exports(run):
+        finish_replacing(export)  # the next job would restore a hidden export of a later step
     files = list(step_files(job, sealed))
     later = [file.path for file in files if file.step > step]
     for path in [*later, *(run.path / name for name in OF_LAST_STEP)]:
