@@ -440,3 +440,11 @@ def test_an_optimizer_whose_state_was_not_saved_is_refused(one_rank, tmp_path):
     TinyTrainer(tmp_path, optimizer=optimizer_of("SGD")).manager.restore(path)
     with pytest.raises(CheckpointUnusable, match="another optimizer.*momentum_buffer"):
         TinyTrainer(tmp_path, optimizer=optimizer_of("SGD", momentum=0.9)).manager.restore(path)
+
+
+def test_only_a_save_for_an_exit_does_without_the_writer_process(one_rank, tmp_path, monkeypatch):
+    manager, writers = TinyTrainer(tmp_path).manager, []
+    monkeypatch.setattr(manager, "save", lambda *_, **__: writers.append(manager._pinned_writer))
+    manager.save_for_exit(1)
+    manager.save_now(2)
+    assert [writer.name for writer in writers] == ["THREAD", "PROCESS"]

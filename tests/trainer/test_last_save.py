@@ -97,6 +97,16 @@ def test_only_one_group_takes_over_from_a_stuck_writer(path, writer, monkeypatch
     assert not writes(path) and others == [True]
 
 
+def test_of_two_groups_that_take_over_at_the_same_moment_one_writes(path, writer, monkeypatch):
+    def expired(_):
+        (path / f"{LOCK_FILE}.0").touch()  # the other group is an instant faster
+        return True
+
+    monkeypatch.setattr(clock.Deadline, "expired", expired)
+    monkeypatch.setattr(last_save.time, "sleep", lambda _: (path / MARKER).touch())
+    assert not writes(path)
+
+
 @pytest.mark.parametrize("suffix", ["", "-0a0a0a0a"])
 def test_a_writer_that_advances_is_awaited(path, writer, monkeypatch, suffix):
     slept, folder = [], path.with_name(path.name + suffix)

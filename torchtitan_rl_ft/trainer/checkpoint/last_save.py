@@ -95,7 +95,8 @@ class _LockCoordinator(LedgerCoordinator):
         return None
 
     def _look(self) -> _Progress:
-        """A group that has taken over writes to a folder with a suffix."""
+        """How much of this version is written, and how many groups have taken over. Such a group
+        writes to a folder with a suffix, and holds no lock."""
         written = sum(map(save_progress, glob(self.path.parent, f"{self.path.name}*")))
         return _Progress(written, takeovers=len(list(glob(self.path, f"{LOCK_FILE}.*"))))
 

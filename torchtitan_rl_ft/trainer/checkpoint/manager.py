@@ -343,7 +343,7 @@ class RLCheckpointManager(CheckpointManager):
         self._pinned_writer = AsyncCheckpointerType.THREAD
         try:
             self.save_now(step)
-        finally:
+        finally:  # training goes on after a save for a successor
             self._pinned_writer = AsyncCheckpointerType.PROCESS
         self.finish(wait=True)
 
