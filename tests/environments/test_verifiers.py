@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 from environment_pools import call, opened, reply
-from optional_libraries import INSTALL_S, interpreter
+from optional_libraries import INSTALL_S, verifiers
 
 from torchtitan_rl_ft.chaos import faults
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -19,7 +19,7 @@ LOOK = reply(call("atlas_capital", country="Norway"))
 
 @pytest.fixture
 def capitals(tmp_path, monkeypatch):
-    python = str(interpreter("verifiers", "verifiers==0.4.0"))
+    python = str(verifiers())
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1] / "support"))
     monkeypatch.setenv("HOME", str(tmp_path))
     for name in ("PRIME_API_KEY", "PRIME_INFERENCE_URL", "PYTHONDONTWRITEBYTECODE"):

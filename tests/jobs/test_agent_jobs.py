@@ -8,7 +8,7 @@ import pytest
 from episode_job import Episodes
 from job_run import Job
 from openenv_process import serve
-from optional_libraries import INSTALL_S, interpreter
+from optional_libraries import INSTALL_S, interpreter, verifiers
 
 from torchtitan_rl_ft.events.log import Kind
 
@@ -80,7 +80,7 @@ def test_a_verifiers_environment(tmp_path):
     options = {"taskset": {"task": {"rewards": {"length": {"fn": "mine.py:length"}}}}}
     keys = {
         "environment.factory": "verifiers:capitals-taskset",
-        "environment.python": interpreter("verifiers", "verifiers==0.4.0"),
+        "environment.python": verifiers(),
         "environment.options": json.dumps(options),
         "rl.groups_per_step": 1,
         "rl.samples_per_prompt": 2,

@@ -51,6 +51,10 @@ def agent_frameworks() -> Path:
     )
 
 
+def verifiers() -> Path:
+    return interpreter("verifiers", "verifiers==0.4.0", "renderers==0.4.1")
+
+
 def _run(*arguments: str) -> None:
     command = [sys.executable, "-m", *arguments]
     done = subprocess.run(command, capture_output=True, text=True, timeout=INSTALL_S)

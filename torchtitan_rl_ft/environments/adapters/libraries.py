@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import shlex
 import sys
 from typing import Any
 
@@ -10,14 +11,16 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments.protocol import Message
 
 
-def require(module: str, package: str) -> Any:
-    """Import `module`, which pip installs as `package`. Raises ConfigError."""
+def require(module: str, package: str, *limits: str) -> Any:
+    """Import `module`, which pip installs as `package`. `limits` are requirements that the package
+    fails to declare. Raises ConfigError."""
     try:
         return importlib.import_module(module)
     except ImportError as e:
+        command = shlex.join([sys.executable, "-m", "pip", "install", package, *limits])
         raise ConfigError(
-            f"environment.factory needs {package} ({e}): run `{sys.executable} -m pip install "
-            f"{package}`, or set environment.python to an interpreter that has it"
+            f"environment.factory needs {package} ({e}): run `{command}`, or set "
+            "environment.python to an interpreter that has it"
         ) from e
 
 
