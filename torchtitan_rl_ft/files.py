@@ -145,7 +145,7 @@ def replace_folder(source: Path, target: Path) -> None:
 
 def hidden_by_a_kill(target: Path) -> Path | None:
     """The folder that `finish_replacing` would put back, for readers that may change nothing."""
-    previous = _beside(target, "previous")
+    previous = _beside(target := target.resolve(), "previous")
     return previous if previous.exists() and not target.exists() else None
 
 

@@ -93,18 +93,27 @@ def test_a_released_run_goes_back_again_and_again(run, command):
     assert_at(command, run, 0)
 
 
-def test_a_later_export_goes_although_a_killed_swap_has_hidden_it(run, command):
-    shutil.rmtree(run / "export", ignore_errors=True)
-    (hidden := run / ".export.previous").mkdir()
-    (hidden / "export.json").write_text('{"written_by": "torchtitan_rl_ft", "step": 5}')
+def hide(export, step, linked):
+    """Leave what a kill between the two renames of a swap leaves."""
+    shutil.rmtree(export, ignore_errors=True)
+    if linked:
+        export.symlink_to(export := export.parents[1] / "large disk")
+    (hidden := export.with_name(f".{export.name}.previous")).mkdir()
+    record = {"written_by": "torchtitan_rl_ft", "step": step}
+    (hidden / "export.json").write_text(json.dumps(record))
+    return hidden
+
+
+@pytest.mark.parametrize("linked", [False, True])
+def test_a_later_export_goes_although_a_killed_swap_has_hidden_it(run, command, linked):
+    hidden = hide(run / "export", 5, linked)
     assert "export/ of step 5" in command("rollback", run, "--to-step", 4)
     assert not hidden.exists() and not (run / "export").exists()
 
 
-def test_a_copy_has_the_best_export_although_a_killed_swap_has_hidden_it(run, command):
-    shutil.rmtree(run / "export_best", ignore_errors=True)
-    (hidden := run / ".export_best.previous").mkdir()
-    (hidden / "export.json").write_text('{"written_by": "torchtitan_rl_ft", "step": 3}')
+@pytest.mark.parametrize("linked", [False, True])
+def test_a_copy_has_the_best_export_although_a_killed_swap_has_hidden_it(run, command, linked):
+    hidden = hide(run / "export_best", 3, linked)
     before = content(run)
     command("rollback", run, "--to-step", 4, "--into", new := run.with_name("new"))
     assert content(new / "export_best") == content(hidden) and content(run) == before
