@@ -15,7 +15,7 @@ from torchtitan_rl_ft.environments.adapters import openenv, skyrl, textarena, ve
         (textarena.load, "textarena", "textarena"),
         (functools.partial(skyrl.load, max_turns=1), "skyrl_gym", "skyrl-gym"),
         (openenv.load, "aiohttp", "aiohttp"),
-        (verifiers.load, "verifiers.v1", "verifiers 'renderers<0.5'"),
+        (verifiers.load, "verifiers.v1", "verifiers==0.4.0 'renderers<0.5'"),
     ],
 )
 def test_a_missing_library_names_the_pip_command(monkeypatch, load, module, package):

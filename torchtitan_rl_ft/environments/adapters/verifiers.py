@@ -31,7 +31,7 @@ NO_URL = "unset:"
 
 def load(name: str, options: dict[str, Any]) -> Callable[[], Environment]:
     os.environ.setdefault("PRIME_INFERENCE_URL", NO_URL)
-    vf = require("verifiers.v1", "verifiers", "renderers<0.5")
+    vf = require("verifiers.v1", "verifiers==0.4.0", "renderers<0.5")
     _install_nothing()
     options = dict(options)
     eval_every, max_tasks = _count(options, "eval_every", 10), _count(options, "max_tasks", 0)
