@@ -76,12 +76,12 @@ def test_no_cluster_a_wrong_token_private_storage_too_few_devices_and_blocked_po
         assert "needs 5 GPUs (5 x 1), and the cluster has 4 free" in error
         assert said.count("waiting up to 8 s for nodes") == 1
 
-        hosts.network.drop(hosts["node1"], hosts["node2"], ports="46000-46999")
+        hosts.network.close_ports(hosts["node1"], hosts["node2"], "46000-46999")
         error, _ = refusal(head)
         assert error.startswith("node node1 cannot connect to node node2")
         assert error.endswith("on ports 46000-46999 (weights.ucx_port_range)")
         hosts.network.heal()
-        hosts.network.drop(hosts["node2"], head, ports="20000-32767")
+        hosts.network.close_ports(hosts["node2"], head, "20000-32767")
         code, found = doctor(head)
         assert code == ExitCode.FAILED
         assert [name for name, finding in found.items() if finding["ok"] is False] == [

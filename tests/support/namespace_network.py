@@ -119,6 +119,14 @@ class Network:
             rule.append(f"numgen random mod 100 < {percent}")
         self._nft(" ".join([*rule, "drop"]))
 
+    def close_ports(self, source: Host, target: Host, ports: str) -> None:
+        """Let no connection open to these ports, as a stateful firewall does. `drop` would also hit
+        the replies to a connection of the target whose source port happens to be among them."""
+        self._nft(
+            f"add rule bridge faults drops ip saddr {source.address} ip daddr {target.address}"
+            f" tcp dport {ports} tcp flags & (syn | ack) == syn drop"
+        )
+
     def heal(self) -> None:
         self._nft("flush chain bridge faults drops")
 
