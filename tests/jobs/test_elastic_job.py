@@ -1,12 +1,14 @@
 """A real job parks a broken group, scales, and saves before it ends."""
 
+import itertools
 import json
+import time
 
 import httpx
 import pytest
 from job_run import Job
 
-from torchtitan_rl_ft.chaos.faults import slowed
+from torchtitan_rl_ft.chaos.faults import slow
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
@@ -89,6 +91,19 @@ def assert_last_commit_saved(job):
     assert job.left(within_s=10) == []
 
 
+def slow_engines_until_a_sample_moves(job):
+    """An engine that becomes slow between two batches installs each version too late to get any
+    samples, so nothing moves. The engines therefore take turns, with a pause to catch up."""
+    engines = itertools.cycle([job.process_of("engine-0"), job.process_of("engine-1")])
+
+    def moved():
+        slow(next(engines), 0.9, duration_s=1.5)
+        time.sleep(1.0)
+        return any(m.get("engines/moved_samples") for m in job.metrics())
+
+    job.wait_for(moved, "a move")
+
+
 @pytest.mark.ci
 def test_a_broken_group_is_parked_and_the_job_is_scaled(job):
     job.start(*ENDLESS, *ONE_ENGINE, *STREAMED, "--recovery.parked_retry_s", "3600")
@@ -110,8 +125,7 @@ def test_a_broken_group_is_parked_and_the_job_is_scaled(job):
     assert grown.stdout == "engines: 1 -> 2\nreplica groups: 2 -> 3\nretrying trainer-1\n"
     wait_for_step_with(job, participants=3, degraded=0)
     job.wait_event(Kind.TRANSITION, subject="engine-1", new="serving")
-    with slowed(job.process_of("engine-0"), 0.9):
-        job.wait_for(lambda: any(m.get("engines/moved_samples") for m in job.metrics()), "a move")
+    slow_engines_until_a_sample_moves(job)
     use = json.loads(job.command("report", str(job.folder.path), "--json").stdout)["engine_use"]
     assert use["moved_samples"] and 0 < use["idle_fraction"] < 1
 
