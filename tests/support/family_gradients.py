@@ -44,7 +44,7 @@ def wrapped_model(folder, checkpointing=None, flex=False, compiled=None, adapter
         adapter.adapt_targets(model, names)
     spec.parallelize_fn(
         model,
-        parallel_dims=SimpleNamespace(tp_enabled=False),
+        parallel_dims=SimpleNamespace(tp_enabled=False, ep_enabled=False),
         compile_config=compiled or CompileConfig(),
         ac_config=checkpointing,
         skip_dp=True,

@@ -72,34 +72,204 @@ PHI = (SIZES | TOKENS) | {
     "tie_word_embeddings": False,
     "torch_dtype": "bfloat16",
 }
-CONFIGS = {
-    "qwen3_5": {
-        "architectures": ["Qwen3_5ForConditionalGeneration"],
+QWEN_WITH_TOWER = {
+    "architectures": ["Qwen3_5ForConditionalGeneration"],
+    "model_type": "qwen3_5",
+    "text_config": QWEN | {"tie_word_embeddings": True},
+    "tie_word_embeddings": True,
+    # A policy may sample these like any other token.
+    "image_token_id": 12,
+    "video_token_id": 13,
+    "vision_start_token_id": 14,
+    "vision_end_token_id": 15,
+    "vision_config": {
         "model_type": "qwen3_5",
-        "text_config": QWEN | {"tie_word_embeddings": True},
-        "tie_word_embeddings": True,
-        # A policy may sample these like any other token.
-        "image_token_id": 12,
-        "video_token_id": 13,
-        "vision_start_token_id": 14,
-        "vision_end_token_id": 15,
-        "vision_config": {
-            "model_type": "qwen3_5",
-            "deepstack_visual_indexes": [],
-            "depth": 1,
-            "hidden_act": "gelu_pytorch_tanh",
-            "hidden_size": 32,
-            "in_channels": 3,
-            "intermediate_size": 64,
-            "num_heads": 2,
-            "num_position_embeddings": 16,
-            "out_hidden_size": 64,
-            "patch_size": 4,
-            "spatial_merge_size": 2,
-            "temporal_patch_size": 2,
+        "deepstack_visual_indexes": [],
+        "depth": 1,
+        "hidden_act": "gelu_pytorch_tanh",
+        "hidden_size": 32,
+        "in_channels": 3,
+        "intermediate_size": 64,
+        "num_heads": 2,
+        "num_position_embeddings": 16,
+        "out_hidden_size": 64,
+        "patch_size": 4,
+        "spatial_merge_size": 2,
+        "temporal_patch_size": 2,
+    },
+}
+QWEN_MOE = {name: value for name, value in QWEN.items() if name != "intermediate_size"} | {
+    "model_type": "qwen3_5_moe_text",
+    "moe_intermediate_size": 32,
+    "num_experts": 8,
+    "num_experts_per_tok": 2,
+    "shared_expert_intermediate_size": 64,
+}
+BIASED_ROUTER = (SIZES | TOKENS) | {
+    "first_k_dense_replace": 1,
+    "hidden_act": "silu",
+    "moe_intermediate_size": 32,
+    "n_group": 1,
+    "n_routed_experts": 8,
+    "n_shared_experts": 1,
+    "norm_topk_prob": True,
+    "num_experts_per_tok": 2,
+    "num_hidden_layers": 3,
+    "num_nextn_predict_layers": 1,
+    "rms_norm_eps": 1e-6,
+    "rope_scaling": None,
+    "rope_theta": 10000,
+    "routed_scaling_factor": 2.5,
+    "tie_word_embeddings": False,
+    "topk_group": 1,
+    "torch_dtype": "bfloat16",
+}
+LATENT_ATTENTION = BIASED_ROUTER | {
+    "attention_bias": False,
+    "kv_lora_rank": 32,
+    "num_key_value_heads": 4,
+    "q_lora_rank": 48,
+    "qk_nope_head_dim": 32,
+    "qk_rope_head_dim": 16,
+    "topk_method": "noaux_tc",
+    "v_head_dim": 32,
+}
+DEEPSEEK = LATENT_ATTENTION | {
+    "architectures": ["DeepseekV3ForCausalLM"],
+    "model_type": "deepseek_v3",
+    "auto_map": {
+        "AutoConfig": "configuration_deepseek.DeepseekV3Config",
+        "AutoModel": "modeling_deepseek.DeepseekV3Model",
+        "AutoModelForCausalLM": "modeling_deepseek.DeepseekV3ForCausalLM",
+    },
+    "moe_layer_freq": 1,
+    "scoring_func": "sigmoid",
+}
+GEMMA4 = (SIZES | TOKENS) | {
+    "model_type": "gemma4_text",
+    "attention_k_eq_v": True,
+    "final_logit_softcapping": 3.0,
+    "global_head_dim": 64,
+    "head_dim": 32,
+    "hidden_activation": "gelu_pytorch_tanh",
+    "hidden_size_per_layer_input": 0,
+    "layer_types": ["sliding_attention", "full_attention"],
+    "num_global_key_value_heads": 1,
+    "num_kv_shared_layers": 0,
+    "rope_parameters": {
+        "full_attention": {
+            "partial_rotary_factor": 0.25,
+            "rope_theta": 1000.0,
+            "rope_type": "proportional",
+        },
+        "sliding_attention": {"rope_theta": 100.0, "rope_type": "default"},
+    },
+    "sliding_window": 5,
+    "tie_word_embeddings": True,
+    "use_bidirectional_attention": "vision",
+    "vocab_size_per_layer_input": 16,
+}
+GEMMA4_WITH_TOWER = {
+    "architectures": ["Gemma4ForConditionalGeneration"],
+    "model_type": "gemma4",
+    "audio_config": None,
+    # A policy may sample these like any other token.
+    "audio_token_id": 11,
+    "boi_token_id": 14,
+    "eoi_token_id": 15,
+    "image_token_id": 12,
+    "video_token_id": 13,
+    "dtype": "bfloat16",
+    "eos_token_id": [1, 2],
+    "text_config": GEMMA4,
+    "tie_word_embeddings": True,
+    "vision_config": {
+        "model_type": "gemma4_vision",
+        "head_dim": 16,
+        "hidden_size": 32,
+        "intermediate_size": 64,
+        "num_attention_heads": 2,
+        "num_hidden_layers": 1,
+        "num_key_value_heads": 2,
+        "patch_size": 4,
+        "position_embedding_size": 16,
+        "standardize": True,
+    },
+}
+CONFIGS = {
+    "qwen3_5": QWEN_WITH_TOWER,
+    "qwen3_5_text": QWEN | {"architectures": ["Qwen3_5ForCausalLM"]},
+    "qwen3_5_moe": QWEN_WITH_TOWER
+    | {
+        "architectures": ["Qwen3_5MoeForConditionalGeneration"],
+        "model_type": "qwen3_5_moe",
+        "text_config": QWEN_MOE,
+        "tie_word_embeddings": False,
+        "vision_config": QWEN_WITH_TOWER["vision_config"] | {"model_type": "qwen3_5_moe"},
+    },
+    "qwen3_5_moe_text": QWEN_MOE | {"architectures": ["Qwen3_5MoeForCausalLM"]},
+    "qwen3_vl": QWEN_WITH_TOWER
+    | {
+        "architectures": ["Qwen3VLForConditionalGeneration"],
+        "model_type": "qwen3_vl",
+        "text_config": SIZES
+        | {
+            "model_type": "qwen3_vl_text",
+            "eos_token_id": 2,
+            "head_dim": 32,
+            "num_hidden_layers": 3,
+            "rope_scaling": {
+                "mrope_interleaved": True,
+                "mrope_section": [6, 5, 5],
+                "rope_type": "default",
+            },
+            "rope_theta": 1000,
+            "tie_word_embeddings": True,
+        },
+        "vision_config": QWEN_WITH_TOWER["vision_config"]
+        | {"model_type": "qwen3_vl", "deepstack_visual_indexes": [0, 1], "depth": 3},
+    },
+    "glm4_moe": BIASED_ROUTER
+    | {
+        "architectures": ["Glm4MoeForCausalLM"],
+        "model_type": "glm4_moe",
+        "attention_bias": True,
+        "head_dim": 32,
+        "partial_rotary_factor": 0.5,
+        "use_qk_norm": True,
+    },
+    "glm4_moe_lite": LATENT_ATTENTION
+    | {
+        "architectures": ["Glm4MoeLiteForCausalLM"],
+        "model_type": "glm4_moe_lite",
+        "partial_rotary_factor": 1.0,
+    },
+    "deepseek_v3": DEEPSEEK
+    | {
+        "n_group": 2,
+        "rope_scaling": {
+            "beta_fast": 32,
+            "beta_slow": 1,
+            "factor": 4,
+            "mscale": 1.0,
+            "mscale_all_dim": 1.0,
+            "original_max_position_embeddings": 256,
+            "type": "yarn",
         },
     },
-    "qwen3_5_text": QWEN | {"architectures": ["Qwen3_5ForCausalLM"]},
+    "deepseek_v3-moonlight": DEEPSEEK
+    | {"n_shared_experts": 2, "num_nextn_predict_layers": 0, "q_lora_rank": None},
+    "gemma4": GEMMA4_WITH_TOWER,
+    "gemma4-moe": GEMMA4_WITH_TOWER
+    | {
+        "text_config": GEMMA4
+        | {
+            "enable_moe_block": True,
+            "moe_intermediate_size": 32,
+            "num_experts": 8,
+            "top_k_experts": 2,
+        }
+    },
     "gemma3": {
         "architectures": ["Gemma3ForConditionalGeneration"],
         "model_type": "gemma3",
@@ -322,7 +492,10 @@ PROCESSORS = {
         "preprocessor_config.json": {"image_processor_type": "Gemma3ImageProcessor"},
         "processor_config.json": {"processor_class": "Gemma3Processor", "image_seq_length": 4},
     },
+    "gemma4": {"processor_config.json": {"processor_class": "Gemma4Processor"}},
 }
+PROCESSORS |= {"qwen3_5_moe": PROCESSORS["qwen3_5"], "qwen3_vl": PROCESSORS["qwen3_5"]}
+PROCESSORS["gemma4-moe"] = PROCESSORS["gemma4"]
 GEMMA_FILE_NAMES = {
     r"^model\.language_model": "language_model.model",
     r"^model\.vision_tower(\.vision_model)?": "vision_tower.vision_model",
@@ -334,19 +507,54 @@ FILE_NAMES = {
 }
 
 
+WITH_EXPERTS = [
+    name for name, fields in CONFIGS.items() if "moe_intermediate_size" in json.dumps(fields)
+]
+
+
+def _random_tensors(model, variant):
+    tensors = {}
+    if variant in ("qwen3_5", "qwen3_5_moe"):
+        tensors["mtp.fc.weight"] = torch.randn(64, 128).bfloat16()
+    stored = model.state_dict()
+    buffers = [(name, buffer) for name, buffer in model.named_buffers() if name in stored]
+    for name, initial in (*model.named_parameters(), *buffers):
+        for pattern, released in FILE_NAMES.get(variant, {}).items():
+            name = re.sub(pattern, released, name)
+        noise = 0.1 * torch.randn(initial.shape)
+        if "A_log" in name:  # a slow decay, so that the recurrent state matters
+            tensors[name] = noise - 3
+        elif "correction_bias" in name:  # as large as GLM's, so that bfloat16 would lose much
+            tensors[name] = noise + 9
+        else:
+            tensors[name] = (initial.detach() + noise).bfloat16()
+    return tensors
+
+
+def _in_deepseeks_layout(tensors, fields):
+    """Tensors for each expert, and a layer for multi-token prediction after the others."""
+    for name in [name for name in tensors if ".experts." in name]:
+        module, _, stack = name.rpartition(".")
+        parts = ["gate_proj", "up_proj"] if stack == "gate_up_proj" else [stack]
+        for expert, entry in enumerate(tensors.pop(name)):
+            for part, matrix in zip(parts, entry.chunk(len(parts)), strict=True):
+                tensors[f"{module}.{expert}.{part}.weight"] = matrix.clone()
+    if fields.get("num_nextn_predict_layers"):
+        last, extra = (f"model.layers.{fields['num_hidden_layers'] + i}." for i in (-1, 0))
+        tensors |= {n.replace(last, extra): -t for n, t in tensors.items() if n.startswith(last)}
+        tensors[f"{extra}eh_proj.weight"] = torch.randn(64, 128).bfloat16()
+        tensors[f"{extra}embed_tokens.weight"] = tensors["model.embed_tokens.weight"].clone()
+    return tensors
+
+
 def make_wrapped(folder, variant, **changes):
-    """Two bfloat16 shards and the tiny tokenizer."""
+    """Two shards, mostly in bfloat16, and the tiny tokenizer."""
     fields = CONFIGS[variant] | changes
     torch.manual_seed(0)
     config = transformers.AutoConfig.for_model(**copy.deepcopy(fields))
-    model = getattr(transformers, fields["architectures"][0])(config)
-    tensors = {"mtp.fc.weight": torch.randn(64, 128).bfloat16()} if variant == "qwen3_5" else {}
-    for name, initial in model.named_parameters():
-        for pattern, stored in FILE_NAMES.get(variant, {}).items():
-            name = re.sub(pattern, stored, name)
-        noise = 0.1 * torch.randn(initial.shape)
-        # A slow decay, so that the recurrent state matters. Qwen stores it in float32.
-        tensors[name] = noise - 3 if "A_log" in name else (initial.detach() + noise).bfloat16()
+    tensors = _random_tensors(getattr(transformers, fields["architectures"][0])(config), variant)
+    if "n_routed_experts" in fields:
+        tensors = _in_deepseeks_layout(tensors, fields)
     folder.mkdir(parents=True)
     shards = {name: f"model-0000{1 + i % 2}-of-00002.safetensors" for i, name in enumerate(tensors)}
     for shard in set(shards.values()):
@@ -366,7 +574,16 @@ def released_class(folder):
     """The folder in transformers, with its vision tower. Every tensor must find its place."""
     (name,) = json.loads((folder / "config.json").read_text())["architectures"]
     model, report = getattr(transformers, name).from_pretrained(
-        folder, dtype=torch.float32, attn_implementation="eager", output_loading_info=True
+        folder,
+        dtype=torch.float32,
+        attn_implementation="eager",
+        experts_implementation="eager",
+        output_loading_info=True,
     )
+    # transformers skips the layers for multi-token prediction only at the released models' depth.
+    extra = f"model.layers.{model.config.get_text_config().num_hidden_layers}."
+    report["unexpected_keys"] = [n for n in report["unexpected_keys"] if not n.startswith(extra)]
     assert not any(report.values()), report
+    if model.config.model_type == "gemma4":  # it would replace these by padding, even in plain text
+        model.config.image_token_id = model.config.video_token_id = model.config.audio_token_id = -1
     return model

@@ -9,9 +9,11 @@ from torchtitan.models.common.attention import FlexAttention
 from transformers import AutoConfig
 from wrapped_models import CONFIGS, make_wrapped, released_class
 
+from torchtitan_rl_ft.models.architecture import is_stored_buffer
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.families.wrapped import WRAPPED
 from torchtitan_rl_ft.models.packed_layers import Paths
+from torchtitan_rl_ft.models.wrapper import WrappedAdapter
 from torchtitan_rl_ft.platform.packed_attention import packed_mask
 from torchtitan_rl_ft.trainer.losses.logprobs import row_logprobs
 from torchtitan_rl_ft.trainer.losses.packing import pack
@@ -41,16 +43,19 @@ def test_log_probs_and_gradients_equal_transformers(tmp_path, variant):
     for ours, (name, gradient) in zip(gradients(model), wanted, strict=True):
         assert (ours - gradient).norm() < 1e-3 * gradient.norm(), name
 
-    arch = read_architecture(folder)
-    shapes = {arch.trainer_names()[name]: shape for name, shape in arch.tensor_shapes().items()}
-    assert shapes == {name: list(p.shape) for name, p in model.named_parameters()}
+    arch, state = read_architecture(folder), model.state_dict()
+    stored = WrappedAdapter(model.config, None).to_hf(state)
+    assert arch.tensor_shapes() == {name: list(t.shape) for name, t in stored.items()}
+    assert state.keys() - arch.trainer_names().values() <= {"lm_head.weight"}
+    for name, _ in model.named_buffers():
+        assert (name in state) == is_stored_buffer(name), "list it in STORED_BUFFERS"
 
 
 @pytest.mark.parametrize("family", WRAPPED)
 def test_each_family_is_tested_and_has_the_defaults_of_transformers(family):
     assert CONFIGS[family]["model_type"] == family
     config, defaults = AutoConfig.for_model(family).get_text_config(), WRAPPED[family].defaults
-    assert defaults == {name: getattr(config, name) for name in defaults}
+    assert defaults == {name: config.to_dict()[name] for name in defaults}
 
 
 @pytest.mark.parametrize("checkpointing", [FullAC, SelectiveAC])

@@ -10,6 +10,13 @@ from torchtitan_rl_ft.models.hf_config import HFConfig, integer, number, unsuppo
 from torchtitan_rl_ft.models.rope import Rope, read_rope
 
 EMBEDDING, HEAD = "model.embed_tokens.weight", "lm_head.weight"
+FUSED_PARTS = {"gate_up_proj": ("gate_proj", "up_proj"), "down_proj": ("down_proj",)}
+"""transformers' two stacks of a layer's experts, and the matrices whose rows each entry holds."""
+
+STORED_BUFFERS = (".e_score_correction_bias", ".layer_scalar")
+"""How the names end of a decoder's tensors that are stored but not trained. They always stay in
+float32: rounding a router's bias would change which experts it chooses."""
+
 _EXPERT = re.compile(r"\.mlp\.experts\.(\d+)\.")
 _WRAPPERS = re.compile(r"^((language_|text_)?model\.)+|(?<=tower\.)vision_model\.")
 
@@ -35,7 +42,7 @@ _FIXED: dict[str, tuple[Any, ...]] = {
 
 @dataclass(frozen=True, kw_only=True)
 class Experts:
-    """Each layer has `count` feed-forward networks, and routes a token to `active` of them."""
+    """A layer has `count` feed-forward networks, and routes a token to `active` of them."""
 
     ALIGNMENT: ClassVar[int] = 8
     """Grouped matrix products need widths that are a multiple of this."""
@@ -44,6 +51,16 @@ class Experts:
     active: int
     normalized: bool
     """Whether the weights of a token's experts are scaled to sum to 1."""
+
+    shared_width: int = 0
+    """The width of an MLP beside a layer's experts, which every token passes."""
+
+    dense_layers: int = 0
+    dense_width: int = 0
+    """So many of the first layers have one MLP of this width, and no experts."""
+
+    fused: bool = False
+    """Whether the files hold a layer's experts in two tensors, instead of three for each."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,7 +114,7 @@ class Architecture:
         return stored
 
     def tensor_shapes(self) -> dict[str, list[int]]:
-        """The shape of every parameter, by Hugging Face name."""
+        """The shape of every parameter and stored buffer, by Hugging Face name."""
         shapes = {EMBEDDING: [self.vocab_size, self.dim], "model.norm.weight": [self.dim]}
         if not self.tied_embeddings:
             shapes[HEAD] = shapes[EMBEDDING]
@@ -133,6 +150,10 @@ class Architecture:
 def expert_index(tensor: str) -> int | None:
     """The number of the expert that a Hugging Face tensor belongs to, if any."""
     return int(found[1]) if (found := _EXPERT.search(tensor)) else None
+
+
+def is_stored_buffer(tensor: str) -> bool:
+    return tensor.endswith(STORED_BUFFERS)
 
 
 def is_redundant(tensor: str, tied_embeddings: bool) -> bool:

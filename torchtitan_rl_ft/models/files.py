@@ -10,7 +10,7 @@ from typing import Any, BinaryIO
 
 from safetensors import SafetensorError, safe_open
 
-from torchtitan_rl_ft.models.architecture import Architecture, is_redundant
+from torchtitan_rl_ft.models.architecture import Architecture, expert_index, is_redundant
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.families.wrapped import WRAPPED
 from torchtitan_rl_ft.models.hf_config import (
@@ -150,12 +150,7 @@ def check_weights(folder: Path) -> None:
     """Compare the file headers with config.json. Raises ModelConfigError, OSError."""
     architecture = read_architecture(folder)
     expected, stored = architecture.tensor_shapes(), _released_tensors(folder, architecture)
-    if fused := sorted(name for name in stored if ".experts.gate_up_proj" in name):
-        raise ModelConfigError(
-            f"the experts are stored fused ({fused[0]}), but each expert needs its own tensors: "
-            "load the weights into a model from transformers' from_config, and call "
-            "save_pretrained without save_original_format=False"
-        )
+    _check_expert_layout(architecture, stored)
     for name, shape in expected.items():
         if name not in stored:
             raise ModelConfigError(f"the weights lack {name}, which config.json implies")
@@ -169,6 +164,24 @@ def check_weights(folder: Path) -> None:
     for name in sorted(stored.keys() - {*expected, *carried}):
         if not is_redundant(name, architecture.tied_embeddings):
             raise ModelConfigError(f"the weights hold {name}, which config.json does not imply")
+
+
+def _check_expert_layout(architecture: Architecture, stored: Collection[str]) -> None:
+    """transformers can save a layer's experts in two layouts. A job needs the released one."""
+    trained = sorted(name for name in stored if not name.startswith(architecture.carried))
+    if architecture.experts and architecture.experts.fused:
+        if separate := [name for name in trained if expert_index(name) is not None]:
+            raise ModelConfigError(
+                f"each expert has its own tensors ({separate[0]}), but this family needs them "
+                "fused: load the model with transformers, and call "
+                "save_pretrained(folder, save_original_format=False)"
+            )
+    elif fused := [name for name in trained if ".experts.gate_up_proj" in name]:
+        raise ModelConfigError(
+            f"the experts are stored fused ({fused[0]}), but each expert needs its own tensors: "
+            "load the weights into a model from transformers' from_config, and call "
+            "save_pretrained without save_original_format=False"
+        )
 
 
 def _check_vision_tower(folder: Path, carried: list[str]) -> None:

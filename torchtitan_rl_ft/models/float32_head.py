@@ -33,6 +33,22 @@ class Float32Head(Linear):
         return _Float32Logits.apply(input, self.weight)
 
 
+class SoftCappedHead(Float32Head):
+    """Gemma's output layer, which squashes the logits into the range from -`cap` to `cap`."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(Float32Head.Config):
+        cap: float
+
+    def __init__(self, config: Config) -> None:
+        super().__init__(config)
+        self.cap = config.cap
+
+    @override
+    def forward(self, input: torch.Tensor) -> torch.Tensor:
+        return self.cap * torch.tanh(super().forward(input) / self.cap)
+
+
 class _Float32Logits(torch.autograd.Function):
     """Only the logits are float32. The backward pass is that of any layer in low precision."""
 

@@ -18,7 +18,7 @@ Modules = dict[str, tuple[int, int]]
 
 _LAYER = re.compile(r".*\blayers\.\d+\.")
 _TOWER = re.compile(r"vision|visual|merger|connector|modal|(\bqkv|\bproj|fc[12])$")
-_EXPERT_OR_ROUTER = re.compile(r"\.experts\.|\.mlp\.gate\.")
+_EXPERT_OR_ROUTER = re.compile(r"\.experts\.|\.mlp\.gate\.|\.router\.")
 
 
 @dataclass(frozen=True)

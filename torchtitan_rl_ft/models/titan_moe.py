@@ -93,15 +93,18 @@ def balanced_routing(
     models: list[torch.nn.Module], device: torch.device, *, compiled: bool
 ) -> Generator[None]:
     """Give all experts equal shares of the tokens, and reset their usage counts afterwards."""
-    layers: list[Any] = [m for model in models for m in model.modules() if isinstance(m, MoE)]
-    for layer in layers:
-        layer.routed_experts.balanced = torch.tensor(True, device=device)
+    modules: list[Any] = [module for model in models for module in model.modules()]
+    balanceable = [module for module in modules if hasattr(module, "balanced")]
+    for experts in balanceable:
+        experts.balanced = torch.tensor(True, device=device)
     try:
         yield
     finally:
-        for layer in layers:
-            layer.routed_experts.balanced = torch.tensor(False, device=device) if compiled else None
-            layer.tokens_per_expert_E.zero_()
+        for experts in balanceable:
+            experts.balanced = torch.tensor(False, device=device) if compiled else None
+        for layer in modules:
+            if isinstance(layer, MoE):
+                layer.tokens_per_expert_E.zero_()
 
 
 class AnyDtypeExperts(GroupedExperts):

@@ -19,12 +19,12 @@ def text_model(fields: Mapping[str, Any], **options: Any) -> Any:
 
 
 def shapes(folder: Path) -> dict[str, list[int]]:
-    """The shape of each parameter of the decoder."""
+    """The shape of each parameter and stored buffer of the decoder."""
     import torch
 
     with torch.device("meta"):
         model = text_model(json.loads((folder / "config.json").read_bytes()))
-    return {name: list(parameter.shape) for name, parameter in model.named_parameters()}
+    return {name: list(tensor.shape) for name, tensor in model.state_dict().items()}
 
 
 def tokenizer(folder: Path) -> dict[str, Any]:

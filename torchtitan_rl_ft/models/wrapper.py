@@ -16,15 +16,18 @@ from torchtitan.protocols import BaseModel
 from torchtitan.protocols.state_dict_adapter import StateDictAdapter
 from typing_extensions import override
 
-from torchtitan_rl_ft.models.architecture import EMBEDDING, HEAD
-from torchtitan_rl_ft.models.families.wrapped import WrappedArchitecture
-from torchtitan_rl_ft.models.float32_head import Float32Head
+from torchtitan_rl_ft.models.architecture import EMBEDDING, HEAD, expert_index, is_stored_buffer
+from torchtitan_rl_ft.models.families.family import SOFT_CAP, WrappedArchitecture
+from torchtitan_rl_ft.models.float32_head import Float32Head, SoftCappedHead
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.packed_layers import PackedRow, Paths, attention, follow_paths
+from torchtitan_rl_ft.models.titan_moe import local_experts
 from torchtitan_rl_ft.models.transformers_side import text_model
+from torchtitan_rl_ft.models.wrapper_experts import dispatch_experts, expert_matrix, spread_experts
 from torchtitan_rl_ft.platform import delta_rule, torchtitan_cpu
 from torchtitan_rl_ft.platform.copies import to_device
 from torchtitan_rl_ft.platform.packed_attention import packed_mask
+from torchtitan_rl_ft.platform.patching import patch
 
 ATTENTION = "torchtitan_rl_ft"
 
@@ -65,8 +68,12 @@ class WrappedDecoder(BaseModel):
         def get_nparams_and_flops(self, model: Any, seq_len: int) -> tuple[int, int]:
             arch, parameters = self.architecture, sum(p.numel() for p in model.parameters())
             looked_up = 0 if arch.tied_embeddings else arch.vocab_size * arch.dim
+            idle = 0
+            if experts := arch.experts:
+                unused = (arch.layers - experts.dense_layers) * (experts.count - experts.active)
+                idle = unused * 3 * arch.dim * arch.hidden_dim
             per_pair = 12 * arch.attention_layers * arch.heads * arch.head_dim
-            return parameters, 6 * (parameters - looked_up) + per_pair * seq_len
+            return parameters, 6 * (parameters - looked_up - idle) + per_pair * seq_len
 
     _skip_lm_head = False
 
@@ -81,14 +88,15 @@ class WrappedDecoder(BaseModel):
         self.config, arch = config, config.architecture
         self.enable_weight_tying = arch.tied_embeddings
         self.model = _text_model(arch)
-        self.lm_head = Float32Head.Config(
-            in_features=arch.dim, out_features=arch.vocab_size
-        ).build()
+        self.lm_head = _head(arch)
         self.inner_attention = config.inner_attention.build()
         self._constants = buffer_values(self.model)
         self._recurrent = [x.linear_attn for x in self.model.layers if hasattr(x, "linear_attn")]
         for module in self._recurrent:
             follow_paths(module)
+        if arch.experts:
+            for layer in self.model.layers:
+                dispatch_experts(layer, arch.experts)
         self._tie()
         self.eval()
 
@@ -108,7 +116,7 @@ class WrappedDecoder(BaseModel):
     @torch.no_grad()
     @override
     def init_states(self, *, buffer_device: torch.device | None = None) -> None:
-        """The parameters are zero until they are loaded."""
+        """The parameters are zero, and stored buffers have defaults, until they are loaded."""
         self._tie()
         for parameter in (*self.model.parameters(), self.lm_head.weight):
             parameter.zero_()
@@ -136,12 +144,16 @@ class WrappedDecoder(BaseModel):
         attention_masks: PackedRow,
         features: torch.Tensor | None = None,
     ) -> torch.Tensor:
-        """`features` has a vector for each token. Those of negative tokens are their embeddings."""
-        inputs = {"input_ids": tokens}
+        """`features` has a vector for each negative token, and zeros for the others. It starts with
+        the token's embedding. Further parts of that width are added after the first layers."""
+        inputs: dict[str, Any] = {"input_ids": tokens}
         if features is not None:
             text = self.tok_embeddings(tokens.clamp(min=0))
-            inputs = {"inputs_embeds": features.to(text.dtype).where(tokens[..., None] < 0, text)}
-        if self.model.config.model_type == "qwen3_5_text":  # else images would recompile its layers
+            embeddings, *deeper = features.to(text.dtype).split(text.shape[-1], dim=-1)
+            inputs = {"inputs_embeds": embeddings.where(tokens[..., None] < 0, text)}
+            if deeper:
+                inputs["deepstack_visual_embeds"] = deeper
+        if hasattr(self.model.rotary_emb, "mrope_section"):  # else images would recompile layers
             positions = positions.expand(3, -1, -1)
         output = self.model(**inputs, position_ids=positions, use_cache=False, row=attention_masks)
         return output[0] if self._skip_lm_head else self.lm_head(output[0])
@@ -157,22 +169,38 @@ def _text_model(arch: WrappedArchitecture) -> Any:
     from transformers import AttentionInterface
 
     AttentionInterface.register(ATTENTION, attention)
-    if arch.text["model_type"].startswith("qwen3_5"):
-        delta_rule.install()
+    if (family := arch.text["model_type"]).startswith("qwen3_5"):
+        delta_rule.install(family.removesuffix("_text"))
+    dtype = torch.get_default_dtype()
     try:
-        return text_model(arch.text, attn_implementation=ATTENTION, dtype=torch.get_default_dtype())
+        model = text_model(arch.text, attn_implementation=ATTENTION, dtype=dtype)
     except (StrictDataclassError, AssertionError, KeyError, TypeError, ValueError) as e:
         problem = " ".join(str(e).split())
         raise ModelConfigError(f"transformers refuses config.json: {problem}") from e
+    for name, module in model.named_modules():
+        # In latent attention, transformers ignores rms_norm_eps. SGLang applies it.
+        if name.endswith(("q_a_layernorm", "kv_a_layernorm")):
+            patch(module, "variance_epsilon", model.config.rms_norm_eps)
+    if family == "qwen3_vl_text":  # its own version selects the images' tokens, and waits for that
+        patch(model, "_deepstack_process", lambda hidden, _, features: hidden + features)
+    return model
+
+
+def _head(arch: WrappedArchitecture) -> Float32Head:
+    sizes: dict[str, Any] = {"in_features": arch.dim, "out_features": arch.vocab_size}
+    cap = arch.text.get(SOFT_CAP)
+    return (SoftCappedHead.Config(cap=cap, **sizes) if cap else Float32Head.Config(**sizes)).build()
 
 
 def buffer_values(model: Any) -> list[tuple[torch.nn.Module, str, torch.Tensor]]:
-    """Rotary frequencies and the like are in no file, and the meta device keeps no values."""
+    """The initial value of every buffer of a model on the meta device, which keeps no values.
+    Rotary frequencies and the like are in no file."""
     found = []
     for module in model.modules():
         if buffers := dict(module.named_buffers(recurse=False)):
             for name, buffer in buffers.items():
-                setattr(module, name, torch.full_like(buffer, torch.nan, device="cpu"))
+                dtype = torch.float32 if is_stored_buffer(f".{name}") else buffer.dtype
+                setattr(module, name, torch.full_like(buffer, torch.nan, dtype=dtype, device="cpu"))
             with torch.device("cpu"):
                 model._init_weights(module)
             for name, buffer in buffers.items():
@@ -192,22 +220,26 @@ def parallelize_wrapped(
     dump_folder: str,
     skip_dp: bool = False,
 ) -> Any:
-    """Activation checkpointing, torch.compile, and FSDP or HSDP."""
+    """Expert parallelism, activation checkpointing, torch.compile, and FSDP or HSDP."""
+    if parallel_dims.ep_enabled:
+        spread_experts(model, parallel_dims.get_mesh("ep"))
     if ac_config is not None:
         ac_config.build(dump_folder=dump_folder).apply(model.model)
     if compile_config.enable and "model" in compile_config.components:
         apply_compile(_regions(model), compile_config=compile_config, parallel_dims=parallel_dims)
     if not skip_dp:
-        axes = ["dp_replicate"] if parallel_dims.dp_replicate_enabled else []
-        axes.append("dp_shard" if parallelism.spmd_backend == "spmd_types" else "fsdp")
+        copies = ["dp_replicate"] if parallel_dims.dp_replicate_enabled else []
+        shards = "dp_shard" if parallelism.spmd_backend == "spmd_types" else "fsdp"
         apply_fsdp_to_decoder(
             model,
-            parallel_dims.get_mesh(axes),
+            parallel_dims.get_mesh([*copies, shards]),
             param_dtype=TORCH_DTYPE_MAP[training.mixed_precision_param],
             reduce_dtype=TORCH_DTYPE_MAP[training.mixed_precision_reduce],
             pp_enabled=False,
             cpu_offload=training.enable_cpu_offload,
             reshard_after_forward_policy=parallelism.fsdp_reshard_after_forward,
+            ep_degree=parallel_dims.ep,
+            edp_mesh=parallel_dims.get_optional_mesh([*copies, "efsdp"]),
             enable_symm_mem=parallelism.enable_fsdp_symm_mem,
         )
     return model
@@ -231,19 +263,32 @@ def _regions(model: Any) -> torch.nn.Module:
 
 
 class WrappedAdapter(StateDictAdapter):
-    """Renames the trained tensors. weights/carried.py reads the others."""
+    """Renames the decoder's tensors. weights/carried.py reads the others."""
 
     def __init__(self, model_config: Any, hf_assets_path: str | None) -> None:
         super().__init__(model_config, None)  # see DecoderAdapter
         self.hf_assets_path = hf_assets_path
-        self._names = model_config.architecture.trainer_names()
+        self._names: dict[str, str] = {}
+        self._stacked: dict[str, dict[int, list[str]]] = {}
+        """For files with tensors for each expert: their names, by stack and expert."""
+        for stored, own in model_config.architecture.trainer_names().items():
+            if (expert := expert_index(stored)) is None:
+                self._names[stored] = own
+            else:
+                self._stacked.setdefault(own, {}).setdefault(expert, []).append(stored)
         self._tied = model_config.architecture.tied_embeddings
 
     @override
     def to_hf(self, state_dict: dict[str, Any]) -> dict[str, Any]:
-        return {hf: state_dict[own] for hf, own in self._names.items() if own in state_dict}
+        """Of tensors for each expert, a rank gets only its own, as views of the stacks."""
+        tensors = {hf: state_dict[own] for hf, own in self._names.items() if own in state_dict}
+        for stack, names in self._stacked.items():
+            for expert, entry in local_experts(state_dict[stack]) if stack in state_dict else ():
+                tensors |= {name: expert_matrix(name, stack, entry) for name in names[expert]}
+        return tensors
 
     @override
     def from_hf(self, hf_state_dict: dict[str, Any]) -> dict[str, Any]:
-        state = {self._names[hf]: value for hf, value in hf_state_dict.items()}
+        """Leaves out those views, because loading into them has set the stacks already."""
+        state = {self._names[n]: t for n, t in hf_state_dict.items() if expert_index(n) is None}
         return state | {HEAD: state[EMBEDDING]} if self._tied and EMBEDDING in state else state

@@ -25,13 +25,14 @@ PIECE_TOKENS = 512
 
 
 @functools.cache
-def install() -> None:
-    """Call this before building a model. It does not import `fla`, which initializes CUDA."""
+def install(family: str = "qwen3_5") -> None:
+    """Call this before building a model of `family`, which is a package of transformers. It does
+    not import `fla`, which initializes CUDA."""
     unwanted = {"fla", "causal_conv1d"} if torchtitan_cpu.needed() else {"fla"}
     hidden: dict[str, Any] = dict.fromkeys(unwanted - sys.modules.keys())
     sys.modules.update(hidden)
     try:
-        from transformers.models.qwen3_5 import modeling_qwen3_5 as qwen
+        qwen = importlib.import_module(f"transformers.models.{family}.modeling_{family}")
     finally:
         for name in hidden:
             del sys.modules[name]

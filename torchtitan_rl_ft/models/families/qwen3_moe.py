@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from torchtitan_rl_ft.models.architecture import Architecture, Experts, dense_decoder
+from torchtitan_rl_ft.models.families import expert_fields
 from torchtitan_rl_ft.models.hf_config import HFConfig, integer, unsupported
 
 # transformers honours other values of these fields, and SGLang ignores them.
@@ -21,22 +22,20 @@ def architecture(hf: HFConfig) -> Architecture:
     for field, (allowed, reason) in _FIXED.items():
         if hf.get(field) not in (None, allowed):
             raise unsupported(field, hf[field], reason)
-    for field in ("hidden_size", "moe_intermediate_size"):
-        if integer(hf, field) % Experts.ALIGNMENT:
-            raise unsupported(field, hf[field], f"only a multiple of {Experts.ALIGNMENT}")
+    experts = _experts(hf)
     fields = {**hf, "intermediate_size": hf["moe_intermediate_size"]}
     decoder = dense_decoder(fields, "Qwen3MoeForCausalLM", max_positions=32768)
     bias = bool(hf.get("attention_bias"))
-    return replace(decoder, qk_norm=True, qkv_bias=bias, output_bias=bias, experts=_experts(hf))
+    return replace(decoder, qk_norm=True, qkv_bias=bias, output_bias=bias, experts=experts)
 
 
 def _experts(hf: HFConfig) -> Experts:
     # Released models have num_experts. transformers 5 saves it as num_local_experts.
-    count = integer(hf, "num_local_experts" if "num_local_experts" in hf else "num_experts")
-    if hf.get("num_experts", count) != count:
+    field = "num_local_experts" if "num_local_experts" in hf else "num_experts"
+    if hf.get("num_experts", count := integer(hf, field)) != count:
         raise unsupported("num_experts", hf["num_experts"], f"num_local_experts is {count}")
-    if (active := integer(hf, "num_experts_per_tok", 8)) > count:
-        raise unsupported("num_experts_per_tok", active, f"there are {count} experts")
+    active = {"num_experts_per_tok": integer(hf, "num_experts_per_tok", 8)}
+    experts = expert_fields.routed({**hf, **active}, field, "num_experts_per_tok")
     if not isinstance(normalized := hf.get("norm_topk_prob", False), bool):
         raise unsupported("norm_topk_prob", normalized, "only true or false")
-    return Experts(count=count, active=active, normalized=normalized)
+    return replace(experts, normalized=normalized)
