@@ -18,10 +18,11 @@ from torchtitan_rl_ft.export.writer import ExportError, Weights
 from torchtitan_rl_ft.models.architecture import Architecture, expert_index
 from torchtitan_rl_ft.models.lora import Lora
 from torchtitan_rl_ft.models.titan import titan_names
+from torchtitan_rl_ft.models.wrapper_experts import expert_matrix
 from torchtitan_rl_ft.platform.dcp_reading import Planner, Reader
 from torchtitan_rl_ft.weights.carried import carried_tensors
 from torchtitan_rl_ft.weights.publisher import chunks
-from torchtitan_rl_ft.weights.shards import DTYPES
+from torchtitan_rl_ft.weights.shards import DTYPES, dtype_of
 
 BUFFER_BYTES = 256 * 2**20
 
@@ -35,16 +36,18 @@ def checkpoint_weights(
     keys, tensors = titan_names(architecture), {}
     for name, shape in architecture.tensor_shapes().items():
         found = stored.get(keys[name])
-        stacked = expert_index(name) is not None  # with the other experts of its layer
-        if not isinstance(found, TensorStorageMetadata) or list(found.size[stacked:]) != shape:
+        if isinstance(found, TensorStorageMetadata):
+            whole = torch.empty(found.size, dtype=found.properties.dtype, device="meta")
+            tensors[name] = _part(name, keys[name], whole)
+        if name not in tensors or list(tensors[name].shape) != shape:
             raise ExportError(f"checkpoint {path} has no {name} of shape {shape}")
-        tensors[name] = torch.empty(shape, dtype=found.properties.dtype, device="meta")
     specs = {name: (DTYPES[t.dtype], list(t.shape)) for name, t in tensors.items()}
     carried, dtype = carried_tensors(initial) if initial else {}, next(iter(tensors.values())).dtype
-    specs |= {name: (DTYPES[dtype], list(t.shape)) for name, t in carried.items()}
+    specs |= {name: (DTYPES[dtype_of(name, dtype)], list(t.shape)) for name, t in carried.items()}
     trained = _load(path, tensors, keys, stored)
     data = (
-        raw_bytes(carried[n].to(dtype)) if n in carried else next(trained) for n in sorted(specs)
+        raw_bytes(carried[n].to(dtype_of(n, dtype))) if n in carried else next(trained)
+        for n in sorted(specs)
     )
     return Weights(specs, data)
 
@@ -79,8 +82,13 @@ def _load(
             _read(path, new)
         state |= new
         for name in names:
-            expert = expert_index(name)
-            yield raw_bytes(state[keys[name]] if expert is None else state[keys[name]][expert])
+            yield raw_bytes(_part(name, keys[name], state[keys[name]]))
+
+
+def _part(name: str, key: str, saved: torch.Tensor) -> torch.Tensor:
+    """The exported tensor `name`. A checkpoint stacks the experts of a layer under one `key`."""
+    expert = expert_index(name)
+    return saved if expert is None else expert_matrix(name, key, saved[expert])
 
 
 def _read(path: Path, state: dict[str, torch.Tensor]) -> None:

@@ -19,7 +19,7 @@ from torchtitan_rl_ft.models.lora import Lora
 from torchtitan_rl_ft.models.peft import peft_key
 from torchtitan_rl_ft.platform.copies import on_host
 from torchtitan_rl_ft.weights import dither
-from torchtitan_rl_ft.weights.shards import local_tensor
+from torchtitan_rl_ft.weights.shards import dtype_of, local_tensor
 
 PREFIX = "lora."
 """Of the adapter's parameters, in the model and in checkpoints."""
@@ -90,7 +90,7 @@ class MergedModel:
 
     def tensor(self, name: str) -> torch.Tensor:
         """In float32."""
-        weight = self._sources[name][...].to(self._trained).float()
+        weight = self._sources[name][...].to(dtype_of(name, self._trained)).float()
         return self._factors.merge({name: weight})[name]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
-from collections.abc import Generator, Iterable, Mapping
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice
@@ -17,6 +17,7 @@ from torchtitan_rl_ft.export.layout import Layout, Specs
 from torchtitan_rl_ft.export.processors import limit_images
 from torchtitan_rl_ft.files import atomic_folder, copy_tree, fsync_tree, replace_folder
 from torchtitan_rl_ft.liveness.progress import SyncingWriter
+from torchtitan_rl_ft.models.architecture import is_stored_buffer
 from torchtitan_rl_ft.models.files import INDEX_FILE, copy_metadata
 from torchtitan_rl_ft.models.hf_config import (
     ModelConfigError,
@@ -46,12 +47,17 @@ class Weights:
 
     @property
     def dtype(self) -> str:
-        """The dtype of all tensors, or float32 if they differ."""
-        stored = {kind for kind, _ in self.specs.values()}
+        """The dtype of all tensors but the stored buffers, or float32 if they differ."""
+        stored = {kind for name, (kind, _) in self.specs.items() if not is_stored_buffer(name)}
         return next((name for name, kind in DTYPES.items() if stored == {kind}), "float32")
 
     def specs_in(self, dtype: str) -> Specs:
-        return {name: (DTYPES[dtype], shape) for name, (_, shape) in self.specs.items()}
+        return export_specs({name: shape for name, (_, shape) in self.specs.items()}, dtype)
+
+
+def export_specs(shapes: Mapping[str, Sequence[int]], dtype: str) -> Specs:
+    """The tensors of an export whose weights have `dtype`."""
+    return {n: ("F32" if is_stored_buffer(n) else DTYPES[dtype], s) for n, s in shapes.items()}
 
 
 def write_export(
@@ -176,10 +182,11 @@ def _write_metadata(folder: Path, source: Path, dtype: str) -> None:
 
 def write_weights(path: Path, weights: Weights, dtype: str) -> None:
     """Stream the file: safetensors' own writer needs all tensors in memory at once."""
-    kind, image = DTYPES[dtype], Image(weights.specs_in(dtype))
+    image = Image(weights.specs_in(dtype))
     with open(path, "wb") as plain, SyncingWriter(plain) as file:
         file.write(image.header)
         for name, raw in zip(image.tensors, weights.data, strict=True):
+            kind = image.tensors[name].dtype
             converted = cast(raw, weights.specs[name][0], kind)
             if has_non_finite(converted, kind):
                 raise not_finite(name, dtype)

@@ -31,7 +31,7 @@ from torchtitan_rl_ft.weights.manifest import (
     tensor_entry,
     write_manifest,
 )
-from torchtitan_rl_ft.weights.shards import DTYPES
+from torchtitan_rl_ft.weights.shards import DTYPES, dtype_of
 
 
 class NonFiniteWeights(Exception):
@@ -135,7 +135,7 @@ def _gather(
 ) -> dict[str, torch.Tensor]:
     """Each rank casts its shards first. They are requested together, so that their all-gathers
     overlap."""
-    shards = {name: tensors[name].detach().to(dtype or tensors[name].dtype) for name in names}
+    shards = {n: tensors[n].detach().to(dtype_of(n, dtype or tensors[n].dtype)) for n in names}
     return {name: t.full_tensor() if isinstance(t, DTensor) else t for name, t in shards.items()}
 
 
@@ -164,4 +164,6 @@ def chunks(tensors: Mapping[str, torch.Tensor], buffer_bytes: int) -> Iterator[l
 
 def image_of(tensors: dict[str, torch.Tensor], dtype: torch.dtype | None) -> Image:
     """The layout of the file that `publish` writes."""
-    return Image({n: (DTYPES[dtype or t.dtype], list(t.shape)) for n, t in tensors.items()})
+    return Image(
+        {n: (DTYPES[dtype_of(n, dtype or t.dtype)], list(t.shape)) for n, t in tensors.items()}
+    )

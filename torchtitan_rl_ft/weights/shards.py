@@ -26,6 +26,7 @@ from torch.distributed.tensor.placement_types import (
     _StridedShardOffsetMode,
 )
 
+from torchtitan_rl_ft.models.architecture import is_stored_buffer
 from torchtitan_rl_ft.weights.image import Image, Range, merge
 from torchtitan_rl_ft.weights.tensor_files import ITEM_BYTES
 
@@ -46,12 +47,13 @@ Run = tuple[int, int]
 """Elements [begin, end) of a tensor in row-major order."""
 
 
-PUBLISH_ADVICE = '; set rollout.weight_transport = "disk"'
-"""Ends an error that a publish can avoid in this way, but not an export."""
-
-
 class ShardsUnclear(Exception):
     """The shards of a group's ranks do not add up to exactly one model."""
+
+
+def dtype_of(name: str, dtype: torch.dtype) -> torch.dtype:
+    """The dtype of a tensor in a version or an export whose weights have `dtype`."""
+    return torch.float32 if is_stored_buffer(name) else dtype
 
 
 # One tensor on one mesh -----------------------------------------------------------------------
@@ -294,7 +296,7 @@ def check_cover(image: Image, written: Sequence[int]) -> None:
     if sum(written) != (needed := image.nbytes - len(image.header)):
         raise ShardsUnclear(
             f"this sharding is not supported: the ranks would write {sum(written)} bytes "
-            f"instead of {needed}{PUBLISH_ADVICE}"
+            f"instead of {needed}"
         )
 
 
@@ -307,7 +309,11 @@ def plan_of(
 ) -> ShardPlan:
     """The plan for an image in `dtype`, by default that of the tensors. Collective over the group.
     Raises ShardsUnclear, on all ranks or none."""
-    mine = _agreed(gather, lambda: {name: placed(t, rank, dtype) for name, t in tensors.items()})
+
+    def place() -> dict[str, Placed]:
+        return {n: placed(t, rank, dtype_of(n, dtype or t.dtype)) for n, t in tensors.items()}
+
+    mine = _agreed(gather, place)
     survey = ShardSurvey.of(mine)
     surveys = gather(survey)
     if len({s.digest for s in surveys}) > 1:

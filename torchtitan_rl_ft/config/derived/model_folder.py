@@ -13,7 +13,7 @@ from torchtitan_rl_ft.config.derived.experts import check_experts
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import like
 from torchtitan_rl_ft.models.architecture import Architecture
-from torchtitan_rl_ft.models.families import read_architecture
+from torchtitan_rl_ft.models.families import family_of, read_architecture
 from torchtitan_rl_ft.models.families.wrapped import WrappedArchitecture
 from torchtitan_rl_ft.models.files import (
     accompanying_adapters,
@@ -22,7 +22,7 @@ from torchtitan_rl_ft.models.files import (
     check_weights,
     has_weights,
 )
-from torchtitan_rl_ft.models.hf_config import ModelConfigError
+from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 from torchtitan_rl_ft.models.hub import HubModel, is_hub_name
 from torchtitan_rl_ft.models.queries import METADATA_FOLDER
 from torchtitan_rl_ft.models.served_model import check_unquantized
@@ -105,6 +105,8 @@ def preview_folder(resolved: Resolved, scratch: Path, *, required: bool = False)
 def check_model(resolved: Resolved, folder: Path, *, weights: bool = True) -> None:
     """Raises ModelConfigError, OSError."""
     check_no_adapter(folder)
+    if has_trainers(resolved):
+        family_of(read_hf_config(folder))  # first, or the remedy below would not help
     check_unquantized(folder)
     if has_trainers(resolved):
         model = read_architecture(folder)
@@ -126,8 +128,8 @@ def _check_wrapped(resolved: Resolved, model: WrappedArchitecture) -> None:
     }.items():
         if refused:
             raise ModelConfigError(
-                f"{model.text['model_type']} models are trained through transformers, with FSDP "
-                f"alone: remove {resolved.where(key)}"
+                f"{model.text['model_type']} models are trained through transformers, which rules "
+                f"this out: remove {resolved.where(key)}"
             )
     if get(key := "parallelism.context_parallel_degree") > 1 and (
         model.attention_layers < model.layers

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 
 from torchtitan_rl_ft.models.architecture import Architecture
@@ -20,12 +21,26 @@ FAMILIES = {
 SUPPORTED = FAMILIES | WRAPPED
 
 
+_NEAREST = {
+    "gemma4_text": "SGLang serves Gemma 4 only with its vision tower: use the whole folder",
+    "gpt_oss": "attention sinks and the harmony format are not implemented: use another model "
+    "with experts, such as Qwen3.5-35B-A3B or GLM-4.7-Flash",
+    "qwen3_vl_moe": "use a dense Qwen3-VL, or Qwen3.5-35B-A3B, which also takes images",
+}
+"""Remedies for models that users may expect to work."""
+
+
+def family_of(hf: HFConfig) -> Callable[[HFConfig], Architecture]:
+    """Raises ModelConfigError."""
+    if (kind := str(hf.get("model_type"))) not in SUPPORTED:
+        remedy = _NEAREST.get(kind, f"only {', '.join(SUPPORTED)}")
+        raise unsupported("model_type", hf.get("model_type"), remedy)
+    return SUPPORTED[kind]
+
+
 def architecture_of(hf: HFConfig) -> Architecture:
     """Raises ModelConfigError, naming the field that is missing or not supported."""
-    family = SUPPORTED.get(str(hf.get("model_type")))
-    if family is None:
-        raise unsupported("model_type", hf.get("model_type"), f"only {', '.join(SUPPORTED)}")
-    return family(hf)
+    return family_of(hf)(hf)
 
 
 def read_architecture(folder: str | Path) -> Architecture:

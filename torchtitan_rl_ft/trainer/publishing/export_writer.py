@@ -25,7 +25,7 @@ from torchtitan_rl_ft.export.checkpoint import find_base
 from torchtitan_rl_ft.export.layout import Layout
 from torchtitan_rl_ft.export.merging import Factors, MergedModel
 from torchtitan_rl_ft.export.processors import image_limit
-from torchtitan_rl_ft.export.writer import DTYPES, ExportError, not_finite, write_side_files
+from torchtitan_rl_ft.export.writer import ExportError, export_specs, not_finite, write_side_files
 from torchtitan_rl_ft.files import fsync_tree
 from torchtitan_rl_ft.journal.messages import ExportOrder
 from torchtitan_rl_ft.liveness import progress
@@ -39,7 +39,7 @@ from torchtitan_rl_ft.trainer.publishing.publisher import LiveWeights, Tensors
 from torchtitan_rl_ft.weights.image import Image
 from torchtitan_rl_ft.weights.publisher import chunks, is_finite
 from torchtitan_rl_ft.weights.shard_writer import store_shards
-from torchtitan_rl_ft.weights.shards import PUBLISH_ADVICE, ShardPlan, ShardsUnclear, plan_of
+from torchtitan_rl_ft.weights.shards import ShardPlan, ShardsUnclear, dtype_of, plan_of
 
 T = TypeVar("T")
 
@@ -71,13 +71,13 @@ class ExportWriter:
         try:
             plan = plan_of(tensors, link.rank, link.gather, getattr(torch, self._dtype))
         except ShardsUnclear as e:
-            raise ExportError(str(e).removesuffix(PUBLISH_ADVICE)) from e
+            raise ExportError(str(e)) from e
         files = self._create(folder, plan.image)
         trained = getattr(torch, trained_dtype(self._job))
 
         def as_trained(some: Tensors) -> Tensors:
             """Untrained tensors have the dtype of their file."""
-            return {name: tensor.detach().to(trained) for name, tensor in some.items()}
+            return {name: t.detach().to(dtype_of(name, trained)) for name, t in some.items()}
 
         def store(part: ShardPlan) -> None:
             store_shards(
@@ -106,13 +106,14 @@ class ExportWriter:
             return MergedModel(factors, find_base(job), job.get("training.dtype"))
 
         model = self._on_all(lambda: patiently(model_folder(job), open_model))
-        image = Image({name: (DTYPES[self._dtype], shape) for name, shape in model.shapes.items()})
+        image = Image(export_specs(model.shapes, self._dtype))
         files, ranks = self._create(folder, image), len(link.gather(None))
 
         def store() -> None:
             for name, span in image.tensors.items():  # each rank has an equal range of the bytes
                 if span.start * ranks // image.nbytes == link.rank and not files.abandoned():
-                    files.store(name, span.start, model.tensor(name).to(files.dtype).reshape(-1))
+                    values = model.tensor(name).to(dtype_of(name, files.dtype))
+                    files.store(name, span.start, values.reshape(-1))
             files.raise_if_failed()
 
         self._on_all(store)

@@ -17,7 +17,7 @@ from torchtitan_rl_ft.weights.messages import Upload, describe_uploads
 from torchtitan_rl_ft.weights.publisher import Merge, NonFiniteWeights
 from torchtitan_rl_ft.weights.server.memory import MappedFile
 from torchtitan_rl_ft.weights.shard_writer import write_shards
-from torchtitan_rl_ft.weights.shards import ShardPlan, plan_of
+from torchtitan_rl_ft.weights.shards import ShardPlan, ShardsUnclear, plan_of
 
 
 class Uploader:
@@ -33,7 +33,10 @@ class Uploader:
     ) -> ShardPlan:
         """Raises ShardsUnclear on all ranks."""
         if dtype not in self._plans:
-            self._plans[dtype] = plan_of(tensors, self._link.rank, self._link.gather, dtype)
+            try:
+                self._plans[dtype] = plan_of(tensors, self._link.rank, self._link.gather, dtype)
+            except ShardsUnclear as e:
+                raise ShardsUnclear(f'{e}; set rollout.weight_transport = "disk"') from e
         return self._plans[dtype]
 
     def write(
