@@ -5,9 +5,10 @@ import subprocess
 import sys
 
 import pytest
+from fine_tunes import save_again
 from model_configs import edit_config, problems
 from safetensors.torch import load_file, save_file
-from wrapped_models import CONFIGS, QWEN, make_wrapped, released_class
+from wrapped_models import CONFIGS, GEMMA4, QWEN, make_wrapped, released_class
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
@@ -21,6 +22,7 @@ from torchtitan_rl_ft.weights.carried import carried_tensors
 
 pytestmark = pytest.mark.extended
 YARN = CONFIGS["ministral3"]["rope_parameters"]
+DEEPSEEK_YARN = CONFIGS["deepseek_v3"]["rope_scaling"]
 
 
 @pytest.mark.parametrize("variant", CONFIGS)
@@ -58,6 +60,30 @@ def test_a_folder_is_accepted_as_released_and_as_transformers_saves_it(tmp_path,
         ("qwen2_5_vl", {"use_sliding_window": True}, "use_sliding_window"),
         ("qwen2_5_vl", {"rope_scaling": None}, "mrope_section"),
         ("idefics3", {"text_config": QWEN}, "only llama"),
+        ("deepseek_v3", {"scoring_func": "softmax"}, "scoring_func"),
+        ("deepseek_v3", {"quantization_config": {"quant_method": "fp8"}}, "unquantized"),
+        ("deepseek_v3", {"num_nextn_predict_layers": 0}, "hold model.layers.3."),
+        ("deepseek_v3", {"first_k_dense_replace": 3}, "first_k_dense_replace"),
+        ("deepseek_v3", {"topk_method": None}, "SGLang needs it"),
+        ("deepseek_v3", {"n_group": 3}, "n_group"),
+        ("deepseek_v3", {"n_group": 4, "num_experts_per_tok": 3}, "only 2 to 4"),
+        ("deepseek_v3", {"num_key_value_heads": 2}, "latent attention"),
+        ("deepseek_v3", {"swiglu_limit": 7}, "only null"),
+        ("deepseek_v3", {"rope_scaling": DEEPSEEK_YARN | {"attn_factor": 2}}, "attn_factor"),
+        ("deepseek_v3", {"rope_scaling": DEEPSEEK_YARN | {"mscale": 0}}, "mscale"),
+        ("glm4_moe", {"tie_word_embeddings": True}, "tie_word_embeddings"),
+        ("qwen3_5_moe_text", {"norm_topk_prob": False}, "norm_topk_prob"),
+        ("gemma4", {"text_config": GEMMA4 | {"tie_word_embeddings": False}}, "text_config.tie"),
+        ("gemma4", {"text_config": GEMMA4 | {"per_layer_config": {"0": {"head_dim": 8}}}}, "per_"),
+        ("gemma4", {"text_config": GEMMA4 | {"rope_parameters": {"rope_theta": 9}}}, "rope_theta"),
+        ("glm4_moe", {"num_experts_per_tok": 9}, "there are 8 experts"),
+        ("glm4_moe", {"moe_intermediate_size": 20}, "multiple of 8"),
+        ("glm4_moe_lite", {"first_k_dense_replace": 2}, "mlp_layer_types"),
+        ("glm4_moe", {"model_type": "gpt_oss", "quantization_config": {"a": 1}}, "GLM-4.7-Flash"),
+        ("gemma4", {"text_config": GEMMA4 | {"hidden_size_per_layer_input": 8}}, "use Gemma 4 31B"),
+        ("gemma4", {"text_config": GEMMA4 | {"use_bidirectional_attention": "all"}}, "bidirection"),
+        ("gemma4", GEMMA4, "use the whole folder"),
+        ("qwen3_vl", {"model_type": "qwen3_vl_moe"}, "use a dense Qwen3-VL"),
         ("olmo2", {"model_type": "olmo3"}, "model_type"),
         ("phi3", {"auto_map": {"AutoModelForCausalLM": "own.Model"}}, "auto_map"),
     ],
@@ -66,6 +92,28 @@ def test_a_config_that_engines_would_read_differently_is_refused(tmp_path, varia
     edit_config(folder := make_wrapped(tmp_path / "model", variant), fields)
     (problem,) = problems(folder)
     assert named in problem
+
+
+@pytest.mark.parametrize(
+    ("variant", "wrong", "remedy", "named"),
+    [
+        ("qwen3_5_moe", "rebuilt", "as_in_memory", "needs them fused"),
+        ("glm4_moe_lite", "as_in_memory", "rebuilt", "needs its own tensors"),
+    ],
+)
+def test_the_other_layout_of_experts_has_a_remedy(tmp_path, variant, wrong, remedy, named):
+    folder = save_again(make_wrapped(tmp_path / "model", variant), tmp_path / "wrong", wrong)
+    (problem,) = problems(folder)
+    assert named in problem
+    assert problems(save_again(folder, tmp_path / "right", remedy)) == []
+
+
+def test_a_missing_router_bias_is_refused(tmp_path):
+    folder = make_wrapped(tmp_path / "model", "glm4_moe")
+    for shard in folder.glob("*.safetensors"):
+        save_file({n: t.clone() for n, t in load_file(shard).items() if "e_score" not in n}, shard)
+    (problem,) = problems(folder)
+    assert "lack model.layers.1.mlp.gate.e_score_correction_bias" in problem
 
 
 def test_what_transformers_refuses_is_one_error(tmp_path):

@@ -23,6 +23,8 @@ def routed(text: HFConfig, count: str, active: str) -> Experts:
 
 
 def qwen3_5(text: HFConfig) -> Experts:
+    if text.get("norm_topk_prob", True) is not True:
+        raise unsupported("norm_topk_prob", text["norm_topk_prob"], "transformers needs true")
     shared = integer(text, "shared_expert_intermediate_size")
     experts = routed(text, "num_experts", "num_experts_per_tok")
     return replace(experts, shared_width=shared, fused=True)
@@ -41,6 +43,14 @@ def deepseek(text: HFConfig) -> Experts:
     layers, dense = integer(text, "num_hidden_layers"), text.get("first_k_dense_replace", 1)
     if type(dense) is not int or not 0 <= dense < layers:
         raise unsupported("first_k_dense_replace", dense, f"only 0 to {layers - 1}")
+    # A token's experts come from the best few groups, which are rated by their best two experts.
+    groups, chosen = text.get("n_group", 1), text.get("topk_group", 1)
+    if type(groups) is not int or groups < 1 or experts.count % groups or experts.count == groups:
+        hint = f"it must divide the {experts.count} experts into groups of at least 2"
+        raise unsupported("n_group", groups, hint)
+    least = -(-experts.active * groups // experts.count)
+    if type(chosen) is not int or not least <= chosen <= groups:
+        raise unsupported("topk_group", chosen, f"only {least} to {groups}")
     return replace(
         experts,
         normalized=bool(text.get("norm_topk_prob")),

@@ -26,6 +26,11 @@ SOFT_CAP = "final_logit_softcapping"
 _LEFT_TO_TRANSFORMERS = ("rope_scaling", "rope_parameters", "layer_types", "auto_map", PARTIAL)
 
 
+def rope_field(text: HFConfig) -> str:
+    """transformers 5 renamed the field, and still prefers the old one."""
+    return "rope_scaling" if text.get("rope_scaling") else "rope_parameters"
+
+
 @dataclass(frozen=True, kw_only=True)
 class WrappedArchitecture(Architecture):
     """transformers builds the model from `text`. The inherited fields serve only to size it."""
@@ -87,7 +92,11 @@ class Family:
 
     rope_types: tuple[str, ...] = ("default",)
     fixed: HFConfig = field(default_factory=dict)
-    """The only values of these fields at which SGLang and transformers agree."""
+    """The only values of these fields at which SGLang and transformers agree. Every field may
+    also be absent."""
+
+    required: tuple[str, ...] = ()
+    """Fields that SGLang needs, although transformers does without them."""
 
     serves_bias: bool = False
     """Whether both libraries apply `attention_bias` alike."""
@@ -139,7 +148,10 @@ class Family:
         fixed = self.fixed if self.serves_bias else {"attention_bias": False, **self.fixed}
         for name, value in fixed.items():
             if text.get(name) not in (None, value):
-                raise unsupported(name, text[name], f"only {value!r}")
+                raise unsupported(name, text[name], f"only {json.dumps(value)}")
+        for name in self.required:
+            if text.get(name) is None:
+                raise unsupported(name, None, "SGLang needs it: copy it from the released model")
         # Phi-3's and DeepSeek's folders name a copy of transformers' code.
         code, file = str(text.get("auto_map")), self.code_file or f"modeling_{hf['model_type']}"
         if "AutoModel" in code and f"{file}.{self.model_class}" not in code:
@@ -177,7 +189,7 @@ class Family:
         return [f"{self.decoder}layers.{layers + i}." for i in range(count)]
 
     def _rope_limits(self, text: HFConfig) -> dict[str, int]:
-        name = "rope_scaling" if text.get("rope_scaling") else "rope_parameters"
+        name = rope_field(text)
         rope = text.get(name) or {}
         rope = rope.get("full_attention", rope) if isinstance(rope, dict) else rope
         if not isinstance(rope, dict):

@@ -6,43 +6,29 @@ released files, and the settings in which SGLang would compute something else.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
+from typing import Any
 
-from torchtitan_rl_ft.models.families import expert_fields
+from torchtitan_rl_ft.models.families import checks, expert_fields
 from torchtitan_rl_ft.models.families.family import ORIGINAL, PARTIAL, Family, WrappedArchitecture
-from torchtitan_rl_ft.models.hf_config import HFConfig, integer, unsupported
+from torchtitan_rl_ft.models.hf_config import HFConfig, unsupported
 
 __all__ = ["WRAPPED", "WrappedArchitecture"]
 
 
-def _check_qwen3_5(text: HFConfig) -> None:
-    if text.get(name := "full_attention_interval") is None:
-        raise unsupported(name, None, "SGLang needs it: add the period of layer_types, usually 4")
-    period, layers = integer(text, name), integer(text, "num_hidden_layers")
-    kinds = ["linear" if (i + 1) % period else "full" for i in range(layers)]
-    if text.get("layer_types") not in (None, [f"{kind}_attention" for kind in kinds]):
-        raise unsupported("layer_types", text["layer_types"], f"it must follow {name} = {period}")
-    for size in ("num_value_heads", "key_head_dim", "value_head_dim"):  # for memory estimates
-        integer(text, f"linear_{size}")
+def _with_text(**fixed: Any) -> Callable[[HFConfig], HFConfig]:
+    """For fields that SGLang reads from `text_config`, whatever the outer config implies."""
 
+    def nest(hf: HFConfig) -> HFConfig:
+        if not isinstance(text := hf.get("text_config"), dict):
+            return hf
+        for name, value in fixed.items():
+            if text.get(name, value) != value:
+                raise unsupported(f"text_config.{name}", text[name], f"only {str(value).lower()}")
+        return hf
 
-def _check_ministral3(text: HFConfig) -> None:
-    """Queries grow with the position, in steps whose length the libraries read in two places."""
-    name = "rope_scaling" if text.get("rope_scaling") else "rope_parameters"
-    rope = text[name]
-    if rope.get(ORIGINAL) != integer(text, ORIGINAL, 16384):
-        hint = f"SGLang also reads an {ORIGINAL} beside {name}: give both the same value"
-        raise unsupported(f"{name}.{ORIGINAL}", rope.get(ORIGINAL), hint)
-    for factor in ("attention_factor", "attn_factor", "extrapolation_factor"):
-        if rope.get(factor) is not None:
-            raise unsupported(f"{name}.{factor}", rope[factor], "only one library applies it")
-
-
-def _nest_idefics3(hf: HFConfig) -> HFConfig:
-    text = hf.get("text_config")
-    if isinstance(text, dict) and text.get("model_type", "llama") != "llama":
-        raise unsupported("text_config.model_type", text["model_type"], "only llama")
-    return hf
+    return nest
 
 
 def _nest_qwen2_5_vl(hf: HFConfig) -> HFConfig:
@@ -52,37 +38,6 @@ def _nest_qwen2_5_vl(hf: HFConfig) -> HFConfig:
         return hf
     tied = hf.get("tie_word_embeddings") or text.get("tie_word_embeddings")
     return {**hf, "text_config": text | {"sliding_window": None}, "tie_word_embeddings": tied}
-
-
-def _check_qwen3_vl(text: HFConfig) -> None:
-    name = "rope_scaling" if text.get("rope_scaling") else "rope_parameters"
-    rope = text.get(name) or {}
-    if not rope.get("mrope_section"):
-        raise unsupported(f"{name}.mrope_section", None, "SGLang needs it: usually [24, 20, 20]")
-    if (interleaved := rope.get("mrope_interleaved")) is not True:
-        raise unsupported(f"{name}.mrope_interleaved", interleaved, "only true")
-
-
-def _check_glm4_moe_lite(text: HFConfig) -> None:
-    """SGLang finds the dense layers by `first_k_dense_replace`, and transformers by a list."""
-    layers, dense = integer(text, "num_hidden_layers"), text.get("first_k_dense_replace", 1)
-    listed = text.get("mlp_layer_types") or ["dense"] + ["sparse"] * (layers - 1)
-    if listed != ["dense"] * dense + ["sparse"] * (layers - dense):
-        hint = f"it must follow first_k_dense_replace = {dense}"
-        raise unsupported("mlp_layer_types", text.get("mlp_layer_types"), hint)
-
-
-def _check_gemma4(text: HFConfig) -> None:
-    for name in ("hidden_size_per_layer_input", "num_kv_shared_layers"):
-        if text.get(name):
-            hint = "E2B and E4B cannot be trained: use Gemma 4 31B or 26B-A4B"
-            raise unsupported(name, text[name], hint)
-
-
-def _check_qwen2_5_vl(text: HFConfig) -> None:
-    name = "rope_scaling" if text.get("rope_scaling") else "rope_parameters"
-    if not (text.get(name) or {}).get("mrope_section"):
-        raise unsupported(f"{name}.mrope_section", None, "SGLang needs it: usually [16, 24, 24]")
 
 
 _GEMMA3 = Family(
@@ -112,7 +67,7 @@ _MISTRAL = Family(
 _QWEN3_5 = Family(
     "Qwen3_5ForCausalLM",
     {"num_key_value_heads": 4, "head_dim": 256, PARTIAL: 0.25},
-    _check_qwen3_5,
+    checks.qwen3_5,
     fixed={"attn_output_gate": True, "output_gate_type": "swish"},
     carried=("mtp.",),
 )
@@ -122,8 +77,14 @@ _QWEN3_5_MOE = replace(
     defaults={"num_key_value_heads": 2, "head_dim": 256, PARTIAL: 0.25},
     experts=expert_fields.qwen3_5,
 )
-_SIGMOID_ROUTER = {"scoring_func": "sigmoid", "topk_method": "noaux_tc", "moe_layer_freq": 1}
-"""transformers ignores these fields, and always routes this way."""
+_BIASED_ROUTER = {
+    # transformers ignores these three, and always routes this way.
+    "scoring_func": "sigmoid",
+    "topk_method": "noaux_tc",
+    "moe_layer_freq": 1,
+    "tie_word_embeddings": False,
+}
+_ONLY_IN_SGLANG = ("swiglu_limit", "num_hash_layers", "llama_4_scaling", "index_topk")
 
 WRAPPED = {
     "deepseek_v3": Family(
@@ -132,10 +93,15 @@ WRAPPED = {
             "first_k_dense_replace": 3,
             "kv_lora_rank": 512,
             "max_position_embeddings": 4096,
+            "n_group": 8,
             "norm_topk_prob": True,
+            "num_key_value_heads": 128,
+            "topk_group": 4,
         },
+        checks.deepseek_v3,
         rope_types=("default", "yarn"),
-        fixed=_SIGMOID_ROUTER | {PARTIAL: 1, "rope_interleave": True},
+        fixed=_BIASED_ROUTER | {PARTIAL: 1} | dict.fromkeys(_ONLY_IN_SGLANG),
+        required=("scoring_func", "topk_method", "moe_layer_freq"),
         experts=expert_fields.deepseek,
         code_file="modeling_deepseek",
     ),
@@ -159,17 +125,19 @@ WRAPPED = {
             "tie_word_embeddings": True,
             "hidden_size_per_layer_input": 256,
         },
-        _check_gemma4,
+        checks.gemma4,
         rope_types=("default", "proportional"),
         fixed={
             "hidden_activation": "gelu_pytorch_tanh",
             "tie_word_embeddings": True,
             "use_bidirectional_attention": "vision",
+            **dict.fromkeys(("rope_scaling", "v_head_dim", "swa_num_attention_heads")),
         },
         serves_window=True,
         serves_soft_cap=True,
         experts=expert_fields.gemma4,
         text_type="gemma4_text",
+        nest=_with_text(tie_word_embeddings=True),
         decoder="model.language_model.",
         carried=("model.vision_tower.", "model.embed_vision."),
         needs=("*processor_config.json",),
@@ -192,15 +160,21 @@ WRAPPED = {
             "norm_topk_prob": True,
             PARTIAL: 0.5,
         },
-        fixed=_SIGMOID_ROUTER,
+        fixed=_BIASED_ROUTER | {"n_shared_experts": 1},
         serves_bias=True,
         experts=expert_fields.deepseek,
     ),
     "glm4_moe_lite": Family(
         "Glm4MoeLiteForCausalLM",
-        {"kv_lora_rank": 512, "max_position_embeddings": 202752, "norm_topk_prob": True},
-        _check_glm4_moe_lite,
-        fixed=_SIGMOID_ROUTER | {PARTIAL: 1, "rope_interleave": True},
+        {
+            "kv_lora_rank": 512,
+            "max_position_embeddings": 202752,
+            "norm_topk_prob": True,
+            "num_key_value_heads": 20,
+        },
+        checks.glm4_moe_lite,
+        fixed=_BIASED_ROUTER | {PARTIAL: 1},
+        required=("first_k_dense_replace",),
         experts=expert_fields.deepseek,
     ),
     "idefics3": Family(
@@ -209,7 +183,7 @@ WRAPPED = {
         rope_types=("default", "llama3"),
         fixed={PARTIAL: 1},
         text_type="llama",
-        nest=_nest_idefics3,
+        nest=_with_text(model_type="llama"),
         decoder="model.text_model.",
         carried=("model.vision_model.", "model.connector."),
         needs=("*processor_config.json",),
@@ -218,7 +192,7 @@ WRAPPED = {
     "ministral3": Family(
         "Ministral3ForCausalLM",
         {"num_key_value_heads": 8, "head_dim": 128, "max_position_embeddings": 262144},
-        _check_ministral3,
+        checks.ministral3,
         rope_types=("yarn",),
         fixed={PARTIAL: 1},
     ),
@@ -232,7 +206,7 @@ WRAPPED = {
     "qwen2_5_vl": Family(
         "Qwen2_5_VLForConditionalGeneration",
         {"num_key_value_heads": 8},
-        _check_qwen2_5_vl,
+        checks.qwen2_5_vl,
         rope_types=("default", "mrope"),
         fixed={PARTIAL: 1, "use_sliding_window": False},
         text_type="qwen2_5_vl_text",
@@ -252,6 +226,7 @@ WRAPPED = {
         _QWEN3_5_MOE,
         model_class="Qwen3_5MoeForConditionalGeneration",
         text_type="qwen3_5_moe_text",
+        nest=_with_text(model_type="qwen3_5_moe_text"),
         decoder="model.language_model.",
         carried=("model.visual.", "mtp."),
         needs=("*processor_config.json",),
@@ -261,7 +236,7 @@ WRAPPED = {
     "qwen3_vl": Family(
         "Qwen3VLForConditionalGeneration",
         {"head_dim": 128, "max_position_embeddings": 128000},
-        _check_qwen3_vl,
+        checks.qwen3_vl,
         fixed={PARTIAL: 1},
         text_type="qwen3_vl_text",
         decoder="model.language_model.",
