@@ -5,6 +5,7 @@ import sys
 
 import torch
 from transformers import AutoModelForCausalLM
+from wrapped_models import with_plain_tokens
 
 from benchmarks.versus_trl.install import peft_folder
 
@@ -18,7 +19,7 @@ def peft():
 
 
 def load(model, adapter=None, auto=AutoModelForCausalLM):
-    base = auto.from_pretrained(model, dtype=torch.float32)
+    base = with_plain_tokens(auto.from_pretrained(model, dtype=torch.float32))
     base.get_input_embeddings().padding_idx = None
     return peft().PeftModel.from_pretrained(base, adapter, is_trainable=True) if adapter else base
 

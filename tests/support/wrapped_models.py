@@ -516,6 +516,8 @@ def _random_tensors(model, variant):
     tensors = {}
     if variant in ("qwen3_5", "qwen3_5_moe"):
         tensors["mtp.fc.weight"] = torch.randn(64, 128).bfloat16()
+    if variant == "qwen3_5_moe":  # unlike those of the decoder, these are not fused
+        tensors["mtp.layers.0.mlp.experts.0.up_proj.weight"] = torch.randn(32, 64).bfloat16()
     stored = model.state_dict()
     buffers = [(name, buffer) for name, buffer in model.named_buffers() if name in stored]
     for name, initial in (*model.named_parameters(), *buffers):
@@ -544,6 +546,8 @@ def _in_deepseeks_layout(tensors, fields):
         tensors |= {n.replace(last, extra): -t for n, t in tensors.items() if n.startswith(last)}
         tensors[f"{extra}eh_proj.weight"] = torch.randn(64, 128).bfloat16()
         tensors[f"{extra}embed_tokens.weight"] = tensors["model.embed_tokens.weight"].clone()
+    elif "kv_lora_rank" in fields:  # Moonlight stores what every loader computes itself
+        tensors["model.layers.0.self_attn.rotary_emb.inv_freq"] = torch.ones(16).bfloat16()
     return tensors
 
 
@@ -584,6 +588,11 @@ def released_class(folder):
     extra = f"model.layers.{model.config.get_text_config().num_hidden_layers}."
     report["unexpected_keys"] = [n for n in report["unexpected_keys"] if not n.startswith(extra)]
     assert not any(report.values()), report
-    if model.config.model_type == "gemma4":  # it would replace these by padding, even in plain text
+    return with_plain_tokens(model)
+
+
+def with_plain_tokens(model):
+    """Gemma 4's multimodal class would replace three tokens by padding, even in plain text."""
+    if model.config.model_type == "gemma4":
         model.config.image_token_id = model.config.video_token_id = model.config.audio_token_id = -1
     return model

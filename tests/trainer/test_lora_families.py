@@ -33,6 +33,9 @@ pytestmark = [
 ]
 
 TEXT = {"target_modules": r".*language_model.*proj\w*"}
+# PEFT reads a pattern for "up_proj" as one for the routed experts too, so these are full names.
+MLPS = ["0.mlp", "1.mlp.shared_experts", "2.mlp.shared_experts"]
+GLM = [f"model.layers.{mlp}.{x}_proj" for mlp in MLPS for x in ("gate", "up", "down")]
 CASES = {
     "smollm2": (make_model, {}),
     "qwen2": (make_model, {"use_rslora": True}),
@@ -44,6 +47,12 @@ CASES = {
     "glm4": (make_wrapped, {}),
     "smollm3": (make_wrapped, {}),
     "phi3": (make_wrapped, {}),
+    "glm4_moe_lite": (make_wrapped, {"target_modules": [*GLM, "q_b_proj", "kv_a_proj_with_mqa"]}),
+    "qwen3_5_moe": (
+        make_wrapped,
+        {"target_modules": r".*layers.*(attn|shared_expert)\.\w*proj\w*"},
+    ),
+    "gemma4-moe": (make_wrapped, {"target_modules": r".*language_model.*(attn|mlp)\.\w+_proj"}),
 }
 
 

@@ -46,10 +46,16 @@ class Lora:
     def stacks(self) -> dict[str, list[str]]:
         """The name of a trained parameter -> the factors whose rows it holds. Checkpoints depend
         on these names and on this order."""
-        found: dict[str, list[str]] = {}
-        for factor in sorted(self.factor_shapes()):
-            found.setdefault(_LAYER.sub("", factor).replace(".", "_"), []).append(factor)
-        return found
+        kinds: dict[str, dict[int, list[str]]] = {}
+        for factor, (_, columns) in sorted(self.factor_shapes().items()):
+            by_width = kinds.setdefault(_LAYER.sub("", factor).replace(".", "_"), {})
+            by_width.setdefault(columns, []).append(factor)
+        return {
+            # Gemma 4's layers have two head sizes, so one kind of projection needs two stacks.
+            kind if len(by_width) == 1 else f"width_{columns}_{kind}": factors
+            for kind, by_width in kinds.items()
+            for columns, factors in by_width.items()
+        }
 
     def stack_shapes(self) -> dict[str, tuple[int, int]]:
         shapes = self.factor_shapes()
