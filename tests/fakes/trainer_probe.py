@@ -60,7 +60,8 @@ from torchtitan_rl_ft.weights.publisher import image_of  # noqa: E402
 def digest(tensors: dict[str, torch.Tensor]) -> str:
     h = hashlib.sha256()
     for name in sorted(tensors):
-        h.update(name.encode() + tensors[name].detach().contiguous().cpu().numpy().tobytes())
+        raw = tensors[name].detach().cpu().reshape(-1).view(torch.uint8)
+        h.update(name.encode() + raw.numpy().tobytes())
     return h.hexdigest()[:16]
 
 

@@ -20,8 +20,9 @@ KEYS = f"""
 """
 
 
-def train_with_a_kill(folder, model, *overrides):
+def train_with_a_kill(folder, model, *overrides, victims=("trainer-1",)):
     """Train `model`, which has the tiny tokenizer, in `folder`/run. Returns the ended job."""
+    folder.mkdir(exist_ok=True)
     gate, allowed = folder / "gate", KILLED_AFTER * GROUPS + 1
     with Job(folder / "run") as job:
 
@@ -34,8 +35,10 @@ def train_with_a_kill(folder, model, *overrides):
         gate.write_bytes(bytes(allowed))
         job.start(*KEYS.split(), f"--model.hf_assets_path={model}", *overrides)
         job.wait_for(reached_the_gate, "a step that is served, and in no checkpoint", 2 * WAIT_S)
-        assert faults.kill(job.process_of("trainer-1"), whole_tree=True)
-        job.wait_event(Kind.SPAWN, 2, subject="trainer-1")
+        for victim in victims:
+            assert faults.kill(job.process_of(victim), whole_tree=True)
+        for victim in victims:
+            job.wait_event(Kind.SPAWN, 2, subject=victim)
         gate.write_bytes(bytes((STEPS + 1) * GROUPS))
         assert job.end() == 0, job.story()
         job.assert_whole()
@@ -52,9 +55,9 @@ def assert_healed(job):
     assert [commit.participants for commit in audit.history] == [2] * STEPS
 
 
-def assert_served(job, proof):
+def assert_served(job, proof, installs=STEPS + 1):
     """The engine proved each version, and sampled from the trainer's distribution."""
-    assert [e.data["proof"] for e in job.events(Kind.INSTALL)] == [proof] * (STEPS + 1)
+    assert [e.data["proof"] for e in job.events(Kind.INSTALL)] == [proof] * installs
     for row in job.metrics():
         assert row["grad_norm"] > 0 and row["logprob_diff/mean"] < 1e-4, row
 

@@ -59,7 +59,7 @@ def test_each_family_is_tested_and_has_the_defaults_of_transformers(family):
 
 
 @pytest.mark.parametrize("checkpointing", [FullAC, SelectiveAC])
-@pytest.mark.parametrize("variant", ["qwen3_5_text", "gemma3_text"])
+@pytest.mark.parametrize("variant", ["qwen3_5_text", "gemma3_text", "gemma4-moe", "glm4_moe"])
 def test_recomputation_changes_no_gradient(tmp_path, variant, checkpointing):
     folder, roomy = make_wrapped(tmp_path / "model", variant), pack(BATCH, BRANCHES, 512)
     paths = [Paths(row.ends_S, row.n_tokens, row.ends_S.device) for row in (ROW, roomy)]
@@ -69,9 +69,16 @@ def test_recomputation_changes_no_gradient(tmp_path, variant, checkpointing):
     torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-5)
 
 
-def test_a_row_of_padding_gives_every_parameter_a_zero_gradient(tmp_path):
+def test_latent_attention_applies_rms_norm_eps_as_sglang_does(tmp_path):
+    folder = make_wrapped(tmp_path / "model", "glm4_moe_lite", rms_norm_eps=0.5)
+    norms = [m for m in wrapped_model(folder).modules() if hasattr(m, "variance_epsilon")]
+    assert [norm.variance_epsilon for norm in norms] == [0.5] * (3 * 4 + 1)
+
+
+@pytest.mark.parametrize("variant", ["qwen3_5_text", "deepseek_v3", "gemma4-moe"])
+def test_a_row_of_padding_gives_every_parameter_a_zero_gradient(tmp_path, variant):
     """Otherwise the ranks of FSDP would reduce different tensors."""
-    model = wrapped_model(make_wrapped(tmp_path / "model", "qwen3_5_text"))
+    model = wrapped_model(make_wrapped(tmp_path / "model", variant))
     assert not any(gradient.any() for gradient in gradients(model, pack(BATCH, [], 16)))
 
 

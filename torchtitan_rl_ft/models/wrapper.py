@@ -222,7 +222,7 @@ def parallelize_wrapped(
 ) -> Any:
     """Expert parallelism, activation checkpointing, torch.compile, and FSDP or HSDP."""
     if parallel_dims.ep_enabled:
-        spread_experts(model, parallel_dims.get_mesh("ep"))
+        spread_experts(model, parallel_dims)
     if ac_config is not None:
         ac_config.build(dump_folder=dump_folder).apply(model.model)
     if compile_config.enable and "model" in compile_config.components:

@@ -15,8 +15,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import torch
-from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Shard, distribute_tensor
+from torch.overrides import TorchFunctionMode
+from torchtitan.distributed import ParallelDims
+from torchtitan.distributed.spmd_types import spmd
+from typing_extensions import override
 
 from torchtitan_rl_ft.models.architecture import FUSED_PARTS, Experts
 from torchtitan_rl_ft.models.titan_moe import RepeatableDispatcher
@@ -52,14 +55,32 @@ class DispatchedExperts:
         return self.dispatcher.combine(project(hidden_RF, self.down_proj), route, x_TD)
 
 
+class CheckpointableRouter:
+    """Mixed into transformers' class. Some routers normalize the result of `torch.topk` in place,
+    but selective activation checkpointing keeps that result for the backward pass."""
+
+    def forward(self, *args: Any) -> Any:
+        with _CopiedTopK():
+            return super().forward(*args)  # type: ignore[missing-attribute]
+
+
+class _CopiedTopK(TorchFunctionMode):
+    @override
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        return (result[0].clone(), result[1]) if func is torch.topk else result
+
+
 def dispatch_experts(layer: Any, experts: Experts) -> None:
     """Prepare a decoder layer, which need not have experts."""
     for name, module in layer.named_modules():
+        if type(module).__name__.endswith("Router"):
+            module.__class__ = _mixed(CheckpointableRouter, type(module))
         if name.rpartition(".")[2] != "experts":
             continue
         if dict(module.named_parameters()).keys() != FUSED_PARTS.keys() or module.is_transposed:
             raise NotImplementedError(f"{type(module).__name__} has other weights than expected")
-        module.__class__ = _dispatched(type(module))
+        module.__class__ = _mixed(DispatchedExperts, type(module))
         config = RepeatableDispatcher.Config(num_experts=experts.count, top_k=experts.active)
         module.dispatcher = config.build()
         # Where TorchTitan's FSDP looks for a layer's experts.
@@ -67,8 +88,13 @@ def dispatch_experts(layer: Any, experts: Experts) -> None:
         layer.moe = SimpleNamespace(routed_experts=SimpleNamespace(inner_experts=module))
 
 
-def spread_experts(model: torch.nn.Module, mesh: DeviceMesh) -> None:
-    """Give each rank of the expert-parallel `mesh` an equal part of each layer's experts."""
+def spread_experts(model: torch.nn.Module, parallel_dims: ParallelDims) -> None:
+    """Give each expert-parallel rank an equal part of each layer's experts."""
+    mesh = parallel_dims.get_mesh("ep")
+    if (sparse := parallel_dims.spmd_sparse_mesh()) is not None:
+        # The dispatcher enters this mesh. The first time fills a cache, which cannot be compiled.
+        with spmd.set_current_mesh(sparse):
+            pass
     for module in model.modules():
         if isinstance(module, DispatchedExperts):
             module.dispatcher.wire_meshes(ep_mesh=mesh)
@@ -85,6 +111,6 @@ def expert_matrix(name: str, stack: str, entry: torch.Tensor) -> torch.Tensor:
 
 
 @functools.cache
-def _dispatched(experts: type) -> type:
+def _mixed(ours: type, theirs: type) -> type:
     """One class for all layers, so that they share their compiled code."""
-    return type(experts.__name__, (DispatchedExperts, experts), {})
+    return type(theirs.__name__, (ours, theirs), {})

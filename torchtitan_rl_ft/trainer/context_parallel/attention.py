@@ -1,7 +1,7 @@
 """Exchanges a rank's tokens for its heads before attention, and back after it.
 
 Dimension key: B = 1 row, S positions, R ranks, L = S / R, N heads, H head size, K key-value heads,
-G query heads of one of those.
+G query heads of one of those, W = N x H.
 """
 
 from __future__ import annotations
@@ -48,13 +48,15 @@ def _exchanging(attention: Any, group: str, ranks: int) -> type:
 def _to_heads(
     inputs_LKGH: Sequence[torch.Tensor], heads: list[int], group: str, ranks: int
 ) -> list[torch.Tensor]:
-    """Each input as [B, S, N, H] with so many `heads`. They travel together."""
-    sent_RLNH = [
-        _padded(x.flatten(1, 2), ranks * n).unflatten(1, (ranks, n)).transpose(0, 1)
+    """Each input as [B, S, N, H] with so many `heads`. They travel together, with their heads
+    flattened, because values may have another head size than keys."""
+    sent_RLW = [
+        _padded(x.flatten(1, 2), ranks * n).unflatten(1, (ranks, n)).flatten(2).transpose(0, 1)
         for x, n in zip(inputs_LKGH, heads, strict=True)
     ]
-    received_LRNH = _all_to_all(torch.cat(sent_RLNH, dim=2), group).transpose(0, 1)
-    return [x.reshape(1, -1, *x.shape[2:]) for x in received_LRNH.split(heads, dim=2)]
+    received_LRW = _all_to_all(torch.cat(sent_RLW, dim=2), group).transpose(0, 1)
+    parts = zip(received_LRW.split([x.shape[2] for x in sent_RLW], dim=2), heads, strict=True)
+    return [x.reshape(1, -1, n, x.shape[2] // n) for x, n in parts]
 
 
 def _to_tokens(x_BSNH: torch.Tensor, group: str, ranks: int) -> torch.Tensor:

@@ -1,0 +1,51 @@
+"""In each family that large jobs train, a job that loses a trainer and its engine ends with the
+weights of one that loses nothing."""
+
+import pytest
+import torch
+from family_job import STEPS, assert_exported, assert_healed, assert_served, train_with_a_kill
+from weight_distance import load_weights
+from wrapped_models import WITH_EXPERTS, make_wrapped, released_class
+
+from torchtitan_rl_ft.models.architecture import is_stored_buffer
+from torchtitan_rl_ft.models.families import read_architecture
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
+
+EXPERT_KEYS = "--parallelism.expert_parallel_degree=2 --rl.updates_per_batch=2"
+
+
+@pytest.mark.parametrize(
+    ("variant", "keys"),
+    [
+        pytest.param("glm4_moe_lite", "", marks=pytest.mark.ci),
+        ("glm4_moe", "--rollout.weight_transport=disk"),
+        ("deepseek_v3", "--activation_checkpoint.mode=full"),
+        ("deepseek_v3-moonlight", "--export.max_shard_size_gb=1e-4"),
+        ("qwen3_5_moe", ""),
+        ("qwen3_5_moe_text", "--lora.rank=4"),
+        ("gemma4-moe", "--activation_checkpoint.mode=selective"),
+        ("gemma4", ""),
+        ("qwen3_vl", ""),
+    ],
+)
+def test_kills_change_no_bit_of_the_weights(tmp_path, variant, keys):
+    model = make_wrapped(tmp_path / "model", variant)
+    keys = [*keys.split(), *EXPERT_KEYS.split() * (variant in WITH_EXPERTS)]
+    calm = train_with_a_kill(tmp_path / "calm", model, *keys, victims=())
+    job = train_with_a_kill(tmp_path / "killed", model, *keys, victims=("trainer-1", "engine-0"))
+    assert_healed(job)
+    assert_served(job, "witness", installs=STEPS + 2)
+    initial, exported = load_weights(model), load_weights(job.folder.export)
+    torch.testing.assert_close(exported, load_weights(calm.folder.export), rtol=0, atol=0)
+
+    assert_exported(job, model, released_class)
+    assert exported.keys() == {name for name in initial if "rotary_emb" not in name}
+    carried = read_architecture(model).carried
+    for name, tensor in exported.items():
+        untrained = is_stored_buffer(name) or name.startswith(carried)
+        changed = not torch.equal(tensor, initial[name].float())
+        if "--lora.rank=4" in keys:
+            assert not (changed and (untrained or ".experts." in name)), name
+        elif ".experts." not in name or untrained:  # an expert may get no token
+            assert changed != untrained, name
