@@ -492,7 +492,14 @@ PROCESSORS = {
         "preprocessor_config.json": {"image_processor_type": "Gemma3ImageProcessor"},
         "processor_config.json": {"processor_class": "Gemma3Processor", "image_seq_length": 4},
     },
-    "gemma4": {"processor_config.json": {"processor_class": "Gemma4Processor"}},
+    "gemma4": {
+        "processor_config.json": {
+            "processor_class": "Gemma4Processor",
+            "feature_extractor": {"feature_extractor_type": "Gemma4AudioFeatureExtractor"},
+            "image_processor": {"image_processor_type": "Gemma4ImageProcessor"},
+            "video_processor": {"video_processor_type": "Gemma4VideoProcessor"},
+        },
+    },
 }
 PROCESSORS |= {"qwen3_5_moe": PROCESSORS["qwen3_5"], "qwen3_vl": PROCESSORS["qwen3_5"]}
 PROCESSORS["gemma4-moe"] = PROCESSORS["gemma4"]
@@ -571,6 +578,10 @@ def make_wrapped(folder, variant, **changes):
     for name, data in tiny_model_files(0, TinySpec()).items():
         if name.startswith(("tokenizer", "generation")):
             (folder / name).write_bytes(data)
+    if fields["model_type"] == "gemma4":  # its processor, which SGLang loads, needs these names
+        file = folder / "tokenizer_config.json"
+        names = dict.fromkeys(("image_token", "boi_token", "eoi_token"), "<pad>")
+        file.write_text(json.dumps(json.loads(file.read_text()) | names))
     return folder
 
 
