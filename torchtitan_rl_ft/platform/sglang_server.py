@@ -19,6 +19,7 @@ from typing import Any
 if __package__:
     from torchtitan_rl_ft.platform import sglang_keys, sglang_nixl, sglang_pulse, sglang_stages
     from torchtitan_rl_ft.platform.patching import patch
+    from torchtitan_rl_ft.platform.sglang_gemma4 import correct_gemma4
     from torchtitan_rl_ft.platform.sglang_images import add_images
 else:  # run by path, by an interpreter that may lack this package
     import sglang_keys  # type: ignore[import-not-found]
@@ -26,6 +27,7 @@ else:  # run by path, by an interpreter that may lack this package
     import sglang_pulse  # type: ignore[import-not-found]
     import sglang_stages  # type: ignore[import-not-found]
     from patching import patch  # type: ignore[import-not-found]
+    from sglang_gemma4 import correct_gemma4  # type: ignore[import-not-found]
     from sglang_images import add_images  # type: ignore[import-not-found]
 
 ADMIN_KEY_ENV = "TORCHTITAN_RL_FT_ENGINE_ADMIN_KEY"
@@ -63,6 +65,7 @@ def serve(argv: Sequence[str]) -> None:
         sglang_stages.collect_from_stages(args.pp_size)  # type: ignore[attr-defined]
         sglang_pulse.add_pulses()
         add_images()
+        correct_gemma4()
         run_server(args)
     finally:
         kill_process_tree(os.getpid(), include_parent=False)
@@ -110,4 +113,5 @@ elif __name__ == "__mp_main__":  # a scheduler that SGLang spawned
     sglang_nixl.provide_package()
     sglang_stages.report_from_stages()
     add_images()
+    correct_gemma4()
     sglang_pulse.add_pulses()
