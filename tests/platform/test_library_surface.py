@@ -75,6 +75,7 @@ absl/flags/_flagvalues.py _flagvalues
 ray/_private/worker.py _private print_to_stdstream
 setproctitle/__init__.py setproctitle
 sgl_kernel/__init__.py _load_architecture_specific_ops _preload_cuda_library
+sglang/srt/arg_groups/model_hook.py attention_backends_of
 sglang/srt/batch_invariant_ops/__init__.py enable_batch_invariant_mode
 sglang/srt/entrypoints/http_server.py _wait_and_warmup get_serving serve_generate_request
     _create_error_response _json
@@ -82,10 +83,13 @@ sglang/srt/configs/model_config.py is_multimodal is_image_understandable_model
 sglang/srt/layers/attention/linear/gdn_backend.py forward_decode forward_extend
 sglang/srt/layers/attention/torch_native_backend.py init_forward_metadata _run_sdpa_forward_decode
     _run_sdpa_forward_extend
+sglang/srt/layers/layernorm.py forward_native _norm
 sglang/srt/layers/logits_processor.py _compute_lm_head
 sglang/srt/layers/moe/fused_moe_native.py F
+sglang/srt/layers/moe/topk.py biased_grouped_topk
 sglang/srt/layers/quantization/unquant.py apply
 sglang/srt/layers/rotary_embedding/base.py forward_native
+sglang/srt/layers/rotary_embedding/factory.py get_rope_cpu
 sglang/srt/layers/sampler.py multinomial_with_seed
 sglang/srt/managers/detokenizer_manager.py event_loop sock_recv
 sglang/srt/managers/load_snapshot.py shm_path_for
@@ -99,6 +103,12 @@ sglang/srt/managers/scheduler_components/weight_updater.py check_weights _export
 sglang/srt/managers/tokenizer_control_mixin.py check_weights
 sglang/srt/managers/tokenizer_manager.py handle_loop init_model_config _tokenize_one_request
     _send_batch_request
+sglang/srt/models/deepseek_common/attention_forward_methods/forward_mla.py torch
+sglang/srt/models/deepseek_v2.py F
+sglang/srt/models/gemma4_causal.py __init__
+sglang/srt/models/glm4_moe.py F
+sglang/srt/models/glm4_moe_lite.py F
+sglang/srt/models/qwen2_moe.py fused_gate_sigmoid_mul_add
 sglang/srt/models/qwen3_5.py _GDN_FUSED_QKVZBA_RATIOS fused_sigmoid_mul forward
     forward_prepare_fused_gate _apply_qk_norm
 sglang/srt/runtime_context.py get_buffer

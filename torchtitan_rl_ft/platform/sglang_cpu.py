@@ -12,6 +12,7 @@
 * `--enable-deterministic-inference` makes SGLang honor a request's `sampling_seed`. SGLang
   refuses it for the CPU's attention backend, and it installs Triton kernels. Both are patched out.
 * The kernels of decoding are slow and depend on the batch. sglang_cpu_kernels.py replaces them.
+* Some model families lack a kernel. sglang_cpu_families.py adds those.
 * Requests that arrive together each prefill their common prompt. Here the first one does, and the
   others find it in the prefix cache one pass later.
 * SGLang counts all memory that any process takes during its start as its own weights. Here the KV
@@ -107,8 +108,8 @@ def main(argv: Sequence[str]) -> None:
     if SERVER_MODULES[0] not in sys.modules:  # a fork of sglang_fork_server.py has them
         begin_imports()
         finish_imports(argv)
-    if kernels := _model_kernels(argv):
-        argv = [*kernels.ARGUMENTS, *argv]
+    for architecture in _architectures(argv)[:1]:
+        argv = [*_families().adapt(architecture), *argv]
     _release_weights(keep="--enable-weights-cpu-backup" in argv)
     sglang_nixl.adapt_to_cpu()
     serve(argv)
@@ -124,13 +125,12 @@ def begin_imports() -> None:
     _keep_out_of_shared_memory()
     _budget_cache_from_total_memory()
     _install_kernels()
+    _families().prepare_imports()
 
 
 def finish_imports(argv: Sequence[str], *more: str) -> None:
     """Import the rest, and the modules `more`. Only the model in `argv` matters."""
     _load_only_needed_model(argv)
-    if kernels := _model_kernels(argv, "Qwen2_5_VLFor"):  # whose processor imports Qwen3.5
-        kernels.install()
     _prefill_shared_prefixes_once()
     if __package__:
         _offer_gpu_hash()
@@ -152,16 +152,12 @@ def _install_kernels() -> None:
     install()
 
 
-def _model_kernels(argv: Sequence[str], *also: str) -> types.ModuleType | None:
-    """The module with further kernels that the model needs, if any. `also` names the starts of
-    further architectures that count."""
-    if not any(name.startswith(("Qwen3_5For", *also)) for name in _architectures(argv)):
-        return None
+def _families() -> types.ModuleType:
     if __package__:
-        from torchtitan_rl_ft.platform import sglang_cpu_qwen3_5
+        from torchtitan_rl_ft.platform import sglang_cpu_families
     else:
-        import sglang_cpu_qwen3_5  # type: ignore[import-not-found]
-    return sglang_cpu_qwen3_5
+        import sglang_cpu_families  # type: ignore[import-not-found]
+    return sglang_cpu_families
 
 
 def _stub_kernel_loader() -> None:

@@ -37,12 +37,14 @@ LARGE_WEIGHT = 2**18
 COMMON_WORD, COMMON_NOISE = 2**32 - 2**22, 7.0
 """1,023 of 1,024 random words are below the first, and their Gumbel noise is below the second."""
 
+ON_X86 = torch.backends.mkldnn.is_available() and torch.backends.mkl.is_available()
+
 
 def install() -> None:
     _batch_attention()
     _use_short_rotation()
     _use_pruned_sampling()
-    if torch.backends.mkldnn.is_available() and torch.backends.mkl.is_available():  # x86
+    if ON_X86:
         _use_invariant_linear()
 
 
@@ -65,6 +67,7 @@ class BatchedAttention:
         positions_T = torch.arange(len(requests_T)) + (lengths - new.cumsum(0))[requests_T]
         widths_T = (positions_T // KEY_BLOCK + 1) * KEY_BLOCK
         prefills_T = torch.where(new[requests_T] > SHORT_PREFILL, requests_T, -1)
+        oldest = torch.zeros_like(lengths) if window is None else lengths - new - window
         alike: dict[tuple[int, int], list[int]] = defaultdict(list)
         for row, key in enumerate(zip(widths_T.tolist(), prefills_T.tolist(), strict=True)):
             alike[key].append(row)
@@ -75,8 +78,8 @@ class BatchedAttention:
             size = KEY_BLOCK if share_keys else max(1, ATTENTION_BATCH_TOKENS // width)
             for rows in torch.tensor(queries).split(size):
                 requests = requests_T[rows[:1] if share_keys else rows, None]
-                # Pad with the last token: a stale slot may hold a NaN, which no mask hides.
-                cached = slots[requests, columns.minimum(lengths[requests] - 1)]
+                # Pad with a token in use: a stale slot may hold a NaN, which no mask hides.
+                cached = slots[requests, columns.clamp(oldest[requests], lengths[requests] - 1)]
                 behind = positions_T[rows, None, None, None] - columns
                 mask = behind >= 0 if window is None else (behind >= 0) & (behind <= window)
                 self._calls.append((rows, cached, mask))
@@ -116,12 +119,14 @@ def _batch_attention() -> None:
             query, output, keys, values, slots, requests, lengths, *extend, encoder_lens = args
             causal = decoding or options["causal"]
             window = options["sliding_window_size"]
-            own_pool = window is not None and self.use_sliding_window_kv_pool
-            if not causal or encoder_lens is not None or own_pool:
+            if not causal or encoder_lens is not None:
                 return loop(self, *args, **options)
             if window not in self.batched:
                 new = lengths.new_ones(len(lengths)) if decoding else extend[-1]
                 used = slots[requests, : int(lengths.max())]
+                if window is not None and self.use_sliding_window_kv_pool:
+                    # SGLang's loop forgets this, and reads other tokens once the pools diverge.
+                    used = self.token_to_kv_pool.translate_loc_from_full_to_swa(used)
                 self.batched[window] = BatchedAttention(used, lengths, new, window)
             return output.copy_(self.batched[window](query, keys, values, options["scaling"]))
 
@@ -213,20 +218,29 @@ def _is_plain(x: torch.Tensor, weight: torch.Tensor) -> bool:
     return x.dim() == 2 and len(x) > 0 and x.dtype == weight.dtype == torch.float32
 
 
+def linear(x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None = None) -> torch.Tensor:
+    """`F.linear`, which is batch-invariant where that is possible."""
+    return (invariant_linear if ON_X86 and _is_plain(x, weight) else F.linear)(x, weight, bias)
+
+
+FUNCTIONS = SimpleNamespace(**vars(F) | {"linear": linear})
+"""Replaces `torch.nn.functional` in a module of SGLang that multiplies without a linear layer."""
+
+
 def _use_invariant_linear() -> None:
     from sglang.srt.layers.logits_processor import LogitsProcessor
     from sglang.srt.layers.moe import fused_moe_native
     from sglang.srt.layers.quantization.unquant import UnquantizedLinearMethod
     from sglang.srt.layers.vocab_parallel_embedding import VocabParallelEmbedding
 
-    linear, head = UnquantizedLinearMethod.apply, LogitsProcessor._compute_lm_head
+    layer_product, head = UnquantizedLinearMethod.apply, LogitsProcessor._compute_lm_head
 
     def apply(self: Any, layer: Any, x: torch.Tensor, bias: torch.Tensor | None = None) -> Any:
         if x.dim() == 3 and len(x) == 1:  # a model that SGLang takes from transformers
             return apply(self, layer, x[0], bias)[None]
         if _is_plain(x, layer.weight):
             return invariant_linear(x, layer.weight, bias)
-        return linear(self, layer, x, bias)
+        return layer_product(self, layer, x, bias)
 
     def compute_lm_head(self: Any, hidden_states: Any, lm_head: Any, *args: Any, **kw: Any) -> Any:
         known = isinstance(lm_head, (VocabParallelEmbedding, torch.nn.Embedding))
@@ -235,10 +249,6 @@ def _use_invariant_linear() -> None:
             return invariant_linear(hidden_states, weight, None)
         return head(self, hidden_states, lm_head, *args, **kw)
 
-    def expert_linear(x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
-        return (invariant_linear if _is_plain(x, weight) else F.linear)(x, weight, None)
-
-    functions = vars(fused_moe_native.F) | {"linear": expert_linear}
-    patch(fused_moe_native, "F", SimpleNamespace(**functions))
+    patch(fused_moe_native, "F", FUNCTIONS)
     patch(UnquantizedLinearMethod, "apply", apply)
     patch(LogitsProcessor, "_compute_lm_head", compute_lm_head)

@@ -1,4 +1,4 @@
-"""Qwen3.5's kernels for SGLang on a CPU, in plain torch. sglang_cpu.py installs them.
+"""Qwen3.5's kernels for SGLang on a CPU, in plain torch. sglang_cpu_families.py installs them.
 
 Prefill and decoding share one recurrence, a token at a time, so they round alike.
 Dimension key: T tokens, R requests, C channels, W taps, N heads, K key size, V value size.
@@ -34,12 +34,16 @@ _UNUSED = (
 )
 
 
-def install() -> None:
-    os.environ["SGLANG_MAMBA_CONV_DTYPE"] = "float32"  # otherwise bfloat16, whatever --dtype says
+def declare_operators() -> None:
+    """Let SGLang import Qwen3.5, which the processor of Qwen's other vision models also does."""
     for name in _UNUSED:
         setattr(torch.ops.sgl_kernel, name, None)
+
+
+def install() -> None:
+    os.environ["SGLANG_MAMBA_CONV_DTYPE"] = "float32"  # otherwise bfloat16, whatever --dtype says
     from sglang.srt.layers.attention.linear.gdn_backend import GDNAttnBackend
-    from sglang.srt.models import qwen3_5
+    from sglang.srt.models import qwen2_moe, qwen3_5
 
     attention = qwen3_5.Qwen3_5AttentionDecoderLayer
     patch(GDNAttnBackend, "forward_decode", _linear_attention)
@@ -49,6 +53,7 @@ def install() -> None:
     patch(qwen3_5.RMSNormGated, "forward", _gated_norm)
     patch(attention, "forward_prepare_fused_gate", attention.forward_prepare_native)
     patch(attention, "_apply_qk_norm", _head_norms)
+    patch(qwen2_moe, "fused_gate_sigmoid_mul_add", _add_shared_expert)
 
 
 def _linear_attention(
@@ -95,6 +100,13 @@ def _gated_norm(self: Any, x: torch.Tensor, z: torch.Tensor) -> torch.Tensor:
 
 def _gated_output(x: torch.Tensor, gate: torch.Tensor, inplace: bool = True) -> torch.Tensor:
     return x * gate.double().sigmoid().to(x.dtype).reshape(x.shape)
+
+
+def _add_shared_expert(
+    x: torch.Tensor, gate_weight: torch.Tensor, shared: torch.Tensor, routed: torch.Tensor
+) -> None:
+    gate = (x.double() * gate_weight).sum(-1, keepdim=True).sigmoid()
+    routed.add_(shared * gate.to(shared.dtype))
 
 
 def _head_norms(self: Any, q: torch.Tensor, k: torch.Tensor) -> list[torch.Tensor]:

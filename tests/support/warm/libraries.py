@@ -64,10 +64,6 @@ class Imports:
         folders = {program.first_path, *program.python_path} - {str(ROOT)}
         if shadowed := self.packages & {found.name for found in pkgutil.iter_modules(folders)}:
             return f"its own {', '.join(sorted(shadowed))}"
-        option = ["--model-path"] if program.main == ENGINE_FORK_SERVER else []
-        names = sglang_cpu._architectures([*option, *program.arguments])
-        if any(name.startswith(("Qwen3_5", "Qwen2_5_VL")) for name in names):
-            return "a model whose kernels precede SGLang's import"
         return None
 
     def _relevant(self, env: Mapping[str, str]) -> dict[str, str]:
