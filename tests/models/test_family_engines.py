@@ -1,0 +1,126 @@
+"""A real engine computes every family as transformers does, before and after a weight update.
+
+Checksums cannot show this: an engine may compute with values that it derived from earlier weights.
+"""
+
+import shutil
+
+import hf_models
+import httpx
+import pytest
+import serving_role
+import torch
+from fine_tunes import save_again
+from moe_models import make_moe
+from safetensors.torch import load_file, save_file
+from wrapped_models import CONFIGS, make_wrapped, released_class
+
+from torchtitan_rl_ft.models.conversion import Conversion
+from torchtitan_rl_ft.models.families import SUPPORTED
+
+PROMPT = [3 + i * i % 13 for i in range(70)]
+COLOCATED = ("gemma4-moe", "glm4_moe_lite", "qwen2_5_vl", "qwen3_5_moe")
+"""These engines also free their weights before an update. They cannot start warm, so they are
+slower, and import only the modules of their own model."""
+
+MARKS = {"gemma4-moe": pytest.mark.ci}  # SGLang alone would keep its first router scale
+
+
+def released(folder, variant):
+    if variant == "qwen3_moe":
+        return make_moe(folder)
+    return (make_wrapped if variant in CONFIGS else hf_models.make_model)(folder, variant)
+
+
+def after_a_save(folder, variant):
+    source = make_wrapped(folder / "released", variant)
+    Conversion.of(save_again(source, folder / "saved", "rebuilt")).write(folder / "converted")
+    return folder / "converted"
+
+
+MODEL_TYPES = {name: x["model_type"] for name, x in (CONFIGS | hf_models.VARIANTS).items()}
+MODEL_TYPES["qwen3_moe"] = "qwen3_moe"
+CASES = [pytest.param(name, released, marks=MARKS.get(name, ())) for name in MODEL_TYPES]
+CASES += [(name, after_a_save) for name in ("gemma3", "ministral")]
+
+
+def version_of(model, folder, noise):
+    """`model` in one float32 file, with `noise` on every tensor."""
+    shutil.copytree(model, folder, ignore=shutil.ignore_patterns("*.safetensors*"))
+    torch.manual_seed(1)
+    tensors = {}
+    for shard in sorted(model.glob("*.safetensors")):
+        tensors |= {n: t + noise * torch.randn(t.shape) for n, t in load_file(shard).items()}
+    save_file(tensors, folder / "model.safetensors", {"format": "pt"})
+    return folder
+
+
+def install(role, step, model):
+    role.model = model
+    assert role.publish(step)["installed"] == [0]
+
+
+def generate(role, name, prompt, tokens, seeds, **sampling):
+    sampling |= {"max_new_tokens": tokens, "ignore_eos": True}
+    return role.generate(name, input_ids=prompt, n=len(seeds), seeds=seeds, sampling=sampling)
+
+
+def checksums(role):
+    headers = {"Authorization": f"Bearer {role.admin_key(0)}"}
+    with httpx.Client(headers=headers, trust_env=False, timeout=60) as http:
+        answer = http.post(
+            f"{role.engines()[0]['url']}/weights_checker", json={"action": "checksum"}
+        )
+    return answer.raise_for_status().json()["ranks"][0]["checksums"]
+
+
+def assert_equal_to_transformers(samples, model):
+    tokens = torch.tensor([PROMPT + sample["output_ids"] for sample in samples])
+    logprobs = released_class(model)(tokens[:, :-1]).logits.log_softmax(-1)
+    expected = logprobs.gather(-1, tokens[:, 1:, None])[:, len(PROMPT) - 1 :, 0]
+    served = torch.tensor([sample["logprobs"] for sample in samples])
+    torch.testing.assert_close(served, expected, rtol=0, atol=1e-4)
+
+
+def test_every_supported_family_has_a_case():
+    assert set(MODEL_TYPES.values()) == set(SUPPORTED)
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(("variant", "make"), CASES)
+def test_an_engine_equals_transformers_whatever_its_batch_and_earlier_weights(
+    tmp_path, monkeypatch, variant, make
+):
+    model = make(tmp_path / "initial", variant)
+    first, trained = (version_of(model, tmp_path / f"noise-{x}", x) for x in (0.0, 0.05))
+    monkeypatch.setattr(serving_role, "tiny_model", lambda _: model)
+    options = {"engine_max_restarts": 0, "engine_args": ["--chunked-prefill-size=48"]}
+    if variant in COLOCATED:
+        options["placement"] = "colocated"
+    with serving_role.serving_role(tmp_path, engines=1, **options) as role:
+        role.until(lambda: "starting" not in role.states(), 200)
+        assert not role.events("fault"), role.log()
+        install(role, 0, first)
+        unused = checksums(role)
+        before = generate(role, "before", PROMPT, 8, [1, 2, 3])
+
+        install(role, 1, trained)
+        after = generate(role, "after", PROMPT, 20, [1, 2, 3])
+        start = PROMPT + after[-1]["output_ids"][:9]
+        [continued] = generate(role, "continued", start, 11, [3])
+        whole = generate(role, "whole", PROMPT, 20, [1, 2, 3], top_k=1)[-1]
+        [greedy] = generate(role, "greedy", PROMPT + whole["output_ids"][:9], 11, [4], top_k=1)
+
+        if variant in COLOCATED:
+            answer = role.client.post("/v1/release", {"timeout_s": 60}, deadline_s=70)
+            assert answer["released"] == [0]
+        install(role, 2, first)
+        again = generate(role, "again", PROMPT, 8, [1, 2, 3])
+        assert checksums(role) == unused  # or a new engine would fail the witness proof
+    assert_equal_to_transformers(before, first)
+    assert_equal_to_transformers(after, trained)
+    assert greedy["logprobs"] == whole["logprobs"][9:] and any(greedy["logprobs"])
+    for key in ("output_ids", "logprobs"):
+        assert continued[key] == after[-1][key][9:]
+        assert [sample[key] for sample in again] == [sample[key] for sample in before]
