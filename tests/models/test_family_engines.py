@@ -11,6 +11,7 @@ import pytest
 import serving_role
 import torch
 from fine_tunes import save_again
+from model_configs import problems
 from moe_models import make_moe
 from safetensors.torch import load_file, save_file
 from wrapped_models import CONFIGS, make_wrapped, released_class
@@ -41,7 +42,7 @@ def after_a_save(folder, variant):
 MODEL_TYPES = {name: x["model_type"] for name, x in (CONFIGS | hf_models.VARIANTS).items()}
 MODEL_TYPES["qwen3_moe"] = "qwen3_moe"
 CASES = [pytest.param(name, released, marks=MARKS.get(name, ())) for name in MODEL_TYPES]
-CASES += [(name, after_a_save) for name in ("gemma3", "ministral")]
+CASES += [(name, after_a_save) for name in ("gemma3", "gemma4-moe", "glm4_moe", "ministral")]
 
 
 def version_of(model, folder, noise):
@@ -87,6 +88,15 @@ def test_every_supported_family_has_a_case():
 
 
 @pytest.mark.extended
+def test_external_engines_are_refused_where_they_would_keep_old_weights(tmp_path):
+    flag = '--rollout.external_urls=["http://127.0.0.1:30000"]'
+    assert problems(make_wrapped(tmp_path / "dense", "gemma4"), flag) == []
+    assert problems(folder := make_wrapped(tmp_path / "experts", "gemma4-moe")) == []
+    (problem,) = problems(folder, flag)
+    assert "router scale" in problem and "rollout.external_urls" in problem
+
+
+@pytest.mark.extended
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("variant", "make"), CASES)
 def test_an_engine_equals_transformers_whatever_its_batch_and_earlier_weights(
@@ -96,7 +106,7 @@ def test_an_engine_equals_transformers_whatever_its_batch_and_earlier_weights(
     first, trained = (version_of(model, tmp_path / f"noise-{x}", x) for x in (0.0, 0.05))
     monkeypatch.setattr(serving_role, "tiny_model", lambda _: model)
     options = {"engine_max_restarts": 0, "engine_args": ["--chunked-prefill-size=48"]}
-    if variant in COLOCATED:
+    if colocated := variant in COLOCATED and make is released:
         options["placement"] = "colocated"
     with serving_role.serving_role(tmp_path, engines=1, **options) as role:
         role.until(lambda: "starting" not in role.states(), 200)
@@ -112,7 +122,7 @@ def test_an_engine_equals_transformers_whatever_its_batch_and_earlier_weights(
         whole = generate(role, "whole", PROMPT, 20, [1, 2, 3], top_k=1)[-1]
         [greedy] = generate(role, "greedy", PROMPT + whole["output_ids"][:9], 11, [4], top_k=1)
 
-        if variant in COLOCATED:
+        if colocated:
             answer = role.client.post("/v1/release", {"timeout_s": 60}, deadline_s=70)
             assert answer["released"] == [0]
         install(role, 2, first)

@@ -60,7 +60,8 @@ def known_family(config: Mapping[str, Any]) -> bool:
 
 def layout_arguments(model: Path, given: Sequence[str]) -> list[str]:
     """What an engine on GPUs needs besides the `given` arguments to keep this layout. On Blackwell,
-    SGLang would choose a kernel that rearranges the experts."""
+    SGLang would choose a kernel that rearranges the experts. It undoes that for each load, so
+    families with a witness proof keep that kernel."""
     try:
         config = read_hf_config(model)
     except ModelConfigError:  # SGLang reports it

@@ -138,6 +138,11 @@ def _check_wrapped(resolved: Resolved, model: WrappedArchitecture) -> None:
             f"context parallelism cannot split the recurrent layers of {model.text['model_type']} "
             f"models: remove {resolved.where(key)}, and save memory with activation_checkpoint.mode"
         )
+    if model.text.get("enable_moe_block") and get(key := "rollout.external_urls"):
+        raise ModelConfigError(  # platform/sglang_gemma4.py corrects the job's own engines
+            "after an update, a stock SGLang keeps the first router scale of a Gemma 4 with "
+            f"experts: remove {resolved.where(key)}, so that the job starts all engines itself"
+        )
 
 
 def _check_even_split(resolved: Resolved, model: Architecture) -> None:
