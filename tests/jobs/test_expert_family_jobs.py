@@ -13,25 +13,21 @@ from torchtitan_rl_ft.models.families import read_architecture
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
 EXPERT_KEYS = "--parallelism.expert_parallel_degree=2 --rl.updates_per_batch=2"
+KEYS = {
+    "glm4_moe": "--rollout.weight_transport=disk",
+    "deepseek_v3": "--activation_checkpoint.mode=full",
+    "deepseek_v3-moonlight": "--export.max_shard_size_gb=1e-4",
+    "qwen3_5_moe_text": "--lora.rank=4",
+    "gemma4-moe": "--activation_checkpoint.mode=selective",
+}
+MARKS = {"glm4_moe_lite": pytest.mark.ci}
+CASES = [pytest.param(v, marks=MARKS.get(v, ())) for v in (*WITH_EXPERTS, "gemma4", "qwen3_vl")]
 
 
-@pytest.mark.parametrize(
-    ("variant", "keys"),
-    [
-        pytest.param("glm4_moe_lite", "", marks=pytest.mark.ci),
-        ("glm4_moe", "--rollout.weight_transport=disk"),
-        ("deepseek_v3", "--activation_checkpoint.mode=full"),
-        ("deepseek_v3-moonlight", "--export.max_shard_size_gb=1e-4"),
-        ("qwen3_5_moe", ""),
-        ("qwen3_5_moe_text", "--lora.rank=4"),
-        ("gemma4-moe", "--activation_checkpoint.mode=selective"),
-        ("gemma4", ""),
-        ("qwen3_vl", ""),
-    ],
-)
-def test_kills_change_no_bit_of_the_weights(tmp_path, variant, keys):
+@pytest.mark.parametrize("variant", CASES)
+def test_kills_change_no_bit_of_the_weights(tmp_path, variant):
     model = make_wrapped(tmp_path / "model", variant)
-    keys = [*keys.split(), *EXPERT_KEYS.split() * (variant in WITH_EXPERTS)]
+    keys = [*KEYS.get(variant, "").split(), *EXPERT_KEYS.split() * (variant in WITH_EXPERTS)]
     calm = train_with_a_kill(tmp_path / "calm", model, *keys, victims=())
     job = train_with_a_kill(tmp_path / "killed", model, *keys, victims=("trainer-1", "engine-0"))
     assert_healed(job)
