@@ -83,6 +83,7 @@ EFFECTS = {
     "lora.targets": Effect(weights, ["q_proj"], LORA),
     "lora.adapter_path": Effect(weights, "adapter"),
     "rl.updates_per_batch": Effect(weights, 2),
+    "rl.routing_replay": Effect(weights, True, CLIPS, {"model.hf_assets_path": "./experts"}),
     "rl.loss": Effect(weights, "tis", CLIPS),
     "rl.loss_function": Effect(weights, "key_effects:own_loss"),
     "rl.clip_ratio_low": Effect(weights, 0.01, CLIPS),

@@ -30,6 +30,7 @@ class Bigram:
     """Implements trainer/model.py. Its weights are useless until they are loaded."""
 
     around_step = contextlib.nullcontext
+    replay = None
 
     def __init__(self, config, rate=lambda step: 1.0, **adamw):
         self.config, self.model = config, network()

@@ -23,6 +23,7 @@ def warmed_up(model, loss, *, compiled=True, on_phase=lambda phase: None, **attr
         train_context=contextlib.nullcontext,
         _reference=None,
         _lora=None,
+        replay=None,
         _towers=[SimpleNamespace(with_features=lambda row: row, forget_images=lambda: None)],
         _memory=SimpleNamespace(run=lambda row, batcher, compute: compute()),
         batcher=MicroBatcher(rows=1, seq_len=64, shortest=16),

@@ -130,11 +130,11 @@ class Run(contextlib.ExitStack):
     def reference(self, kind=Reference, **keys):
         """The independent trainer, on this run's batches."""
         reference = kind(self.folder.path, self.keys | keys, reward=None)
-        reference.batch = _padded
+        reference.batch = padded_batch
         return reference
 
 
-def _padded(step):
+def padded_batch(step):
     arrays = {key: torch.tensor(array) for key, array in sealed_batch(step).arrays.items()}
     lengths = arrays["sample_offsets"].diff()
     tokens, mask, logprobs = (

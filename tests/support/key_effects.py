@@ -14,6 +14,7 @@ import msgspec
 import numpy as np
 import run_host
 from built_trainers import KEYS, SPEC, Run
+from moe_models import make_moe
 from rollout_parts import Host, Running, ScriptedServing
 from safetensors.numpy import save_file
 from support.tool_models import call_text, reply_ids, save_tool_model
@@ -81,6 +82,7 @@ def agent(base_url, api_key):
 def write_inputs(folder):
     save_tool_model(folder / "model")
     make_tiny_model(folder / "other", 1, SPEC)
+    make_moe(folder / "experts")
     (folder / "game.py").write_text(GAME)
     splits = [f"sets/{subset}/{split}" for subset in "ab" for split in ("train", "test")]
     for name in ("rows", "more", *splits):

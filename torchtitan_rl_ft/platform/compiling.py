@@ -21,6 +21,7 @@ _LENGTHS = (
     r"L\['args'\]\[\d\]:1",
     r".*\['position(s|_ids|_embeddings)'\]:1",
     r"L\['(hidden_states|gate)'\]:0",  # Qwen3.5's gated norm has no batch dimension
+    r".*\.replayed_TK$:0",  # models/routing.py
     # FlexAttention by itself
     r"L\['(query|key|value)'\]:2",
     # Masks

@@ -12,6 +12,7 @@ from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
 from torchtitan_rl_ft.trainer.replica.shards import DataParallel
+from torchtitan_rl_ft.trainer.routing_replay import Replay
 
 
 class Model(Protocol):
@@ -21,6 +22,7 @@ class Model(Protocol):
     dp: DataParallel
     device: torch.device
     frozen: Mapping[str, torch.Tensor]  # LoRA's base and the KL reference
+    replay: Replay | None
 
     def seed_step(self, inner_step: int = 0) -> None: ...
     def forward_backward(self, rows: MicroBatch) -> torch.Tensor: ...

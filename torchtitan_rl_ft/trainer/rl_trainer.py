@@ -86,6 +86,7 @@ from torchtitan_rl_ft.trainer.replica import nccl
 from torchtitan_rl_ft.trainer.replica.group import ReplicaGroup
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
 from torchtitan_rl_ft.trainer.replica.shards import reset_fsdp, share_tied_shards
+from torchtitan_rl_ft.trainer.routing_replay import Replay, build_replay
 from torchtitan_rl_ft.trainer.sealed_batches import SealedBatchLoader
 from torchtitan_rl_ft.trainer.semi_sync.outer_optimizer import outer_optimizer
 from torchtitan_rl_ft.trainer.step.publish import build_transport
@@ -128,6 +129,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
     ft_manager: ReplicaGroup
     checkpointer: RLCheckpointManager
     frozen: Mapping[str, torch.Tensor]
+    replay: Replay | None
 
     def __init__(self, config: Config) -> None:
         self._cleanup = contextlib.ExitStack()
@@ -166,6 +168,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self._adapter = self._build_adapter()
         self._reference = self._build_reference(config) if config.rl.kl_coef > 0 else None
         self._towers = self._build_towers()
+        self.replay = build_replay(config, self.model_parts[0], self.parallel_dims)
         with long_work(self.link):
             self.load_frozen()
         if self._lora is not None:
@@ -459,7 +462,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         if self._reference is not None and loss_fn is self.loss_fn:
             self._reference.fill(self._towers[-1].with_features(row), labels_BAC)
         row = self._towers[0].with_features(row)
-        with self.train_context():
+        routes = self.replay.applied(row, self.device) if self.replay else contextlib.nullcontext()
+        with routes, self.train_context():
             loss = packed_loss(self.model_parts[0], loss_fn, row, labels_BAC)
             if torch.is_grad_enabled():
                 loss.backward()

@@ -201,6 +201,18 @@ def unused_adapters(resolved: Resolved, folder: Path) -> Iterator[str]:
         )
 
 
+def unused_replay(resolved: Resolved, folder: Path) -> Iterator[str]:
+    """A warning if the job asks for routing replay, and the model is known to be dense."""
+    if not resolved.get(key := "rl.routing_replay"):
+        return
+    try:
+        dense = read_architecture(folder).experts is None
+    except ModelConfigError:  # it is not here yet, or `check_model` refuses it
+        dense = not resolved.get(KEY) and resolved.get("model.flavor") == "tiny"
+    if dense:
+        yield f"{resolved.where(key)} has no effect, because the model has no experts"
+
+
 def has_trainers(resolved: Resolved) -> bool:
     """A job without trainers can use any model that SGLang serves."""
     return debug_mode(resolved.sections.rollout).trains
@@ -242,7 +254,7 @@ def _install(resolved: Resolved) -> None:
         if has_trainers(resolved):
             rows = resolved.is_set("training.seq_len")
             check_context(resolved, read_architecture(snapshot), rows=rows)
-        for warning in unused_adapters(resolved, snapshot):
+        for warning in (*unused_adapters(resolved, snapshot), *unused_replay(resolved, snapshot)):
             print(f"torchtitan: warning: {warning}", file=sys.stderr)
         print(f"fetching {model.name} at commit {snapshot.name}", file=sys.stderr, flush=True)
         model.install(snapshot, target)

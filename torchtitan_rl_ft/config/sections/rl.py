@@ -96,6 +96,10 @@ class RLSection:
     """Optimizer updates per step, each on its own part of the prompt groups
     (docs/reference/updates.md). The clip acts from the second update on."""
 
+    routing_replay: Annotated[bool, MUTABLE, Unused(when("rl.updates_per_batch", 1))] = False
+    """In a mixture of experts, train each token with the experts that it chose before the batch's
+    first update (docs/reference/moe.md). The routers still compute the experts' weights."""
+
     loss: Annotated[Literal["grpo", "tis", "gspo", "cispo"], Unused(_OWN_LOSS)] = "grpo"
     """The policy loss (docs/reference/algorithms.md). grpo: clipped importance ratio, as in PPO.
     gspo: the same with one ratio per response. tis, cispo: policy gradient with a truncated or a

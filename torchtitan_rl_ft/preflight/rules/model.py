@@ -13,6 +13,7 @@ from torchtitan_rl_ft.config.derived.model_folder import (
     check_model,
     source_folder,
     unused_adapters,
+    unused_replay,
 )
 from torchtitan_rl_ft.config.errors import near_miss
 from torchtitan_rl_ft.exit_codes import like
@@ -81,6 +82,7 @@ def context(job: CheckedJob) -> Iterator[str]:
 def warnings(job: CheckedJob) -> Iterator[str]:
     with contextlib.suppress(OSError):  # a problem
         yield from unused_adapters(job.resolved, source_folder(job.resolved))
+    yield from unused_replay(job.resolved, source_folder(job.resolved))
 
 
 def _missing_files(job: CheckedJob, path: str) -> Iterator[str]:

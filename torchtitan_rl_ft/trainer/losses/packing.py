@@ -64,7 +64,7 @@ def pack(batch: SealedBatch, branches: list[Branch], length: int) -> MicroBatch:
     index = np.arange(length)
     inputs, positions, path = (np.zeros(length, np.int64) for _ in range(3))
     ends = index + 1  # padding attends to itself
-    predictors, targets, used = [index[:0]], [index[:0]], 0
+    predictors, targets, paths, used = [index[:0]], [index[:0]], [], 0
     for sample, shared in branches:
         start = offsets[sample]
         n = max(offsets[sample + 1] - start - 1, 0)
@@ -72,6 +72,7 @@ def pack(batch: SealedBatch, branches: list[Branch], length: int) -> MicroBatch:
         inputs[new], positions[new] = tokens[start + shared : start + n], index[shared:n]
         path[shared:n] = index[new]
         ends[path[:n]] = used = new.stop
+        paths.append(path[:n].copy())
         (answer,) = batch.arrays["loss_mask"][start + 1 : start + 1 + n].nonzero()
         predictors.append(path[answer])
         targets.append(start + 1 + answer)
@@ -90,6 +91,7 @@ def pack(batch: SealedBatch, branches: list[Branch], length: int) -> MicroBatch:
         samples=np.array([b.sample for b in branches], np.int64),
         answer_lengths=[len(answer) for answer in targets[1:]],
         n_tokens=used,
+        paths=paths,
         images=images,
         rope_3S=rope_3S,
     )

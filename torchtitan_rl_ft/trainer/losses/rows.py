@@ -43,6 +43,12 @@ class MicroBatch:
     n_tokens: int
     """Positions that are not padding."""
 
+    paths: Sequence[np.ndarray] = ()
+    """For each sample, the indices of its inputs in the row."""
+
+    routes_TNK: torch.Tensor | None = None
+    """The experts to use, with routing replay (trainer/routing_replay.py)."""
+
     images: Sequence[tuple[int, ImageTokens]] = ()
     """Each with the index of its first token."""
 

@@ -34,6 +34,7 @@ from torchtitan_rl_ft.trainer.process import preemption
 from torchtitan_rl_ft.trainer.replica.gradients import local_gradients, sum_gradients
 from torchtitan_rl_ft.trainer.replica.group import Quorum, ReplicaGroup
 from torchtitan_rl_ft.trainer.replica.shards import DataParallel
+from torchtitan_rl_ft.trainer.routing_replay import Routes
 from torchtitan_rl_ft.trainer.step import coverage
 from torchtitan_rl_ft.trainer.step.clipping import clip_with_norms
 from torchtitan_rl_ft.trainer.step.coverage import CoverageError, StepClaim, StepTotals
@@ -53,6 +54,10 @@ class Update:
     last: bool = True
     weight: float = 1.0  # `SealedBatch.share_of` its samples
     old_logprobs: np.ndarray | None = None  # [T]; the first update needs none
+    routes: Routes | None = None  # the experts behind those log-probs, with routing replay
+    reruns: list[int] | None = None
+    """The other groups' shares that have old log-probs here. What the guards learn in an earlier
+    update must not change them."""
 
     def relabel(self, rows: MicroBatch) -> None:
         """Make the loss a mean over this update's samples, and add their old log-probs."""
@@ -186,7 +191,7 @@ class Attempt:
         """Compute the gradients of this rank's samples."""
         self.phases.enter("forward_backward")
         reruns, self._gave_up = {}, False
-        for rank in self.guards.shares_to_rerun(work.step, work.quorum, work.update.index):
+        for rank in self.reruns(work):
             shares = self._shares(work, rank)
             _, loss, _ = self._compute(work, shares)
             reruns[rank] = self._fingerprint(loss, shares)
@@ -202,10 +207,15 @@ class Attempt:
         skipped = work.skipped[shard :: work.quorum.participants * self.dp.degree]
         return Local(np.concatenate([samples, skipped]), loss, logprobs, reruns, shares)
 
+    def reruns(self, work: Work) -> list[int]:
+        """The shares that this group computes besides its own, by their rank in the quorum."""
+        if work.update.reruns is not None:
+            return work.update.reruns
+        return self.guards.shares_to_rerun(work.step, work.quorum, work.update.index)
+
     def micro_batches(self, work: Work) -> Iterator[MicroBatch]:
         """All rows that `forward_backward` runs on this rank."""
-        reruns = self.guards.shares_to_rerun(work.step, work.quorum, work.update.index)
-        for rank in (*reruns, work.rank):
+        for rank in (*self.reruns(work), work.rank):
             for views in self._shares(work, rank):
                 yield from self.batcher.split(work.batch, views, self.dp.rank)
 
@@ -331,6 +341,8 @@ class Attempt:
 
         def train(row: MicroBatch) -> list[torch.Tensor]:
             update.relabel(row)
+            if update.routes is not None:
+                row = update.routes.added_to(row)
             with self.loss.watching() as chunks:
                 loss = self.model.forward_backward(row)
             return [loss, torch.cat(chunks) if logprobs is None else self.loss.take_logprobs()]

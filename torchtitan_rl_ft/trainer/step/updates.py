@@ -1,6 +1,6 @@
 """One attempt at a batch with several optimizer updates. To the ledger, the batch is one step.
 
-    old log-probs of the later updates' samples, without gradients
+    old log-probs of the later updates' samples, without gradients; their routes, for replay
     forward, backward, all-reduce, coverage proof  <--+
     optimizer step, unless this is the last update ---+
     vote; the loop then applies the last update
@@ -16,10 +16,13 @@ from dataclasses import replace
 from functools import partial
 
 import numpy as np
+import torch
 
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.trainer.checkpoint.host_copy import Buffer, HostCopy
 from torchtitan_rl_ft.trainer.errors import until_it_fits
+from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
+from torchtitan_rl_ft.trainer.routing_replay import Routes
 from torchtitan_rl_ft.trainer.step.attempt import Attempt, Result, Update, Work
 
 
@@ -48,9 +51,8 @@ class Updates:
     def _train(self, work: Work) -> Result:
         attempt, results = self._attempt, []
         attempt.phases.enter("forward_backward")
-        parts = split(work, self._count)
-        for part in parts:
-            until_it_fits(partial(self._fill_old_logprobs, part))
+        first, *later = split(work, self._count)
+        parts = [first, *(until_it_fits(partial(self._run_old_policy, part)) for part in later)]
         for part in parts:
             if results:
                 self._apply_gradients()
@@ -64,12 +66,24 @@ class Updates:
                 return _with_findings(replace(result, cause=f"{where}: {cause}"), results)
         return _with_findings(_combined(parts, results), results)
 
-    def _fill_old_logprobs(self, part: Work) -> None:
-        """Each rank runs the rows that it will train, so nothing is exchanged."""
-        if (old := part.update.old_logprobs) is not None:
-            rows, model = self._attempt.micro_batches(part), self._attempt.model
-            for row, (logprobs,) in self._attempt.run_rows(rows, lambda row: [model.logprobs(row)]):
-                row.scatter(part.batch, logprobs, old)
+    def _run_old_policy(self, part: Work) -> Work:
+        """`part` with its old log-probs and routes. Each rank runs the rows that it will train, so
+        nothing is exchanged."""
+        attempt, old, replay = self._attempt, part.update.old_logprobs, self._attempt.model.replay
+        assert old is not None
+        routes = None if replay is None else Routes(replay.positions)
+        update = replace(part.update, routes=routes, reruns=attempt.reruns(part))
+        part = replace(part, update=update)
+
+        def run(row: MicroBatch) -> list[torch.Tensor]:
+            logprobs = attempt.model.logprobs(row)
+            return [logprobs] if replay is None else [logprobs, replay.routers.take()]
+
+        for row, (logprobs, *chosen) in attempt.run_rows(attempt.micro_batches(part), run):
+            row.scatter(part.batch, logprobs, old)
+            if routes is not None:
+                routes.record(row, *chosen)
+        return part
 
     def _apply_gradients(self) -> None:
         # Not the phase "optimizer", which tells readers of the events that the step is committed.

@@ -1,0 +1,102 @@
+"""Routing replay: a batch's later updates use the experts that the old policy chose.
+
+    pass for the old log-probs -- Routers.take ---> Routes.record      on the host, by sample
+    training pass <------------- Replay.applied --- Routes.added_to
+
+Routes last for one attempt, so no checkpoint or heal carries them.
+Dimension key: S positions of a row, T those that this rank routes, N routers, K experts of a token.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from torchtitan_rl_ft.models.families import read_architecture
+from torchtitan_rl_ft.models.routing import FREE, Routers
+from torchtitan_rl_ft.platform.copies import to_device
+from torchtitan_rl_ft.trainer.context_parallel.row_part import RowPart, part_of
+from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
+from torchtitan_rl_ft.trainer.titan import ParallelDims
+
+ELSEWHERE = -1
+"""The slot of a position that another rank routes."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Replay:
+    """The routers of the trained model, and the positions of a row that they see on this rank."""
+
+    routers: Routers
+    part: RowPart = RowPart()
+    piece: int = 0
+    pieces: int = 1
+    """With expert parallelism, each tensor-parallel rank routes one piece of `part`."""
+
+    def positions(self, row: MicroBatch) -> range:
+        own = range(self.part.rank, len(row.ends_S), self.part.degree)
+        size = len(own) // self.pieces
+        return own[self.piece * size : (self.piece + 1) * size]
+
+    def applied(self, row: MicroBatch, device: torch.device) -> AbstractContextManager[None]:
+        """The context of a training pass. The routers choose freely if `row` has no routes."""
+        if row.routes_TNK is None:
+            return self.routers.replaying(self.routers.free(len(self.positions(row)), device))
+        return self.routers.replaying(to_device(row.routes_TNK, device))
+
+
+def build_replay(config: Any, model: torch.nn.Module, layout: ParallelDims) -> Replay | None:
+    """None if the trainer's `config` leaves nothing to replay. Raises ModelConfigError."""
+    if not config.rl.routing_replay or config.rl.updates_per_batch == 1:
+        return None
+    if (experts := read_architecture(Path(config.hf_assets_path)).experts) is None:
+        return None
+    routers, part = Routers(model, experts), part_of(model)
+    if layout.ep_enabled and layout.tp_enabled:
+        return Replay(routers, part, layout.get_mesh("tp").get_local_rank(), layout.tp)
+    return Replay(routers, part)
+
+
+class Routes:
+    """The experts of this rank's tokens in one update.
+
+    They are kept by sample, because a lack of memory can divide the samples into other rows before
+    they are trained. Samples with a common prefix point to the same entries.
+    """
+
+    def __init__(self, positions: Callable[[MicroBatch], range]) -> None:
+        self._positions = positions
+        self._samples: dict[int, tuple[np.ndarray, np.ndarray]] = {}
+        """The routes [T, N, K] of the sample's row, and each of its inputs' slot in them."""
+
+    def record(self, row: MicroBatch, chosen_TNK: torch.Tensor) -> None:
+        routes_TNK, slots_S = chosen_TNK.numpy().copy(), self._slots(row)  # not in pinned memory
+        for sample, path in zip(row.samples.tolist(), row.paths, strict=True):
+            self._samples[sample] = routes_TNK, slots_S[path]
+
+    def added_to(self, row: MicroBatch) -> MicroBatch:
+        """`row` with the routes of its samples. Padding is routed freely."""
+        if not len(row.samples):
+            return row
+        recorded = [self._samples[sample] for sample in row.samples.tolist()]
+        shape = len(self._positions(row)), *recorded[0][0].shape[1:]
+        routes_TNK, open_S = np.full(shape, FREE, np.int16), self._slots(row)
+        for path, (source_TNK, slots) in zip(row.paths, recorded, strict=True):
+            wanted = open_S[path] != ELSEWHERE
+            # Only a group of one rank changes its rows within an attempt (memory/savings.py).
+            assert (slots[wanted] != ELSEWHERE).all(), "another rank has recorded these routes"
+            routes_TNK[open_S[path[wanted]]] = source_TNK[slots[wanted]]
+            open_S[path] = ELSEWHERE  # a shared prefix is copied once
+        return dataclasses.replace(row, routes_TNK=torch.from_numpy(routes_TNK))
+
+    def _slots(self, row: MicroBatch) -> np.ndarray:
+        """For each position, its index among those that this rank routes."""
+        own, slots_S = self._positions(row), np.full(len(row.ends_S), ELSEWHERE, np.int32)
+        slots_S[own.start : own.stop : own.step] = np.arange(len(own))
+        return slots_S
