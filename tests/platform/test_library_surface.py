@@ -30,6 +30,7 @@ api.pickling:Pickler reducer_override
 data.chat_template:_GenerationTag parse
 models.float32_head:Float32Head forward
 models.float32_head:_Float32Logits forward backward
+models.routing:_Choice __torch_function__
 models.titan:BiasedRowwiseLinear forward
 models.titan:DecoderAdapter to_hf from_hf
 models.titan_moe:AnyDtypeExperts forward

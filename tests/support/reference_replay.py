@@ -11,7 +11,7 @@ def routers(model):
 
 
 def router_distance(found, expected):
-    """Between two state dicts. A wrong gradient of any layer reaches the routers in the next step."""
+    """Between two state dicts. Any wrong gradient reaches the routers in the next step."""
     names = [name for name in expected if name.endswith("mlp.gate.weight")]
     return max(float((found[name] - expected[name]).abs().max()) for name in names)
 

@@ -155,6 +155,19 @@ def test_a_wrong_result_in_a_later_update_is_judged_on_that_update(verdict):
     assert result.committed == (verdict is Verdict.TRANSIENT)
 
 
+def test_a_later_update_reruns_the_shares_that_have_old_logprobs():
+    """Guards forget their disputes during an attempt if a group has missed one of their tables."""
+    trainers = [Trainer(2) for _ in range(2)]
+    for rank, trainer in enumerate(trainers):
+
+        def shares(step, quorum, update, rank=rank, trainer=trainer):
+            return [1 - rank] if trainer.steps_done else []
+
+        trainer.attempt.guards.shares_to_rerun = shares
+        trainer.attempt.guards.rerun.validates = True
+    assert together(*trainers).committed
+
+
 def test_a_group_that_is_slow_only_in_a_later_update_is_waited_for(monkeypatch):
     monkeypatch.setattr(peers, "POLL_S", 0)
     phases = ["forward_backward", "reduce", "forward_backward", "reduce"]
