@@ -19,6 +19,7 @@ SPLIT = "--parallelism.context_parallel_degree=2"
 COMPILE = "--compile.enable=true"
 LAYERS = f"{COMPILE} --compile.components=model"
 WITHOUT_GRADIENTS = "--rl.kl_coef=0.01 --rl.updates_per_batch=2"
+REPLAY = "--rl.updates_per_batch=2 --rl.routing_replay=true"
 SCALES = (1, 0.001, 0.04, 0.11, 0.3, 0.8)
 
 
@@ -68,11 +69,12 @@ def test_attention_compiles_once_and_allocates_what_its_stand_in_does(case, grap
         (varied(f"qwen3-4b:2 {LORA} {COMPILE} {WITHOUT_GRADIENTS} --rl.loss=gspo"), 4),
         (varied(f"{SHARDED} {LAYERS} --rl.kl_coef=0.01 {SPLIT}"), 2),
         (varied(f"qwen3-30b-a3b:2 1 80 {LAYERS}", sm=80), 1),
+        (varied(f"qwen3-30b-a3b:2 1 80 {LAYERS} {REPLAY}", sm=80), 2),
         # Its heads of size 256 do not fit the default kernel on these GPUs.
         (varied(f"{QWEN3_5} {LAYERS}", sm=89), 4),
         (varied(f"{QWEN3_5} --debug.deterministic=true", sm=120), 1),
     ],
-    ids=["full", "lora", "reference", "moe", "qwen3.5", "deterministic"],
+    ids=["full", "lora", "reference", "moe", "replay", "qwen3.5", "deterministic"],
 )
 def test_layers_and_losses_compile_once(case, graphs):
     assert_compiled_once(*trace([case]), graphs)

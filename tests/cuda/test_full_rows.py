@@ -32,6 +32,7 @@ def test_only_the_exchange_of_experts_synchronizes():
         f"{SHARDED} --parallelism.tensor_parallel_degree=2": 0,
         "qwen3.5-4b:4 1 80 configs/qwen3_gsm8k_1gpu.toml --training.local_batch_size=1": 0,
         "qwen3-30b-a3b:2 1 80": 0,
+        "qwen3-30b-a3b:2 1 80 --rl.updates_per_batch=2 --rl.routing_replay=true": 0,
         # One for each layer, and again when it is recomputed
         f"{MOE} --activation_checkpoint.mode=selective": 2,
         f"{MOE} --activation_checkpoint.mode=full": 4,

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from reference_replay import forced
 
 from torchtitan_rl_ft.models.architecture import Experts
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
@@ -13,32 +14,18 @@ from torchtitan_rl_ft.models.routing import FREE, Routers
 
 TOKENS, WIDTH, COUNT, ACTIVE = 40, 16, 8, 2
 
-
-def softmax(router, output, ids):
-    return output.gather(1, ids).softmax(1)
-
-
-def sigmoid(router, output, ids):
-    scores = output.gather(1, ids).sigmoid()
-    return 2.5 * scores / (scores.sum(1, keepdim=True) if router.norm_topk_prob else 1)
-
-
-def scaled(router, output, ids):
-    return output.gather(1, ids).log().softmax(1) * router.per_expert_scale[ids]
-
-
 # With two active experts, a router also takes the best two of each group, and the best two groups.
 FAMILIES = {
-    "qwen3_5_moe": ("Qwen3_5MoeTopKRouter", softmax, {}),
-    "glm4_moe": ("Glm4MoeTopkRouter", sigmoid, {"n_group": 1, "topk_group": 1}),
-    "glm4_moe_lite": ("Glm4MoeLiteTopkRouter", sigmoid, {"norm_topk_prob": False}),
-    "deepseek_v3": ("DeepseekV3TopkRouter", sigmoid, {}),
-    "gemma4": ("Gemma4TextRouter", scaled, {}),
+    "qwen3_5_moe": ("Qwen3_5MoeTopKRouter", {}),
+    "glm4_moe": ("Glm4MoeTopkRouter", {"n_group": 1, "topk_group": 1}),
+    "glm4_moe_lite": ("Glm4MoeLiteTopkRouter", {"norm_topk_prob": False}),
+    "deepseek_v3": ("DeepseekV3TopkRouter", {}),
+    "gemma4": ("Gemma4TextRouter", {}),
 }
 
 
 def router_of(family, count=COUNT):
-    name, _, changes = FAMILIES[family]
+    name, changes = FAMILIES[family]
     fields = {
         "hidden_size": WIDTH,
         "rms_norm_eps": 1e-6,
@@ -81,9 +68,9 @@ def test_replaying_its_own_choice_changes_no_bit(family, dtype):
 @pytest.mark.parametrize("family", FAMILIES)
 def test_other_experts_get_the_weights_and_gradients_of_the_present_router(family):
     router, x = router_of(family), torch.randn(TOKENS, WIDTH)
-    output, _, own = router(x)
+    _, _, own = output = router(x)
     wanted = torch.cat([(own[:-5] + 3) % COUNT, own[-5:]])
-    expected = with_gradients(router, FAMILIES[family][1](router, output, wanted))
+    expected = with_gradients(router, forced(wanted, router, x, output)[1])
     routes = wanted[:, None].short()
     routes[-5:] = FREE
     with attached(router).replaying(routes):
