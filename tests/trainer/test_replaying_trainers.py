@@ -8,6 +8,7 @@ from reference_replay import ReplayReference, router_distance
 from reference_trainer import UpdatesReference
 from safetensors.torch import load_file
 from trainer_run import TrainerRun
+from wrapped_models import make_wrapped
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
@@ -58,6 +59,15 @@ def assert_replayed(run, keys):
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_any_layout_trains_the_weights_of_forced_routes(tmp_path, keys, name):
     with TrainerRun(tmp_path, steps=2, groups=1, forked=True, **keys, **LAYOUTS[name]) as run:
+        run.start_all(host_args=BATCH)
+        finish(run, 0)
+    assert_replayed(run, keys)
+
+
+def test_a_wrapped_family_replays_with_split_experts_and_rows(tmp_path):
+    keys = KEYS | {"model.hf_assets_path": make_wrapped(tmp_path / "model", "glm4_moe")}
+    layout = {"groups": 1, "ranks": 2, EP: 2, CP: 2}
+    with TrainerRun(tmp_path / "run", steps=2, forked=True, **keys, **layout) as run:
         run.start_all(host_args=BATCH)
         finish(run, 0)
     assert_replayed(run, keys)
