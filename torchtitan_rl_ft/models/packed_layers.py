@@ -43,7 +43,10 @@ def attention(
     if any(options.get(name) is not None for name in ("softcap", "s_aux")):
         raise NotImplementedError("attention with soft-capping or sinks is not supported")
     inputs = (x.transpose(1, 2) for x in (q_BNSH, k_BNSH, v_BNSH))
-    mask, grouped = row.masks[sliding_window], q_BNSH.shape[1] != k_BNSH.shape[1]
+    mask, grouped = row.masks[sliding_window], False
+    # If layers differ in their heads, a compiler makes this comparison symbolic.
+    if q_BNSH.shape[1] != k_BNSH.shape[1]:
+        grouped = True
     return row.attend(*inputs, attention_masks=mask, scale=scaling, enable_gqa=grouped), None
 
 
