@@ -12,7 +12,7 @@ from torchtitan_rl_ft.models.families import read_architecture
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
-EXPERT_KEYS = "--parallelism.expert_parallel_degree=2 --rl.updates_per_batch=2"
+EXPERT_KEYS = "--parallelism.expert_parallel_degree=2 --rl.updates_per_batch=2 --rl.routing_replay"
 KEYS = {
     "glm4_moe": "--rollout.weight_transport=disk",
     "deepseek_v3": "--activation_checkpoint.mode=full",
