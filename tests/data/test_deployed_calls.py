@@ -6,11 +6,14 @@ import random
 
 import pytest
 
+from torchtitan_rl_ft.data.call_tokens import CALL_TOKENS
 from torchtitan_rl_ft.data.tool_calls import parse_reply
 
 pytestmark = pytest.mark.extended
 
 REPLIES = 5000
+# These can lose a good call beside a malformed one. gemma4 may never return from such a reply.
+LOSE_CALLS = ("hermes", "llama3", "deepseekv3", "deepseekv31", "kimi_k2", "gemma4")
 TEXTS = [
     "",
     "12",
@@ -43,6 +46,52 @@ NOISE = [
     *("So.", "<tool_call>", "</tool_call>", "<|python_tag|>", "[TOOL_CALLS]", "[TOOL_CALLS] ["),
     *("[ARGS]", "[CALL_ID]", "<function=", "</function>", "<parameter=", "</parameter>"),
 ]
+SECTION, SEP, QUOTE = "<｜tool▁calls▁begin｜>", "<｜tool▁sep｜>", '<|"|>'
+LITERALS = ("12", "null", "true", "True", "[1]")
+TOKEN_NOISE = {
+    "glm 4.5": ["<arg_key>", "</arg_key>", "<arg_value>", "</arg_value>"],
+    "glm 4.7": ["<arg_key>", "</arg_key>", "<arg_value>", "</arg_value>"],
+    "gemma": ["<|tool_call>", "<tool_call|>", QUOTE, ":"],
+    "deepseek v3": [SECTION, SEP, "<｜tool▁call▁end｜>", "\n```"],
+    "deepseek v3.1": [SECTION, SEP, "<｜tool▁call▁begin｜>", "<｜tool▁call▁end｜>"],
+    "kimi": ["<|tool_call_begin|>", "<|tool_call_end|>", "<|tool_call_argument_begin|>", ":"],
+}
+
+
+def as_gemma(value):
+    """Without null and exponents, which SGLang delivers as strings."""
+    if isinstance(value, dict):
+        return f"{{{','.join(f'{key}:{as_gemma(item)}' for key, item in value.items())}}}"
+    if isinstance(value, list):
+        return f"[{','.join(map(as_gemma, value))}]"
+    if isinstance(value, str):
+        return QUOTE + value + QUOTE
+    return json.dumps(0.5 if value in (None, 2.5e-9) else value)
+
+
+def token_pieces(form, calls, gap):
+    tokens = CALL_TOKENS[form]
+    yield tokens.section[0]
+    for n, (name, arguments) in enumerate(calls):
+        yield tokens.start
+        if form.startswith("glm"):
+            yield from (name, "\n" * (form == "glm 4.5"))
+            for key, value in arguments.items():
+                if key in ("any", "either", "mixed") or value in LITERALS:
+                    continue  # SGLang may give these another type
+                text = value if isinstance(value, str) else json.dumps(value)
+                yield from ("<arg_key>", key, "</arg_key>", gap)
+                yield from ("<arg_value>", text, "</arg_value>", gap)
+        elif form == "gemma":
+            yield from ("call:", name, as_gemma(arguments))
+        elif form == "kimi":
+            yield from (f"functions.{name}:{n}", gap, tokens.mark, json.dumps(arguments), gap)
+        elif form == "deepseek v3":
+            yield from ("function", SEP, name, "\n```json\n", json.dumps(arguments), "\n```")
+        else:
+            yield from (name, SEP, json.dumps(arguments))
+        yield from (tokens.end, gap)
+    yield tokens.section[1]
 
 
 def as_json(rng, name, arguments):
@@ -53,6 +102,9 @@ def as_json(rng, name, arguments):
 
 
 def pieces(rng, spelling, calls, gap):
+    if spelling in CALL_TOKENS:
+        yield from token_pieces(spelling, calls, gap)
+        return
     if spelling == "listed":
         yield from ("[TOOL_CALLS]", " ", "[", ", ".join(as_json(rng, *c) for c in calls), "]")
         return
@@ -82,7 +134,7 @@ def reply(rng, spelling, *, tidy):
     ]
     parts = [*pieces(rng, spelling, calls, "\n" if tidy else rng.choice(["\n", "\n", "", " "])), ""]
     for _ in range(0 if tidy else rng.randrange(3)):
-        n, noise = rng.randrange(len(parts)), rng.choice(NOISE)
+        n, noise = rng.randrange(len(parts)), rng.choice(NOISE + 4 * TOKEN_NOISE.get(spelling, []))
         part, at = parts[n], rng.randint(0, len(parts[n]))
         parts[n] = rng.choice(["", noise + part, part[:at] + noise + part[at:], part * 2])
     return "".join(parts)
@@ -98,6 +150,12 @@ def reply(rng, spelling, *, tidy):
         ("bare", "bare", "llama3"),
         ("mistral", "listed", "mistral"),
         ("mistral", "named", "mistral"),
+        ("glm 4.5", "glm 4.5", "glm45"),
+        ("glm 4.7", "glm 4.7", "glm47"),
+        ("gemma", "gemma", "gemma4"),
+        ("deepseek v3", "deepseek v3", "deepseekv3"),
+        ("deepseek v3.1", "deepseek v3.1", "deepseekv31"),
+        ("kimi", "kimi", "kimi_k2"),
     ],
 )
 def test_sglang_reads_the_same_calls(form, spelling, parser, caplog):
@@ -112,8 +170,7 @@ def test_sglang_reads_the_same_calls(form, spelling, parser, caplog):
         calls = parse_reply(text, form, SCHEMAS, 16, SCHEMAS).get("tool_calls", [])
         ours = [repr(tuple(call["function"].values())) for call in calls if "error" not in call]
         flawless = len(ours) == len(calls)
-        # These two parsers can lose a good call beside a malformed one.
-        if not ours or (not flawless and parser in ("hermes", "llama3")):
+        if not ours or (not flawless and parser in LOSE_CALLS):
             continue
         theirs = [
             repr((c.name, json.loads(c.parameters))) for c in deployed.parse_non_stream(text)[1]

@@ -181,12 +181,12 @@ def test_the_prompt_can_open_the_thinking(tmp_path):
     model = Model(save_tool_model(tmp_path, THINKING))
     reply = reply_ids(model.codec, call_text("f"))
     thought = say("assistant", "", reasoning_content=call_text("f"))
-    assert model.open().parse(reply) == model.open().parse(reply, first=False) == thought
+    assert model.open().parse(reply) == model.open().parse(reply, after=[]) == thought
 
     model = Model(tmp_path, data={"chat_template_kwargs": {"enable_thinking": False}})
     prefilled = model.open(prompt=Prompt("", raw=[say("user", "Hi"), say("assistant", "<think>")]))
     assert prefilled.parse(reply) == thought
-    assert prefilled.parse(reply, first=False)["tool_calls"]
+    assert prefilled.parse(reply, after=[])["tool_calls"]
 
 
 @pytest.mark.parametrize(

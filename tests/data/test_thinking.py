@@ -14,13 +14,18 @@ from torchtitan_rl_ft.data.tool_calls import new_call
 from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.rewards.answers import exact_match
 
-FAMILIES = [("<think>", "</think>"), ("<seed:think>", "</seed:think>"), ("[THINK]", "[/THINK]")]
+FAMILIES = [
+    ("<think>", "</think>"),
+    ("<seed:think>", "</seed:think>"),
+    ("[THINK]", "[/THINK]"),
+    ("<|channel>thought\n", "<channel|>"),
+]
 TOOLS = [{"type": "function", "function": {"name": name}} for name in "fg"]
 
 
 def model(folder, special, opening=""):
     tokenizer = byte_tokenizer()
-    tokenizer.add_special_tokens(list(special))
+    tokenizer.add_special_tokens([tag.removesuffix("thought\n") for tag in special])
     template = f"{TOOL_CHATML}{{{{ '{opening}' if add_generation_prompt }}}}"
     save_tokenizer(folder, tokenizer, chat_template=template, eos_token="<|close|>")
     return Codec.of(folder, stop=["</answer>"])

@@ -30,6 +30,7 @@ from torchtitan_rl_ft.storage.listing import glob
 
 _CUT = "<<response continues here>>"
 _TYPED = "<<typed placeholder>>"
+_WITH_PROCESSOR = ("idefics3", "qwen2_5_vl", "qwen3_vl", "qwen3_vl_moe")
 
 
 class ChatTemplate:
@@ -59,7 +60,7 @@ class ChatTemplate:
         text starts with the BOS token that it adds, if any. Raises ValueError."""
         template = optional_json(model_path / "tokenizer_config.json").get("chat_template")
         family = optional_json(model_path / "config.json").get("model_type")
-        if family in ("idefics3", "qwen2_5_vl"):  # only the processor's template may know images
+        if family in _WITH_PROCESSOR:  # only the processor's template may know images
             template = optional_json(model_path / "chat_template.json").get(
                 "chat_template", template
             )

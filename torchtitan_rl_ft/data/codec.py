@@ -7,13 +7,18 @@ import itertools
 import re
 import sys
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from tokenizers import Tokenizer
 
+from torchtitan_rl_ft.data.call_messages import shaped
+from torchtitan_rl_ft.data.call_tokens import RESULT_TOKENS
 from torchtitan_rl_ft.data.chat_template import ChatTemplate
+from torchtitan_rl_ft.data.messages import Messages
 from torchtitan_rl_ft.data.stop_strings import StopStrings, opens_thinking
+from torchtitan_rl_ft.data.tool_calls import new_call
 from torchtitan_rl_ft.images.marks import MARK, marks_in, split
 from torchtitan_rl_ft.images.tokens import ImageTokens
 from torchtitan_rl_ft.models.hf_config import configured_token_ids
@@ -50,6 +55,7 @@ class Codec:
         added = tokenizer.get_added_tokens_decoder()
         named = {name: tokenizer.token_to_id(text) for name, text in named_tokens(folder).items()}
         own = {named.get("eos_token"), *configured_token_ids(folder, "eos_token_id")}
+        own.update(_result_starts(folder, tokenizer))
         ends = sorted(i for i in own if i is not None)
         turn_end = _turn_end(folder, tokenizer, ends)
         unwritten = {*map(named.get, STANDARD_TOKENS)}
@@ -146,6 +152,20 @@ def _turn_end(folder: Path, tokenizer: Tokenizer, ends: Sequence[int]) -> list[i
         case _:
             closing = after_assistant[:1]
     return [i for i in closing if i in tokenizer.get_added_tokens_decoder()]
+
+
+def _result_starts(folder: Path, tokenizer: Tokenizer) -> list[int]:
+    """The token with which the model asks for the results of its calls, if the template has one."""
+    chat: Messages = [{"role": role, "content": _MESSAGE} for role in ("user", "assistant", "tool")]
+    chat[1]["tool_calls"] = [new_call("f", {})]
+    starts = []
+    for token, form in RESULT_TOKENS.items():
+        with suppress(ValueError):  # the template takes no calls, or the prompt source reports it
+            if (token_id := tokenizer.token_to_id(token)) is not None:
+                messages = shaped(chat, form, "objects")
+                text = ChatTemplate.of(folder).render(messages, {"add_generation_prompt": True})
+                starts += [token_id] * (token in text)
+    return starts
 
 
 def _nonblank_ids(tokenizer: Tokenizer, text: str) -> list[int]:

@@ -19,16 +19,19 @@ from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
+from torchtitan_rl_ft.data.call_messages import TOOL_ROLES
+from torchtitan_rl_ft.data.call_tokens import CALL_TOKENS, RESULT_TOKENS, TokenForm
 from torchtitan_rl_ft.data.chat_template import ChatTemplate
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.data.messages import Messages, structure
 from torchtitan_rl_ft.data.quoting import Quoter, clip
 from torchtitan_rl_ft.data.records import excerpt
 from torchtitan_rl_ft.data.rendering import Renderer
-from torchtitan_rl_ft.data.stop_strings import StopStrings
-from torchtitan_rl_ft.data.thinking import Thinking
+from torchtitan_rl_ft.data.stop_strings import StopStrings, opens_thinking
+from torchtitan_rl_ft.data.thinking import END_TAGS, Thinking
 from torchtitan_rl_ft.data.tool_calls import ToolChoice, new_call, parse_reply, require_call
-from torchtitan_rl_ft.data.tool_template import ROLES, TOOL_ROLES, ToolTemplate
+from torchtitan_rl_ft.data.tool_template import ROLES, ToolTemplate
+from torchtitan_rl_ft.models.hf_config import optional_json
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
 
 _CACHED = 64
@@ -48,6 +51,7 @@ class ChatFormat:
             raise ConfigError(str(e)) from e
         self._limits, self._codec, self._quoter = config.environment, codec, Quoter(codec)
         self._warn, self._once = warn, Once()
+        self._token_forms = _token_forms(codec, model_path)
         self._style = functools.lru_cache(_CACHED)(self._new_style)
         self._recent: deque[tuple[tuple[dict[str, Any], str], Dialogue]] = deque(maxlen=_CACHED)
 
@@ -73,19 +77,8 @@ class ChatFormat:
     def _open(self, prompt: Prompt, messages: Messages, tools: list[dict[str, Any]]) -> Dialogue:
         own, arguments = self._renderer.inputs(prompt)
         style = self._style(json.dumps([arguments, tools], default=str))
-        has_calls = tools or any("tool_calls" in m for m in messages)
-        if style.template.defect and has_calls and self._once.first(style.template.defect):
-            self._warn(
-                f"{style.template.defect}, so the system message lists the tools and asks for JSON "
-                "in <tool_call> tags; a model that was not trained on this needs worked examples "
-                "(docs/reference/environments.md)"
-            )
-        if tools and style.template.form == "loose mistral" and self._once.first():
-            self._warn(
-                "the model's chat template writes [CALL_ID], or no space between [TOOL_CALLS] and "
-                "its list. Such calls run here, but SGLang's mistral parser does not read them; "
-                "see docs/reference/environments.md before you deploy this model with SGLang"
-            )
+        if tools or any("tool_calls" in m for m in messages):
+            self._check_calls(style.template, bool(tools))
         # In OpenAI's API, a reply follows an assistant's message. Only the data can start one.
         new_turn = self._limits.adapter in ("agent", "verifiers") and any(
             m["role"] == "assistant" and m not in own[-1:] for m in messages[-1:]
@@ -104,22 +97,54 @@ class ChatFormat:
                 "the prompt is empty; set data.path, or let the environment's reset return one"
             )
         last = messages[-1]
-        start = last["content"] if last["role"] == "assistant" and not new_turn else style.opening
+        start = last["content"] if last["role"] == "assistant" and not new_turn else None
         return Dialogue(ids, start, style, self._codec, self._limits)
 
+    def _check_calls(self, template: ToolTemplate, has_tools: bool) -> None:
+        """Warns about calls that may not work as the model has learned them. Raises ValueError."""
+        if template.is_unreadable:
+            raise ValueError(
+                "the model's chat template lists tools, but does not write calls and their results "
+                "in a format that the job reads (docs/reference/environments.md); set "
+                "data.chat_template to one that does, such as the latest of the model's publisher"
+            )
+        if template.defect and not template.tokens and self._once.first(template.defect):
+            self._warn(
+                f"{template.defect}, so the system message lists the tools and asks for JSON "
+                "in <tool_call> tags; a model that was not trained on this needs worked examples "
+                "(docs/reference/environments.md)"
+            )
+        if template.defect and template.tokens and has_tools and self._once.first(template.defect):
+            self._warn(
+                f"{template.defect}, so the system message lists the tools and shows the model's "
+                "format of a call; to word this yourself, set data.chat_template to a template "
+                "that lists tools (docs/reference/environments.md)"
+            )
+        if has_tools and template.form == "loose mistral" and self._once.first():
+            self._warn(
+                "the model's chat template writes [CALL_ID], or no space between [TOOL_CALLS] and "
+                "its list. Such calls run here, but SGLang's mistral parser does not read them; "
+                "see docs/reference/environments.md before you deploy this model with SGLang"
+            )
+
     def _new_style(self, key: str) -> Style:
-        return Style(self._renderer.chat, self._quoter, *json.loads(key))
+        return Style(self._renderer.chat, self._quoter, self._token_forms, *json.loads(key))
 
 
 class Style:
     """What all dialogues with the same template arguments and tools share."""
 
     def __init__(
-        self, chat: ChatTemplate, quoter: Quoter, arguments: dict[str, Any], tools: list[Any]
+        self,
+        chat: ChatTemplate,
+        quoter: Quoter,
+        token_forms: Sequence[TokenForm],
+        arguments: dict[str, Any],
+        tools: list[Any],
     ) -> None:
         self.quoter = quoter
         self.tools = {f["name"]: f.get("parameters") for f in map(_function, tools)}
-        self.template = ToolTemplate(chat, arguments, tools)
+        self.template = ToolTemplate(chat, arguments, tools, token_forms)
         self._plain_tags = {
             used: sorted(tag for tag in self.template.tags(used) if not quoter.has_control(tag))
             for used in (False, True)
@@ -127,7 +152,8 @@ class Style:
         if tools:
             listed = arguments.get("tools") or []
             others = [t for t in listed if t.get("function", t).get("name") not in self.tools]
-            self.template = ToolTemplate(chat, arguments, [*self.protect(tools), *others])
+            shown = [*self.protect(tools), *others]
+            self.template = ToolTemplate(chat, arguments, shown, token_forms)
         self.opening = self.template.opening()
         self.closing_ids = quoter.encode(self.template.closing())
 
@@ -165,9 +191,14 @@ class Dialogue:
     prompt share it."""
 
     def __init__(
-        self, ids: list[int], start: str, style: Style, codec: Codec, limits: EnvironmentSection
+        self,
+        ids: list[int],
+        start: str | None,
+        style: Style,
+        codec: Codec,
+        limits: EnvironmentSection,
     ) -> None:
-        """`start` is the part of the first reply's turn that the prompt holds."""
+        """`start` is the assistant's message that the first reply continues, if any."""
         self._ids, self._start, self._style = array("i", ids), start, style
         self._codec, self._limits, self._thinking = codec, limits, Thinking.of(codec.tokenizer)
 
@@ -179,30 +210,38 @@ class Dialogue:
         self,
         reply_ids: Sequence[int],
         *,
-        first: bool = True,
+        after: Sequence[int] | None = None,
         stop: Sequence[str] = (),
         opening_tag: bool = True,
     ) -> str:
         """A reply with its thinking. It ends after a string of rollout.stop, but before one of a
         request's `stop`, as in OpenAI's API. `opening_tag` adds a start tag that the prompt holds.
-        The `first` reply continues the prompt, which may end inside an assistant's message."""
-        thinking = self._thinking.after(self._start if first else self._style.opening)
+        `after` has the tokens of the observation before the reply, and is None for the first."""
+        thinking = self._thinking_at(after)
         text = StopStrings(stop, thinking).cut(self._codec.response_text(reply_ids), keep=False)
         text = StopStrings(self._codec.stop, thinking).cut(text, keep=True)
         return thinking.opened + text if opening_tag else text
+
+    def tag_between(self, prompt: str, after: Sequence[int] | None) -> str:
+        """Rewards read a reply as if it continued `prompt`. The tag that must then precede it, if
+        only one of the two leaves a thought open."""
+        assumed, real = self._thinking.after_prompt(prompt).opened, self._thinking_at(after).opened
+        if assumed == real or not self._style.template.tokens:
+            return ""
+        return real or END_TAGS[assumed]
 
     def parse(
         self,
         reply_ids: Sequence[int],
         *,
         truncated: bool = False,
-        first: bool = True,
+        after: Sequence[int] | None = None,
         stop: Sequence[str] = (),
         tool_choice: ToolChoice = "auto",
     ) -> dict[str, Any]:
         """The assistant's message in `text`. It has no calls if it is truncated, there are no tools
         or `tool_choice` is "none"."""
-        style, text = self._style, self.text(reply_ids, first=first, stop=stop)
+        style, text = self._style, self.text(reply_ids, after=after, stop=stop)
         tools, max_calls = style.tools, self._limits.max_calls
         if truncated or not tools or tool_choice == "none":
             return parse_reply(text, None, tools, max_calls, thinking=self._thinking)
@@ -210,7 +249,7 @@ class Dialogue:
         return require_call(message, tool_choice, tools)
 
     def observe(
-        self, reply_ids: Sequence[int], observations: Messages
+        self, reply_ids: Sequence[int], observations: Messages, after: Sequence[int] | None = None
     ) -> tuple[Messages, list[int]]:
         """The observations as the model sees them (within environment.max_observation_tokens), and
         all tokens between this reply and the next. Raises ValueError."""
@@ -219,23 +258,47 @@ class Dialogue:
         for m in seen:
             text = style.escape(clip(m["content"], limit), m["role"])
             m["content"] = style.quoter.shorten(text, limit)
-        reply = self.parse(reply_ids, first=False) if style.template.is_mistral else {}
+        names_calls = style.template.is_mistral or style.template.tokens
+        calls = self.parse(reply_ids, after=after).get("tool_calls", ()) if names_calls else ()
+        calls = [call | new_call(style.protect(call["function"]["name"]), {}) for call in calls]
         protected = [style.protect(m, m["role"]) for m in seen]
-        text = style.template.after_reply(protected, reply.get("tool_calls", ()))
+        text = style.template.after_reply(protected, calls)
         ids = style.quoter.encode(text)
         return seen, ids[self._already_sampled(reply_ids, ids) :]
 
+    def _thinking_at(self, after: Sequence[int] | None) -> Thinking:
+        """At the start of a reply. After a tool's result, DeepSeek's templates do not open the
+        thought that they open after a question, and Gemma 4's do the opposite."""
+        if after is None and self._start is not None:
+            return self._thinking.after(self._start)
+        if self._style.template.tokens:
+            return opens_thinking(self._codec.tokenizer, self._ids if after is None else after)
+        return self._thinking.after(self._style.opening)
+
     def _already_sampled(self, reply_ids: Sequence[int], ids: list[int]) -> int:
         """How many of `ids`, the template's tokens after a reply, that reply has covered. Any end
-        token stands for the template's own, but a stop token such as </answer> ends no turn."""
+        token stands for the template's own, but a stop token such as </answer> ends no turn, and
+        neither does one that asks for results."""
         codec = self._codec
         if not len(reply_ids) or (last := reply_ids[-1]) not in codec.end_ids:
             return 0
-        if last in codec.hidden_ids:
+        if last in codec.hidden_ids and codec.tokenizer.id_to_token(last) not in RESULT_TOKENS:
             for n, (i, closing) in enumerate(zip(ids, self._style.closing_ids, strict=False), 1):
                 if i == closing and i in codec.end_ids and i in codec.hidden_ids:
                     return n
         return int(ids[:1] == [last])
+
+
+def _token_forms(codec: Codec, model_path: Path) -> list[TokenForm]:
+    """The forms for which the model has tokens. DeepSeek also ships its template with models of
+    other families, such as those distilled from R1, and these use the fallback."""
+    family = optional_json(model_path / "config.json").get("model_type")
+    return [
+        form
+        for form, tokens in CALL_TOKENS.items()
+        if codec.tokenizer.token_to_id(tokens.mark) is not None
+        and (family == "deepseek_v3" or not form.startswith("deepseek"))
+    ]
 
 
 def _normalized(message: dict[str, Any]) -> dict[str, Any]:

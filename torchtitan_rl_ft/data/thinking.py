@@ -11,9 +11,15 @@ if TYPE_CHECKING:
     from tokenizers import Tokenizer
 
 THINK = "<think>"
+_CHANNEL_NAME = "thought"  # ordinary text after the token
 
-END_TAGS = {THINK: "</think>", "<seed:think>": "</seed:think>", "[THINK]": "[/THINK]"}
-"""By start tag: that of most families, of Seed-OSS, and of Ministral 3."""
+END_TAGS = {
+    THINK: "</think>",
+    "<seed:think>": "</seed:think>",
+    "[THINK]": "[/THINK]",
+    f"<|channel>{_CHANNEL_NAME}": "<channel|>",
+}
+"""By start tag: that of most families, of Seed-OSS, of Ministral 3, and of Gemma 4."""
 
 
 @dataclass(frozen=True)
@@ -28,8 +34,8 @@ class Thinking:
     def of(cls, tokenizer: Tokenizer) -> Thinking:
         """Any model can be asked to use `<think>`. Another tag counts only for a model that has a
         token for it, because a task may also use `[THINK]` as a heading that nothing closes."""
-        own = (tag for tag in END_TAGS if tag == THINK or tokenizer.token_to_id(tag) is not None)
-        return cls(tuple(own))
+        ids = {tag: tokenizer.token_to_id(tag.removesuffix(_CHANNEL_NAME)) for tag in END_TAGS}
+        return cls(tuple(tag for tag in END_TAGS if tag == THINK or ids[tag] is not None))
 
     @property
     def tags(self) -> list[str]:

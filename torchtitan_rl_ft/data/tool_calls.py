@@ -12,11 +12,13 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any, Literal
 
+from torchtitan_rl_ft.data.call_tokens import CALL_TOKENS, TokenForm
+from torchtitan_rl_ft.data.gemma_calls import read_gemma
 from torchtitan_rl_ft.data.records import excerpt
 from torchtitan_rl_ft.data.thinking import END_TAGS, THINK, Thinking
-from torchtitan_rl_ft.data.xml_calls import FUNCTION, read_function
+from torchtitan_rl_ft.data.xml_calls import FUNCTION, read_function, read_glm
 
-CallForm = Literal["tagged", "xml", "bare", "mistral", "loose mistral"]
+CallForm = Literal["tagged", "xml", "bare", "mistral", "loose mistral"] | TokenForm
 """Qwen writes a call as JSON or XML between tags, Llama as a reply that starts with JSON, and
 Mistral after [TOOL_CALLS]. "loose mistral" adds two spellings that SGLang does not read."""
 
@@ -54,7 +56,7 @@ def parse_reply(
     so a call inside thinking and a thinking tag inside an argument are both just text. `schemas`
     has each tool's parameters."""
     content, thoughts, calls, at = "", [], [], 0
-    next_tag = re.compile("|".join(map(re.escape, [*thinking.tags, _OPENING.get(form, _CALLS)])))
+    next_tag = re.compile("|".join(map(re.escape, [*thinking.tags, *_openings(form)])))
     for _ in range(max_calls + _SPARE_TAGS):
         if form == "bare" and calls and (start := _BARE_NEXT.match(text, at)):
             call, at = _read_bare(text, start.end(), at + 1)
@@ -80,6 +82,9 @@ def parse_reply(
             content, calls, at = "", [], tag.end()
             start_tag = next(filter(text.startswith, thinking.start_tags), "")
             thoughts = [text[len(start_tag) : tag.start()]]
+        elif form in CALL_TOKENS:
+            call, at = _read_between_tokens(text, tag.start(), form, schemas or {})
+            calls.append(call)
         elif form == "bare":
             call, at = _read_bare(text, tag.end(), at + 1 if calls else tag.end())
             calls.append(call)
@@ -127,6 +132,12 @@ def tagged(call: Call) -> str:
     return f"{CALL}\n{json.dumps(call['function'], ensure_ascii=False)}\n{END_CALL}"
 
 
+def _openings(form: CallForm | None) -> list[str]:
+    if form in CALL_TOKENS:
+        return list(filter(None, [CALL_TOKENS[form].section[0], CALL_TOKENS[form].start]))
+    return [_OPENING.get(form, _CALLS)]
+
+
 def _read_tagged(text: str, start: int) -> tuple[Call, int]:
     """Like the other readers: the call that begins at `start`, and where it ends."""
     call, at = _read_json(text, start)
@@ -147,6 +158,48 @@ def _read_xml(text: str, start: int, schemas: Mapping[str, Any]) -> tuple[Call, 
     if not closing and (END_CALL in text or FUNCTION in text[:start]):
         call.setdefault("error", f"Expected {END_CALL} after </function>.")
     return call, start + len(body) + len(closing)
+
+
+def _read_between_tokens(
+    text: str, start: int, form: TokenForm, schemas: Mapping[str, Any]
+) -> tuple[Call, int]:
+    """The call includes the start or end of its section, if that is next to it."""
+    tokens = CALL_TOKENS[form]
+    first, last = tokens.section
+    malformed = f"Write a tool call as {tokens.example}."
+    at = _span(_SPACE, text, start + len(first))[1] if text.startswith(first, start) else start
+    if not text.startswith(tokens.start, at):
+        return _malformed(malformed), at
+    body, closing, _ = text[at + len(tokens.start) :].partition(tokens.end)
+    at += len(tokens.start + body + closing)
+    if last and text.startswith(last, following := _span(_SPACE, text, at)[1]):
+        at = following + len(last)
+    try:
+        call = _read_body(body, form, schemas) or _malformed(malformed)
+    except ValueError as e:
+        call = _malformed(str(e))
+    if not closing or text.find(first, 0, start + len(first)) < 0:
+        call.setdefault("error", malformed)
+    return call, at
+
+
+def _read_body(body: str, form: TokenForm, schemas: Mapping[str, Any]) -> Call | None:
+    """None if the body has another form. Raises ValueError."""
+    tokens = CALL_TOKENS[form]
+    if not tokens.json_body:
+        if form == "gemma":
+            function = read_gemma(body)
+        else:
+            function = read_glm(body, schemas, line_break=form == "glm 4.5")
+        return _checked(*function) if function else None
+    if body.count(tokens.mark) != 1 or not (parts := tokens.json_body.fullmatch(body)):
+        return None
+    own = {"id": parts["id"]} if form == "kimi" else {}
+    try:
+        arguments, end = _decode(parts["json"], 0)
+    except ValueError as e:
+        return _malformed(str(e), parts["name"]) | own
+    return None if parts["json"][end:].strip() else _checked(parts["name"], arguments) | own
 
 
 def _read_bare(text: str, start: int, expected: int) -> tuple[Call, int]:

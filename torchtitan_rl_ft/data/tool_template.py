@@ -10,6 +10,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
+from torchtitan_rl_ft.data.call_messages import TOOL_ROLES, Passing, shaped
+from torchtitan_rl_ft.data.call_tokens import CALL_TOKENS, CallTokens, TokenForm
 from torchtitan_rl_ft.data.chat_template import ChatTemplate
 from torchtitan_rl_ft.data.messages import Messages
 from torchtitan_rl_ft.data.rendering import SYSTEM_ROLES
@@ -24,7 +26,6 @@ from torchtitan_rl_ft.data.tool_calls import (
     tagged,
 )
 
-TOOL_ROLES = ("tool", "ipython")
 ROLES = (*SYSTEM_ROLES, "user", "assistant", *TOOL_ROLES)
 
 _SYSTEM, _QUESTION, _REPLY, _RESULT, _NAME = (f"m{secrets.token_hex(8)}" for _ in range(5))
@@ -39,7 +40,8 @@ _PROBE_TOOL = {
     "function": {"name": _NAME, "description": "x", "parameters": _PARAMETERS},
 }
 _NEW_TURN = {"add_generation_prompt": True, "continue_final_message": False}
-_HOW_TO_CALL = f'To call a tool, write:\n{CALL}\n{{"name": ..., "arguments": {{...}}}}\n{END_CALL}'
+_EXAMPLE = f'{CALL}\n{{"name": ..., "arguments": {{...}}}}\n{END_CALL}'
+_DROPS_TOOLS = "the model's chat template drops tools"
 _TAG = re.compile(r"<<?/?[\w|｜▁]+>>?|\[/?[A-Z_]+\]")
 
 
@@ -48,24 +50,39 @@ class ToolTemplate:
 
     Attributes:
         form: How the model writes a call.
-        defect: Why tools and calls are written as text. Empty if the template writes them.
+        tokens: The spelling of that form, if the family has tokens of its own for it.
+        defect: Why tools are written as text, and without `tokens` also calls. Empty if the
+            template writes them.
+        is_unreadable: The model has tokens for calls and its template lists tools, but no form
+            reads its calls.
         is_mistral: The template needs call ids, and refuses many orders of messages.
     """
 
     def __init__(
-        self, chat: ChatTemplate, arguments: dict[str, Any], tools: list[dict[str, Any]]
+        self,
+        chat: ChatTemplate,
+        arguments: dict[str, Any],
+        tools: list[dict[str, Any]],
+        token_forms: Sequence[TokenForm],
     ) -> None:
+        """`token_forms` are those for which the model has the tokens."""
         self._chat, self._arguments, self._tools = chat, arguments, tools
         self.is_mistral = False
+        self._shape = self._probe_tokens(token_forms)
+        self.tokens: CallTokens | None = CALL_TOKENS[self._shape[0]] if self._shape else None
         self.form, self.defect = self._probe()
+        self.is_unreadable = bool(token_forms and self.defect and self._lists_tools())
         self.is_mistral = self.form.endswith("mistral")
         if tools:
             self._arguments = arguments | {"tools": None if self.defect else tools}
         self._has_system = _SYSTEM in self._try([{"role": "system", "content": _SYSTEM}, _ASKED])
         self._later_roles = {role for role in ROLES if self._shows(role)}
+        if self.tokens and self.form != "gemma":  # the probe's result was a message of its own
+            self._later_roles.add("tool")
 
     def prompt(self, messages: Messages, *, new_turn: bool = False) -> str:
         """The reply continues a last assistant's message unless `new_turn`. Raises ValueError."""
+        new_turn = new_turn or bool(self.tokens and messages[-1]["role"] in TOOL_ROLES)
         arguments = self._arguments | (_NEW_TURN if new_turn else {})
         if not self.is_mistral:
             return self._prompt(messages, arguments)
@@ -82,7 +99,8 @@ class ToolTemplate:
         first, *rest = messages
         if self.defect and self._tools:
             schemas = "\n".join(json.dumps(tool, ensure_ascii=False) for tool in self._tools)
-            text = f"Tools:\n{schemas}\n\n{_HOW_TO_CALL}"
+            example = self.tokens.example if self.tokens else _EXAMPLE
+            text = f"Tools:\n{schemas}\n\nTo call a tool, write:\n{example}"
             if first["role"] not in SYSTEM_ROLES:
                 first, rest = {"role": "system", "content": ""}, messages
             first = first | {"content": _join("\n\n", first["content"], text)}
@@ -96,10 +114,20 @@ class ToolTemplate:
         if self.is_mistral:
             _, *observations = _with_ids([_CALLED | {"tool_calls": calls}, *observations])
             return self.closing() + self._one_by_one(observations)
+        if self.tokens and observations and observations[0]["role"] in TOOL_ROLES:
+            return self._after_calls(observations, calls, self.tokens)
         text = self._render([_ASKED, _REPLIED], observations, self._arguments | _NEW_TURN)
         if _REPLY not in text:
             raise ValueError("the model's chat template drops assistant messages")
         return text.rpartition(_REPLY)[2]
+
+    def _after_calls(self, results: Messages, calls: Sequence[Call], tokens: CallTokens) -> str:
+        """These templates need the calls to write their results."""
+        calls = calls or [new_call(results[0].get("name", ""), {})]
+        marked = [call | new_call(call["function"]["name"], {"x": _REPLY}) for call in calls]
+        called = _CALLED | {"tool_calls": marked}
+        text = self._render([_ASKED], [called, *results], self._arguments | _NEW_TURN)
+        return text.rpartition(_REPLY)[2].partition(tokens.last)[2]
 
     def closing(self) -> str:
         """The text that ends a reply."""
@@ -120,12 +148,36 @@ class ToolTemplate:
             text += self._try([*system, *chat], tools=None if self.defect else [_PROBE_TOOL])
         return set(_TAG.findall(text))
 
+    def _probe_tokens(self, forms: Sequence[TokenForm]) -> tuple[TokenForm, Passing] | None:
+        """The form that the template writes, and how it takes calls."""
+        passings: tuple[Passing, ...] = ("objects", "json", "content")
+        in_use = self._chat.variables(self._arguments)
+        for passing, form in itertools.product(passings, forms if in_use else ()):
+            if passing != "content":
+                probe = shaped([_ASKED, _CALLED, _ANSWERED], form, passing)
+            elif form == "deepseek v3":  # its first template drops calls unless the content is None
+                probe = shaped([_ASKED, _CALLED | {"content": None}, _ANSWERED], form, "json")
+            else:
+                continue
+            called = self._try(probe, tools=[_PROBE_TOOL])
+            is_closed = (
+                passing == "content" or CALL_TOKENS[form].last in called.split(_QUESTION)[-1]
+            )
+            if is_closed and _RESULT in called and _form_of(called, "", form):
+                return form, passing
+        return None
+
+    def _lists_tools(self) -> bool:
+        return _NAME in self._try([_ASKED], tools=[_PROBE_TOOL])
+
     def _probe(self) -> tuple[CallForm, str]:
+        if self._shape:
+            return self._shape[0], "" if self._lists_tools() else _DROPS_TOOLS
         if not self._chat.variables(self._arguments):
             return "tagged", "no chat template is in use"
         asked = self._try([_ASKED], tools=[_PROBE_TOOL])
         if _NAME not in asked:
-            return "tagged", "the model's chat template drops tools"
+            return "tagged", _DROPS_TOOLS
         called = self._try(_with_ids([_ASKED, _CALLED, _ANSWERED]), tools=[_PROBE_TOOL])
         if _RESULT in called and (form := _form_of(called, asked, "mistral", "loose mistral")):
             return form, ""
@@ -161,8 +213,9 @@ class ToolTemplate:
 
     def _adapt(self, messages: Messages) -> Messages:
         adapted = []
-        for message in map(dict, messages):
-            if self.defect and (calls := message.pop("tool_calls", None)):
+        as_text = self.defect and not self.tokens
+        for message in shaped(messages, *self._shape) if self._shape else map(dict, messages):
+            if as_text and (calls := message.pop("tool_calls", None)):
                 message["content"] = _join("\n", message["content"], *map(tagged, calls))
             if message["role"] not in ("assistant", *self._later_roles):
                 if message["role"] in TOOL_ROLES:

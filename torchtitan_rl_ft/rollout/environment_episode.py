@@ -102,7 +102,7 @@ class EnvironmentEpisode(Episode):
         transcript = "\n".join(text(each.output_ids) for each in (row, *later))
         for each in later:
             row.output_ids += each.output_ids
-        last = state.text(state.turns[-1], opening_tag=False) if state.turns else ""
+        last = state.last_text(self._prompt.text)
         messages = state.messages(trailing=False)
         return Response(last, row.output_ids, str(row.finish_reason), messages, transcript)
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import msgspec
@@ -107,6 +108,9 @@ class Turn:
     prompt_tokens: int
     """The length of its row before the reply."""
 
+    after: Sequence[int] | None
+    """The tokens of the observation before the reply. None for the first reply of a row."""
+
     observation: Observation | None = None
     """The result of the reply's step. It may belong to another row."""
 
@@ -176,14 +180,16 @@ class EpisodeState:
                 self._tool_s = record.took_s
             case Reply(sample):
                 row, cut = self.row, sample.finish_reason == "length"
+                after = next((p.ids for p in row.parts[-1:] if isinstance(p, Observation)), None)
                 message = row.dialogue.parse(
                     sample.output_ids,
                     truncated=cut,
-                    first=not row.parts,
+                    after=after,
                     stop=self.ask.stop,
                     tool_choice=self.ask.tool_choice,
                 )
-                self.turns.append(Turn(sample, message, self.ask, len(row.prompt_ids) + row.used))
+                before = len(row.prompt_ids) + row.used
+                self.turns.append(Turn(sample, message, self.ask, before, after))
                 row.parts.append(self.turns[-1])
                 row.used += len(sample.output_ids)
             case Observation():
@@ -283,9 +289,16 @@ class EpisodeState:
 
     def text(self, turn: Turn, *, opening_tag: bool) -> str:
         """See `Dialogue.text`."""
-        row = self.rows[turn.ask.row]
-        ids, first = turn.reply.output_ids, row.parts[0] is turn
-        return row.dialogue.text(ids, first=first, stop=turn.ask.stop, opening_tag=opening_tag)
+        dialogue, ids = self.rows[turn.ask.row].dialogue, turn.reply.output_ids
+        return dialogue.text(ids, after=turn.after, stop=turn.ask.stop, opening_tag=opening_tag)
+
+    def last_text(self, prompt: str) -> str:
+        """The last reply as rewards get it, together with `prompt`. Empty if there is none."""
+        if not self.turns:
+            return ""
+        turn = self.turns[-1]
+        tag = self.rows[turn.ask.row].dialogue.tag_between(prompt, turn.after)
+        return tag + self.text(turn, opening_tag=False)
 
     def messages(self, *, trailing: bool) -> list[Message]:
         """What followed the first prompt, in all rows, in the order of time. `trailing`: also an

@@ -21,8 +21,9 @@ def observe(state: EpisodeState, number: int, step: Step) -> Observation:
         messages = [_shortened(message, state) for message in step.messages]
         ids = state.open_dialogue(messages, ask.tools).prompt_ids
     elif step.messages or not step.done:
-        reply = [turn.reply for turn in turns if turn.ask.row == ask.row][-1]
-        messages, ids = state.rows[ask.row].dialogue.observe(reply.output_ids, step.messages)
+        turn = [turn for turn in turns if turn.ask.row == ask.row][-1]
+        dialogue = state.rows[ask.row].dialogue
+        messages, ids = dialogue.observe(turn.reply.output_ids, step.messages, turn.after)
     return Observation(messages, ids, step.reward, step.done, 0.0, step.ask, step.digest)
 
 
