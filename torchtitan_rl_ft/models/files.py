@@ -139,6 +139,13 @@ def check_no_adapter(folder: Path) -> None:
 def check_tokenizer(folder: Path) -> None:
     """Raises ModelConfigError, OSError."""
     if not (folder / "tokenizer.json").exists():
+        settings = optional_json(folder / "tokenizer_config.json")
+        if settings.get("tokenizer_class") == "TikTokenTokenizer":
+            raise ModelConfigError(
+                f"{folder} has no tokenizer.json, and its tokenizer needs the model's own code, "
+                "which is not run: download the whole model to a folder, and run the project's "
+                "examples/convert_tiktoken.py on that folder (docs/reference/models.md)"
+            )
         raise ModelConfigError(
             f"{folder} has no tokenizer.json: load the tokenizer with transformers and call "
             "save_pretrained"
