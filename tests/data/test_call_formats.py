@@ -154,8 +154,11 @@ def test_gemma_sees_a_result_that_follows_no_call(folders):
     ],
 )
 def test_a_reply_after_results_thinks_only_if_they_open_a_thought(folders, name, reply, answer):
-    model = Model(folders[name])
-    dialogue, called = model.open(), model.codec.encode(TURNS[name][0])
+    assert_second_answer(Model(folders[name]), TURNS[name][0], reply, answer)
+
+
+def assert_second_answer(model, first_reply, reply, answer):
+    dialogue, called = model.open(), model.codec.encode(first_reply)
     state = EpisodeState(Sections(), model.chat, PROMPT, held_out=False)
     state.apply(EpisodeStart("e", [ASKED], TOOLS, dialogue.prompt_ids, 0.0))
     state.apply(Reply(sampled(called)))
@@ -183,6 +186,7 @@ def test_a_distilled_model_keeps_the_fallback(tmp_path):
     reply = model.codec.encode(f"</think>{call_text('g')}")
     assert model.open().parse(reply)["tool_calls"] == CALLS[1:]
     assert "<tool_call> tags" in model.warnings[0]
+    assert_second_answer(model, f"</think>{call_text('g')}<｜end▁of▁sentence｜>", "42", "42")
 
 
 def test_an_unreadable_format_is_refused_only_with_tools(tmp_path):

@@ -181,12 +181,14 @@ def test_the_prompt_can_open_the_thinking(tmp_path):
     model = Model(save_tool_model(tmp_path, THINKING))
     reply = reply_ids(model.codec, call_text("f"))
     thought = say("assistant", "", reasoning_content=call_text("f"))
-    assert model.open().parse(reply) == model.open().parse(reply, after=[]) == thought
+    _, after = model.open().observe(reply, [{"role": "user", "content": "Go on."}])
+    assert model.open().parse(reply) == model.open().parse(reply, after=after) == thought
 
     model = Model(tmp_path, data={"chat_template_kwargs": {"enable_thinking": False}})
     prefilled = model.open(prompt=Prompt("", raw=[say("user", "Hi"), say("assistant", "<think>")]))
     assert prefilled.parse(reply) == thought
-    assert prefilled.parse(reply, after=[])["tool_calls"]
+    _, after = prefilled.observe(reply, [{"role": "user", "content": "Go on."}])
+    assert prefilled.parse(reply, after=after)["tool_calls"]
 
 
 @pytest.mark.parametrize(

@@ -226,7 +226,8 @@ class Dialogue:
         """Rewards read a reply as if it continued `prompt`. The tag that must then precede it, if
         only one of the two leaves a thought open."""
         assumed, real = self._thinking.after_prompt(prompt).opened, self._thinking_at(after).opened
-        if assumed == real or not self._style.template.tokens:
+        # In other formats, rewards may rely on getting a reply without the start tag.
+        if assumed == real or (real and not self._style.template.tokens):
             return ""
         return real or END_TAGS[assumed]
 
@@ -269,10 +270,12 @@ class Dialogue:
     def _thinking_at(self, after: Sequence[int] | None) -> Thinking:
         """At the start of a reply. After a tool's result, DeepSeek's templates do not open the
         thought that they open after a question, and Gemma 4's do the opposite."""
-        if after is None and self._start is not None:
+        if after is not None:
+            return opens_thinking(self._codec.tokenizer, after)
+        if self._start is not None:
             return self._thinking.after(self._start)
         if self._style.template.tokens:
-            return opens_thinking(self._codec.tokenizer, self._ids if after is None else after)
+            return opens_thinking(self._codec.tokenizer, self._ids)
         return self._thinking.after(self._style.opening)
 
     def _already_sampled(self, reply_ids: Sequence[int], ids: list[int]) -> int:
