@@ -432,7 +432,7 @@ def test_a_prompt_that_would_lose_its_images_is_refused():
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("family", ["qwen3_5", "qwen2_5_vl", "idefics3"])
+@pytest.mark.parametrize("family", ["qwen3_5", "qwen3_5_moe", "qwen3_vl", "qwen2_5_vl", "idefics3"])
 def test_the_text_is_the_processors(family):
     from transformers import AutoProcessor
     from vision_models import make_vision_model
@@ -456,8 +456,9 @@ def test_a_template_that_takes_only_parts():
 
 
 @pytest.mark.parametrize("name", ["a.jsonl", "a.parquet"])
-def test_a_text_model_needs_the_column_ignored(name):
-    write_model(Path("model"), "llama")
+@pytest.mark.parametrize("family", ["llama", "gemma4"])
+def test_a_text_model_needs_the_column_ignored(name, family):
+    write_model(Path("model"), family)
     path = stored(asked(SLOT, Q) | {"image": b64(NOISE)}, name=name)
     with pytest.raises(ConfigError, match=r'SmolVLM.*data.ignore_columns = \["image"\]'):
         opened(path)

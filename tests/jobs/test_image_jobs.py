@@ -4,9 +4,12 @@ import json
 import shutil
 
 import pytest
+from image_batches import WIDE
 from image_job import ImageJob, assert_saw_the_same_images, write_job
 from job_run import COMMAND
 from kept_responses import trained_responses
+from vision_models import FAMILIES, Reference
+from wrapped_models import released_class
 
 from torchtitan_rl_ft.chaos import faults
 from torchtitan_rl_ft.events.log import Kind
@@ -17,7 +20,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
 
 @pytest.mark.parametrize(
-    "family", [pytest.param("idefics3", marks=pytest.mark.ci), "qwen3_5", "qwen2_5_vl"]
+    "family", [pytest.param(f, marks=[pytest.mark.ci] * (f == "idefics3")) for f in FAMILIES]
 )
 def test_kills_change_no_bit_of_the_weights(tmp_path, family):
     config = write_job(tmp_path, family, masks=True)
@@ -40,6 +43,12 @@ def test_kills_change_no_bit_of_the_weights(tmp_path, family):
     assert {row["rewards/arrived/mean"] for row in job.metrics()} == {1}
     assert job.err().count("train.jsonl: only rewards get the images in 'mask'") == 1
     assert_limits_images(job.folder.export)
+    released_class(job.folder.export)
+    initial, trained = (
+        Reference(folder).logprobs([WIDE, "What is this?"], [40, 41, 2])
+        for folder in (tmp_path / "model", job.folder.export)
+    )
+    assert (trained - initial).abs().max() > 1e-3
 
 
 def assert_limits_images(export):

@@ -36,7 +36,7 @@ def test_the_grid_is_that_of_smart_resize_wherever_that_keeps_the_limits(unit, l
                 assert (image.rows * unit, image.columns * unit) == (h, w)
 
 
-@pytest.mark.parametrize("family", ["qwen2_5_vl", "idefics3"])
+@pytest.mark.parametrize("family", ["qwen3_vl", "qwen2_5_vl", "idefics3"])
 def test_the_pixels_are_those_of_the_processor(tmp_path, family):
     folder = make_vision_model(tmp_path / "model", family)
     vision, processor, reference = (
@@ -52,7 +52,7 @@ def test_the_pixels_are_those_of_the_processor(tmp_path, family):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("family", ["qwen3_5", "qwen2_5_vl"])
+@pytest.mark.parametrize("family", [family for family in FAMILIES if family != "idefics3"])
 def test_positions_are_those_of_get_rope_index(tmp_path, family):
     parts = ("a", WIDE, TALL, "b", WIDE)
     case = ImageBatch(make_vision_model(tmp_path / "model", family), [parts])
@@ -72,6 +72,25 @@ def test_qwen2_5_vl_as_transformers_4_nests_it(tied):
     theirs = AutoConfig.for_model(**json.loads(json.dumps(nested)))
     assert model.tied_embeddings == theirs.tie_word_embeddings == tied
     assert model.max_positions == architecture_of(flat).max_positions == 1024
+
+
+@pytest.mark.parametrize(
+    ("family", "layers", "hint"),
+    [
+        ("qwen3_vl", [1, 0], "only ascending"),
+        ("qwen3_vl", [1, 1], "only ascending"),
+        ("qwen3_vl", [0, 3], "depth, 3"),
+        ("qwen3_vl", 1, "only a list"),
+        ("qwen3_5", [0], r"set it to \[\]"),
+        ("qwen3_5_moe", None, r"set it to \[\]"),
+    ],
+)
+def test_deepstack_layers_on_which_the_libraries_differ_are_refused(tmp_path, family, layers, hint):
+    tower = {"depth": 3} | ({} if layers is None else {"deepstack_visual_indexes": layers})
+    config = {"model_type": family, "vision_config": tower}
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    with pytest.raises(ModelConfigError, match=f"vision_config.deepstack_visual_indexes .*{hint}"):
+        vision_of(tmp_path)
 
 
 @pytest.mark.parametrize("target", ["qkv", "visual.blocks.0.mlp.up_proj", "linear_fc1", "merger"])

@@ -38,6 +38,16 @@ def test_the_count_is_that_of_transformers(tmp_path, family):
         (folder / "config.json").write_text(json.dumps(config | {"vision_config": {}}))
 
 
+def test_deepstack_widens_the_features(tmp_path):
+    job = resolve([f"--model.hf_assets_path={make_vision_model(tmp_path / 'tiny', 'qwen3_vl')}"])
+    deep = replace(policy_size(job), image_bytes=1)
+    flat = replace(deep, tower=replace(deep.tower, deepstack_dim=0))
+    wide, narrow = (
+        trainer_rank(job, x, on_gpu=True).device["image features"] for x in (deep, flat)
+    )
+    assert wide == 3 * narrow  # the embedding and two layers
+
+
 @pytest.fixture(scope="module")
 def model(tmp_path_factory):
     """Qwen2.5-VL-3B before its weights are downloaded."""

@@ -13,7 +13,7 @@ from PIL import Image
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from wrapped_models import CONFIGS, make_wrapped
 
-FAMILIES = ("qwen3_5", "qwen2_5_vl", "idefics3")
+FAMILIES = ("qwen3_5", "qwen3_5_moe", "qwen3_vl", "qwen2_5_vl", "idefics3")
 UNIT = 8
 VOCABULARY = 272
 QWEN_TOKENS = [
@@ -25,7 +25,7 @@ SMOL_TOKENS = [
     *("<fake_token_around_image>", "<global-img>", "<image>", "<|im_end|>"),
 ]
 IMAGE_TOKEN = 5
-"""In all three. Token 2 ends a response, and each byte has a token."""
+"""In all families. Token 2 ends a response, and each byte has a token."""
 
 PARTS = (
     "{% if m.content is string %}{{ m.content }}{% else %}{% for part in m.content %}"
@@ -71,13 +71,14 @@ def make_vision_model(folder, family, **changes):
         },
         "generation_config.json": {"eos_token_id": 2, "pad_token_id": 0},
     }
-    if family == "qwen3_5":
+    if family.startswith("qwen3_5"):
         (folder / "chat_template.jinja").write_text(template)
+    else:
+        files["chat_template.json"] = {"chat_template": template}
+    if family.startswith("qwen3"):
         size = {"size": {"shortest_edge": 16 * 16, "longest_edge": 64 * 64}}
         name = "preprocessor_config.json"
         files[name] = json.loads((folder / name).read_text()) | size
-    else:
-        files["chat_template.json"] = {"chat_template": template}
     for name, content in files.items():
         (folder / name).write_text(json.dumps(content))
     return folder
@@ -98,7 +99,7 @@ class Reference:
 
     def __init__(self, folder, max_pixels=None):
         self.model = transformers.AutoModelForImageTextToText.from_pretrained(
-            folder, dtype=torch.float32, attn_implementation="eager"
+            folder, dtype=torch.float32, attn_implementation="eager", experts_implementation="eager"
         )
         self.processor = transformers.AutoProcessor.from_pretrained(folder)
         config, images = self.model.config, self.processor.image_processor

@@ -58,6 +58,9 @@ def test_log_probs_and_gradients_equal_transformers(tmp_path, family, changes, m
     assert_same_gradients(gradients(model, row), case.gradients())
     without_mrope = gap(model, dataclasses.replace(row, rope_3S=None), expected)
     assert (without_mrope > 1e-2) == (family != "idefics3")
+    if family == "qwen3_vl":
+        without_deepstack = row.features_BSD[..., : model.config.dim]
+        assert gap(model, dataclasses.replace(row, features_BSD=without_deepstack), expected) > 1e-2
 
 
 @pytest.mark.parametrize("other", [("a" * 7 + "b" * 14, 2, 3), ("a" * 21, 3, 2), ("a" * 21, 2, 2)])

@@ -21,6 +21,7 @@ from torchtitan_rl_ft.job.model_identity import record_model
 from torchtitan_rl_ft.trainer import frozen_tower
 from torchtitan_rl_ft.trainer.errors import PassTooLarge
 from torchtitan_rl_ft.trainer.image_encoder import ImageEncoder
+from torchtitan_rl_ft.trainer.losses.packing import Branch, pack
 from torchtitan_rl_ft.trainer.losses.rows import REFERENCE_LOGPROB
 from torchtitan_rl_ft.weights.carried import carried_tensors
 
@@ -78,26 +79,47 @@ def test_lora_in_bfloat16(run, family):
 
 
 @pytest.mark.parametrize(
-    ("family", "mode"), [("qwen3_5", "full"), ("qwen2_5_vl", "selective"), ("idefics3", "none")]
+    ("family", "mode"),
+    [
+        ("qwen3_5", "full"),
+        ("qwen3_5_moe", "full"),
+        ("qwen3_vl", "selective"),
+        ("qwen3_vl", "none"),
+        ("qwen2_5_vl", "selective"),
+        ("idefics3", "none"),
+    ],
 )
 def test_the_warm_up_compiles_all_that_images_need(run, family, mode):
     keys = {"compile__enable": True, "compile__backend": "aot_eager"}
+    if rounded := family == "qwen3_5_moe":  # torch compiles experts only in bfloat16
+        keys |= {"training__mixed_precision_param": "bfloat16", "recovery__logprob_tolerance": 0.05}
     run.use(family, activation_checkpoint__mode=mode, **keys)
+    text = pack(run.case.batch, [Branch(8, 0)], run.case.row.input_BS.shape[1])
+    assert not text.images
 
     def main(_):
         trainer = run.serve().build()
         trainer.load_initial()
         with torch.compiler.set_stance("fail_on_recompile"):
             trainer.forward_backward(run.case.row)
-        found = [p.grad for p in trainer.model_parts[0].parameters()]
-        assert_same_gradients(found, run.case.gradients())
+            found = [p.grad.clone() for p in trainer.model_parts[0].parameters()]
+            for row in (text, run.case.row, text):
+                trainer.forward_backward(row)
+        if rounded:  # a tensor of a few values may be further off than the whole
+            ours = torch.cat([gradient.full_tensor().flatten() for gradient in found])
+            theirs = torch.cat([gradient.flatten() for gradient in run.case.gradients()])
+            assert_same_gradients([ours], [theirs], 0.1)
+        else:
+            assert_same_gradients(found, run.case.gradients())
 
     assert in_forks(main) == [0]
 
 
-@pytest.mark.parametrize("family", ["qwen2_5_vl", "idefics3"])
+@pytest.mark.parametrize("family", ["qwen3_5_moe", "qwen3_vl", "qwen2_5_vl", "idefics3"])
 def test_one_of_two_ranks_has_no_images_or_loses_them(run, family):
-    run.use(family, PROMPTS[::4], fault_tolerance__ranks_per_group=2, checkpoint__enable=True)
+    keys = {"parallelism__expert_parallel_degree": 2} if family == "qwen3_5_moe" else {}
+    keys |= {"fault_tolerance__ranks_per_group": 2, "checkpoint__enable": True}
+    run.use(family, PROMPTS[::4], **keys)
     expected = run.case.gradients()
 
     def main(rank):

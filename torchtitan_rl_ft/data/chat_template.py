@@ -26,11 +26,11 @@ from torchtitan_rl_ft.data import run_date
 from torchtitan_rl_ft.images.marks import marks_in, split
 from torchtitan_rl_ft.models.hf_config import optional_json
 from torchtitan_rl_ft.models.tokenizer import named_tokens
+from torchtitan_rl_ft.models.vision import SEEING
 from torchtitan_rl_ft.storage.listing import glob
 
 _CUT = "<<response continues here>>"
 _TYPED = "<<typed placeholder>>"
-_WITH_PROCESSOR = ("idefics3", "qwen2_5_vl", "qwen3_vl", "qwen3_vl_moe")
 
 
 class ChatTemplate:
@@ -60,7 +60,8 @@ class ChatTemplate:
         text starts with the BOS token that it adds, if any. Raises ValueError."""
         template = optional_json(model_path / "tokenizer_config.json").get("chat_template")
         family = optional_json(model_path / "config.json").get("model_type")
-        if family in _WITH_PROCESSOR:  # only the processor's template may know images
+        # Only the processor's template may know images. Qwen3.5 has one template for both.
+        if str(family) in SEEING and not str(family).startswith("qwen3_5"):
             template = optional_json(model_path / "chat_template.json").get(
                 "chat_template", template
             )

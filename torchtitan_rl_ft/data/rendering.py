@@ -20,7 +20,7 @@ from torchtitan_rl_ft.data.prompt_template import possible_columns
 from torchtitan_rl_ft.data.rendered_chats import RenderedChats
 from torchtitan_rl_ft.data.template_arguments import ARGUMENT_COLUMNS, KWARGS, row_arguments
 from torchtitan_rl_ft.images.marks import MARK, Mark, digest_of
-from torchtitan_rl_ft.models.vision import SEEING, vision_of
+from torchtitan_rl_ft.models.vision import SEEING_NAMES, vision_of
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
 from torchtitan_rl_ft.plugins.typed_json import plain
 
@@ -58,7 +58,7 @@ class Renderer:
             ignore = f"set data.ignore_columns = {json.dumps(columns, ensure_ascii=False)}"
             raise ModelCannotSee(
                 f"{data.name} has images, which this model cannot see; use a vision model "
-                f"({', '.join(SEEING.values())}), or to train without them, "
+                f"({SEEING_NAMES}), or to train without them, "
                 + (ignore if found else "remove the image parts of the messages")
             )
         self.chat.placeholder = vision.placeholder

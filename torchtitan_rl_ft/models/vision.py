@@ -3,18 +3,51 @@
 from __future__ import annotations
 
 import contextlib
+import enum
 import json
 import math
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from torchtitan_rl_ft.images.marks import Mark
 from torchtitan_rl_ft.images.tokens import MIN_TOKENS, ImageTokens
-from torchtitan_rl_ft.models.hf_config import ModelConfigError, integer, read_hf_config
+from torchtitan_rl_ft.models.hf_config import (
+    HFConfig,
+    ModelConfigError,
+    integer,
+    read_hf_config,
+    unsupported,
+)
 
-SEEING = {"qwen3_5": "Qwen3.5", "qwen2_5_vl": "Qwen2.5-VL", "idefics3": "SmolVLM"}
-"""The families that take images, by `model_type`."""
+DEEPSTACK = "deepstack_visual_indexes"
+_DEFAULT_DEEPSTACK = [8, 16, 24]
+
+
+class Tower(enum.Enum):
+    SIGLIP = enum.auto()
+    QWEN2_5 = enum.auto()
+    QWEN3 = enum.auto()
+    QWEN3_DEEPSTACK = enum.auto()
+    """Some inner layers also give features, which the decoder adds after its first layers."""
+
+
+class SeeingFamily(NamedTuple):
+    name: str
+    tower: Tower
+
+
+SEEING = {
+    "qwen3_5": SeeingFamily("Qwen3.5", Tower.QWEN3),
+    "qwen3_5_moe": SeeingFamily("Qwen3.5-MoE", Tower.QWEN3),
+    "qwen3_vl": SeeingFamily("Qwen3-VL", Tower.QWEN3_DEEPSTACK),
+    "qwen2_5_vl": SeeingFamily("Qwen2.5-VL", Tower.QWEN2_5),
+    "idefics3": SeeingFamily("SmolVLM", Tower.SIGLIP),
+}
+"""The families that take images, by `model_type`. With one of these towers, a further family needs
+only an entry here, and its name in `FAMILIES` of tests/support/vision_models.py."""
+
+SEEING_NAMES = ", ".join(family.name for family in SEEING.values())
 
 
 @dataclass(frozen=True)
@@ -67,13 +100,42 @@ class Vision:
         return ImageTokens(mark.digest, *grid)
 
 
+def tower_kind(config: HFConfig) -> Tower | None:
+    """None if the model cannot take images here."""
+    family = SEEING.get(str(config.get("model_type")))
+    return family.tower if family else None
+
+
+def deepstack_layers(config: HFConfig) -> list[int]:
+    """The tower's inner layers that give features in transformers. Raises ModelConfigError."""
+    if tower_kind(config) is not Tower.QWEN3_DEEPSTACK:
+        return []
+    layers = (config.get("vision_config") or {}).get(DEEPSTACK, _DEFAULT_DEEPSTACK)
+    if not isinstance(layers, list) or any(type(layer) is not int for layer in layers):
+        raise unsupported(f"vision_config.{DEEPSTACK}", layers, "only a list of integers")
+    return layers
+
+
+def _check_deepstack(config: HFConfig) -> None:
+    """SGLang gives deepstack to every Qwen3 tower, and uses its mergers in the layers' order."""
+    vision, layers = config.get("vision_config") or {}, deepstack_layers(config)
+    field, depth = f"vision_config.{DEEPSTACK}", integer(vision, "depth", 27)
+    if vision.get(DEEPSTACK, _DEFAULT_DEEPSTACK) != layers:
+        hint = "with images, SGLang would differ from transformers: set it to []"
+        raise unsupported(field, vision.get(DEEPSTACK), hint)
+    if layers != [layer for layer in range(depth) if layer in layers]:
+        raise unsupported(field, layers, f"only ascending layers below the tower's depth, {depth}")
+
+
 def vision_of(folder: Path) -> Vision | None:
     """None if the model cannot take images here. Raises ModelConfigError."""
     config = read_hf_config(folder)
-    if config.get("model_type") not in SEEING:
+    if (kind := tower_kind(config)) is None:
         return None
+    if kind in (Tower.QWEN3, Tower.QWEN3_DEEPSTACK):
+        _check_deepstack(config)
     settings = image_settings(folder)
-    if config["model_type"] == "idefics3":
+    if kind is Tower.SIGLIP:
         patch = integer(config.get("vision_config") or {}, "patch_size", 32)
         tile = integer(settings.get("max_image_size") or {}, "longest_edge", 364) ** 2
         unit, around = patch * integer(config, "scale_factor", 2), "<fake_token_around_image>"
@@ -91,7 +153,7 @@ def vision_of(folder: Path) -> Vision | None:
 def is_text_model(folder: Path) -> bool:
     """False also for a model that is not there."""
     with contextlib.suppress(ModelConfigError):
-        return read_hf_config(folder).get("model_type") not in SEEING
+        return tower_kind(read_hf_config(folder)) is None
     return False
 
 

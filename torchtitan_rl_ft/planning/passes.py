@@ -136,7 +136,8 @@ class Passes:
         model, keys = self._model, self._job.sections
         if not (model.tower and (tokens := image_tokens(self._job, model))):
             return {}, {}
-        towers, token = 1 + bool(keys.rl.kl_coef and keys.rl.kl_reference), self._size * model.dim
+        towers = 1 + bool(keys.rl.kl_coef and keys.rl.kl_reference)
+        token = self._size * (model.dim + model.tower.deepstack_dim)
         cache = min(FEATURE_CACHE, keys.rl.groups_per_step * keys.rollout.max_prompt_tokens * token)
         held = {
             "vision tower": towers * self._size * model.tower.parameters,

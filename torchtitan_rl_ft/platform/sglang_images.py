@@ -29,9 +29,8 @@ else:  # run by path, by an interpreter that may lack this package
 
 FILE_PREFIX = "data:image/x-rl-ft;base64,"
 SMOLVLM = "Idefics3ForConditionalGeneration"
-ARCHITECTURES = SMOLVLM, "Qwen2_5_VLForConditionalGeneration", "Qwen3_5ForConditionalGeneration"
 TOWER = "visual."
-"""Starts the names of the tower's parameters in each of them."""
+"""Starts the names of the tower's parameters in every family that takes images."""
 
 _loading = threading.Lock()
 
@@ -49,12 +48,16 @@ def add_images() -> None:
 def _read_model(process: Any, read: Any, adapt: Any) -> None:
     read(process)
     config = process.model_config
-    if (architecture := config.hf_config.architectures[0]) not in ARCHITECTURES:
+    if not hasattr(config.hf_config, "vision_config"):
         return
     if not __package__:  # the few modules that follow need only SGLang's own dependencies
         package = sys.modules["torchtitan_rl_ft"] = types.ModuleType("torchtitan_rl_ft")
         package.__path__ = [str(Path(__file__).parents[1])]
-    if architecture == SMOLVLM and config.model_impl != "transformers":
+    from torchtitan_rl_ft.models.vision import SEEING
+
+    if config.hf_config.model_type not in SEEING:
+        return
+    if config.hf_config.architectures[0] == SMOLVLM and config.model_impl != "transformers":
         from torchtitan_rl_ft.platform import sglang_smolvlm
 
         sglang_smolvlm.register(config)

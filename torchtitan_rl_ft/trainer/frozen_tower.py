@@ -1,7 +1,7 @@
 """Computes the features of a row's images. Each rank has a whole vision tower, outside the trained
 model, so it needs no collective, and no heal or checkpoint carries it.
 
-Dimension key: B = 1 row, S positions, T tokens of an image, D width.
+Dimension key: B = 1 row, S positions, T tokens of an image, D width of the features.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from typing_extensions import override
 from torchtitan_rl_ft.images.tokens import ImageTokens
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.tower import image_processor, tower_inputs
-from torchtitan_rl_ft.models.vision import SEEING, vision_of
+from torchtitan_rl_ft.models.vision import SEEING_NAMES, vision_of
 from torchtitan_rl_ft.models.wrapper import buffer_values
 from torchtitan_rl_ft.platform.copies import to_device
 from torchtitan_rl_ft.trainer.process import heartbeat
@@ -27,8 +27,7 @@ class ImageEncoder(torch.nn.Module):
         """Draws no random numbers. Raises ModelConfigError, OSError."""
         super().__init__()
         if (vision := vision_of(folder)) is None:
-            families = ", ".join(SEEING.values())
-            raise ModelConfigError(f"{folder} cannot take the batch's images: use {families}")
+            raise ModelConfigError(f"{folder} cannot take the batch's images: use {SEEING_NAMES}")
         self.vision, self._device, self._dtype = vision, device, dtype
         self._processor = image_processor(folder)
         config = AutoConfig.from_pretrained(folder, trust_remote_code=False)
@@ -59,13 +58,14 @@ class ImageEncoder(torch.nn.Module):
     @torch.no_grad()
     @override
     def forward(self, data: bytes, image: ImageTokens) -> torch.Tensor:
-        """The features [tokens, width] of an image file."""
+        """The features [tokens, width] of an image file: embeddings, then any from deepstack."""
         inputs = tower_inputs(self._processor, data, image.rows, image.columns, self.vision.unit)
         model, pixels = self.model, to_device(inputs["pixel_values"].to(self._dtype), self._device)
         if self.vision.square:
             return model.connector(model.vision_model(pixels[0]).last_hidden_state)[0]
         grid = inputs["image_grid_thw"]
-        return model.visual(pixels, grid, **self._qwen_indices(grid)).pooler_output
+        output = model.visual(pixels, grid, **self._qwen_indices(grid))
+        return torch.cat([output.pooler_output, *output.get("deepstack_features", ())], dim=-1)
 
     def _qwen_indices(self, grid: torch.Tensor) -> dict[str, torch.Tensor]:
         """From a grid on a GPU, the tower would compute these with a wait in every layer."""
