@@ -12,6 +12,7 @@ import torch
 from torchtitan.config import TORCH_DTYPE_MAP
 from torchtitan.distributed.compile import apply_compile
 from torchtitan.distributed.fsdp import apply_fsdp_to_decoder
+from torchtitan.distributed.spmd_types import spmd
 from torchtitan.protocols import BaseModel
 from torchtitan.protocols.state_dict_adapter import StateDictAdapter
 from typing_extensions import override
@@ -222,7 +223,11 @@ def parallelize_wrapped(
 ) -> Any:
     """Expert parallelism, activation checkpointing, torch.compile, and FSDP or HSDP."""
     if parallel_dims.ep_enabled:
-        spread_experts(model, parallel_dims)
+        spread_experts(model, parallel_dims.get_mesh("ep"))
+        if (sparse := parallel_dims.spmd_sparse_mesh()) is not None:
+            # Experts enter this mesh. The first time fills a cache, which cannot be compiled.
+            with spmd.set_current_mesh(sparse):
+                pass
     if ac_config is not None:
         ac_config.build(dump_folder=dump_folder).apply(model.model)
     if compile_config.enable and "model" in compile_config.components:

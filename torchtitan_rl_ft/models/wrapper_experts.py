@@ -15,10 +15,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import torch
+from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 from torch.overrides import TorchFunctionMode
-from torchtitan.distributed import ParallelDims
-from torchtitan.distributed.spmd_types import spmd
 from typing_extensions import override
 
 from torchtitan_rl_ft.models.architecture import FUSED_PARTS, Experts
@@ -32,7 +31,7 @@ class DispatchedExperts:
     down_proj: torch.Tensor
     num_experts: int
     _apply_gate: Any
-    dispatcher: RepeatableDispatcher
+    dispatcher: Any
     balanced: torch.Tensor | None = None
 
     def forward(
@@ -88,13 +87,8 @@ def dispatch_experts(layer: Any, experts: Experts) -> None:
         layer.moe = SimpleNamespace(routed_experts=SimpleNamespace(inner_experts=module))
 
 
-def spread_experts(model: torch.nn.Module, parallel_dims: ParallelDims) -> None:
-    """Give each expert-parallel rank an equal part of each layer's experts."""
-    mesh = parallel_dims.get_mesh("ep")
-    if (sparse := parallel_dims.spmd_sparse_mesh()) is not None:
-        # The dispatcher enters this mesh. The first time fills a cache, which cannot be compiled.
-        with spmd.set_current_mesh(sparse):
-            pass
+def spread_experts(model: torch.nn.Module, mesh: DeviceMesh) -> None:
+    """Give each rank of the expert-parallel `mesh` an equal part of each layer's experts."""
     for module in model.modules():
         if isinstance(module, DispatchedExperts):
             module.dispatcher.wire_meshes(ep_mesh=mesh)

@@ -79,7 +79,7 @@ class _Model:
                 f"rl.reward: the chat template of Judge({self.name!r}) does not use {unused[0]!r}: "
                 "remove it from chat_template_kwargs"
             )
-        return Style(self._chat, self._quoter, arguments, [])
+        return Style(self._chat, self._quoter, token_forms=(), arguments=arguments, tools=[])
 
 
 @dataclass(frozen=True)

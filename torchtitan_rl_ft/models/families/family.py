@@ -174,7 +174,7 @@ class Family:
         plain = {key: value for key, value in text.items() if key not in _LEFT_TO_TRANSFORMERS}
         if self.serves_soft_cap and plain.pop(SOFT_CAP, None) is not None:
             number(text, SOFT_CAP)
-        if experts := self.experts and self.experts(text):
+        if experts := self.experts(text) if self.experts else None:
             plain["intermediate_size"] = integer(text, "moe_intermediate_size")
         if (
             "kv_lora_rank" in self.defaults
