@@ -102,10 +102,14 @@ def test_a_config_that_engines_would_read_differently_is_refused(tmp_path, varia
     ],
 )
 def test_the_other_layout_of_experts_has_a_remedy(tmp_path, variant, wrong, remedy, named):
-    folder = save_again(make_wrapped(tmp_path / "model", variant), tmp_path / "wrong", wrong)
+    model = make_wrapped(tmp_path / "model", variant)
+    folder = save_again(model, tmp_path / "wrong", wrong)
     (problem,) = problems(folder)
     assert named in problem
-    assert problems(save_again(folder, tmp_path / "right", remedy)) == []
+    (problem,) = problems(model, "--rl.kl_coef=0.1", f"--rl.kl_reference={folder}")
+    assert named in problem and "rl.kl_reference" in problem
+    assert problems(right := save_again(folder, tmp_path / "right", remedy)) == []
+    assert problems(model, "--rl.kl_coef=0.1", f"--rl.kl_reference={right}") == []
 
 
 def test_a_missing_router_bias_is_refused(tmp_path):

@@ -5,13 +5,13 @@ import json
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.models.hf_config import read_hf_config
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
-from torchtitan_rl_ft.preflight.rules.model import context, model_directory
+from torchtitan_rl_ft.preflight.rules.model import context, model_directory, reference
 
 
 def problems(folder, *more):
     resolved = resolve([f"--model.hf_assets_path={folder}", *more])
     job = CheckedJob(resolved, Machine(), starting=True)
-    return [*model_directory(job), *context(job)]
+    return [*model_directory(job), *context(job), *reference(job)]
 
 
 def edit_config(folder, fields):

@@ -85,7 +85,9 @@ def test_a_checkpoint_resumes_with_another_layout(tmp_path, variant):
     assert_only_the_decoder_changed(model, path / "out")
 
 
+MODEL_ONLY = {"checkpoint__last_save_model_only": True, "checkpoint__export_dtype": "bfloat16"}
 MODES = {
+    "model_only": ("deepseek_v3", {**MODEL_ONLY, "rollout__journal": False}),
     "bfloat16": ("glm4_moe", {**BFLOAT16, "training__dtype": "bfloat16", "rl__kl_coef": 0.1}),
     "lora": ("glm4_moe_lite", {**BFLOAT16, "training__dtype": "bfloat16", "lora__rank": 4}),
     "updates": ("gemma4-moe", {**BFLOAT16, "rl__updates_per_batch": 2, "rl__loss": "gspo"}),

@@ -6,6 +6,6 @@
 A new family is an entry of `WRAPPED` (`families/wrapped.py`); CONTRIBUTING.md has the steps.
 transformers supplies its mathematics, its tokenizer and its tensors' shapes (`queries.py`).
 
-Tensor parallelism and compilation need TorchTitan's own decoder. For a variant of that, copy
+Tensor parallelism needs TorchTitan's own decoder. For a variant of that, copy
 `families/qwen2.py` and list it in `FAMILIES` (`families/__init__.py`).
 """

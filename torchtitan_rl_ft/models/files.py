@@ -157,12 +157,7 @@ def check_weights(folder: Path) -> None:
     """Compare the file headers with config.json. Raises ModelConfigError, OSError."""
     architecture = read_architecture(folder)
     expected, stored = architecture.tensor_shapes(), _released_tensors(folder, architecture)
-    _check_expert_layout(architecture, stored)
-    for name, shape in expected.items():
-        if name not in stored:
-            raise ModelConfigError(f"the weights lack {name}, which config.json implies")
-        if (found := stored[name][1]) != shape:
-            raise ModelConfigError(f"{name} has shape {found}, but config.json implies {shape}")
+    _check_decoder(architecture, stored, "config.json")
     carried = [name for name in stored if name.startswith(architecture.carried)]
     for name in (*expected, *carried):
         if (dtype := stored[name][0]) not in ("F64", "F32", "BF16", "F16"):
@@ -171,6 +166,26 @@ def check_weights(folder: Path) -> None:
     for name in sorted(stored.keys() - {*expected, *carried}):
         if not is_redundant(name, architecture.tied_embeddings):
             raise ModelConfigError(f"the weights hold {name}, which config.json does not imply")
+
+
+def check_reference(folder: Path, policy: Architecture) -> None:
+    """Trainers load a KL reference into the policy's model, from all safetensors files of `folder`.
+    Raises ModelConfigError, OSError."""
+    headers = [read_header(file) for file in glob(folder, "*.safetensors")]
+    stored = {policy.released_name(n): info for header in headers for n, info in header.items()}
+    _check_decoder(policy, stored, "the trained model")
+
+
+def _check_decoder(
+    architecture: Architecture, stored: Mapping[str, tuple[str, list[int]]], source: str
+) -> None:
+    """`source` is what errors call the origin of `architecture`."""
+    _check_expert_layout(architecture, stored)
+    for name, shape in architecture.tensor_shapes().items():
+        if name not in stored:
+            raise ModelConfigError(f"the weights lack {name}, which {source} implies")
+        if (found := stored[name][1]) != shape:
+            raise ModelConfigError(f"{name} has shape {found}, but {source} implies {shape}")
 
 
 def _check_expert_layout(architecture: Architecture, stored: Collection[str]) -> None:

@@ -68,8 +68,8 @@ def exported_name(name: str, model: Architecture, text_only: bool) -> str:
 def peft_config(lora: Lora, model: Architecture, base: str, text_only: bool) -> dict[str, Any]:
     """The adapter_config.json for the `model` that is named `base`."""
     targets, shapes = short_names(lora.modules), model.tensor_shapes()
+    # Short names could select more layers. PEFT also applies "up_proj" to the routed experts.
     in_experts = model.experts and not {"gate_proj", "up_proj", "down_proj"}.isdisjoint(targets)
-    # Short names could select more than the adapter has.
     if model.has_tower or in_experts or select_modules(shapes, targets) != lora.modules:
         targets = sorted(exported_name(name, model, text_only) for name in lora.modules)
     return {

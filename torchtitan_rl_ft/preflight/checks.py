@@ -53,6 +53,7 @@ RULES = (
     learning.optimizer,
     *INPUT_RULES,
     model.context,
+    model.reference,
     lora.problems,
     engines.serving,
     engines.secrets,

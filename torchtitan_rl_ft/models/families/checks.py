@@ -98,8 +98,9 @@ def gemma4(text: HFConfig) -> None:
             _gemma4_rope(layer_type, ropes.get(layer_type))
     # transformers saves global_head_dim and num_global_key_value_heads in this form.
     if overrides := text.get("per_layer_config"):
-        kinds = enumerate(text.get("layer_types") or ())
-        full = {i for i, kind in kinds if kind == "full_attention"}
+        if not isinstance(kinds := text.get("layer_types"), list):
+            raise unsupported("layer_types", kinds, "per_layer_config needs a list")
+        full = {i for i, kind in enumerate(kinds) if kind == "full_attention"}
         sizes = list(overrides.values()) if isinstance(overrides, dict) else [None]
         if (
             not all(isinstance(each, dict) and each == sizes[0] for each in sizes)

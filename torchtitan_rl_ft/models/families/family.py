@@ -176,9 +176,8 @@ class Family:
             number(text, SOFT_CAP)
         if experts := self.experts(text) if self.experts else None:
             plain["intermediate_size"] = integer(text, "moe_intermediate_size")
-        if (
-            "kv_lora_rank" in self.defaults
-        ):  # latent attention; its head_dim is only the rotary part
+        # With latent attention, the field head_dim is only the rotary part of a head.
+        if "kv_lora_rank" in self.defaults:
             plain["head_dim"] = sum(integer(text, f"qk_{x}_head_dim") for x in ("nope", "rope"))
         sizes = dense_decoder(plain, self.model_class, max_positions=32768, theta=10000.0)
         return replace(sizes, experts=experts)

@@ -56,6 +56,7 @@ from torchtitan_rl_ft.journal.checkpoints import (
     reading,
     write_marker,
 )
+from torchtitan_rl_ft.models.architecture import is_stored_buffer
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.platform.dcp_reading import Reader, refused_entries
@@ -388,6 +389,9 @@ class RLCheckpointManager(CheckpointManager):
         to_hf: bool = False,
     ) -> Any:
         assert not to_hf, "`_save_in_hf` converts a finished checkpoint"
+        if self.last_save_model_only:  # TorchTitan then casts every tensor to `export_dtype`
+            live = self.states[MODEL].state_dict()
+            state_dict = state_dict | {n: t for n, t in live.items() if is_stored_buffer(n)}
         self._check_for_mirror(state_dict)
         writer = storage.Writer(checkpoint_id)
         if async_mode == AsyncMode.DISABLED:
