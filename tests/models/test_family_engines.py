@@ -4,6 +4,7 @@ Checksums cannot show this: an engine may compute with values that it derived fr
 """
 
 import shutil
+import sys
 
 import hf_models
 import httpx
@@ -35,7 +36,10 @@ def released(folder, variant):
 
 def after_a_save(folder, variant):
     source = make_wrapped(folder / "released", variant)
-    Conversion.of(save_again(source, folder / "saved", "rebuilt")).write(folder / "converted")
+    conversion = Conversion.of(save_again(source, folder / "saved", "rebuilt"))
+    if not conversion.needed:
+        return conversion.source
+    conversion.write(folder / "converted")
     return folder / "converted"
 
 
@@ -100,15 +104,14 @@ def test_external_engines_are_refused_where_they_would_keep_old_weights(tmp_path
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("variant", "make"), CASES)
 def test_an_engine_equals_transformers_whatever_its_batch_and_earlier_weights(
-    tmp_path, monkeypatch, variant, make
+    tmp_path, variant, make
 ):
     model = make(tmp_path / "initial", variant)
     first, trained = (version_of(model, tmp_path / f"noise-{x}", x) for x in (0.0, 0.05))
-    monkeypatch.setattr(serving_role, "tiny_model", lambda _: model)
     options = {"engine_max_restarts": 0, "engine_args": ["--chunked-prefill-size=48"]}
     if colocated := variant in COLOCATED and make is released:
         options["placement"] = "colocated"
-    with serving_role.serving_role(tmp_path, engines=1, **options) as role:
+    with serving_role.serving_role(tmp_path, model=model, engines=1, **options) as role:
         role.until(lambda: "starting" not in role.states(), 200)
         assert not role.events("fault"), role.log()
         install(role, 0, first)
@@ -134,3 +137,18 @@ def test_an_engine_equals_transformers_whatever_its_batch_and_earlier_weights(
     for key in ("output_ids", "logprobs"):
         assert continued[key] == after[-1][key][9:]
         assert [sample[key] for sample in again] == [sample[key] for sample in before]
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(300)
+def test_a_scheduler_that_is_spawned_as_on_a_gpu_refolds_gemmas_router(tmp_path):
+    model, program = released(tmp_path / "initial", "gemma4-moe"), tmp_path / "python"
+    engine = serving_role.FAKES / "spawning_engine.py"
+    program.write_text(f'#!/bin/sh\nexec {sys.executable} {engine} "$@"\n')
+    program.chmod(0o755)
+    options = {"engines": 1, "engine_max_restarts": 0, "engine_python": str(program)}
+    with serving_role.serving_role(tmp_path, model=model, **options) as role:
+        role.until(lambda: "starting" not in role.states(), 200)
+        for step, noise in enumerate((0.0, 0.05)):
+            install(role, step, version := version_of(model, tmp_path / f"noise-{noise}", noise))
+            assert_equal_to_transformers(generate(role, f"v{step}", PROMPT, 8, [1, 2]), version)

@@ -43,6 +43,16 @@ def test_each_request_attends_to_its_own_tokens_only(requests, dim):
     torch.testing.assert_close(found, torch.cat(expected))
 
 
+@pytest.mark.parametrize("new", [1, 3, 9])
+def test_a_window_reads_no_slot_that_the_engine_may_have_freed(new):
+    torch.manual_seed(0)
+    queries, (keys, values) = torch.randn(new, 4, 8), torch.randn(2, 40, 2, 8)
+    attention = BatchedAttention(torch.arange(40)[None], torch.tensor([40]), torch.tensor([new]), 4)
+    expected = attention(queries, keys, values, 0.3)
+    keys[: 40 - new - 4] = values[: 40 - new - 4] = torch.nan
+    assert torch.equal(attention(queries, keys, values, 0.3), expected)
+
+
 @pytest.mark.parametrize("rows", [1, 2, 7, 32, 33])
 @pytest.mark.parametrize("outputs", [100, 6000])
 @pytest.mark.parametrize("biased", [False, True])
