@@ -40,6 +40,7 @@ models.titan_rope:ScaledRoPE _precompute_cache
 models.wrapper:WrappedDecoder.Config to_dict update_from_config get_nparams_and_flops
 models.wrapper:WrappedDecoder train verify_module_protocol init_states forward
 models.wrapper:WrappedAdapter to_hf from_hf
+models.wrapper_experts:_CopiedTopK __torch_function__
 platform.packed_attention:BlockwiseAttention forward
 reports.prometheus:_One collect
 rewards.lazy_images:LazyImage __eq__ load
@@ -156,6 +157,10 @@ torchtitan/models/common/decoder.py _skip_lm_head
 torchtitan/models/common/moe.py _grouped_mm
 torchtitan/models/qwen3/__init__.py _EMBEDDING_SKIP_INIT _LINEAR_INIT _NORM_INIT
 transformers/modeling_utils.py _init_weights
+transformers/integrations/moe.py _apply_gate
+transformers/models/deepseek_v3/modeling_deepseek_v3.py variance_epsilon
+transformers/models/qwen3_vl/modeling_qwen3_vl.py _deepstack_process
+transformers/models/qwen3_5_moe/modeling_qwen3_5_moe.py torch_chunk_gated_delta_rule
 transformers/models/qwen3_5/modeling_qwen3_5.py torch_chunk_gated_delta_rule
 opentelemetry/exporter/otlp/proto/http/_log_exporter/__init__.py _log_exporter
 """)
