@@ -9,6 +9,7 @@ from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.planning.trainer_options import stored_dtype
 
 STORED, PARTS = peaks.stored(), 8
+SLOW = ("gemma4", "glm-", "moonlight", "qwen3.5-35b")  # transformers takes seconds to size each
 LORA = "--lora.rank=16 --rollout.max_prompt_tokens=16 --rollout.max_response_tokens=1008"
 SMALL_GPUS = [f"qwen3-4b 1 15.99 {LORA}", f"qwen3-8b 1 22.49 {LORA}"]
 
@@ -21,8 +22,12 @@ def misses(mib_by_case, folder):
     return {text: ratio for text, ratio in ratios.items() if not 1 <= ratio <= 1.1}
 
 
-def test_each_estimate_is_just_above_the_stored_peak(tmp_path):
-    assert STORED and misses(STORED, tmp_path) == {}
+@pytest.mark.parametrize(
+    "slow", [False, pytest.param(True, marks=[pytest.mark.extended, pytest.mark.timeout(300)])]
+)
+def test_each_estimate_is_just_above_the_stored_peak(tmp_path, slow):
+    stored = {text: mib for text, mib in STORED.items() if text.startswith(SLOW) == slow}
+    assert stored and misses(stored, tmp_path) == {}
 
 
 @pytest.mark.extended

@@ -22,6 +22,11 @@ def beside_the_recipes(monkeypatch):
     monkeypatch.chdir(Path(__file__).parents[2])
 
 
+def spare_cache_bytes(found):
+    spare_tokens = found.cache_tokens - found.estimate.cache_tokens(found.gpu_bytes)
+    return spare_tokens * found.estimate.token_bytes
+
+
 def traced(case):
     (found,) = trace_engines([case])
     assert "Capture target decode CUDA graph end" in found.log
@@ -29,8 +34,7 @@ def traced(case):
     if not case.startswith(("qwen3.5", "qwen2.5-vl")):  # which get a witness proof
         assert set(found.checksums) == found.parameters
     assert found.peak <= found.gpu_bytes
-    spare_tokens = found.cache_tokens - found.estimate.cache_tokens(found.gpu_bytes)
-    assert 0 <= spare_tokens * found.estimate.token_bytes < 256 * MIB
+    assert 0 <= spare_cache_bytes(found) < 256 * MIB
     if found.released is not None:
         assert found.released <= found.estimate.options.idle_graph_bytes
         assert found.phases["install"].used == pytest.approx(found.phases["flushed"].used, rel=0.01)
@@ -72,6 +76,12 @@ def test_an_engine_fills_a_small_gpu_and_survives_its_heaviest_load(case, sample
 )
 def test_other_kinds_of_engine_match_their_estimates(case):
     traced(case)
+
+
+def test_an_engine_with_latent_attention_has_the_estimated_cache():
+    # Two layers cache 30 million tokens, whose indices outweigh all else that a release keeps.
+    (found,) = trace_engines([f"glm-4.7-flash:2 1 79.99 {LORA} --lora.rank=0"])
+    assert found.peak <= found.gpu_bytes and 0 <= spare_cache_bytes(found) < 256 * MIB
 
 
 def test_the_engine_of_the_recipe_with_images_encodes_whole_chunks_of_them():

@@ -19,7 +19,8 @@ def higher_degrees(job: Resolved, model: Dimensions) -> list[int]:
     key-value heads need no copies or padding."""
     if model.recurrence.layers or image_tokens(job, model):
         return []
-    heads, kv_heads = (n // job.get(_TENSOR) for n in (model.heads, model.kv_heads))
+    kv_heads = math.gcd(*(kind.kv_heads for kind in model.attention))
+    heads, kv_heads = (n // job.get(_TENSOR) for n in (model.heads, kv_heads))
     return sorted(range(job.get(DEGREE) + 1, heads + 1), key=lambda degree: kv_heads % degree > 0)
 
 

@@ -65,13 +65,19 @@ class EngineBuffers:
     @property
     def _kinds(self) -> int:
         """Layers with a sliding window have buffers of their own."""
-        return 1 + self.model.sliding_window
+        return 1 + bool(self.model.sliding_window)
 
     @property
     def _rotary_table(self) -> int:
-        return 4 * max(self.context, self.model.positions) * self.model.q_dim // self.model.heads
+        """The mean over the kinds of layers."""
+        model, sizes = self.model, [kind.q_dim for kind in self.model.attention]
+        rotated = model.latent.rope_dim if model.latent else sum(sizes) // len(sizes) // model.heads
+        return 4 * max(self.context, model.positions) * rotated
 
     def _activations(self, tokens: int) -> int:
         model = self.model
-        mlp = (3 * model.hidden_dim + model.dim) * (model.experts.active if model.experts else 1)
-        return tokens * (3 * model.dim + 2 * (model.q_dim + model.kv_dim) + mlp) * self.item_bytes
+        mlp = max((3 * width + model.dim for width in model.mlp_widths), default=0)
+        if model.experts:
+            mlp += (3 * model.hidden_dim + model.dim) * model.experts.active
+        attention = max(kind.q_dim + kind.kv_dim for kind in model.attention)
+        return tokens * (3 * model.dim + 2 * attention + mlp) * self.item_bytes

@@ -47,6 +47,12 @@ GROUP_GRAPH_BYTES, PADDED_BATCH = 3 * MIB, 300
 PREFILL_GRAPH_BYTES, RANK_BYTES = 400 * MIB, 128 * MIB
 """What it reserves for the driver's part of 50 prefill graphs, and for each rank."""
 
+LATENT_GRAPH_BYTES = 1536 * MIB
+"""What it reserves for prefill graphs instead with latent attention."""
+
+WINDOW_RATIO = 0.8
+"""The tokens in its cache for layers with a window, relative to those in the other cache."""
+
 SMALL_GPU, LARGE_GPU, HUGE_GPU = 20 * GIB, 60 * GIB, 160 * GIB
 """The sizes at which SGLang doubles its prefill chunk (srt/arg_groups/memory_hook.py)."""
 
@@ -120,7 +126,8 @@ class EngineOptions:
         self.seeded = self._has(*_SEEDED)
         self.sharding = sharding = Sharding.of(words)
         self.item_bytes = item_bytes(self._given.value("--dtype"))
-        self.token_bytes = sharding.token_values(model) * self.item_bytes if model else 0
+        in_window = self.number("--swa-full-tokens-ratio", WINDOW_RATIO)
+        self.token_bytes = sharding.token_values(model, in_window) * self.item_bytes if model else 0
         """The KV cache of one token, on each GPU of its attention group."""
         ranks = sharding.attention_ranks * sharding.pipeline
         self.state_bytes = model.recurrence.state_bytes // ranks if model else 0
@@ -197,8 +204,12 @@ class EngineOptions:
     def allowance(self, gpu_bytes: int) -> int:
         """For what takes memory after the cache is sized, and is outside the engine's allocator."""
         graphs = self.graph_batch(gpu_bytes) * GRAPH_BYTES
-        graphs += 0 if self.releases_graphs else PREFILL_GRAPH_BYTES
+        graphs += 0 if self.releases_graphs else self._prefill_graph_bytes
         return graphs + RANK_BYTES * self.sharding.shards + self.neighbor_bytes
+
+    @property
+    def _prefill_graph_bytes(self) -> int:
+        return LATENT_GRAPH_BYTES if self._model and self._model.latent else PREFILL_GRAPH_BYTES
 
     def running_requests(self, gpu_bytes: int) -> float:
         """The limit on an attention group's batch. It bounds the logits, so that a small reserve is
@@ -219,7 +230,8 @@ class EngineOptions:
         engine that have been traced."""
         if self._has(*_RESERVES, *_DECODE_GRAPHS, *_PREFILL_GRAPHS, *_OTHER_BUFFERS):
             return False
-        if self._model is None or self._model.sliding_window or self.state_bytes:
+        model = self._model
+        if model is None or model.sliding_window or model.latent or self.state_bytes:
             return False
         whole = self.sharding.shards == 1 and self._group.role not in ("prefill", "decode")
         return whole and GPU_CONTEXT < gpu_bytes < LARGE_GPU
@@ -233,7 +245,9 @@ class EngineOptions:
             batch = self.graph_batch(gpu_bytes)
             each = self.sharding.attention_groups * GROUP_GRAPH_BYTES
             reserve += batch * (GRAPH_BYTES + each * (1.5 if batch > PADDED_BATCH else 1))
-            reserve += PREFILL_GRAPH_BYTES
+            reserve += self._prefill_graph_bytes
+        elif not self.releases_graphs:
+            reserve += self._prefill_graph_bytes - PREFILL_GRAPH_BYTES
         if gpu_bytes >= LARGE_GPU:
             reserve = max(reserve, 10 * GIB)
         elif gpu_bytes < SMALL_GPU and self._colocated:  # larger reserves cover the idle trainer

@@ -15,7 +15,7 @@ engine gets a witness proof. On a CPU, SGLang pads what does not divide.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
 
@@ -76,7 +76,7 @@ class Sharding:
 
     def parameters(self, model: ModelSize) -> int:
         """Those on each GPU."""
-        split = model.published
+        split = model.served
         if model.wrapped == "ministral3":  # SGLang builds Llama's layers first, then replaces them
             split += model.parameters - model.outside_layers
         return split // self.shards + self.repeated_parameters(model)
@@ -85,24 +85,45 @@ class Sharding:
         """What a GPU holds beyond an even share, because fewer ranks divide some tensors."""
         ranks, r = self.attention_ranks, model.recurrence
         recurrent = r.layers * (2 * r.key_heads * r.key_dim + 3 * r.heads * r.value_dim)
-        experts = model.layers * model.experts.count if model.experts else 0
+        experts = model.expert_layers * model.experts.count if model.experts else 0
+        shared = model.expert_layers * model.experts.shared_width if model.experts else 0
         whole = not model.splits_embedding or (r.layers and self.attention_groups > 1)
         parts = [  # rows of `dim` values, and the ranks of a stage that divide them
-            (2 * model.attention_layers * model.q_dim + recurrent, ranks),
-            (2 * model.attention_layers * model.kv_dim, min(ranks, model.kv_heads)),
+            *self._attention_parts(model),
+            (recurrent, ranks),
             (experts, 1),  # the routers
             (3 * experts * model.hidden_dim, max(1, self.tensor // self.expert_copies)),
+            (3 * shared, 1 if self.all_to_all else self.tensor),
         ]
         rows = sum(n / (among * self.pipeline) - n / self.shards for n, among in parts)
+        rows += _copied_rows(model) / self.shards
         among = 1 if whole else ranks * self.pipeline
         tables = 1 + (self.head_per_group and not model.tied_embeddings)
         return int(model.dim * (rows + tables * model.vocab_size * (1 / among - 1 / self.shards)))
 
-    def token_values(self, model: Dimensions) -> int:
-        """The keys and values of one token, on each GPU of the attention group that has it. Ranks
-        beyond the KV heads hold copies."""
-        parts = min(self.attention_ranks, model.kv_heads) * self.pipeline
-        return max(1, 2 * max(1, model.attention_layers) * model.kv_dim // parts)
+    def _attention_parts(self, model: Dimensions) -> Iterator[tuple[float, int]]:
+        """Rows of `dim` values that an engine holds, and the ranks of a stage that divide them."""
+        ranks, layers = self.attention_ranks, model.attention_layers
+        if latent := model.latent:
+            queries = model.q_dim * (latent.query_rank or model.dim) / model.dim
+            yield layers * (latent.query_rank + latent.cached), 1
+            yield layers * (queries + latent.value_dim) + 2 * _copied_rows(model), ranks
+            return
+        for kind in model.attention:
+            yield 2 * kind.layers * kind.q_dim, ranks
+            yield 2 * kind.layers * kind.kv_dim, min(ranks, kind.kv_heads)
+
+    def token_values(self, model: Dimensions, in_window: float = 1.0) -> int:
+        """The keys and values of one token, on each GPU of the attention group that has it. Layers
+        with a cache for their window have only the share `in_window` of the tokens. Ranks beyond
+        the KV heads hold copies, and so do all ranks with latent attention."""
+        if model.latent:
+            return model.layers * model.latent.cached // self.pipeline
+        values = 0.0
+        for kind in model.attention:
+            layers = kind.layers * in_window if kind.window else max(1, kind.layers)
+            values += 2 * layers * kind.kv_dim / min(self.attention_ranks, kind.kv_heads)
+        return max(1, int(values / self.pipeline))
 
     def conflict(self, nodes: int = 1) -> str | None:
         """Why SGLang refuses these degrees for any model, on so many `nodes`."""
@@ -123,8 +144,8 @@ class Sharding:
         """Why SGLang cannot divide the model's attention or experts in this way, or None."""
         if self.attention_groups > 1 and not model.has_attention_groups:
             return (
-                "SGLang has data-parallel attention for Qwen3, Qwen3-MoE and Qwen3.5, but not for "
-                f"this family; remove --attn-dp-size or {DP_ATTENTION}"
+                "SGLang has data-parallel attention for Qwen3 and later, GLM-4.5 and later, and "
+                f"DeepSeek-V3, but not for this family; remove --attn-dp-size or {DP_ATTENTION}"
             )
         if model.experts and model.experts.count % self.expert_parts:
             count = model.experts.count
@@ -134,10 +155,10 @@ class Sharding:
     def problem(self, model: Dimensions) -> str | None:
         """What SGLang cannot split over this many ranks, or None."""
         ranks = self.attention_ranks
-        copied = model.copies_kv_heads and ranks % model.kv_heads == 0
+        kv_heads = [kind.kv_heads for kind in model.attention]
         for count, what in (
             (model.heads, "attention heads"),
-            (0 if copied else model.kv_heads, "KV heads"),
+            *((n, "KV heads") for n in kv_heads if ranks % n or not model.copies_kv_heads),
             (model.recurrence.heads, "linear-attention value heads"),
             (model.recurrence.key_heads, "linear-attention key heads"),
         ):
@@ -147,10 +168,20 @@ class Sharding:
         ranks = max(1, self.tensor // parts)
         if model.experts and ranks > model.experts.count:
             return f"it has only {model.experts.count} experts for {ranks} ranks"
-        if model.hidden_dim % ranks:
-            width = f"{'expert' if model.experts else 'MLP'} width of {model.hidden_dim}"
-            return f"its {width} cannot be split over {ranks} ranks"
+        if model.experts and model.hidden_dim % ranks:
+            return f"its expert width of {model.hidden_dim} cannot be split over {ranks} ranks"
+        for width in model.mlp_widths:
+            if width % self.tensor:
+                return f"its MLP width of {width} cannot be split over {self.tensor} ranks"
         return None
+
+
+def _copied_rows(model: Dimensions) -> float:
+    """Rows of `dim` values that SGLang holds twice: the matrix that expands a latent vector, which
+    decoding needs in another layout, or keys that also serve as values."""
+    if model.latent:
+        return model.layers * model.latent_expansion * model.latent.rank / model.dim
+    return sum(kind.layers * kind.kv_dim for kind in model.attention if kind.keys_are_values)
 
 
 def tensor_parallel_sizes(model: Dimensions, arguments: Sequence[str] = ()) -> list[int]:

@@ -89,7 +89,8 @@ def _peak(job: Resolved, model: ModelSize, passes: Passes, gradients: int) -> di
     if in_windows(ft) or job.get("optimizer.implementation") == "foreach":
         moments.append({"update": gradients})  # pseudo-gradients, or the optimizer's denominators
     if model.adapter:
-        matrix = model.dim * max(model.hidden_dim, model.q_dim)
+        queries = (kind.q_dim for kind in model.attention)
+        matrix = model.dim * max(model.hidden_dim, *model.mlp_widths, *queries)
         finished = job.sections.rollout.publish_buffer_mb * MIB
         moments.append({"merged weights": MERGE_BYTES * matrix + finished})
     return max(moments, key=lambda moment: sum(moment.values()))

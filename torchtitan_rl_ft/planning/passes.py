@@ -11,11 +11,13 @@ On a GPU, PyTorch's allocator has a pool for each stream, and each pool keeps it
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 from torchtitan_rl_ft.config.derived.experts import DEGREE as EXPERT_DEGREE
 from torchtitan_rl_ft.config.derived.published import ITEM_BYTES
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.titan_markers import ROW_MULTIPLE
+from torchtitan_rl_ft.models.attention_size import Attention
 from torchtitan_rl_ft.models.head_split import split_heads
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.planning.context_degrees import DEGREE as CONTEXT_DEGREE
@@ -58,9 +60,8 @@ class Passes:
         chunk = min(self._tokens, loss_chunk(row, self._context, on_gpu=on_gpu))
         self._logits = chunk * model.vocab_size
         # The parameters that FSDP gathers for the output layer, and for one other layer.
-        experts = model.in_experts // model.layers
-        self._head, self._layer = model.head // tensor, (model.per_layer - experts) // tensor
-        self._layer += experts // (self._expert if self._expert > 1 else tensor)
+        self._head = model.head // tensor
+        self._layer = model.largest_layer(tensor, self._expert if self._expert > 1 else tensor)
         # FSDP has two records of TorchTitan's tied embedding (trainer/replica/shards.py).
         self._records = 1 + (model.tied_embeddings and not model.wrapped)
         # After GSPO's extra pass of the output layer, FSDP leaves that to the end of the row.
@@ -70,6 +71,7 @@ class Passes:
         """Peaks add up here, because the heap seldom shrinks."""
         model, size = self._model, self._size
         logit = CPU_LOGIT_BYTES + CPU_ENTROPY_BYTES * bool(self._job.sections.rl.entropy_coef)
+        logit += 4 * model.soft_cap
         found = {
             "activations": self._tokens * (self._kept() + 2 * self.saved_by_layer()),
             "loss": self._logits * logit + (0 if model.adapter else model.head * size),
@@ -86,6 +88,7 @@ class Passes:
         job, model, size = self._job, self._model, self._size
         # The logits, their log-softmax, and the gradients of both, in float32.
         copies = 6 if job.sections.rl.entropy_coef else 4 + (job.sections.rollout.temperature != 1)
+        copies += model.soft_cap  # it keeps the result of its tanh
         logits = 4 * self._logits
         loss = copies * logits + (self._tensor > 1) * logits // self._tensor
         gathered = self._gathered(self._records * self._head)
@@ -163,7 +166,7 @@ class Passes:
             # A tied weight is reduced twice. A single shard is copied, and a narrow one cast.
             at_once = self._records if self._reduces_head_last else 1
             sums = model.tied_embeddings + at_once * (1 + (shards == 1) + (self._stored < 4))
-            total += 4 * sums * max(self._head, model.per_layer // self._tensor) // shards
+            total += 4 * sums * max(self._head, model.largest_layer() // self._tensor) // shards
         return total
 
     def _gathered(self, parameters: int) -> int:
@@ -188,55 +191,79 @@ class Passes:
         if mode == "full":
             return model.layers * self._size * model.dim // self._tensor
         if mode == "selective":
-            return model.layers * self._selected() + recurrent * self._recurrence() * 3 // 8
-        whole = model.layers * self._around_attention() + recurrent * self._recurrence()
-        whole += (model.layers - recurrent) * self._attention()
+            return self._selected() + recurrent * self._recurrence() * 3 // 8
+        whole = model.layers * self._norms() + recurrent * self._recurrence()
+        whole += sum(layers * each for layers, each in self._mlps())
+        whole += sum(kind.layers * self._attention(kind) for kind in model.attention)
         return (
             whole if mode == "none" else int(whole * job.get("activation_checkpoint.memory_budget"))
         )
 
     def _selected(self) -> int:
-        """A layer's input, its attention's output, and every second matrix product."""
-        model = self._model
-        products = model.q_dim + model.kv_dim
-        if not model.experts:
-            products += model.hidden_dim + model.dim * self._tensor
+        """Each layer's input, its attention's output, and every second matrix product."""
+        model, kinds = self._model, self._model.attention
+        kinds[0] = replace(kinds[0], layers=kinds[0].layers + model.recurrence.layers)
+        products = sum(kind.layers * (kind.q_dim + kind.kv_dim) for kind in kinds)
+        if (latent := model.latent) and latent.query_rank:  # those that expand it fall between
+            products = model.layers * (latent.query_rank + latent.cached + model.dim)
+        if experts := model.experts:
+            shared = experts.shared_width + model.dim * bool(experts.shared_width)
+            products += model.expert_layers * shared
+            products += experts.dense_layers * (experts.dense_width + model.dim)
+        else:
+            products += model.layers * (model.hidden_dim + model.dim * self._tensor)
         products *= 2 if model.adapter else 1
-        return self._size * (model.dim + model.q_dim + products) // self._tensor
+        outputs = sum(kind.layers * (model.dim + kind.q_dim) for kind in kinds)
+        return self._size * (outputs + products) // self._tensor
 
     def saved_by_layer(self) -> int:
         """What the largest layer needs for its backward pass."""
-        return self._around_attention() + max(self._attention(), self._recurrence())
+        attention = max(self._recurrence(), *map(self._attention, self._model.attention))
+        return self._norms() + attention + max(each for _, each in self._mlps())
 
-    def _around_attention(self) -> int:
+    def _mlps(self) -> list[tuple[int, int]]:
+        """The number of layers with each kind of MLP, and what one of them keeps."""
+        model, size, tensor = self._model, self._size, self._tensor
+        if not (experts := model.experts):
+            return [(model.layers, size * 4 * model.hidden_dim // tensor)]
+        # A copy of the token goes to each expert, and returns in float32.
+        load = EXPERT_IMBALANCE if self._expert > 1 else 1
+        copy = load * size * (4 * model.hidden_dim + model.dim) + 4 * model.dim
+        routed = experts.active * copy + size * 4 * experts.shared_width
+        dense = size * 4 * experts.dense_width if experts.dense_layers else 0
+        return [(model.expert_layers, routed // tensor), (experts.dense_layers, dense // tensor)]
+
+    def _norms(self) -> int:
+        """The input of each norm. A CPU also keeps the normalized values, and transformers keeps
+        both in float32. Every rank has the outputs that attention and the MLP take."""
         model, size = self._model, self._size
-        split = size * 4 * model.hidden_dim
-        if model.experts:  # a copy of the token goes to each expert, and returns in float32
-            load = EXPERT_IMBALANCE if self._expert > 1 else 1
-            split = model.experts.active * (load * (split + size * model.dim) + 4 * model.dim)
-        # The input of each norm. A CPU also keeps the normalized values, and transformers keeps
-        # both in float32.
-        norms = 4 if model.wrapped in ("gemma3_text", "glm4") else 2
-        split += norms * model.dim * (8 if model.wrapped else size if self._on_gpu else 2 * size)
-        return split // self._tensor + 2 * size * model.dim  # every rank has the norms' outputs
+        each = 8 if model.wrapped else size if self._on_gpu else 2 * size
+        return model.norms * model.dim * each // self._tensor + 2 * size * model.dim
 
-    def _attention(self) -> int:
+    def _attention(self, kind: Attention) -> int:
         model, size = self._model, self._size
         # Queries, keys, values and the output, and the inputs of their norms or a CPU's copies.
-        each = size * (2 + model.qk_norm if self._on_gpu else 4) + 8 * bool(model.wrapped)
-        split = each * (model.q_dim + model.kv_dim) + size * self._exchanged()
-        return split // self._tensor + model.rotary_bytes
+        heads = kind.q_dim + kind.kv_dim
+        split = size * (2 + model.qk_norm if self._on_gpu else 4) * heads
+        if latent := model.latent:  # the values are a view of what also has the keys
+            split += size * (model.latent_expansion + 2 * latent.value_dim - heads)
+            split += (8 + size) * (latent.rank + latent.query_rank)
+        elif model.wrapped and model.experts and not model.head_norms:
+            split += size * kind.q_dim  # transformers copies the output into another order
+        elif model.wrapped:  # its norms are in float32; a dense model may have none
+            split += 8 * heads
+        return (split + size * self._exchanged(kind)) // self._tensor + model.rotary_bytes
 
     def _recurrence(self) -> int:
         return RECURRENT_ROWS * self._model.recurrence.activation_bytes(self._size)
 
-    def _exchanged(self) -> int:
+    def _exchanged(self, kind: Attention) -> int:
         """The values that context parallelism adds: a second copy of the attention's output, and
         the heads that make the split even."""
         model, tensor, degree = self._model, self._tensor, self._context
         if degree == 1:
             return 0
-        heads, kv_heads = (max(1, n // tensor) for n in (model.heads, model.kv_heads))
+        heads, kv_heads = (max(1, n // tensor) for n in (model.heads, kind.kv_heads))
         own = split_heads(heads, kv_heads, degree)
         added = degree * (own.heads + own.kv_heads) - heads - kv_heads
-        return model.q_dim + 2 * added * tensor * model.q_dim // model.heads
+        return kind.q_dim + 2 * added * tensor * kind.q_dim // model.heads

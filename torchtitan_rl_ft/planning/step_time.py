@@ -95,9 +95,11 @@ def _generation_s(
         prefills.append((0 if rollout.pause_mode == "in_place" else tokens / passes, context))
     else:
         passes = max(passes, FILL * longest) + (1 - FILL) * longest
-    unread = (model.published - model.used_by(tokens / passes)) // sharding.shards
+    unread = (model.served - model.used_by(tokens / passes)) // sharding.shards
     read = passes * (weights - unread * options.item_bytes)
-    read += tokens * (context * engine.token_bytes + 2 * options.state_bytes) / schedulers
+    in_window = min(kind.attended(context) for kind in model.attention) / context
+    cached = context * sharding.token_values(model, in_window) * options.item_bytes
+    read += tokens * (cached + 2 * options.state_bytes) / schedulers
     flops = sum(n * t * (2 * model.used_by(1) + attention_flops(model, t)) for n, t in prefills)
     tokens += sum(n * t for n, t in prefills)
     return (

@@ -25,7 +25,11 @@ token's keys and values. A fit to the operators of Qwen3.5-4B on meta tensors.""
 
 def attention_flops(model: Dimensions, length: float) -> float:
     """For one token of a sample of this length, which attends to half of it on average."""
-    return 2 * model.attention_layers * model.q_dim * length
+    flops = 0.0
+    for kind in model.attention:
+        value_dim = model.latent.value_dim if model.latent else kind.q_dim
+        flops += 2 * kind.layers * (kind.q_dim + value_dim) * kind.attended(length / 2)
+    return flops
 
 
 class TrainingTime:
@@ -66,7 +70,7 @@ class TrainingTime:
         layer_s = (model.q_dim + model.kv_dim) * heads
         layer_s += 2 * tensor * model.dim * Ranks(tensor, per_node).byte_s
         if model.experts:
-            copies = model.experts.active * model.dim
+            copies = model.experts.active * model.dim * model.expert_layers / model.layers
             layer_s += copies * Ranks(self._expert, per_node).scattered_byte_s
         passes = self._forwards + self._recomputes + 1
         return self._tokens * passes * model.layers * 2 * self._size * layer_s

@@ -1,5 +1,6 @@
 """The dimensions of published models. A trace needs no weights."""
 
+import copy
 import json
 import math
 import struct
@@ -30,6 +31,24 @@ def _qwen3(*sizes, tied=False):
 
 def _llama(vocabulary, *sizes, tied=False):
     return _decoder("Llama", "llama", vocabulary, sizes, tied, rope_theta=5e5)
+
+
+def _sigmoid_experts(*, count, active, width, shared, dense):
+    return {
+        **{"n_routed_experts": count, "num_experts_per_tok": active, "n_shared_experts": shared},
+        **{"moe_intermediate_size": width, "first_k_dense_replace": dense, "rope_theta": 1e6},
+        **{"n_group": 1, "topk_group": 1, "topk_method": "noaux_tc", "routed_scaling_factor": 1.8},
+        **{"scoring_func": "sigmoid", "moe_layer_freq": 1},
+    }
+
+
+def _gemma4(sizes, **more):
+    """By default, every sixth layer has full attention."""
+    text = _decoder("Gemma4", "gemma4_text", 262144, sizes, tied=True, **more)
+    text |= {"global_head_dim": 512, "attention_k_eq_v": True, "sliding_window": 1024}
+    text |= {"final_logit_softcapping": 30.0, "hidden_size_per_layer_input": 0}
+    outer = {"architectures": ["Gemma4ForConditionalGeneration"], "model_type": "gemma4"}
+    return outer | {"text_config": text, "torch_dtype": "bfloat16"}
 
 
 MODELS = {
@@ -98,6 +117,38 @@ MODELS["qwen3-235b-a22b"] = MODELS["qwen3-30b-a3b"] | {
     "num_attention_heads": 64,
     "moe_intermediate_size": 1536,
 }
+MODELS["qwen3.5-35b-a3b"] = MODELS["qwen3.5-4b"] | {
+    **_decoder("Qwen3_5Moe", "qwen3_5_moe_text", 248320, (2048, None, 40, 16, 2, 256), tied=False),
+    **{"num_experts": 256, "num_experts_per_tok": 8},
+    **{"moe_intermediate_size": 512, "shared_expert_intermediate_size": 512},
+}
+del MODELS["qwen3.5-35b-a3b"]["intermediate_size"]
+MODELS["glm-4.7-flash"] = {
+    **_decoder("Glm4MoeLite", "glm4_moe_lite", 154880, (2048, 10240, 47, 20, 20, 64), tied=False),
+    **_sigmoid_experts(count=64, active=4, width=1536, shared=1, dense=1),
+    **{"q_lora_rank": 768, "kv_lora_rank": 512, "v_head_dim": 256},
+    **{"qk_nope_head_dim": 192, "qk_rope_head_dim": 64},
+}
+MODELS["moonlight-16b"] = {
+    **_decoder("DeepseekV3", "deepseek_v3", 163840, (2048, 11264, 27, 16, 16, 64), tied=False),
+    **_sigmoid_experts(count=64, active=6, width=1408, shared=2, dense=1),
+    **{"q_lora_rank": None, "kv_lora_rank": 512, "v_head_dim": 128},
+    **{"qk_nope_head_dim": 128, "qk_rope_head_dim": 64},
+}
+MODELS["glm-4.5-air"] = {
+    **_decoder("Glm4Moe", "glm4_moe", 151552, (4096, 10944, 46, 96, 8, 128), tied=False),
+    **_sigmoid_experts(count=128, active=8, width=1408, shared=1, dense=1),
+    **{"attention_bias": True, "partial_rotary_factor": 0.5},
+}
+MODELS["gemma4-31b"] = _gemma4((5376, 21504, 60, 32, 16, 256), num_global_key_value_heads=4)
+MODELS["gemma4-26b-a4b"] = _gemma4(
+    (2816, 2112, 30, 16, 8, 256),
+    num_global_key_value_heads=2,
+    enable_moe_block=True,
+    num_experts=128,
+    top_k_experts=8,
+    moe_intermediate_size=704,
+)
 PROCESSOR = {
     "processor_class": "Qwen2_5_VLProcessor",
     "image_processor_type": "Qwen2VLImageProcessor",
@@ -109,7 +160,10 @@ PROCESSOR = {
 def write(folder, name, **changes):
     """Make a model folder without weights or a tokenizer. `NAME:N` has N layers."""
     name, _, layers = name.partition(":")
-    config = MODELS[name] | ({"num_hidden_layers": int(layers)} if layers else {}) | changes
+    config = copy.deepcopy(MODELS[name])
+    if layers:
+        config.get("text_config", config)["num_hidden_layers"] = int(layers)
+    config |= changes
     path = Path(folder, name)
     path.mkdir(parents=True, exist_ok=True)
     (path / "config.json").write_text(json.dumps(config))
@@ -122,6 +176,12 @@ def write_weights(folder, shapes):
     """Sparse files of zeros in bfloat16. One file for all may be too large to map."""
     for part in range(FILES):
         _write_zeros(folder / f"model-{part}.safetensors", list(shapes.items())[part::FILES])
+
+
+def write_index(folder, shapes):
+    """For the files of `write_weights`."""
+    files = {name: f"model-{i % FILES}.safetensors" for i, name in enumerate(shapes)}
+    (folder / "model.safetensors.index.json").write_text(json.dumps({"weight_map": files}))
 
 
 def _write_zeros(path, shapes):

@@ -165,8 +165,11 @@ def routing():
 
 
 @torch.library.custom_op("null_gpu::attention", mutates_args=())
-def _attend(q: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    return torch.zeros_like(q), q.new_empty(q.shape[:-1], dtype=torch.float32)
+def _attend(q: torch.Tensor, value_dim: int) -> tuple[torch.Tensor, torch.Tensor]:
+    """The output has the queries' order of dimensions in memory."""
+    order = sorted(range(q.dim()), key=q.stride, reverse=True)
+    output = torch.empty_permuted((*q.shape[:-1], value_dim), order, dtype=q.dtype, device=q.device)
+    return output.zero_(), q.new_empty(q.shape[:-1], dtype=torch.float32)
 
 
 _attend.register_fake(_attend._init_fn)
@@ -175,7 +178,7 @@ _attend.register_fake(_attend._init_fn)
 class _Attention(torch.autograd.Function):
     @staticmethod
     def forward(ctx, q, k, v):
-        output, logsumexp = _attend(q)
+        output, logsumexp = _attend(q, v.shape[-1])
         ctx.save_for_backward(q, k, v, output, logsumexp)
         return output
 
