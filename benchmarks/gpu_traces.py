@@ -27,6 +27,8 @@ RECIPES = {
     "qwen3_235b_a22b_math.toml": "qwen3-235b-a22b 8 80",
     "qwen3_32b_math.toml": "qwen3-32b 8 80",
     "qwen3_30b_a3b_math.toml": "qwen3-30b-a3b 8 80",
+    "qwen3_5_35b_a3b_math.toml": "qwen3.5-35b-a3b 8 80",
+    "glm_4_7_flash_math.toml": "glm-4.7-flash 8 80",
     "qwen3_8b_math.toml": "qwen3-8b 8 80",
     "qwen3_4b_lora_1gpu.toml": "qwen3-4b 1 24",
     "qwen3_gsm8k_1gpu.toml": "qwen3-0.6b 1 24",

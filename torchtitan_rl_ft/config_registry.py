@@ -154,6 +154,16 @@ def qwen3_235b_a22b_math() -> RLFaultTolerantTrainer.Config:
     return _shipped("qwen3_235b_a22b_math.toml")
 
 
+def qwen3_5_35b_a3b_math() -> RLFaultTolerantTrainer.Config:
+    """A trainer of the Qwen3.5-35B-A3B math recipe."""
+    return _shipped("qwen3_5_35b_a3b_math.toml")
+
+
+def glm_4_7_flash_math() -> RLFaultTolerantTrainer.Config:
+    """A trainer of the GLM-4.7-Flash math recipe."""
+    return _shipped("glm_4_7_flash_math.toml")
+
+
 def smollm2_135m() -> RLFaultTolerantTrainer.Config:
     """A trainer of the SmolLM2-135M-Instruct example."""
     return _shipped("smollm2_135m.toml")

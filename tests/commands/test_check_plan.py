@@ -6,9 +6,12 @@ import huggingface_hub.constants
 import pyarrow
 import pyarrow.parquet
 import pytest
+from chat_models import save_tokenizer
+from null_gpu import models
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.preflight.inputs import preview
 
 pytestmark = pytest.mark.extended
@@ -101,6 +104,25 @@ def test_the_moe_recipe_fits_eight_hosts_and_needs_its_ranks(capsys):
 def test_the_large_recipes_fit_their_clusters(capsys, recipe, nodes, details):
     said = check(capsys, recipe, f"--nodes={nodes}", "--gpus=8", "--gpu-memory-gb=80")
     assert f"uses {8 * nodes} of {8 * nodes} GPUs" in said and "gets reward 1" in said
+    assert not re.search("not fit|barely fits|idle|cannot lose", said)
+    assert all(detail in said for detail in details)
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    ("recipe", "model", "details"),
+    [
+        ("qwen3_5_35b_a3b_math.toml", "qwen3.5-35b-a3b", ["34,660,610,688", "3,454,988,928"]),
+        ("glm_4_7_flash_math.toml", "glm-4.7-flash", ["3,896,766,080", "4 attention groups"]),
+    ],
+)
+def test_the_recipes_of_wrapped_experts_fit_eight_hosts(tmp_path, capsys, recipe, model, details):
+    save_tokenizer(folder := models.write(tmp_path, model))
+    models.write_weights(folder, shapes := read_architecture(folder).tensor_shapes())
+    models.write_index(folder, shapes)
+    cluster = "--nodes=8", "--gpus=8", "--gpu-memory-gb=80"
+    said = check(capsys, recipe, f"--model.hf_assets_path={folder}", *cluster)
+    assert "uses 64 of 64 GPUs" in said and "gets reward 1" in said
     assert not re.search("not fit|barely fits|idle|cannot lose", said)
     assert all(detail in said for detail in details)
 

@@ -8,6 +8,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 LORA = "qwen3-4b:2 1 24 configs/qwen3_4b_lora_1gpu.toml"
 SHARDED = "qwen3-8b:2 8 80 configs/qwen3_8b_math.toml"
 MOE = "qwen3-30b-a3b:2 64 80 configs/qwen3_30b_a3b_math.toml --rl.updates_per_batch=1"
+WRAPPED_MOE = "glm-4.7-flash:3 64 80 configs/glm_4_7_flash_math.toml --rl.updates_per_batch=1"
 
 
 def test_short_samples_fill_the_rows_of_the_recipes(tmp_path):
@@ -36,6 +37,8 @@ def test_only_the_exchange_of_experts_synchronizes():
         # One for each layer, and again when it is recomputed
         f"{MOE} --activation_checkpoint.mode=selective": 2,
         f"{MOE} --activation_checkpoint.mode=full": 4,
+        f"{WRAPPED_MOE} --activation_checkpoint.mode=full": 4,  # its first layer has no experts
+        "glm-4.7-flash:2 1 80": 0,
     }
     traces = trace([Case(text, steps=1, rows=1) for text in expected])
     assert [found.error for found in traces if found.error] == []

@@ -1,6 +1,7 @@
 """The plans of large jobs: attention groups, the time of a step, and the recipes for clusters."""
 
 import json
+import re
 import subprocess
 import sys
 from dataclasses import replace
@@ -40,7 +41,7 @@ class Recipe:
 
     def __init__(self, name, arguments=None, *keys, model=None):
         self.folder = models.write(Path.cwd(), model or name)
-        keys = [f"--job.config_file={name.replace('-', '_')}_math.toml", *keys]
+        keys = [f"--job.config_file={re.sub('[-.]', '_', name)}_math.toml", *keys]
         keys += ["--model.flavor=hf", f"--model.hf_assets_path={self.folder}"]
         if arguments is not None:
             ranks = engine_ranks(words := arguments.split())
@@ -121,6 +122,7 @@ def test_sizes_that_sglang_cannot_run_are_refused(model, arguments, why):
 @pytest.mark.timeout(300)
 def test_sglang_divides_the_engines_as_the_planner_does():
     recipes = [Recipe(DENSE), Recipe(MOE), Recipe("qwen3-30b-a3b")]
+    recipes += [Recipe("qwen3.5-35b-a3b"), Recipe("glm-4.7-flash")]
     others = "--attn-dp-size=8", "--dp-size=4 --enable-dp-attention --max-running-requests=256"
     recipes += [Recipe(MOE, f"{WIDE} {words}") for words in others]
     recipes += [Recipe(MOE, "--tp-size=2 --attn-dp-size=2"), Recipe(DENSE, "--tp=4 --dp=2")]
@@ -128,7 +130,7 @@ def test_sglang_divides_the_engines_as_the_planner_does():
     for each in recipes:
         argv = [f"--model-path={each.folder}", f"--nnodes={each.group.nodes_per_engine}"]
         argv += [*engine_arguments(each.job.sections.rollout, each.group)]
-        cases.append(([*argv, *each.engine.options.arguments(GPU)], GPU, 0))
+        cases.append(([*argv, *each.engine.options.arguments(GPU)], GPU, GPU // 2))
     program = [sys.executable, Path(__file__).parents[1] / "support" / "sglang_on_gpu.py"]
     done = subprocess.run(program, input=json.dumps(cases), capture_output=True, text=True)
     assert done.returncode == 0, done.stderr[-3000:]
