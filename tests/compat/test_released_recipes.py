@@ -25,7 +25,7 @@ RELEASED = [file for release in RELEASES for file in release.configs if file.nam
 PLUG_IN = "--rl.data_source=torchtitan_rl_ft.rollout.tasks.math:MathProblems?path=data/math.jsonl"
 ANSWERS = {r"\frac{1}{2}": "0.5", 7: "7", 1e-07: "10^{-7}", "(3, 4)": "(3,4)"}
 OTHER_CHANGES = (  # of these recipes since 0.2.0; they do not concern the data
-    *("rl.max_policy_age", "rl.clip_ratio_high"),
+    *("rl.max_policy_age", "rl.clip_ratio_high", "rl.routing_replay"),
     *("recovery.exit_signal_handler", "recovery.auto_continue_train"),
     "recovery.checkpoint_interval_in_mins",
 )
