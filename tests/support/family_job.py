@@ -39,6 +39,8 @@ def train_with_a_kill(folder, model, *overrides, victims=("trainer-1",)):
             assert faults.kill(job.process_of(victim), whole_tree=True)
         for victim in victims:
             job.wait_event(Kind.SPAWN, 2, subject=victim)
+        if "engine-0" in victims:  # or the job might take a step before the engine is back
+            job.wait_event(Kind.INSTALL, KILLED_AFTER + 2)
         gate.write_bytes(bytes((STEPS + 1) * GROUPS))
         assert job.end() == 0, job.story()
         job.assert_whole()

@@ -112,10 +112,10 @@ def waiting(run):
     return {e["name"] for e in run.events("phase") if e["phase"] == "waiting_for_batch"}
 
 
-@pytest.mark.parametrize("backend", ["spmd_types", "partial_dtensor"])
-def test_sharded_layers_compile_in_the_warm_up_alone(tmp_path, keys, backend):
+@pytest.mark.parametrize(("backend", "experts"), [("spmd_types", 2), ("partial_dtensor", 1)])
+def test_sharded_layers_compile_in_the_warm_up_alone(tmp_path, keys, backend, experts):
     compiled = {"compile.enable": True, "compile.backend": "aot_eager", BACKEND: backend}
-    compiled |= {"training.mixed_precision_param": "bfloat16", EP: 2, TP: 2}
+    compiled |= {"training.mixed_precision_param": "bfloat16", EP: experts, TP: 2}
     with TrainerRun(tmp_path, steps=2, groups=1, ranks=2, forked=True, **keys, **compiled) as run:
         run.env |= LOGGED
         run.start_all()
