@@ -4,9 +4,11 @@ weights of one that loses nothing."""
 import pytest
 import torch
 from family_job import STEPS, assert_exported, assert_healed, assert_served, train_with_a_kill
+from job_run import Job
 from weight_distance import load_weights
 from wrapped_models import WITH_EXPERTS, make_wrapped, released_class
 
+from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.models.architecture import is_stored_buffer
 from torchtitan_rl_ft.models.families import read_architecture
 
@@ -45,3 +47,25 @@ def test_kills_change_no_bit_of_the_weights(tmp_path, variant):
             assert not (changed and (untrained or ".experts." in name)), name
         elif ".experts." not in name or untrained:  # an expert may get no token
             assert changed != untrained, name
+
+
+@pytest.mark.parametrize(
+    ("variant", "key"),
+    [
+        ("glm4_moe_lite", "--rollout.placement=colocated"),
+        ("gemma4-moe", "--rl.mode=async --rl.max_policy_age=1"),
+    ],
+)
+def test_two_bfloat16_engines_take_versions_with_float32_buffers(tmp_path, variant, key):
+    model = make_wrapped(tmp_path / "model", variant)
+    keys = "--training.steps=3 --rollout.engines=2 --rollout.min_engines=2 --rl.eval_prompts=0"
+    keys += f' {key} --rollout.engine_args=["--dtype=bfloat16"] --checkpoint.export_dtype=bfloat16'
+    with Job(tmp_path / "run") as job:
+        job.start(f"--model.hf_assets_path={model}", *keys.split())
+        assert job.end() == 0 and not job.events(Kind.FAULT), job.story()
+    assert len({event.data["subject"] for event in job.events(Kind.INSTALL)}) == 2
+    assert job.metrics()[0]["logprob_diff/mean"] < 0.1
+    initial = load_weights(model)
+    for name, tensor in load_weights(job.folder.export).items():
+        assert tensor.dtype == (torch.float32 if is_stored_buffer(name) else torch.bfloat16)
+        assert not is_stored_buffer(name) or torch.equal(tensor, initial[name].float())
