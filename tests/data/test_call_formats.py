@@ -136,6 +136,13 @@ def test_a_result_names_the_call_that_it_answers(folders):
     assert 'response:g{value:<|"|>A' in text and 'response:f{value:<|"|>B' in text
 
 
+def test_gemma_continues_a_turn_that_has_text_before_its_calls(folders):
+    model, (reply, results) = Model(folders["gemma"]), TURNS["gemma"]
+    called = {"role": "assistant", "content": "Let me see.", "tool_calls": CALLS}
+    text = model.text(model.open(called, *RESULTS).prompt_ids)
+    assert text.endswith(f"Let me see.{reply}{results}")
+
+
 def test_gemma_sees_a_result_that_follows_no_call(folders):
     assert "<|turn>user\n<tool_response>\nA" in Model(folders["gemma"]).observe(
         "x", ASKED, RESULTS[0]
@@ -167,6 +174,7 @@ def assert_second_answer(model, first_reply, reply, answer):
     assert state.turns[-1].message["content"] == answer
     prompt = model.text(dialogue.prompt_ids)
     assert after_thinking(state.last_text(prompt), prompt) == answer
+    assert state.last_text(prompt).count("</think>") <= 1
 
 
 def sampled(ids):
@@ -186,7 +194,8 @@ def test_a_distilled_model_keeps_the_fallback(tmp_path):
     reply = model.codec.encode(f"</think>{call_text('g')}")
     assert model.open().parse(reply)["tool_calls"] == CALLS[1:]
     assert "<tool_call> tags" in model.warnings[0]
-    assert_second_answer(model, f"</think>{call_text('g')}<｜end▁of▁sentence｜>", "42", "42")
+    for second in ("42", "<think>7?</think>42"):
+        assert_second_answer(model, f"</think>{call_text('g')}<｜end▁of▁sentence｜>", second, "42")
 
 
 def test_an_unreadable_format_is_refused_only_with_tools(tmp_path):

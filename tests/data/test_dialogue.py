@@ -177,6 +177,14 @@ def test_calls_that_must_not_run(tmp_path):
     assert model.open().parse(reply, truncated=True) == model.open(tools=[]).parse(reply) == as_text
 
 
+def test_a_template_can_write_the_first_words_of_each_thought(tmp_path):
+    model = Model(save_tool_model(tmp_path, THINKING.replace("<think>", "<think>Okay,")))
+    reply = reply_ids(model.codec, call_text("f"))
+    _, after = model.open().observe(reply, [{"role": "tool", "content": "A"}])
+    assert model.codec.tokenizer.decode(after).rstrip().endswith("Okay,")
+    assert "tool_calls" not in model.open().parse(reply, after=after)
+
+
 def test_the_prompt_can_open_the_thinking(tmp_path):
     model = Model(save_tool_model(tmp_path, THINKING))
     reply = reply_ids(model.codec, call_text("f"))

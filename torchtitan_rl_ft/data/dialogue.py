@@ -27,7 +27,7 @@ from torchtitan_rl_ft.data.messages import Messages, structure
 from torchtitan_rl_ft.data.quoting import Quoter, clip
 from torchtitan_rl_ft.data.records import excerpt
 from torchtitan_rl_ft.data.rendering import Renderer
-from torchtitan_rl_ft.data.stop_strings import StopStrings, opens_thinking
+from torchtitan_rl_ft.data.stop_strings import StopStrings, decode, opens_thinking
 from torchtitan_rl_ft.data.thinking import END_TAGS, Thinking
 from torchtitan_rl_ft.data.tool_calls import ToolChoice, new_call, parse_reply, require_call
 from torchtitan_rl_ft.data.tool_template import ROLES, ToolTemplate
@@ -222,14 +222,15 @@ class Dialogue:
         text = StopStrings(self._codec.stop, thinking).cut(text, keep=True)
         return thinking.opened + text if opening_tag else text
 
-    def tag_between(self, prompt: str, after: Sequence[int] | None) -> str:
-        """Rewards read a reply as if it continued `prompt`. The tag that must then precede it, if
-        only one of the two leaves a thought open."""
+    def tag_before(self, text: str, prompt: str, after: Sequence[int] | None) -> str:
+        """Rewards read the reply `text` as if it continued `prompt`. Returns the tag that must then
+        precede it, if only one of `prompt` and the observation `after` leaves a thought open."""
         assumed, real = self._thinking.after_prompt(prompt).opened, self._thinking_at(after).opened
-        # In other formats, rewards may rely on getting a reply without the start tag.
-        if assumed == real or (real and not self._style.template.tokens):
+        if assumed == real:
             return ""
-        return real or END_TAGS[assumed]
+        if real:  # in other formats, rewards may rely on getting a reply without the start tag
+            return real if self._style.template.tokens else ""
+        return "" if END_TAGS[assumed] in text else END_TAGS[assumed]
 
     def parse(
         self,
@@ -270,13 +271,15 @@ class Dialogue:
     def _thinking_at(self, after: Sequence[int] | None) -> Thinking:
         """At the start of a reply. After a tool's result, DeepSeek's templates do not open the
         thought that they open after a question, and Gemma 4's do the opposite."""
-        if after is not None:
-            return opens_thinking(self._codec.tokenizer, after)
-        if self._start is not None:
+        if after is None and self._start is not None:
             return self._thinking.after(self._start)
-        if self._style.template.tokens:
-            return opens_thinking(self._codec.tokenizer, self._ids)
-        return self._thinking.after(self._style.opening)
+        if after is None and not self._style.template.tokens:
+            return self._thinking.after(self._style.opening)
+        ids, opening = self._ids if after is None else after, self._style.opening
+        tail = [i for i in ids[-len(opening.encode()) :] if i >= 0] if opening else []
+        if tail and decode(self._codec.tokenizer, tail).endswith(opening):
+            return self._thinking.after(opening)  # which may have text after the tag
+        return opens_thinking(self._codec.tokenizer, ids)
 
     def _already_sampled(self, reply_ids: Sequence[int], ids: list[int]) -> int:
         """How many of `ids`, the template's tokens after a reply, that reply has covered. Any end

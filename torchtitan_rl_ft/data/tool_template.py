@@ -28,7 +28,7 @@ from torchtitan_rl_ft.data.tool_calls import (
 
 ROLES = (*SYSTEM_ROLES, "user", "assistant", *TOOL_ROLES)
 
-_SYSTEM, _QUESTION, _REPLY, _RESULT, _NAME = (f"m{secrets.token_hex(8)}" for _ in range(5))
+_SYSTEM, _QUESTION, _REPLY, _RESULT, _NAME, _CALLEE = (f"m{secrets.token_hex(8)}" for _ in range(6))
 _ASKED = {"role": "user", "content": _QUESTION}
 _REPLIED = {"role": "assistant", "content": _REPLY}
 _ANSWERED = {"role": "tool", "name": _NAME, "content": _RESULT}
@@ -226,10 +226,24 @@ class ToolTemplate:
 
     def _render(self, start: Messages, messages: Messages, arguments: dict[str, Any]) -> str:
         messages = self._adapt(messages)
+        last = messages[-1] if messages else {}
+        if self.form == "gemma" and all(map(last.get, ("content", "tool_calls", "tool_responses"))):
+            return self._with_text_before_calls([*start, *messages], arguments)
         try:
             return self._chat.render([*start, *messages], arguments)
         except ValueError:  # some templates require that the roles alternate
             return self._chat.render([*start, *_merge_user_turns(messages)], arguments)
+
+    def _with_text_before_calls(self, messages: Messages, arguments: dict[str, Any]) -> str:
+        """Gemma 4's template would write the last message's text after its results, and close the
+        turn that the reply must continue. The model writes that text before its calls."""
+        *earlier, last = messages
+        first, *others = last["tool_calls"]
+        marked = first | {"function": first["function"] | {"name": _CALLEE}}
+        silent = last | {"content": "", "tool_calls": [marked, *others]}
+        before, _, after = self._chat.render([*earlier, silent], arguments).partition(_CALLEE)
+        before, token, prefix = before.rpartition(CALL_TOKENS["gemma"].start)
+        return before + last["content"] + token + prefix + first["function"]["name"] + after
 
     def _try(self, messages: Messages, **arguments: Any) -> str:
         messages = _with_ids(messages) if self.is_mistral else messages

@@ -297,8 +297,8 @@ class EpisodeState:
         if not self.turns:
             return ""
         turn = self.turns[-1]
-        tag = self.rows[turn.ask.row].dialogue.tag_between(prompt, turn.after)
-        return tag + self.text(turn, opening_tag=False)
+        text = self.text(turn, opening_tag=False)
+        return self.rows[turn.ask.row].dialogue.tag_before(text, prompt, turn.after) + text
 
     def messages(self, *, trailing: bool) -> list[Message]:
         """What followed the first prompt, in all rows, in the order of time. `trailing`: also an
