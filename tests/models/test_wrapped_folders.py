@@ -112,6 +112,21 @@ def test_the_other_layout_of_experts_has_a_remedy(tmp_path, variant, wrong, reme
     assert problems(model, "--rl.kl_coef=0.1", f"--rl.kl_reference={right}") == []
 
 
+@pytest.mark.parametrize(
+    ("policy", "reference", "named"),
+    [
+        ({}, {"num_hidden_layers": 3}, "hold model.layers.2."),
+        ({}, {"tie_word_embeddings": True}, "lack lm_head.weight"),
+        ({"tie_word_embeddings": True}, {}, "its own lm_head"),
+    ],
+)
+def test_a_kl_reference_of_another_architecture_is_refused(tmp_path, policy, reference, named):
+    model = make_wrapped(tmp_path / "model", "mistral", **policy)
+    other = make_wrapped(tmp_path / "other", "mistral", **reference)
+    (problem,) = problems(model, "--rl.kl_coef=0.1", f"--rl.kl_reference={other}")
+    assert named in problem
+
+
 def test_a_missing_router_bias_is_refused(tmp_path):
     folder = make_wrapped(tmp_path / "model", "glm4_moe")
     for shard in folder.glob("*.safetensors"):

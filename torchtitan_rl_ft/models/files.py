@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -159,9 +159,7 @@ def check_weights(folder: Path) -> None:
     expected, stored = architecture.tensor_shapes(), _released_tensors(folder, architecture)
     _check_decoder(architecture, stored, "config.json")
     carried = [name for name in stored if name.startswith(architecture.carried)]
-    for name in (*expected, *carried):
-        if (dtype := stored[name][0]) not in ("F64", "F32", "BF16", "F16"):
-            raise ModelConfigError(f"{name} is stored as {dtype}: use unquantized weights")
+    _check_unquantized(stored, (*expected, *carried))
     _check_vision_tower(folder, carried)
     for name in sorted(stored.keys() - {*expected, *carried}):
         if not is_redundant(name, architecture.tied_embeddings):
@@ -174,6 +172,17 @@ def check_reference(folder: Path, policy: Architecture) -> None:
     headers = [read_header(file) for file in glob(folder, "*.safetensors")]
     stored = {policy.released_name(n): info for header in headers for n, info in header.items()}
     _check_decoder(policy, stored, "the trained model")
+    _check_unquantized(stored, policy.tensor_shapes())
+    extra = sorted(stored.keys() - policy.tensor_shapes().keys())
+    for name in (name for name in extra if name.startswith(f"{policy.decoder}layers.")):
+        if not (name.startswith(policy.carried) or is_redundant(name, policy.tied_embeddings)):
+            raise ModelConfigError(f"the weights hold {name}, which the trained model lacks")
+
+
+def _check_unquantized(stored: Mapping[str, tuple[str, list[int]]], names: Iterable[str]) -> None:
+    for name in names:
+        if (dtype := stored[name][0]) not in ("F64", "F32", "BF16", "F16"):
+            raise ModelConfigError(f"{name} is stored as {dtype}: use unquantized weights")
 
 
 def _check_decoder(

@@ -49,8 +49,15 @@ def check_tied_head(folder: Path) -> None:
 
     Raises ModelConfigError, OSError.
     """
-    if not text_config(read_hf_config(folder)).get("tie_word_embeddings"):
-        return
+    if text_config(read_hf_config(folder)).get("tie_word_embeddings") and has_own_head(folder):
+        raise ModelConfigError(
+            f"config.json sets tie_word_embeddings, but the stored {HEAD} differs from "
+            f"{EMBEDDING}: set it to false"
+        )
+
+
+def has_own_head(folder: Path) -> bool:
+    """Whether a stored head differs from the embedding. Raises ModelConfigError, OSError."""
     with ExitStack() as stack:
         names = files.weight_files(folder)
         opened = [stack.enter_context(closing(TensorFile(folder / name))) for name in names]
@@ -60,8 +67,4 @@ def check_tied_head(folder: Path) -> None:
             for n in file.tensors
             if n.endswith(("embed_tokens.weight", HEAD)) and not n.startswith("mtp.")
         ]
-        if len(both) == 2 and xxh3_128_digest(both[0]) != xxh3_128_digest(both[1]):
-            raise ModelConfigError(
-                f"config.json sets tie_word_embeddings, but the stored {HEAD} differs from "
-                f"{EMBEDDING}: set it to false"
-            )
+        return len(both) == 2 and xxh3_128_digest(both[0]) != xxh3_128_digest(both[1])
