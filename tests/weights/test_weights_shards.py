@@ -2,6 +2,7 @@
 
 import itertools
 import math
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -10,6 +11,7 @@ from hypothesis import strategies as st
 from torch.distributed.tensor import Partial, Replicate, Shard
 from torch.distributed.tensor.placement_types import _StridedShard
 
+from torchtitan_rl_ft.trainer.publishing.uploads import Uploader
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights import shards
 from torchtitan_rl_ft.weights.image import Image
@@ -212,9 +214,12 @@ def test_ranks_that_disagree_on_a_tensor_are_refused():
 
 
 def test_a_layout_that_leaves_bytes_out_is_refused():
-    image = Image({"a": ("F32", (4,))})
-    with pytest.raises(ShardsUnclear, match=r"rollout\.weight_transport"):
-        check_cover(image, [image.nbytes, 4])
+    def gather(value):
+        return [value - 4] if isinstance(value, int) else [value]
+
+    uploader = Uploader(SimpleNamespace(rank=0, gather=gather), 1 << 20)
+    with pytest.raises(ShardsUnclear, match=r"12 bytes instead of 16.*rollout\.weight_transport"):
+        uploader.plan({"a": torch.zeros(4)})
 
 
 def test_equal_shards_are_spread_evenly():
