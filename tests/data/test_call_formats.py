@@ -139,8 +139,9 @@ def test_a_result_names_the_call_that_it_answers(folders):
 def test_gemma_continues_a_turn_that_has_text_before_its_calls(folders):
     model, (reply, results) = Model(folders["gemma"]), TURNS["gemma"]
     called = {"role": "assistant", "content": "Let me see.", "tool_calls": CALLS}
-    text = model.text(model.open(called, *RESULTS).prompt_ids)
-    assert text.endswith(f"Let me see.{reply}{results}")
+    text = model.text(model.open(called, *RESULTS, called, *RESULTS).prompt_ids)
+    assert text.endswith(f"Let me see.{reply}{results}") and text.count(f"Let me see.{reply}") == 2
+    assert "<turn|>" not in text.partition("Let me see.")[2]
 
 
 def test_gemma_sees_a_result_that_follows_no_call(folders):

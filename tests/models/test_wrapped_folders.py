@@ -115,7 +115,7 @@ def test_the_other_layout_of_experts_has_a_remedy(tmp_path, variant, wrong, reme
 @pytest.mark.parametrize(
     ("policy", "reference", "named"),
     [
-        ({}, {"num_hidden_layers": 3}, "hold model.layers.2."),
+        ({}, {"num_hidden_layers": 3}, "has 3 layers"),
         ({}, {"tie_word_embeddings": True}, "lack lm_head.weight"),
         ({"tie_word_embeddings": True}, {}, "its own lm_head"),
     ],

@@ -225,9 +225,10 @@ class ToolTemplate:
         return adapted
 
     def _render(self, start: Messages, messages: Messages, arguments: dict[str, Any]) -> str:
+        # In data of Gemma's own format, a message's text does follow its `tool_responses`.
+        is_native = any("tool_responses" in message for message in messages)
         messages = self._adapt(messages)
-        last = messages[-1] if messages else {}
-        if self.form == "gemma" and all(map(last.get, ("content", "tool_calls", "tool_responses"))):
+        if not is_native and any("tool_responses" in message for message in messages):
             return self._with_text_before_calls([*start, *messages], arguments)
         try:
             return self._chat.render([*start, *messages], arguments)
@@ -235,15 +236,22 @@ class ToolTemplate:
             return self._chat.render([*start, *_merge_user_turns(messages)], arguments)
 
     def _with_text_before_calls(self, messages: Messages, arguments: dict[str, Any]) -> str:
-        """Gemma 4's template would write the last message's text after its results, and close the
-        turn that the reply must continue. The model writes that text before its calls."""
-        *earlier, last = messages
-        first, *others = last["tool_calls"]
-        marked = first | {"function": first["function"] | {"name": _CALLEE}}
-        silent = last | {"content": "", "tool_calls": [marked, *others]}
-        before, _, after = self._chat.render([*earlier, silent], arguments).partition(_CALLEE)
-        before, token, prefix = before.rpartition(CALL_TOKENS["gemma"].start)
-        return before + last["content"] + token + prefix + first["function"]["name"] + after
+        """Gemma 4's template would write a message's text after its results, and close the turn
+        that the next reply must continue. The model writes that text before its calls."""
+        shown, moved = [], []
+        for message in messages:
+            if "tool_responses" in message:
+                first, *others = message["tool_calls"]
+                moved.append((message["content"].strip(), first["function"]["name"]))
+                marked = first | {"function": first["function"] | {"name": _CALLEE}}
+                message = message | {"content": "", "tool_calls": [marked, *others]}
+            shown.append(message)
+        *pieces, end = self._chat.render(shown, arguments).split(_CALLEE)
+        text = ""
+        for piece, (content, name) in zip(pieces, moved, strict=True):
+            before, token, prefix = piece.rpartition(CALL_TOKENS["gemma"].start)
+            text += before + content + token + prefix + name
+        return text + end
 
     def _try(self, messages: Messages, **arguments: Any) -> str:
         messages = _with_ids(messages) if self.is_mistral else messages

@@ -20,6 +20,7 @@ from torchtitan_rl_ft.models.hf_config import (
     read_json,
     refuse_lfs_pointer,
 )
+from torchtitan_rl_ft.models.served_model import text_config
 from torchtitan_rl_ft.storage.listing import glob
 
 WEIGHTS_FILE = "model.safetensors"
@@ -173,10 +174,9 @@ def check_reference(folder: Path, policy: Architecture) -> None:
     stored = {policy.released_name(n): info for header in headers for n, info in header.items()}
     _check_decoder(policy, stored, "the trained model")
     _check_unquantized(stored, policy.tensor_shapes())
-    extra = sorted(stored.keys() - policy.tensor_shapes().keys())
-    for name in (name for name in extra if name.startswith(f"{policy.decoder}layers.")):
-        if not (name.startswith(policy.carried) or is_redundant(name, policy.tied_embeddings)):
-            raise ModelConfigError(f"the weights hold {name}, which the trained model lacks")
+    layers = text_config(optional_json(folder / "config.json")).get("num_hidden_layers")
+    if layers not in (None, policy.layers):
+        raise ModelConfigError(f"it has {layers} layers, but the trained model has {policy.layers}")
 
 
 def _check_unquantized(stored: Mapping[str, tuple[str, list[int]]], names: Iterable[str]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
@@ -49,18 +50,18 @@ def check_tied_head(folder: Path) -> None:
 
     Raises ModelConfigError, OSError.
     """
-    if text_config(read_hf_config(folder)).get("tie_word_embeddings") and has_own_head(folder):
+    tied = text_config(read_hf_config(folder)).get("tie_word_embeddings")
+    if tied and has_own_head(folder / name for name in files.weight_files(folder)):
         raise ModelConfigError(
             f"config.json sets tie_word_embeddings, but the stored {HEAD} differs from "
             f"{EMBEDDING}: set it to false"
         )
 
 
-def has_own_head(folder: Path) -> bool:
-    """Whether a stored head differs from the embedding. Raises ModelConfigError, OSError."""
+def has_own_head(paths: Iterable[Path]) -> bool:
+    """Whether these weight files hold a head that differs from their embedding. Raises OSError."""
     with ExitStack() as stack:
-        names = files.weight_files(folder)
-        opened = [stack.enter_context(closing(TensorFile(folder / name))) for name in names]
+        opened = [stack.enter_context(closing(TensorFile(path))) for path in paths]
         both = [
             file.raw(n)
             for file in opened

@@ -26,7 +26,6 @@ from torchtitan_rl_ft.models.files import (
     MERGE_HINT,
     WEIGHTS_FILE,
     check_reference,
-    has_weights,
 )
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.hub import is_hub_name
@@ -95,13 +94,13 @@ def reference(job: CheckedJob) -> Iterator[str]:
         return
     try:
         check_reference(Path(folder), policy)
-        if policy.tied_embeddings and has_weights(Path(folder)):
+        if policy.tied_embeddings:
             from torchtitan_rl_ft.weights.initial import has_own_head  # imports numpy
 
-            if has_own_head(Path(folder)):
+            if has_own_head(Path(folder).glob("*.safetensors")):
                 raise ModelConfigError("it has its own lm_head, but the trained model's is tied")
     except (ModelConfigError, OSError) as e:
-        yield like(e, f"{job.resolved.where(key)}: {e}; name a model of the same architecture")
+        yield like(e, f"{job.resolved.where(key)} must name a model like the trained one: {e}")
 
 
 def warnings(job: CheckedJob) -> Iterator[str]:
