@@ -31,8 +31,10 @@ pytestmark = [
     pytest.mark.extended,
     pytest.mark.filterwarnings("ignore:torch.distributed is disabled"),
 ]
-# The first is refused, and AutoModelForCausalLM does not load the others.
-LEFT_OUT = {("qwen3_moe", "as_in_memory"), ("idefics3", "causal"), ("qwen2_5_vl", "causal")}
+# AutoModelForCausalLM does not load these.
+LEFT_OUT = {("idefics3", "causal"), ("qwen2_5_vl", "causal"), ("qwen3_vl", "causal")}
+OTHER_LAYOUT = {True: "rebuilt", False: "as_in_memory"}
+"""The way that changes the layout of the experts, by whether the released files fuse them."""
 
 
 def released(folder, family):
@@ -64,6 +66,10 @@ def trainer_weights(policy, folder):
 def test_a_saved_model_gets_the_released_layout(tmp_path, family, way):
     source = released(tmp_path / "released", family)
     saved = save_again(source, tmp_path / "saved", way)
+    if (experts := read_architecture(source).experts) and way == OTHER_LAYOUT[experts.fused]:
+        (problem,) = problems(saved)
+        assert "save_original_format=False" in problem
+        return
     assert problems(saved) == []
     used = model_folder(prepared(tmp_path / "run", saved))
     names, tower = load_weights(used).keys(), carried_tensors(saved)
