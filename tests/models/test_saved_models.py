@@ -33,8 +33,8 @@ pytestmark = [
 ]
 # AutoModelForCausalLM does not load these.
 LEFT_OUT = {("idefics3", "causal"), ("qwen2_5_vl", "causal"), ("qwen3_vl", "causal")}
-OTHER_LAYOUT = {True: "rebuilt", False: "as_in_memory"}
-"""The way that changes the layout of the experts, by whether the released files fuse them."""
+REMEDIES = {True: "as_in_memory", False: "rebuilt"}
+"""The way that restores the layout of the experts, by whether the released files fuse them."""
 
 
 def released(folder, family):
@@ -66,10 +66,14 @@ def trainer_weights(policy, folder):
 def test_a_saved_model_gets_the_released_layout(tmp_path, family, way):
     source = released(tmp_path / "released", family)
     saved = save_again(source, tmp_path / "saved", way)
-    if (experts := read_architecture(source).experts) and way == OTHER_LAYOUT[experts.fused]:
+    experts, fused = (
+        read_architecture(source).experts,
+        "gate_up_proj" in str([*load_weights(saved)]),
+    )
+    if experts and experts.fused != fused:
         (problem,) = problems(saved)
         assert "save_original_format=False" in problem
-        return
+        saved = save_again(saved, tmp_path / "again", REMEDIES[experts.fused])
     assert problems(saved) == []
     used = model_folder(prepared(tmp_path / "run", saved))
     names, tower = load_weights(used).keys(), carried_tensors(saved)
