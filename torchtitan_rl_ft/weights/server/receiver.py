@@ -246,6 +246,7 @@ class Receiver:
                 check(late)
         except (NixlError, ServerError) as e:
             problem = str(e)
+            e.__traceback__ = None  # with `sent`, it forms a cycle that keeps `memory` open
         if problem:
             self._windows.pop(memory).revoke()
             self.counts["abandoned"] += 1
