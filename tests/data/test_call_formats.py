@@ -142,6 +142,9 @@ def test_gemma_continues_a_turn_that_has_text_before_its_calls(folders):
     text = model.text(model.open(called, *RESULTS, called, *RESULTS).prompt_ids)
     assert text.endswith(f"Let me see.{reply}{results}") and text.count(f"Let me see.{reply}") == 2
     assert "<turn|>" not in text.partition("Let me see.")[2]
+    blank = called | {"tool_responses": []}
+    assert model.open(blank, *RESULTS).prompt_ids == model.open(called, *RESULTS).prompt_ids
+    assert "<turn|>\n<|turn>user" in model.text(model.open(called, *RESULTS, ASKED).prompt_ids)
 
 
 def test_gemma_sees_a_result_that_follows_no_call(folders):

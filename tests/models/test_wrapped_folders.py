@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import pytest
+import torch
 from fine_tunes import save_again
 from model_configs import edit_config, problems
 from safetensors.torch import load_file, save_file
@@ -125,6 +126,16 @@ def test_a_kl_reference_of_another_architecture_is_refused(tmp_path, policy, ref
     other = make_wrapped(tmp_path / "other", "mistral", **reference)
     (problem,) = problems(model, "--rl.kl_coef=0.1", f"--rl.kl_reference={other}")
     assert named in problem
+
+
+def test_a_kl_reference_may_hold_only_such_tensors_as_no_model_uses(tmp_path):
+    model = make_wrapped(tmp_path / "model", "glm4_moe", num_nextn_predict_layers=0)
+    other = make_wrapped(tmp_path / "other", "glm4_moe")
+    save_file({"layers.0.attention.wq.weight": torch.ones(1)}, other / "consolidated.safetensors")
+    assert problems(model, "--rl.kl_coef=0.1", f"--rl.kl_reference={other}") == []
+    plain = make_wrapped(tmp_path / "plain", "glm4_moe", attention_bias=False)
+    (problem,) = problems(plain, "--rl.kl_coef=0.1", f"--rl.kl_reference={other}")
+    assert "k_proj.bias, which the trained model lacks" in problem
 
 
 def test_a_missing_router_bias_is_refused(tmp_path):

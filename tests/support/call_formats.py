@@ -30,12 +30,13 @@ GEMMA = (
     "{% else %}{{ v | tojson }}{% endif %}{% endmacro %}"
     + _TOOLS
     + "{% for m in messages if m.role != 'tool' %}"
-    "{% if loop.first or not loop.previtem.tool_responses %}<|turn>{{ m.role }}\n{% endif %}"
+    "{% if m.role != 'assistant' or not loop.previtem.tool_responses %}"
+    "<|turn>{{ m.role }}\n{% endif %}"
     "{% for c in m.tool_calls %}<|tool_call>call:{{ c.function.name }}"
     "{{ show(c.function.arguments) }}<tool_call|>{% endfor %}"
     "{% for r in m.tool_responses %}<|tool_response>response:{{ r.name }}"
     "{{ show({'value': r.response}) }}<tool_response|>{% endfor %}"
-    "{% if not m.tool_responses %}{{ m.content }}<turn|>\n{% endif %}{% endfor %}"
+    "{% if m.content or not m.tool_responses %}{{ m.content }}<turn|>\n{% endif %}{% endfor %}"
     "{% if add_generation_prompt and messages[-1].tool_responses %}<|channel>thought\n"
     "{% elif add_generation_prompt %}<|turn>assistant\n{% endif %}{# <channel|> #}"
 )

@@ -225,10 +225,10 @@ class ToolTemplate:
         return adapted
 
     def _render(self, start: Messages, messages: Messages, arguments: dict[str, Any]) -> str:
-        # In data of Gemma's own format, a message's text does follow its `tool_responses`.
-        is_native = any("tool_responses" in message for message in messages)
+        # Data that already has `tool_responses` is in Gemma's own format, where text follows them.
+        is_native = any(message.get("tool_responses") for message in messages)
         messages = self._adapt(messages)
-        if not is_native and any("tool_responses" in message for message in messages):
+        if not is_native and any(message.get("tool_responses") for message in messages):
             return self._with_text_before_calls([*start, *messages], arguments)
         try:
             return self._chat.render([*start, *messages], arguments)
@@ -237,10 +237,12 @@ class ToolTemplate:
 
     def _with_text_before_calls(self, messages: Messages, arguments: dict[str, Any]) -> str:
         """Gemma 4's template would write a message's text after its results, and close the turn
-        that the next reply must continue. The model writes that text before its calls."""
-        shown, moved = [], []
-        for message in messages:
-            if "tool_responses" in message:
+        that the next reply must continue. The model writes that text before its calls. Turns
+        before the last user's message stay as the template writes them."""
+        asked = max((n for n, m in enumerate(messages) if m["role"] == "user"), default=-1)
+        shown, moved = messages[: asked + 1], []
+        for message in messages[asked + 1 :]:
+            if message.get("tool_responses"):
                 first, *others = message["tool_calls"]
                 moved.append((message["content"].strip(), first["function"]["name"]))
                 marked = first | {"function": first["function"] | {"name": _CALLEE}}

@@ -170,13 +170,22 @@ def check_weights(folder: Path) -> None:
 def check_reference(folder: Path, policy: Architecture) -> None:
     """Trainers load a KL reference into the policy's model, from all safetensors files of `folder`.
     Raises ModelConfigError, OSError."""
-    headers = [read_header(file) for file in glob(folder, "*.safetensors")]
-    stored = {policy.released_name(n): info for header in headers for n, info in header.items()}
+    headers = {file.name: read_header(file) for file in glob(folder, "*.safetensors")}
+    stored = {policy.released_name(n): t for header in headers.values() for n, t in header.items()}
     _check_decoder(policy, stored, "the trained model")
     _check_unquantized(stored, policy.tensor_shapes())
     layers = text_config(optional_json(folder / "config.json")).get("num_hidden_layers")
     if layers not in (None, policy.layers):
         raise ModelConfigError(f"it has {layers} layers, but the trained model has {policy.layers}")
+    # Files outside the index may hold another copy, and layers beyond the config's are for MTP.
+    own = weight_files(folder) if (folder / INDEX_FILE).exists() else headers
+    names = {policy.released_name(name) for file in own for name in headers.get(file, ())}
+    each_layer = (f"{policy.decoder}layers.{i}." for i in range(policy.layers))
+    decoder = tuple(each_layer) if layers else f"{policy.decoder}layers."
+    for name in sorted(names - policy.tensor_shapes().keys()):
+        unused = name.startswith(policy.carried) or is_redundant(name, policy.tied_embeddings)
+        if name.startswith(decoder) and not unused:
+            raise ModelConfigError(f"the weights hold {name}, which the trained model lacks")
 
 
 def _check_unquantized(stored: Mapping[str, tuple[str, list[int]]], names: Iterable[str]) -> None:

@@ -132,7 +132,7 @@ def vision_of(folder: Path) -> Vision | None:
     config = read_hf_config(folder)
     if (kind := tower_kind(config)) is None:
         return None
-    if kind in (Tower.QWEN3, Tower.QWEN3_DEEPSTACK) and "vision_config" in config:
+    if kind in (Tower.QWEN3, Tower.QWEN3_DEEPSTACK) and config.get("vision_config"):
         _check_deepstack(config)
     settings = image_settings(folder)
     if kind is Tower.SIGLIP:

@@ -246,7 +246,8 @@ class Receiver:
                 check(late)
         except (NixlError, ServerError) as e:
             problem = str(e)
-            e.__traceback__ = None  # with `sent`, it forms a cycle that keeps `memory` open
+            # `sent` holds `e`, whose traceback holds this frame. That cycle would keep `memory`.
+            e.__traceback__ = None
         if problem:
             self._windows.pop(memory).revoke()
             self.counts["abandoned"] += 1
