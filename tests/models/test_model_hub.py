@@ -11,13 +11,15 @@ import pytest
 from huggingface_hub import constants
 
 import torchtitan_rl_ft
+from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.derived.frozen_models import frozen_preview
 from torchtitan_rl_ft.config.derived.model_folder import model_folder, preview_folder, provide_model
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job.setup import prepare_model
 from torchtitan_rl_ft.models.hub import HubModel, is_hub_name
-from torchtitan_rl_ft.models.tiny import TinySpec, tiny_model_files
+from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model, tiny_model_files
+from torchtitan_rl_ft.roles import supervisor
 from torchtitan_rl_ft.weights.manifest import checkpoint_manifest
 
 OLD, NEW = "a" * 40, "b" * 40
@@ -100,6 +102,20 @@ def test_only_the_needed_files_are_downloaded(hub, tmp_path, capsys):
     assert hub.downloads == hub.commits[OLD].keys() - UNNEEDED.keys()
     output = capsys.readouterr()
     assert output.out == "" and OLD in output.err
+
+
+@pytest.mark.parametrize("command", ["check", "run"])
+def test_a_kl_reference_is_compared_with_a_model_that_is_not_downloaded_yet(
+    hub, monkeypatch, capsys, command
+):
+    monkeypatch.setattr(supervisor, "run_job", lambda *_: 0)
+    keys = [command, "rl_ft_debug.toml", "--model.hf_assets_path=acme/tiny", "--rl.kl_coef=0.1"]
+    keys += ["--model.flavor=hf", "--job.dump_folder=run", *["--quick"] * (command == "check")]
+    deeper = make_tiny_model("deeper", 0, TinySpec(layers=3))
+    assert cli.main([*keys, f"--rl.kl_reference={deeper}"]) == {"check": 0, "run": 2}[command]
+    assert "it has 3 layers, but the trained model has 2" in capsys.readouterr().err
+    assert cli.main([*keys, f"--rl.kl_reference={make_tiny_model('alike', 5)}"]) == 0
+    assert "rl.kl_reference" not in capsys.readouterr().err
 
 
 def test_an_overloaded_hub_is_asked_again_a_few_times(hub, monkeypatch):

@@ -4,14 +4,17 @@ import json
 
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.models.hf_config import read_hf_config
+from torchtitan_rl_ft.preflight.rows.model_and_data import reference
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
-from torchtitan_rl_ft.preflight.rules.model import context, model_directory, reference
+from torchtitan_rl_ft.preflight.rules.model import context, model_directory
+from torchtitan_rl_ft.preflight.start import Command, Start
 
 
 def problems(folder, *more):
     resolved = resolve([f"--model.hf_assets_path={folder}", *more])
     job = CheckedJob(resolved, Machine(), starting=True)
-    return [*model_directory(job), *context(job), *reference(job)]
+    of_reference = [finding.text for finding in reference(Start(resolved, Command.CHECK))]
+    return [*model_directory(job), *context(job), *of_reference]
 
 
 def edit_config(folder, fields):

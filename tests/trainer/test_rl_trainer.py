@@ -39,6 +39,7 @@ from torchtitan_rl_ft.journal.checkpoints import MARKER, read_marker
 from torchtitan_rl_ft.journal.records import LOSS_DIVISOR
 from torchtitan_rl_ft.liveness import pulse
 from torchtitan_rl_ft.liveness.epochs import EPOCH_ENV
+from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.models.wrapper import parallelize_wrapped
 from torchtitan_rl_ft.rollout.sealing import loss_weights
@@ -454,6 +455,12 @@ def test_a_stored_adapter_is_held_to_its_kl_reference(run, tmp_path, other_model
     with mock.patch.object(rl_trainer, "load_hf_weights") as load:
         trainer.load_frozen()
     assert load.call_count == (1 if own_base else 2)
+
+
+def test_a_trainer_refuses_a_kl_reference_that_it_could_load_only_in_part(run, tmp_path):
+    deeper = make_tiny_model(tmp_path / "deeper", 1, dataclasses.replace(SPEC, layers=3))
+    with pytest.raises(ModelConfigError, match="deeper must hold a model like .* has 3 layers"):
+        run.set(rl__kl_coef=0.1, rl__kl_reference=deeper).build()
 
 
 def test_the_initial_adapter_stays_the_kl_reference_when_its_folder_is_gone(run, tmp_path):

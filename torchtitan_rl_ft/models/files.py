@@ -167,13 +167,23 @@ def check_weights(folder: Path) -> None:
             raise ModelConfigError(f"the weights hold {name}, which config.json does not imply")
 
 
-def check_reference(folder: Path, policy: Architecture) -> None:
-    """Trainers load a KL reference into the policy's model, from all safetensors files of `folder`.
-    Raises ModelConfigError, OSError."""
+def check_reference(folder: Path, policy: Architecture) -> dict[str, str]:
+    """Check that `folder` holds exactly the tensors of the policy, so it can be a KL reference.
+
+    Returns:
+        The name of each tensor in `folder`, by the policy's name of it. They can differ, as in
+        a merged fine-tune.
+
+    Raises:
+        ModelConfigError: A tensor is missing, quantized, of another shape, or left over.
+        OSError: A file cannot be read.
+    """
+    # Trainers read all safetensors files of the folder, not only those of its index.
     headers = {file.name: read_header(file) for file in glob(folder, "*.safetensors")}
     stored = {policy.released_name(n): t for header in headers.values() for n, t in header.items()}
+    expected = policy.tensor_shapes()
     _check_decoder(policy, stored, "the trained model")
-    _check_unquantized(stored, policy.tensor_shapes())
+    _check_unquantized(stored, expected)
     layers = text_config(optional_json(folder / "config.json")).get("num_hidden_layers")
     if layers not in (None, policy.layers):
         raise ModelConfigError(f"it has {layers} layers, but the trained model has {policy.layers}")
@@ -182,10 +192,11 @@ def check_reference(folder: Path, policy: Architecture) -> None:
     names = {policy.released_name(name) for file in own for name in headers.get(file, ())}
     each_layer = (f"{policy.decoder}layers.{i}." for i in range(policy.layers))
     decoder = tuple(each_layer) if layers else f"{policy.decoder}layers."
-    for name in sorted(names - policy.tensor_shapes().keys()):
+    for name in sorted(names - expected.keys()):
         unused = name.startswith(policy.carried) or is_redundant(name, policy.tied_embeddings)
         if name.startswith(decoder) and not unused:
             raise ModelConfigError(f"the weights hold {name}, which the trained model lacks")
+    return {policy.released_name(name): name for header in headers.values() for name in header}
 
 
 def _check_unquantized(stored: Mapping[str, tuple[str, list[int]]], names: Iterable[str]) -> None:

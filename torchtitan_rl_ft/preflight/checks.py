@@ -53,7 +53,6 @@ RULES = (
     learning.optimizer,
     *INPUT_RULES,
     model.context,
-    model.reference,
     lora.problems,
     engines.serving,
     engines.secrets,

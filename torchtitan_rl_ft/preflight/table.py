@@ -103,6 +103,7 @@ TABLE = (
     Check("earlier run", run_folder.earlier_run, BOTH, FOLDER, after=("lock",)),
     Check("model files", model_and_data.files, CHECK, MODEL, after=("URLs", "keys")),
     Check("teacher", teacher.fits_policy, BOTH, MODEL, after=("keys", "model files")),
+    Check("KL reference", model_and_data.reference, BOTH, MODEL, after=("keys", "model files")),
     Check("resume", run_folder.resume, BOTH, MODEL, after=("earlier run", "model files")),
     Check("dumps", model_and_data.dumps, BOTH, MODEL, after=("model files",), slow=True),
     Check("session", run_folder.session, BOTH, NODES, after=("earlier run", "cluster"), here=True),

@@ -10,7 +10,7 @@ from xxhash import xxh3_128_digest
 
 from torchtitan_rl_ft.files import link_or_copy, replacing_folder
 from torchtitan_rl_ft.models import files
-from torchtitan_rl_ft.models.architecture import EMBEDDING, HEAD
+from torchtitan_rl_ft.models.architecture import EMBEDDING, HEAD, Architecture
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 from torchtitan_rl_ft.models.served_model import text_config
 from torchtitan_rl_ft.version import Version
@@ -56,6 +56,17 @@ def check_tied_head(folder: Path) -> None:
             f"config.json sets tie_word_embeddings, but the stored {HEAD} differs from "
             f"{EMBEDDING}: set it to false"
         )
+
+
+def reference_names(folder: Path, policy: Architecture) -> dict[str, str]:
+    """Check a KL reference and name its tensors, like `files.check_reference`.
+
+    This also reads the head of a tied model, which must equal its embedding.
+    """
+    names = files.check_reference(folder, policy)
+    if policy.tied_embeddings and has_own_head(folder.glob("*.safetensors")):
+        raise ModelConfigError("it has its own lm_head, but the trained model's is tied")
+    return names
 
 
 def has_own_head(paths: Iterable[Path]) -> bool:

@@ -8,9 +8,17 @@ from functools import partial
 from pathlib import Path
 
 from torchtitan_rl_ft.config.derived.converted_model import converted_preview
-from torchtitan_rl_ft.config.derived.model_folder import model_folder, require_own_model
+from torchtitan_rl_ft.config.derived.model_folder import (
+    model_folder,
+    preview_folder,
+    require_own_model,
+    source_folder,
+)
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.exit_codes import like
 from torchtitan_rl_ft.job import setup
+from torchtitan_rl_ft.models.families import read_architecture
+from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.planning.model_sizes import PIXELS, image_tokens
 from torchtitan_rl_ft.preflight.findings import Finding, fact, refusal, warnings_of
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
@@ -45,6 +53,30 @@ def files(start: Start) -> Iterator[Finding]:
             setup.require_tied_head(start.job)
     elif start.this_host:
         yield from map(refusal, model_directory(CheckedJob(start.job, Machine(), starting=True)))
+
+
+def reference(start: Start) -> Iterator[Finding]:
+    """Refuse a KL reference that is another model than the trained one, before any role starts.
+
+    Trainers repeat this check when they load it, because only their nodes may have the folder.
+    """
+    job, folder = start.job, Path(start.job.sections.rl.kl_reference)
+    named = job.sections.rl.kl_coef and job.sections.rl.kl_reference
+    if not (named and start.plan.trains and start.has_model and folder.is_dir()):
+        return
+    from torchtitan_rl_ft.weights.initial import reference_names  # imports numpy
+
+    with tempfile.TemporaryDirectory() as scratch:
+        source = source_folder(job) if start.is_real else preview_folder(job, Path(scratch))
+        try:
+            policy = read_architecture(source)
+        except ModelConfigError:  # a model of TorchTitan's registry needs no config.json
+            return
+    try:
+        reference_names(folder, policy)
+    except (ModelConfigError, OSError) as e:
+        where = job.where("rl.kl_reference")
+        yield refusal(like(e, f"{where} must name a model like the trained one: {e}"))
 
 
 def dumps(start: Start) -> None:

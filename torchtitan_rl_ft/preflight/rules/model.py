@@ -11,7 +11,6 @@ from torchtitan_rl_ft.config.derived.model_folder import (
     KEY,
     check_context,
     check_model,
-    has_trainers,
     source_folder,
     unused_adapters,
     unused_replay,
@@ -25,7 +24,6 @@ from torchtitan_rl_ft.models.files import (
     INDEX_FILE,
     MERGE_HINT,
     WEIGHTS_FILE,
-    check_reference,
 )
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.hub import is_hub_name
@@ -79,28 +77,6 @@ def context(job: CheckedJob) -> Iterator[str]:
         check_context(job.resolved, model, rows=job.resolved.is_set("training.seq_len"))
     except ModelConfigError as e:
         yield like(e, f"{job.resolved.where(KEY)}: {e}")
-
-
-def reference(job: CheckedJob) -> Iterator[str]:
-    """The KL reference must have the tensors of the trained model."""
-    folder = job.resolved.get(key := "rl.kl_reference")
-    if not (
-        job.resolved.get("rl.kl_coef") and has_trainers(job.resolved) and os.path.isdir(folder)
-    ):
-        return
-    try:
-        policy = read_architecture(source_folder(job.resolved))
-    except ModelConfigError:  # it is not here yet, or `model_directory` reports it
-        return
-    try:
-        check_reference(Path(folder), policy)
-        if policy.tied_embeddings:
-            from torchtitan_rl_ft.weights.initial import has_own_head  # imports numpy
-
-            if has_own_head(Path(folder).glob("*.safetensors")):
-                raise ModelConfigError("it has its own lm_head, but the trained model's is tied")
-    except (ModelConfigError, OSError) as e:
-        yield like(e, f"{job.resolved.where(key)} must name a model like the trained one: {e}")
 
 
 def warnings(job: CheckedJob) -> Iterator[str]:

@@ -9,7 +9,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 from torchtitan_rl_ft.models.families import read_architecture
-from torchtitan_rl_ft.models.files import read_header
+from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.trainer.checkpoint.storage import LoadPlanner
 from torchtitan_rl_ft.trainer.lora import Adapter, without_adapter
@@ -27,12 +27,16 @@ from torchtitan_rl_ft.trainer.titan import (
     Trainer,
     set_default_dtype,
 )
+from torchtitan_rl_ft.weights.initial import reference_names
 
 
 def load_hf_weights(
     model_parts: list[torch.nn.Module], adapter: BaseStateDictAdapter, directory: str
 ) -> None:
-    """Load a Hugging Face directory in place. Raises OSError, CheckpointException."""
+    """Load a Hugging Face directory in place.
+
+    Raises ModelConfigError if it holds another model, OSError and CheckpointException.
+    """
     model = ModelWrapper(model_parts)
     weights = adapter.to_hf(without_adapter(model.state_dict()))
     stored = _stored_names(adapter, directory)
@@ -45,8 +49,11 @@ def _stored_names(adapter: BaseStateDictAdapter, directory: str) -> dict[str, st
     """The policy's name of a tensor -> its name in another folder, such as a merged fine-tune."""
     if not adapter.hf_assets_path or adapter.hf_assets_path == directory:
         return {}
-    policy, files = read_architecture(adapter.hf_assets_path), Path(directory).glob("*.safetensors")
-    return {policy.released_name(name): name for file in files for name in read_header(file)}
+    policy = read_architecture(adapter.hf_assets_path)
+    try:
+        return reference_names(Path(directory), policy)
+    except ModelConfigError as e:
+        raise ModelConfigError(f"{directory} must hold a model like the trained one: {e}") from e
 
 
 def build_reference(
