@@ -12,7 +12,7 @@ import pytest
 from torchtitan_rl_ft import compat
 
 PACKAGE = Path(compat.__file__).parents[1]
-ADAPTERS, MOVED, IN_PLACE = (
+ADAPTERS, MOVED = (
     [re.split(r"\s{2,}", row.strip()) for row in table.splitlines() if "needed by" not in row]
     for table in compat.__doc__.split("\n\n")
     if table.startswith(" ")
@@ -37,10 +37,10 @@ def dotted(path):
     return f"{PACKAGE.name}.{path.removesuffix('.py').replace('/', '.')}"
 
 
-def test_the_index_lists_every_adapter_and_only_files_that_exist():
+def test_the_index_lists_the_whole_package_and_only_files_that_exist():
     adapters = {path.name for path in (PACKAGE / "compat").glob("[a-z]*")}
     assert {row[0].rstrip("/") for row in ADAPTERS} == adapters
-    for cell in [*(row[0] for row in MOVED + IN_PLACE), *(row[1] for row in MOVED)]:
+    for cell in [*(row[0] for row in MOVED), *(row[1] for row in MOVED)]:
         first, *beside = cell.split(", ")
         assert all((PACKAGE / first).with_name(Path(f).name).exists() for f in (first, *beside))
 

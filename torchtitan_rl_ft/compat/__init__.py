@@ -1,7 +1,8 @@
 """Adapters that exist only for programs and files of earlier releases.
 
-The releases are commits 5b6c6ea and 1501a2d (both 0.1.0), 41bc0ae (0.2.0) and 9a07da2 (0.3.0).
-`pyproject.toml` lists the few modules that may import this package.
+CONTRIBUTING.md names each release's commit. `pyproject.toml` lists the few modules that may import
+this package. Adapters of a few lines are not here: they stay beside the format or the name that
+they adapt. This package holds the following ones:
 
     adapter              for                                                       needed by
     holders/             users' processes that offer or fetch weights over HTTP    5b6c6ea, 41bc0ae
@@ -24,14 +25,4 @@ so that setting an attribute reaches the real module. The package never imports 
     rollout/worker_pool.py              rewards/pool.py                          5b6c6ea
     serving/gateway_process.py          serving/gateway/process.py               5b6c6ea
     serving/policy/holder_directory.py  compat/holders/directory.py              41bc0ae
-
-Adapters of a few lines stay beside the format or the name that they adapt:
-
-    journal/schema.py, store.py      convert a journal of format 2               0.1.0
-    journal/protocol.py              the name `State`                            5b6c6ea
-    version.py                       the name `Version.token`                    5b6c6ea
-    data/prompt_source.py            a data cursor with one hub commit           0.1.0
-    engines/launch.py, records.py    adopt the engines of a kept session         5b6c6ea
-    job/session.py                   a kept session that stored no devices       5b6c6ea
-    trainer/publishing/announcer.py  publish to a kept session                   0.1.0
 """
