@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Iterator
 
-from torchtitan_rl_ft.commands.arguments import EPILOG, build_parser
+from torchtitan_rl_ft.commands.arguments import build_parser
 from torchtitan_rl_ft.config.markdown import from_help, table
 
 _INTRODUCTION = """\
@@ -22,6 +22,11 @@ torchtitan check my_job/job.toml
 torchtitan run my_job/job.toml --training.steps 50
 ```"""
 
+_EXIT_CODES = """\
+## Exit codes
+
+[Operations](operations.md#exit-codes) lists them, and says after which a restart can help."""
+
 _USAGE_WIDTH = 88
 
 
@@ -35,8 +40,7 @@ def render() -> str:
     parts = [_INTRODUCTION, table(("command", "purpose"), rows)]
     for command in commands.choices.values():
         parts += _section(command)
-    codes = [line.split(maxsplit=1) for line in EPILOG.splitlines()[1:]]
-    return "\n\n".join([*parts, "## Exit codes", table(("code", "meaning"), codes)]) + "\n"
+    return "\n\n".join([*parts, _EXIT_CODES]) + "\n"
 
 
 def _section(command: argparse.ArgumentParser) -> Iterator[str]:

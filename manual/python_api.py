@@ -1,7 +1,8 @@
-"""Generates docs/reference/python-api.md from python_api.template and the docstrings.
+"""Generates python-api.md and compatibility.md from their templates and the docstrings.
 
-In the template, a line `@names A B` becomes the full entries of top-level names. `@modules a b`
-lists the released names of these subpackages, which tests/compat/ pins.
+In python_api.template, a line `@names A B` becomes the full entries of top-level names. In
+compatibility.template, `@modules a b` lists the released names of these subpackages, which
+tests/compat/ pins.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from pathlib import Path
 import torchtitan_rl_ft
 from manual.source_names import PACKAGE, ROOT, Definition, Function, file_of, find
 
-TEMPLATE = Path(__file__).with_suffix(".template")
+API_TEMPLATE = Path(__file__).with_suffix(".template")
+COMPATIBILITY_TEMPLATE = API_TEMPLATE.with_stem("compatibility")
 WIDTH = 110
 CODE_WIDTH = 88
 
@@ -27,21 +29,41 @@ DESCRIBED_ELSEWHERE = ("", "config.markers")
 _LISTS = {"Args": "Arguments", "Attributes": "Attributes", "Raises": "Raises"}
 
 
-def render() -> str:
-    """Raises LookupError if the page would lack a public name."""
-    names, modules, lines = set(torchtitan_rl_ft.__all__), _released(), []
-    for line in TEMPLATE.read_text(encoding="utf-8").splitlines():
+def render_api() -> str:
+    """Return the page of the Python API.
+
+    Raises:
+        LookupError: The template leaves out a name of the package's `__all__`.
+    """
+    names, lines = set(torchtitan_rl_ft.__all__), []
+    for line in API_TEMPLATE.read_text(encoding="utf-8").splitlines():
         blocks = [line]
         match line.split():
             case ["@names", *listed]:
                 names -= set(listed)
                 blocks = [block for name in listed for block in _entry(find(PACKAGE, name))]
+        lines.append("\n\n".join(blocks))
+    if names:
+        raise LookupError(f"add {', '.join(sorted(names))} to {API_TEMPLATE}")
+    return "\n".join(lines) + "\n"
+
+
+def render_compatibility() -> str:
+    """Return the page that lists the names which releases have documented in submodules.
+
+    Raises:
+        LookupError: The template leaves out a module that has such a name.
+    """
+    modules, lines = _released(), []
+    for line in COMPATIBILITY_TEMPLATE.read_text(encoding="utf-8").splitlines():
+        blocks = [line]
+        match line.split():
             case ["@modules", *listed]:
                 found = [m for p in listed for m in modules if f"{m}.".startswith(f"{p}.")]
                 blocks = [_module(module, modules.pop(module)) for module in found]
         lines.append("\n\n".join(blocks))
-    if missing := [*sorted(names), *modules]:
-        raise LookupError(f"add {', '.join(missing)} to {TEMPLATE}")
+    if modules:
+        raise LookupError(f"add {', '.join(modules)} to {COMPATIBILITY_TEMPLATE}")
     return "\n".join(lines) + "\n"
 
 
@@ -124,7 +146,7 @@ def _module(module: str, names: dict[str, list[str]]) -> str:
     for name, members in names.items():
         found = find(module, name)
         if name in torchtitan_rl_ft.__all__ and found == find(PACKAGE, name):
-            lines.append(f"* [`{name}`](#{name.lower()})")
+            lines.append(f"* [`{name}`](python-api.md#{name.lower()})")
         else:
             lines.append(_item(found, "", constructor="" in members))
             lines += [_item(found.member(member), "  ") for member in members if member]

@@ -146,7 +146,7 @@ def test_a_resume_keeps_the_copy_or_restores_it_from_the_same_model(tmp_path, sa
 def test_the_manual_saves_the_text_model_of_ministral_3(tmp_path, monkeypatch, tied):
     from transformers import Mistral3Config, Mistral3ForConditionalGeneration
 
-    page = (Path(__file__).parents[2] / "docs/reference/models.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/model-families.md").read_text()
     monkeypatch.chdir(tmp_path)
     source = make_wrapped(tmp_path / "source", "ministral3")
     tower = dict(hidden_size=16, intermediate_size=16, num_hidden_layers=1, num_attention_heads=1)

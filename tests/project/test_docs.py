@@ -32,7 +32,7 @@ NOT_KEYS = {
     "CONTRIBUTING.md": {"job.sections.rl.hints"},
     "troubleshooting.md": {"training.stepz"},
     "lora.md": {"lora.self_attn_q_proj_lora_B"},
-    "models.md": {"model.layers.0.mlp.up_proj.weight"},
+    "model-families.md": {"model.layers.0.mlp.up_proj.weight"},
 }
 
 

@@ -7,9 +7,10 @@ import sys
 
 import pytest
 
-from manual import commands
+from manual import commands, python_api
 from manual.pages import GENERATED, INDEX, KEYS, ROOT, contents, site_pages
 from torchtitan_rl_ft import cli
+from torchtitan_rl_ft.commands.arguments import EPILOG
 from torchtitan_rl_ft.exit_codes import ExitCode
 
 
@@ -19,7 +20,7 @@ def test_a_generated_page_is_current(name):
     assert current, "run `make docs-update`"
 
 
-def test_the_page_of_commands_has_every_option_and_exit_code(capsys):
+def test_the_page_of_commands_has_every_option(capsys):
     page = commands.render()
     for name in cli._COMMANDS:
         with pytest.raises(SystemExit):
@@ -27,7 +28,27 @@ def test_the_page_of_commands_has_every_option_and_exit_code(capsys):
         options = re.findall(r"--[\w-]+", capsys.readouterr().out.partition("\n\n")[0])
         section = page.split(f"## torchtitan {name}\n")[1].partition("\n## ")[0]
         assert [option for option in options if f"| `{option}" not in section] == []
+
+
+def test_the_help_and_the_manual_have_every_exit_code():
+    page = (ROOT / "docs/reference/operations.md").read_text()
     assert [int(code) for code in re.findall(r"^\| (\d+) \|", page, re.M)] == list(ExitCode)
+    assert [int(line.split()[0]) for line in EPILOG.splitlines()[1:]] == list(ExitCode)
+
+
+@pytest.mark.parametrize(
+    ("template", "left_out", "render"),
+    [
+        ("API_TEMPLATE", "evaluate", python_api.render_api),
+        ("COMPATIBILITY_TEMPLATE", "rpc", python_api.render_compatibility),
+    ],
+)
+def test_a_page_may_not_leave_out_a_public_name(template, left_out, render, tmp_path, monkeypatch):
+    text = getattr(python_api, template).read_text()
+    (tmp_path / "template").write_text(text.replace(f" {left_out}\n", "\n"))
+    monkeypatch.setattr(python_api, template, tmp_path / "template")
+    with pytest.raises(LookupError, match=f"add {left_out}"):
+        render()
 
 
 def test_the_index_lists_every_page_once():

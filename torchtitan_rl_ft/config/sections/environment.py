@@ -73,13 +73,13 @@ class EnvironmentSection:
     reward if the call was waiting for a service."""
 
     recovery: Annotated[Literal["auto", "replay", "resume", "abandon"], MUTABLE] = "auto"
-    """What happens to an episode that loses its worker. replay: repeat its actions on a new
-    instance. resume: continue from the journaled results. abandon: give it no reward, and do not
-    train on it. auto: resume for functions, otherwise replay."""
+    """What happens to an episode that loses its worker. "replay": repeat its calls on a new
+    instance. "resume": continue from the journaled results. "abandon": give it no reward, and do
+    not train on it. "auto": "resume" for functions, otherwise "replay"."""
 
     replay_ignore: Annotated[str | list[str], MUTABLE, SHAPES_SAMPLES] = ""
     """A regular expression, or a list of them, for text that may differ when an episode is
-    replayed, such as a timestamp. The episode keeps the text that the model saw first."""
+    repeated, such as a timestamp. The episode keeps the text that the model saw first."""
 
     @property
     def key(self) -> str:

@@ -54,7 +54,7 @@ class ObservabilitySection:
     event_detail_mb: NonNegativeFloat = 256.0
     """Limits the growth of the event log. This many MB at its start and at its end stay complete.
     In between, events of single prompt groups and phases are removed
-    (docs/reference/monitoring.md). 0: keep all."""
+    (docs/reference/formats.md). 0: keep all."""
 
     log_mb: NonNegativeFloat = 8.0
     """Shorten a process's log when it exceeds this many MB. Its first lines stay, and this much of

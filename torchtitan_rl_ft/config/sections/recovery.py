@@ -186,7 +186,7 @@ class RecoverySection:
 
     run_workload_inspector_server: bool = False
     """Serve every rank's phase and stack traces, and the latest events, over HTTP. Requests need
-    the run's secret (docs/reference/operations.md)."""
+    the run's secret (docs/reference/debugging.md)."""
 
     workload_inspector_port: Port = 0
     """Loopback port of the workload inspector server. 0: any free port; `torchtitan status` shows
