@@ -86,4 +86,5 @@ def test_the_table_of_starts_is_the_tested_one() -> None:
 
 
 def test_every_shipped_file_is_named() -> None:
-    assert all(f"`{name}`" in PAGE.read_text() for name in shipped())
+    pages = PAGE.read_text() + PAGE.with_name("gpus.md").read_text()
+    assert all(f"| `{name}` |" in pages for name in shipped())

@@ -154,7 +154,7 @@ def test_the_manual_saves_the_text_model_of_ministral_3(tmp_path, monkeypatch, t
         vision_config=tower, text_config=read_hf_config(source), tie_word_embeddings=tied
     )
     (whole := Mistral3ForConditionalGeneration(config).eval()).save_pretrained("ministral")
-    exec(page.split("### Ministral 3")[1].split("```")[1].removeprefix("python"), {})
+    exec(page.split("## Ministral 3")[1].split("```")[1].removeprefix("python"), {})
     saved = tmp_path / "ministral-text"
     for file in source.glob("tokenizer*"):
         (saved / file.name).write_bytes(file.read_bytes())
