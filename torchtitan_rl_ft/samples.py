@@ -270,8 +270,8 @@ class GenerateRequest(Struct, frozen=True, omit_defaults=True):
             raise ValueError(str(e).replace("`$.", "`$.sampling.")) from e
         if self.score_from and self.score_from >= len(self.input_ids):
             raise ValueError("score_from must be less than the number of input_ids")
-        partial = self.held or self.partial_interval_tokens
-        if self.score_from and (partial or self.stop_rules().max_new_tokens != 1):
+        has_partials = self.held or self.partial_interval_tokens
+        if self.score_from and (has_partials or self.stop_rules().max_new_tokens != 1):
             raise ValueError("score_from needs sampling.max_new_tokens = 1, and no partial samples")
 
     def stop_rules(self) -> StopRules:

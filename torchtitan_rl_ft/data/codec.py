@@ -58,12 +58,12 @@ class Codec:
         own.update(_result_starts(folder, tokenizer))
         ends = sorted(i for i in own if i is not None)
         turn_end = _turn_end(folder, tokenizer, ends)
-        unwritten = {*map(named.get, STANDARD_TOKENS)}
-        unwritten.update(configured_token_ids(folder, "pad_token_id", "bos_token_id"))
+        never_written = {*map(named.get, STANDARD_TOKENS)}
+        never_written.update(configured_token_ids(folder, "pad_token_id", "bos_token_id"))
         hidden = {
             i
             for i, token in added.items()
-            if token.special and (i in unwritten or _END_OR_PADDING.search(token.content))
+            if token.special and (i in never_written or _END_OR_PADDING.search(token.content))
         }
         hidden.update(turn_end)
         stops = [*ends, *(i for i in stop_ids if i in added and added[i].special)]
@@ -91,7 +91,8 @@ class Codec:
 
     def encode_prompt(self, text: str) -> list[int]:
         """Like `encode`, but each mark becomes the ids of its image (images/tokens.py)."""
-        if not ((images := self.images(text)) and self.vision):
+        images = self.images(text)
+        if not (images and self.vision):
             return self.encode(text)
         framed = MARK.sub(rf"{self.vision.before}\g<0>{self.vision.after}", text)
         ids, *rest = (self.encode(part) for part in split(framed) if isinstance(part, str))
@@ -101,7 +102,10 @@ class Codec:
 
     def decodable(self, ids: list[int]) -> list[int]:
         """A prompt's ids as the model's processor gives them, with its token for each image id."""
-        if min(ids, default=0) >= 0 or not (vision := self.vision):
+        if min(ids, default=0) >= 0:
+            return ids
+        vision = self.vision
+        if not vision:
             return ids
         token = vision.placeholder.removeprefix(vision.before).removesuffix(vision.after)
         image_id = self.encode(token)[0]
@@ -128,10 +132,12 @@ class Codec:
         """What a reward gets if the model writes `text` and stops. Text outside the vocabulary
         stays as it is, so that any reward can be tried with the toy model. `stop` adds strings."""
         ids = [*self.encode(text), *self.end_ids[:1]]
-        ids = ids[: next((n for n, i in enumerate(ids, 1) if i in self.end_ids), None)]
+        length = next((n for n, i in enumerate(ids, 1) if i in self.end_ids), len(ids))
+        ids = ids[:length]
         stops = self._stops([*self.stop, *stop], prompt_ids)
         ids = ids[: stops.length(self.tokenizer, ids)]
-        text = text if self.unknown_tokens(text) else self.response_text(ids)
+        if not self.unknown_tokens(text):
+            text = self.response_text(ids)
         return Response(stops.cut(text, keep=True), ids, "stop")
 
     def _stops(self, strings: Sequence[str], prompt_ids: Sequence[int]) -> StopStrings:
@@ -164,7 +170,8 @@ def _result_starts(folder: Path, tokenizer: Tokenizer) -> list[int]:
             if (token_id := tokenizer.token_to_id(token)) is not None:
                 messages = shaped(chat, form, "objects")
                 text = ChatTemplate.of(folder).render(messages, {"add_generation_prompt": True})
-                starts += [token_id] * (token in text)
+                if token in text:
+                    starts.append(token_id)
     return starts
 
 

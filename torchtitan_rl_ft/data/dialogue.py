@@ -80,9 +80,9 @@ class ChatFormat:
         if tools or any("tool_calls" in m for m in messages):
             self._check_calls(style.template, bool(tools))
         # In OpenAI's API, a reply follows an assistant's message. Only the data can start one.
-        new_turn = self._limits.adapter in ("agent", "verifiers") and any(
-            m["role"] == "assistant" and m not in own[-1:] for m in messages[-1:]
-        )
+        new_turn = False
+        if messages and self._limits.adapter in ("agent", "verifiers"):
+            new_turn = messages[-1]["role"] == "assistant" and messages[-1] not in own[-1:]
         if not self._renderer.is_opaque(prompt, own):
             text = style.prompt(messages, list(map(_normalized, own)), new_turn) if messages else ""
         elif messages == own and not tools:
@@ -92,7 +92,8 @@ class ChatFormat:
                 "the environment cannot add text or tools to a prompt that is already formatted as "
                 "a chat; let the data source put the messages in Prompt.raw"
             )
-        if not (ids := self._quoter.encode(text)):
+        ids = self._quoter.encode(text)
+        if not ids:
             raise ValueError(
                 "the prompt is empty; set data.path, or let the environment's reset return one"
             )
@@ -160,7 +161,8 @@ class Style:
     def escape(self, text: str, role: str) -> str:
         """Markup that has no token of its own can only be told from text by changing the text."""
         for tag in self._plain_tags[bool(self.tools) or role in TOOL_ROLES]:
-            text = text.replace(tag, ("&lt;" if tag[0] == "<" else "&#91;") + tag[1:])
+            entity = "&lt;" if tag[0] == "<" else "&#91;"
+            text = text.replace(tag, entity + tag[1:])
         return text.encode(errors="replace").decode()  # no tokenizer takes half a surrogate pair
 
     def protect(self, value: Any, role: str = "") -> Any:
@@ -180,9 +182,8 @@ class Style:
         role, protected = message["role"], self.protect(message, message["role"])
         for text in (m["content"] for m in own if m["role"] == role):
             if text in message["content"] and self.protect(text, role) != text:
-                protected["content"] = text.join(
-                    self.protect(message["content"].split(text, 1), role)
-                )
+                around = self.protect(message["content"].split(text, 1), role)
+                protected["content"] = text.join(around)
         return protected
 
 
@@ -260,9 +261,10 @@ class Dialogue:
         for m in seen:
             text = style.escape(clip(m["content"], limit), m["role"])
             m["content"] = style.quoter.shorten(text, limit)
-        names_calls = style.template.is_mistral or style.template.tokens
-        calls = self.parse(reply_ids, after=after).get("tool_calls", ()) if names_calls else ()
-        calls = [call | new_call(style.protect(call["function"]["name"]), {}) for call in calls]
+        calls = []
+        if style.template.is_mistral or style.template.tokens:
+            for call in self.parse(reply_ids, after=after).get("tool_calls", ()):
+                calls.append(call | new_call(style.protect(call["function"]["name"]), {}))
         protected = [style.protect(m, m["role"]) for m in seen]
         text = style.template.after_reply(protected, calls)
         ids = style.quoter.encode(text)
@@ -286,13 +288,16 @@ class Dialogue:
         token stands for the template's own, but a stop token such as </answer> ends no turn, and
         neither does one that asks for results."""
         codec = self._codec
-        if not len(reply_ids) or (last := reply_ids[-1]) not in codec.end_ids:
+        if not len(reply_ids):
+            return 0
+        last = reply_ids[-1]
+        if last not in codec.end_ids:
             return 0
         if last in codec.hidden_ids and codec.tokenizer.id_to_token(last) not in RESULT_TOKENS:
             for n, (i, closing) in enumerate(zip(ids, self._style.closing_ids, strict=False), 1):
                 if i == closing and i in codec.end_ids and i in codec.hidden_ids:
                     return n
-        return int(ids[:1] == [last])
+        return 1 if ids[:1] == [last] else 0
 
 
 def _token_forms(codec: Codec, model_path: Path) -> list[TokenForm]:
@@ -309,7 +314,8 @@ def _token_forms(codec: Codec, model_path: Path) -> list[TokenForm]:
 
 def _normalized(message: dict[str, Any]) -> dict[str, Any]:
     """A copy in the form that templates expect, also of OpenAI's variants. Raises ValueError."""
-    if (role := message.get("role")) not in ROLES:
+    role = message.get("role")
+    if role not in ROLES:
         raise ValueError(f"a message has the role {excerpt(role)}; use one of {', '.join(ROLES)}")
     message = {k: v for k, v in message.items() if v is not None}
     content = message.get("content", "")

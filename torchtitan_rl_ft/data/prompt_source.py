@@ -179,7 +179,8 @@ class DatasetSource:
 
     def prompts_of(self, eval_set: str) -> list[Prompt]:
         data, rows = self._sets[eval_set], self._set_rows[eval_set]
-        return [p for i in rows if (p := self._try_prompt(data, int(i), 0, eval_set))]
+        prompts = (self._try_prompt(data, int(i), 0, eval_set) for i in rows)
+        return [prompt for prompt in prompts if prompt]
 
     def training_prompts(self) -> Iterator[Prompt]:
         """One epoch in file order. This does not move the position."""
@@ -190,7 +191,9 @@ class DatasetSource:
         state = self._visits.state_dict() | self._identity
         state["commit"] = self._data.commits.get(self._data.name, "")
         state[IMAGE_RULE] = self._data.image_rule.value
-        return state | ({"commits": commits} if commits else {})
+        if commits:
+            state["commits"] = commits
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Raises ValueError if the data, the choice of columns or the hold-out has changed."""
@@ -241,32 +244,38 @@ class DatasetSource:
         }
 
     def _input_warnings(self) -> Iterator[str]:
-        config, built_in = self._config, {*BUILT_IN_REWARDS, *BUILT_IN_REWARDS.values()}
-        compared = not built_in.isdisjoint(reward_specs(self._rl.reward))
+        built_in = {*BUILT_IN_REWARDS, *BUILT_IN_REWARDS.values()}
+        has_built_in_reward = not built_in.isdisjoint(reward_specs(self._rl.reward))
         for data in self._datasets:
-            yield from data.warnings
-            if config.eval_sets and SET_COLUMN in data.columns:
-                yield f"{data.name}: data.eval_sets replaces the column '{SET_COLUMN}'; rename it"
-            if self._environment.sets_task:
-                yield from environment_warnings(data, config.ignore_columns)
-            else:
-                yield from unseen_warnings(
-                    data, config.ignore_columns, bool(self._environment.tools), self._text_model
-                )
-                yield from label_warnings(data, compared)
-            of_template = self._renderer.warnings(data)
-            self.template_warnings += of_template
-            yield from of_template
-            own = [
-                t.name for t in config.sets if t.prompt_template and self._sets.get(t.name) is data
-            ]
-            key = f"evaluation set {own[0]}: its prompt_template" if own else "data.prompt_template"
-            for column in shown_answers(data):
-                yield (
-                    f"{key} shows the model the answer '{column}'; name only columns or fields "
-                    f"without it, or write {{{{{column}}}}} for literal braces, or "
-                    f"{{{column}{SHOWN}}} to confirm"
-                )
+            yield from self._dataset_warnings(data, has_built_in_reward)
+        yield from self._key_warnings()
+
+    def _dataset_warnings(self, data: Dataset, has_built_in_reward: bool) -> Iterator[str]:
+        config = self._config
+        yield from data.warnings
+        if config.eval_sets and SET_COLUMN in data.columns:
+            yield f"{data.name}: data.eval_sets replaces the column '{SET_COLUMN}'; rename it"
+        if self._environment.sets_task:
+            yield from environment_warnings(data, config.ignore_columns)
+        else:
+            yield from unseen_warnings(
+                data, config.ignore_columns, bool(self._environment.tools), self._text_model
+            )
+            yield from label_warnings(data, has_built_in_reward)
+        of_template = self._renderer.warnings(data)
+        self.template_warnings += of_template
+        yield from of_template
+        own = [t.name for t in config.sets if t.prompt_template and self._sets.get(t.name) is data]
+        key = f"evaluation set {own[0]}: its prompt_template" if own else "data.prompt_template"
+        for column in shown_answers(data):
+            yield (
+                f"{key} shows the model the answer '{column}'; name only columns or fields "
+                f"without it, or write {{{{{column}}}}} for literal braces, or "
+                f"{{{column}{SHOWN}}} to confirm"
+            )
+
+    def _key_warnings(self) -> Iterator[str]:
+        config = self._config
         sample = [example for data in self._datasets for example in data.sample]
         columns = Columns("", [example.columns for example in sample])
         optional = [field.column for field in self._data.layout.fields if field.optional]
@@ -300,9 +309,9 @@ class DatasetSource:
                         f"{data.name}: '{column}' has images, which a model in an environment "
                         f"cannot see; {confirm} (the environment still gets it)"
                     )
-                if not (are_files or data.pack or self._environment.sets_task) and pixel_settings(
-                    model
-                ):
+                if are_files or data.pack or self._environment.sets_task:
+                    continue
+                if pixel_settings(model):
                     yield (
                         f"{data.name}: '{column}' holds neither images nor paths of image files, "
                         f"so the model sees no images; correct it, set data.image_folder, or "
@@ -353,19 +362,20 @@ class DatasetSource:
         name = f"evaluation set {table.name}" if table.name else f"evaluation data {data.name}"
         samples = table.samples_per_prompt or self._rl.eval_samples_per_prompt
         if len(data) not in (distinct, distinct * samples):
-            key = (
-                "samples_per_prompt{} in its table"
-                if table.name
-                else "rl.eval_samples_per_prompt{}"
-            )
             copies, uneven = divmod(len(data), distinct)
+            value = "" if uneven else f" = {copies}"
+            if table.name:
+                setting = f"samples_per_prompt{value} in its table"
+            else:
+                setting = f"rl.eval_samples_per_prompt{value}"
             yield (
                 f"{name}: its {len(data):,} rows have {distinct:,} different prompts, and copies "
-                f"are not evaluated; for several answers to each prompt, set "
-                + key.format("" if uneven else f" = {copies}")
+                f"are not evaluated; for several answers to each prompt, set {setting}"
             )
         if distinct > limit and not table.prompts:
-            remedy = "raise rl.eval_prompts" + ", or set prompts in its table" * bool(table.name)
+            remedy = "raise rl.eval_prompts"
+            if table.name:
+                remedy += ", or set prompts in its table"
             yield f"{name}: using {limit:,} of its {distinct:,} prompts; {remedy}"
 
     def _has_only_copies(self) -> bool:
@@ -381,7 +391,8 @@ class DatasetSource:
         entries, held_out = self._data.entries, data is self._data
         evaluation = entries[chosen] if held_out else data.entries
         if self._environment.sets_task:
-            if len(alike := rows[relabelled_tasks(entries[rows], evaluation)]):
+            alike = rows[relabelled_tasks(entries[rows], evaluation)]
+            if len(alike):
                 self.warnings.append(
                     f"{self._data.name}: training on {len(alike):,} rows that have the question "
                     "and the answer of an evaluation row; remove them unless their other columns "
@@ -417,8 +428,8 @@ class DatasetSource:
 
     def _prompt(self, dataset: Dataset, index: int, epoch: int, eval_set: str = "") -> Prompt:
         row = dataset[index]
-        unfinished = self._environment.sets_task and not has_question(row.prompt)
-        text = "" if unfinished else self._renderer.text(row)
+        lacks_question = self._environment.sets_task and not has_question(row.prompt)
+        text = "" if lacks_question else self._renderer.text(row)
         raw = row.prompt if isinstance(row.prompt, str) else self._renderer.messages(row)
         answer, columns = dataset.typed(row)
         columns = columns | ({SET_COLUMN: eval_set or None} if self._config.eval_sets else {})
@@ -443,7 +454,10 @@ def open_datasets(
     def opened(rule: ImageRule) -> tuple[Dataset, dict[str, Dataset]]:
         read = partial(source, images=ImageOptions(rule, data.image_folder, text_model))
         train = read(data, SplitChoice(data.split))
-        sets = {t.name: _open_set(data, t, read) if t.path or t.split else train for t in tables}
+        sets = {}
+        for table in tables:
+            has_own_data = table.path or table.split
+            sets[table.name] = _open_set(data, table, read) if has_own_data else train
         return train, sets
 
     state = state if isinstance(state, dict) else {}

@@ -81,28 +81,35 @@ class Renderer:
             whole = [{"role": "user", "content": prompt.text}], config.chat_template_kwargs
             return self._unrender(prompt.text) or whole
         # A plug-in source may have put more into the text than `raw` tells.
-        is_whole = prompt.raw and (config.path or isinstance(prompt.raw, list))
-        if prompt.text and not is_whole and (found := self._unrender(prompt.text)):
-            return self._with_system(found[0], ""), found[1]
+        raw_is_complete = prompt.raw and (config.path or isinstance(prompt.raw, list))
+        if prompt.text and not raw_is_complete:
+            found = self._unrender(prompt.text)
+            if found:
+                messages, arguments = found
+                return self._with_system(messages, ""), arguments
         columns = Columns("", [row])
         taken = [
             config.prompt_key,
             *possible_columns(config.prompt_template),
             *config.ignore_columns,
         ]
-        system = (column := columns.first(("system", "system_prompt"), *taken)) and row[column]
+        system_column = columns.first(("system", "system_prompt"), *taken)
+        system = row[system_column] if system_column else ""
         raw = prompt.raw or prompt.text or []
         messages = self._with_system(raw, system if isinstance(system, str) else "")
-        names = {
-            k: c for k in ARGUMENT_COLUMNS if (c := columns.first([k], config.answer_key, *taken))
-        }
+        names = {}
+        for name in ARGUMENT_COLUMNS:
+            if column := columns.first([name], config.answer_key, *taken):
+                names[name] = column
         common = config.chat_template_kwargs
         if not names or not messages:
             return messages, common
         # The text tells whether the row's nulls were padding, and whether the template refused it.
         options = [common | row_arguments(row, names, columnar)[0] for columnar in (False, True)]
-        same = (a for a in [*options, common] if self.chat.try_render(messages, a) == prompt.text)
-        return messages, next(same, options[0])
+        for arguments in [*options, common]:
+            if self.chat.try_render(messages, arguments) == prompt.text:
+                return messages, arguments
+        return messages, options[0]
 
     def is_opaque(self, prompt: Prompt, messages: Messages) -> bool:
         """Whether a source has formatted a chat that `inputs` could not split into `messages`."""
@@ -127,7 +134,8 @@ class Renderer:
         try:
             return self.chat.render(messages, self._arguments(example))
         except ValueError as e:
-            if (text := self.chat.try_render(messages, self._config.chat_template_kwargs)) is None:
+            text = self.chat.try_render(messages, self._config.chat_template_kwargs)
+            if text is None:
                 raise ConfigError(f"{example.origin}: {e}") from e
             if self._refusals.first(str(e)):
                 logger.warning("%s: %s", example.origin, _without_arguments(example, e))
@@ -219,12 +227,12 @@ class Renderer:
             ({}, {"enable_thinking": False}), (["user"], ["system", "user"])
         ):
             arguments = self._config.chat_template_kwargs | extra
-            frame = (
-                self.chat.try_render([{"role": role, "content": "\0"} for role in roles], arguments)
-                or ""
-            )
+            placeholders = [{"role": role, "content": "\0"} for role in roles]
+            frame = self.chat.try_render(placeholders, arguments) or ""
+            if frame.count("\0") != len(roles):
+                continue
             pattern = "(.*?)".join(map(re.escape, frame.split("\0")))
-            if frame.count("\0") == len(roles) and (found := re.fullmatch(pattern, text, re.S)):
+            if found := re.fullmatch(pattern, text, re.S):
                 pairs = zip(roles, found.groups(), strict=True)
                 return [{"role": r, "content": c} for r, c in pairs], arguments
         return None

@@ -39,7 +39,7 @@ from torchtitan_rl_ft.plugins.typed_json import split
 from torchtitan_rl_ft.plugins.workers.channel import WorkerTimeout
 from torchtitan_rl_ft.plugins.workers.process import Worker, WorkerDied, WorkerRefused, kill
 from torchtitan_rl_ft.rewards.culprits import result_of
-from torchtitan_rl_ft.rewards.questions import NoJudge, with_judges
+from torchtitan_rl_ft.rewards.questions import NoJudge, Ticket, with_judges
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.run_folder import ProcessId, is_supervised, start_count
 
@@ -124,7 +124,8 @@ class Instance:
 
     def __init__(self, pool: EnvironmentPool, worker: Worker) -> None:
         self._pool, self._worker, self._timeout_s = pool, worker, pool._config.timeout_s
-        self._failed = self._released = False
+        self._failed = False
+        self._released = False
         self._file: Path | None = None
         self.first_ask: Ask | None = None
         """An agent's, after `reset`."""
@@ -140,11 +141,12 @@ class Instance:
         pool, began_s, pauses = self._pool, clock.now(), doubling(BUSY_RETRY_S, MAX_BUSY_RETRY_S)
         row, types = split(row)
         try:
-            while "busy" in (
-                answer := await self._ask(
+            while True:
+                answer = await self._ask(
                     "reset", row=row, types=types, seed=seed, expected=expected
                 )
-            ):
+                if "busy" not in answer:
+                    break
                 if clock.now() - max(began_s, pool._progress_s) > self._timeout_s:
                     raise InstanceLost(
                         f"reset: the environment stayed busy for {self._timeout_s:g} s "
@@ -176,7 +178,8 @@ class Instance:
             if self._file in pool._inherited:
                 answer = await self._ask("collect", self._timeout_s + OVERTIME_S, **request)
         pool._progress_s = clock.now()
-        answer = answer or await self._ask("step", job=pool._job, cue=vars(cue or Cue()), **request)
+        if not answer:
+            answer = await self._ask("step", job=pool._job, cue=vars(cue or Cue()), **request)
         pool._progress_s = clock.now()
         contact = self.contact
         for name, failure in answer.pop("calls"):
@@ -202,7 +205,9 @@ class Instance:
         pool, limit_s = self._pool, self._pool._reward_timeout_s
         reward = await self.get_reward()
         scores = dict.fromkeys(pool.hosted_rewards, Score())
-        for spec in () if self.model_error else scores:
+        if self.model_error:
+            return reward, scores
+        for spec in scores:
             request = {
                 "prompt": prompt.to_json(),
                 "prompt_ids": [],
@@ -225,7 +230,10 @@ class Instance:
         if call is None:
             return await self._score_once(limit_s, arguments)
         with contextlib.closing(call):
-            while (score := await self._score_once(limit_s, arguments)).error:
+            while True:
+                score = await self._score_once(limit_s, arguments)
+                if not score.error:
+                    break
                 tries = NETWORK_TRIES if score.contact.used else 1
                 verdict = await call.failed(result_of(score), tries)
                 if verdict is not Verdict.RETRY:
@@ -276,10 +284,13 @@ class Instance:
 
     async def _ask_reward(self, method: str, limit_s: float = 0.0, **arguments: Any) -> Answer:
         """`_ask` for code that may ask a judge. Also raises ConfigError."""
+
+        def attempt(ticket: Ticket | None) -> Awaitable[Answer]:
+            fields = None if ticket is None else vars(ticket)
+            return self._ask(method, limit_s, ticket=fields, **arguments)
+
         try:
-            return await with_judges(
-                lambda t: self._ask(method, limit_s, ticket=t and vars(t), **arguments)
-            )
+            return await with_judges(attempt)
         except NoJudge:
             return {"reward": None, "score": {}}
 
@@ -492,10 +503,12 @@ class EnvironmentPool:
             for file, line, name in reversed(found)
             if not re.search(r"/(torchtitan_rl_ft/environments|asyncio)/", file)
         ]
-        stack = " <- ".join([*frames[:3], "...", *frames[-3:]] if len(frames) > 7 else frames)
+        if len(frames) > 7:
+            frames = [*frames[:3], "...", *frames[-3:]]
+        where = f", at {' <- '.join(frames)}" if frames else ""
         self._warn(
-            f"the first error that counts as the model's failure: {error}"
-            f"{stack and ', at '}{stack}. Check that it is no bug in {self._config.key}; "
+            f"the first error that counts as the model's failure: {error}{where}. "
+            f"Check that it is no bug in {self._config.key}; "
             f"rollout's log has every traceback\n{traceback}"
         )
 

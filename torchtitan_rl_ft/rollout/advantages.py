@@ -51,17 +51,17 @@ class OwnAdvantages:
 
     def __init__(self, spec: str, samples: int) -> None:
         self._spec, self._function = spec, loading.function(self.KEY, spec)
-        self._undefined = {0}  # numbers of judged samples
+        self._undefined_sizes = {0}
         self.warning = ""
         self._try(np.arange(samples) % 2.0, np.zeros(samples))
-        for judged in range(1, samples):
+        for scored in range(1, samples):
             try:
                 with warnings.catch_warnings(action="ignore"):
-                    self._try(np.arange(1, judged + 1) % 2.0, np.zeros(judged))
+                    self._try(np.arange(1, scored + 1) % 2.0, np.zeros(scored))
             except ConfigError as e:
-                self._undefined.add(judged)
-                if judged > 1:  # one sample has no signal for the built-in advantages either
-                    self.warning = f"groups with only {judged} judged samples get advantage 0: {e}"
+                self._undefined_sizes.add(scored)
+                if scored > 1:  # one sample has no signal for the built-in advantages either
+                    self.warning = f"groups with only {scored} judged samples get advantage 0: {e}"
 
     def _try(self, *groups: np.ndarray) -> None:
         for rewards in groups:
@@ -73,7 +73,7 @@ class OwnAdvantages:
         """The function sees only the samples that have a reward. The others get 0, and so does
         a group with too few of them for the function, such as one for a standard deviation."""
         known, advantages = np.isfinite(rewards), np.zeros(len(rewards), np.float32)
-        if known.sum() in self._undefined:
+        if known.sum() in self._undefined_sizes:
             return advantages
         where = f"{self.KEY} = {self._spec!r} on the rewards {rewards[known].tolist()}"
         offered = {"lengths": lengths[known], "truncated": truncated[known].astype(bool)}

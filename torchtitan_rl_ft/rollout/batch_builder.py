@@ -110,7 +110,8 @@ class BatchBuilder:
         context, rl, policy = self._context, self._context.config.rl, self.policy()
         assert policy is not None
         groups = [self.accepted.pop(group_id) for group_id in group_ids]
-        ages = {v: self._age(v) for v in {v for group in groups for v in group.versions}}
+        versions = {version for group in groups for version in group.versions}
+        ages = {version: self._age(version) for version in versions}
         batch = await asyncio.to_thread(
             seal,
             groups,
@@ -138,7 +139,7 @@ class BatchBuilder:
             self.dumps.add(sealed.step)
         if not rl.teacher:  # which gives every batch a signal
             context.starvation.sealed(any(part.any() for part in batch.parts("advantages")))
-        if sealed.step == FUNCTION_CHECK_STEP < self.rules.total_steps:
+        if sealed.step == FUNCTION_CHECK_STEP and sealed.step < self.rules.total_steps:
             self._warn_of_flat_functions()
 
     def _warn_of_flat_functions(self) -> None:
@@ -148,8 +149,13 @@ class BatchBuilder:
             with contextlib.suppress(JournalStateError):  # before a journal in memory began
                 functions.add(self._journal.batch_info(batch.batch_id)[0] | {"step": step})
         shares = {name: varied.values for name, (_, varied) in functions.by_name.items()}
-        flat = [n for n, v in shares.items() if len(v) == FUNCTION_CHECK_STEP and not any(v)]
-        if flat and any(map(any, shares.values())):
+        flat = [
+            name
+            for name, by_step in shares.items()
+            if len(by_step) == FUNCTION_CHECK_STEP and not any(by_step)
+        ]
+        some_function_varies = any(any(by_step) for by_step in shares.values())
+        if flat and some_function_varies:
             cause = (
                 f"the score of {', '.join(flat)} has not varied within any prompt group in "
                 f"{FUNCTION_CHECK_STEP} steps, so it teaches nothing; see `torchtitan samples`"

@@ -57,16 +57,18 @@ class BatchText:
             key=lambda i: rank(rewards[i], i - groups[i].first, ids[i]),
         )
         extremes = chain(*zip(ranked[:EXTREMES], reversed(ranked), strict=False))
-        others = sorted(range(len(ids)), key=lambda i: groups[i].place)
+        others = sorted(range(len(ids)), key=lambda i: groups[i].sort_key)
         for i in dict.fromkeys(chain(extremes, others)):
-            group, sample = groups[i], i - groups[i].first
+            group = groups[i]
+            sample = i - group.first
+            first_row, end_row = self._rows[i]
             yield KeptResponse(
                 sample=sample,
                 reward=rewards[i],
                 rewards={name: scores[sample] for name, scores in group.scores.items()},
                 finish_reason=group.finish_reasons[sample] if group.finish_reasons else None,
                 batch_size=len(ids),
-                **group.fields | self._texts(*self._rows[i], group.has_episodes) | fields,
+                **(group.fields | self._texts(first_row, end_row, group.has_episodes) | fields),
             )
 
     def whole_prompt(self, group_id: int) -> str:
@@ -93,12 +95,13 @@ class BatchText:
         }
 
     def _decode(self, tokens: np.ndarray, limit: int) -> str:
-        text, half = self._codec.response_text, limit // 2
+        decode = self._codec.response_text
         if len(tokens) <= limit:
-            return _ends(text(tokens.tolist()), limit)
-        return (
-            text(tokens[:half].tolist())[:half] + LEFT_OUT + text(tokens[-half:].tolist())[-half:]
-        )
+            return _without_middle(decode(tokens.tolist()), limit)
+        half = limit // 2
+        head = decode(tokens[:half].tolist())[:half]
+        tail = decode(tokens[-half:].tolist())[-half:]
+        return head + LEFT_OUT + tail
 
 
 class _Group:
@@ -110,7 +113,7 @@ class _Group:
         self.scores = group.meta.get("scores", {})
         self.finish_reasons = group.meta.get("finish_reasons")
         self.has_episodes = bool(group.meta.get("episodes"))
-        self.place = xxhash.xxh3_64_intdigest(str(prompt.index).encode())
+        self.sort_key = xxhash.xxh3_64_intdigest(str(prompt.index).encode())
         answer = group.prompt.get("answer")  # as plain JSON
         text = answer if isinstance(answer, str) else text_of(answer)
         self.fields: dict[str, Any] = {
@@ -118,10 +121,10 @@ class _Group:
             "origin": prompt.origin or f"number {prompt.index}",
             "epoch": prompt.epoch,
             "group": group.group_id,
-            "prompt": _ends(prompt.text, max_chars),
-            "answer": answer if len(text) <= ANSWER_CHARS else _ends(text, ANSWER_CHARS),
+            "prompt": _without_middle(prompt.text, max_chars),
+            "answer": answer if len(text) <= ANSWER_CHARS else _without_middle(text, ANSWER_CHARS),
         }
 
 
-def _ends(text: str, limit: int) -> str:
+def _without_middle(text: str, limit: int) -> str:
     return text if len(text) <= limit else text[: limit // 2] + LEFT_OUT + text[-limit // 2 :]

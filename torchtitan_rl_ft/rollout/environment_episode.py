@@ -69,17 +69,20 @@ class EnvironmentEpisode(Episode):
         self._environment, self._config = environment, environment.config
         self._prompt, self._partial, self._on_recovery = prompt, partial, on_recovery
         # A group faces one task. Evaluation has its own, whatever rl.seed is.
-        visit = (0, -1) if held_out else (self._config.rl.seed, prompt.epoch)
-        self._seed = sample_seed(*visit, prompt.index, -1)
+        if held_out:
+            self._seed = sample_seed(0, -1, prompt.index, -1)
+        else:
+            self._seed = sample_seed(self._config.rl.seed, prompt.epoch, prompt.index, -1)
         self._state = EpisodeState(self._config, environment.chat, prompt, held_out)
         self._instance: Instance | None = None
-        self._loss = ROLE_RESTARTED
+        self._loss_cause = ROLE_RESTARTED
         self._outages = environment.outages
         if self._outages:
             self._outages.callers.add(self)
         self._calls: dict[tuple[str, int], Call] = {}  # by operation and turn
-        self._last = RESET, 0
-        self._needs_new_worker = self._excused = False
+        self._last_call = RESET, 0
+        self._needs_new_worker = False
+        self._excused = False
         self._excused_restarts = 0
         self._suspect: InstanceLost | None = None  # the last loss, if the model may have caused it
         self._unreported: list[dict[str, Any]] = []  # recoveries that are no faults if it has
@@ -118,7 +121,7 @@ class EnvironmentEpisode(Episode):
         assert self._state.start is not None
         self._needs_new_worker = True
         try:
-            instance, start = await self._start(self._cue(0).expected)
+            instance, start = await self._new_instance(self._cue(0).expected)
             return await self._catch_up(instance, self._state.start, start)
         except (InstanceLost, ValueError) as e:
             return f"the replay failed: {e}"
@@ -132,9 +135,12 @@ class EnvironmentEpisode(Episode):
 
     async def _until_next_reply(self, reply: Sample | None) -> None:
         state, losses = self._state, 0
-        await (self._load() if reply is None else self._record(Reply(reply)))
+        if reply is None:
+            await self._load()
+        else:
+            await self._record(Reply(reply))
         while state.end is None:
-            acts = self._instance is not None
+            had_instance = self._instance is not None
             try:
                 if state.outcome and not self._environment.rewards:
                     await self._end(state.outcome)
@@ -145,22 +151,22 @@ class EnvironmentEpisode(Episode):
                 elif state.turns and state.turns[-1].observation is None:
                     await self._step(self._instance)
                 else:
-                    self._acquit()
+                    self._clear_suspect()
                     return self._prepare_reply()
             except InstanceLost as e:
                 self._release()
-                verdict = await self._judge(e)
+                verdict = await self._attribute_failure(e)
                 if verdict is Verdict.UNSCORED:
                     await self._end("failed", str(e))
                 elif verdict is Verdict.MODEL:
                     losses += 1
-                    await self._after_loss(e, losses, acts)
+                    await self._after_loss(e, losses, had_instance)
             except ValueError as e:  # the chat template refuses the environment's messages
                 await self._end("failed", str(e))
         self._release()
-        self._acquit()
+        self._clear_suspect()
         self._stop_calling()
-        self._conclude(state.end)
+        self._set_result(state.end)
 
     def _stop_calling(self) -> None:
         if self._outages:
@@ -168,19 +174,21 @@ class EnvironmentEpisode(Episode):
         for call in self._calls.values():
             call.close()
 
-    async def _judge(self, error: InstanceLost, contact: Contact | None = None) -> Verdict:
+    async def _attribute_failure(
+        self, error: InstanceLost, contact: Contact | None = None
+    ) -> Verdict:
         """Decide whose fault the failure of the last call is. After RETRY, the instance is
         released, and the episode should try again. Raises ServiceDown."""
-        self._loss, self._needs_new_worker = str(error), not error.worker_ended
-        self._excused, call = False, self._calls.get(self._last)
+        self._loss_cause, self._needs_new_worker = str(error), not error.worker_ended
+        self._excused, call = False, self._calls.get(self._last_call)
         if call is None:
             return Verdict.MODEL
-        operation, contact = self._last[0], contact or error.contact
+        operation, _ = self._last_call
+        contact = contact or error.contact
         certain = isinstance(error, NoInstance) or (operation == RESET and call.has_worked)
         # In a step, HTTP 403 and 404 refuse a request that the model has made.
-        by_service = (
-            certain or contact.failed or (contact.denied and not operation.startswith(STEP))
-        )
+        access_denied = contact.denied and not operation.startswith(STEP)
+        by_service = certain or contact.failed or access_denied
         # Starting over repeats side effects, so "abandon" does it only for a service that is away.
         abandons = self._environment.pool.recovery == "abandon" and operation != RESET
         malformed = any(f"raised {each.__name__}:" in str(error) for each in PARSING_ERRORS)
@@ -207,22 +215,23 @@ class EnvironmentEpisode(Episode):
         """Wait for the next try, or end the episode. `acted`: the call was the step of the newest
         reply, or the reward. If that fails again, and not for a lost connection, the model has
         caused it."""
-        gives_up = not self._outages or losses >= max(2, self._config.rl.max_prompt_failures)
+        out_of_tries = not self._outages or losses >= max(2, self._config.rl.max_prompt_failures)
         repeated = self._suspect is not None
-        self._suspect = error if self._outages and acted and not error.blameless else None
+        may_be_model = self._outages and acted and not error.blameless
+        self._suspect = error if may_be_model else None
         only_try = self._environment.pool.recovery == "abandon" and not error.killed
-        if self._suspect and (only_try or (gives_up and repeated)):
-            await self._blame(error)
-        elif gives_up:
+        if self._suspect and (only_try or (out_of_tries and repeated)):
+            await self._blame_model(error)
+        elif out_of_tries:
             await self._end("failed", str(error))
         elif losses > 1:
             await pause(losses)
 
-    async def _blame(self, error: InstanceLost) -> None:
+    async def _blame_model(self, error: InstanceLost) -> None:
         self._unreported.clear()
         await self._end("error", str(error))
 
-    def _acquit(self) -> None:
+    def _clear_suspect(self) -> None:
         self._suspect = None
         while self._unreported:
             self._on_recovery(**self._unreported.pop(0))
@@ -231,34 +240,37 @@ class EnvironmentEpisode(Episode):
         """Whether the same replies lead to the same kind of error, whatever they get as
         observations, outside an outage. A restart would replace them with luckier ones."""
         state, number = self._state, 0
-        instance, _ = await self._start(self._cue(0).expected)
+        instance, _ = await self._new_instance(self._cue(0).expected)
         last = len(state.observations) + 1
         try:
             for number in range(1, last + 1):
                 if number == last and state.outcome:
                     await self._rewards(instance)
-                elif (await self._send(instance, number)).done and number < len(state.turns):
-                    break
+                else:
+                    step = await self._send(instance, number)
+                    if step.done and number < len(state.turns):
+                        break
         except InstanceLost as e:
             self._release()
-            if number == last and str(e).split(":")[:2] == str(suspect).split(":")[:2]:
-                return not e.killed and await self._judge(e) is Verdict.MODEL
+            same_kind = str(e).split(":")[:2] == str(suspect).split(":")[:2]
+            if number == last and same_kind:
+                return not e.killed and await self._attribute_failure(e) is Verdict.MODEL
         return False
 
-    def _trying(self, operation: str, turn: int = 0) -> None:
+    def _begin_call(self, operation: str, turn: int = 0) -> None:
         """Note that a call begins. Each factory of a dict may have its own sandbox."""
-        self._last = operation, turn
-        if self._last in self._calls:
-            self._calls[self._last].begin()
+        self._last_call = operation, turn
+        if self._last_call in self._calls:
+            self._calls[self._last_call].begin()
         elif self._outages:
             if self._environment.pool.by_column:
-                operation = f"{self._row().get('environment')}: {operation}"
+                operation = f"{self._data_row().get('environment')}: {operation}"
             key = self._config.environment.key
-            self._calls[self._last] = Call(self._outages, key, self._seed, operation)
+            self._calls[self._last_call] = Call(self._outages, key, self._seed, operation)
 
-    def _succeeded(self, instance: Instance) -> None:
+    def _call_succeeded(self, instance: Instance) -> None:
         if self._outages:
-            self._calls[self._last].succeeded(instance.contact)
+            self._calls[self._last_call].succeeded(instance.contact)
 
     async def _load(self) -> None:
         for row in self._partial.turns.pop(self.index, ()):
@@ -277,68 +289,82 @@ class EnvironmentEpisode(Episode):
     async def _connect(self) -> None:
         """Get an instance that is in the state of the last journaled observation."""
         state, pool = self._state, self._environment.pool
-        abandons = state.turns and pool.recovery == "abandon"
+        abandons = bool(state.turns) and pool.recovery == "abandon"
         if abandons and not self._excused:
-            return await self._end("abandoned", self._loss)
-        instance, start = await self._start(self._cue(0).expected)
+            return await self._end("abandoned", self._loss_cause)
+        instance, start = await self._new_instance(self._cue(0).expected)
         if state.start is None:
-            return await self._begin(start)
+            return await self._record_start(start)
         if abandons:
             difference = "the recovery 'abandon' repeats no call"
         else:
             difference = await self._catch_up(instance, state.start, start)
-        suspect = None if self._excused else self._suspect
-        if difference and suspect and not suspect.killed and await self._fails_again(suspect):
-            return await self._blame(suspect)
-        took_s, turns = self.times.unsettled_s, len(state.observations)
+        suspect = self._suspect
+        if self._excused or (suspect and suspect.killed):
+            suspect = None
+        if difference and suspect and await self._fails_again(suspect):
+            return await self._blame_model(suspect)
+        cause = await self._record_recovery(difference, defer_report=suspect is not None)
+        if not difference:
+            return
+        if not abandons and self._environment.warned.first("restart"):
+            self._environment.warn(f"an episode starts over after a fault, because {difference}")
+        await self._start_over(cause)
+
+    async def _record_recovery(self, difference: str | None, *, defer_report: bool) -> str:
+        took_s = self.times.unsettled_s
+        turns = len(self._state.observations)
         await self._record(EpisodeRecovery(took_s))
-        cause = f"{self._loss}, and {difference}" if difference else self._loss
-        how = "restart" if difference else pool.recovery
+        cause = f"{self._loss_cause}, and {difference}" if difference else self._loss_cause
         recovery = {
             "sample": self.index,
-            "recovery": how,
+            "recovery": "restart" if difference else self._environment.pool.recovery,
             "turns": turns,
             "took_s": round(took_s, 3),
             "cause": cause,
-            "lost_worker": self._loss != ROLE_RESTARTED,
+            "lost_worker": self._loss_cause != ROLE_RESTARTED,
         }
-        if suspect and not suspect.killed:
+        if defer_report:
             self._unreported.append(recovery)
         else:
             self._on_recovery(**recovery)
-        if difference and not abandons and self._environment.warned.first("restart"):
-            self._environment.warn(f"an episode starts over after a fault, because {difference}")
-        self._excused_restarts += bool(difference and self._excused)
-        restarts = state.restarts - self._excused_restarts
-        if difference and restarts >= self._config.rl.max_prompt_failures:
-            await self._end("failed", f"{cause}, after {state.restarts} restarts")
-        elif difference:
-            self.times.restart()
-            await self._begin((await self._start())[1])
+        return cause
 
-    async def _start(self, expected: str = "") -> tuple[Instance, EpisodeStart]:
+    async def _start_over(self, cause: str) -> None:
+        if self._excused:
+            self._excused_restarts += 1
+        restarts = self._state.restarts
+        if restarts - self._excused_restarts >= self._config.rl.max_prompt_failures:
+            return await self._end("failed", f"{cause}, after {restarts} restarts")
+        self.times.restart()
+        _, start = await self._new_instance()
+        await self._record_start(start)
+
+    async def _new_instance(self, expected: str = "") -> tuple[Instance, EpisodeStart]:
         """Replace the instance with one that has just been reset."""
         self._release()
-        self._trying(RESET)
+        self._begin_call(RESET)
         self._instance, start = await self._environment.pool.start(
             lambda instance: self._reset(instance, expected), fresh=self._needs_new_worker
         )
-        self._succeeded(self._instance)
+        self._call_succeeded(self._instance)
         return self._instance, start
 
-    def _row(self) -> dict[str, Any]:
+    def _data_row(self) -> dict[str, Any]:
         prompt = self._prompt
-        columns = prompt.columns or ({} if prompt.answer is None else {"answer": prompt.answer})
+        columns = prompt.columns
+        if not columns:
+            columns = {} if prompt.answer is None else {"answer": prompt.answer}
         return columns | {"prompt": self._environment.chat.messages(prompt)}
 
     async def _reset(self, instance: Instance, expected: str = "") -> EpisodeStart:
-        messages, tools = await self._call(instance.reset(self._row(), self._seed, expected))
+        messages, tools = await self._call(instance.reset(self._data_row(), self._seed, expected))
         prompt_ids = self._environment.chat.open(self._prompt, messages, tools).prompt_ids
         return EpisodeStart(
             secrets.token_hex(8), messages, tools, prompt_ids, 0.0, instance.first_ask
         )
 
-    async def _begin(self, start: EpisodeStart) -> None:
+    async def _record_start(self, start: EpisodeStart) -> None:
         length, limit = len(start.prompt_ids), self._config.rollout.max_prompt_tokens
         if length > limit:
             raise GroupDropped(f"{TOO_LONG}: {length} tokens, at most {limit}")
@@ -351,9 +377,9 @@ class EnvironmentEpisode(Episode):
         """Returns what the new instance does differently, if anything."""
         state, resumes = self._state, self._environment.pool.recovery == "resume"
         if resumes and state.snapshot is not None:
-            self._trying("restore")
+            self._begin_call("restore")
             await self._call(instance.restore(state.snapshot))
-            return self._succeeded(instance)
+            return self._call_succeeded(instance)
         mask = self._environment.pool.mask
         if change := reset_difference(old, new, mask):
             return f"reset gave another prompt for the same seed: {change}"
@@ -376,16 +402,16 @@ class EnvironmentEpisode(Episode):
             return await self._after_timeout(e)
         if step.error:
             self._release()  # the next episode may need its worker to bring evidence
-            verdict = await self._judge(InstanceLost(step.error), step.contact)
+            verdict = await self._attribute_failure(InstanceLost(step.error), step.contact)
             if verdict is not Verdict.RETRY:
                 await self._end("error" if verdict is Verdict.MODEL else "failed", step.error)
             return
         if step.unreachable:
-            verdict = await self._judge(InstanceLost(step.unreachable), step.contact)
+            verdict = await self._attribute_failure(InstanceLost(step.unreachable), step.contact)
             if verdict is Verdict.RETRY:
                 return
             # If the service works for other calls, the model gets the error as its observation.
-            if verdict is Verdict.UNSCORED and not self._calls[self._last].saw_service_up:
+            if verdict is Verdict.UNSCORED and not self._calls[self._last_call].saw_service_up:
                 return await self._end("failed", step.unreachable)
         try:
             observation = observe(self._state, len(self._state.turns), step)
@@ -395,14 +421,13 @@ class EnvironmentEpisode(Episode):
         await self._record(observation, step.snapshot)
 
     async def _after_timeout(self, error: CallTimeout) -> None:
-        verdict = await self._judge(error)
+        verdict = await self._attribute_failure(error)
         has_reward = self._config.environment.timeout_reward is not None
-        if verdict is Verdict.MODEL or (
-            verdict is Verdict.UNSCORED and has_reward and self._calls[self._last].others_worked
-        ):
+        if verdict is Verdict.MODEL:
             await self._end("timeout", str(error))
         elif verdict is Verdict.UNSCORED:
-            await self._end("failed", str(error))
+            is_penalized = has_reward and self._calls[self._last_call].others_worked
+            await self._end("timeout" if is_penalized else "failed", str(error))
 
     def _cue(self, number: int) -> Cue:
         return self._state.cue(number, self.index)
@@ -410,11 +435,11 @@ class EnvironmentEpisode(Episode):
     async def _send(self, instance: Instance, number: int) -> Step:
         state, turn = self._state, self._state.turns[number - 1]
         assert state.start is not None
-        self._trying(_operation(turn.message), number)
+        self._begin_call(_operation(turn.message), number)
         message, cue = state.sent(turn), self._cue(number)
         step = await self._call(instance.step(message, state.start.id, number, cue))
         if not (step.error or step.unreachable):
-            self._succeeded(instance)
+            self._call_succeeded(instance)
         if step.ask and step.ask.opens:  # the caller tokenizes a whole prompt
             await fairness.turn(sum(len(each["content"]) for each in step.messages))
         return step
@@ -427,9 +452,9 @@ class EnvironmentEpisode(Episode):
         )
 
     async def _rewards(self, instance: Instance) -> tuple[float | None, dict[str, Score]]:
-        self._trying("get_reward")
+        self._begin_call("get_reward")
         found = await self._call(instance.finish(self._prompt, self.response(), self._outages))
-        self._succeeded(instance)
+        self._call_succeeded(instance)
         return found
 
     async def _end(self, outcome: Outcome, error: str = "") -> None:
@@ -444,18 +469,19 @@ class EnvironmentEpisode(Episode):
         limit = self._config.environment.max_reply_tokens
         self.max_reply_tokens = min(state.room, limit or state.room)
 
-    def _conclude(self, end: End) -> None:
+    def _set_result(self, end: End) -> None:
         state, timeout_reward = self._state, self._config.environment.timeout_reward
         (self.prompt_ids, self.sample), *self.later_rows = state.trained_rows()
         self.has_tools = bool(state.start and state.start.tools)
         self.transcript = state.transcript()
         self.collected = state.reward
-        own = state.reward if end.outcome == "done" else state.reward or 0.0
-        self.scores = end.scores | {ENVIRONMENT: Score.of(own)}
-        self.cut_short = end.outcome in LIMITS and end.reward is None and (own or 0.0) <= 0
-        if end.outcome == "timeout" and (
-            timeout_reward is not None or not self._environment.rewards
-        ):
+        reward = state.reward
+        if end.outcome != "done":
+            reward = reward or 0.0
+        self.scores = end.scores | {ENVIRONMENT: Score.of(reward)}
+        self.cut_short = end.outcome in LIMITS and end.reward is None and (reward or 0.0) <= 0
+        uses_timeout_reward = timeout_reward is not None or not self._environment.rewards
+        if end.outcome == "timeout" and uses_timeout_reward:
             self.fixed_reward = timeout_reward
         elif end.outcome in ("failed", "abandoned"):
             self.fixed_reward = math.nan

@@ -92,10 +92,11 @@ class GroupPool:
         self._crashes: Counter[int] = Counter()
         self._source_ended = False
         # A file is measured at the start, but without what an environment adds.
-        self._measured = bool(self._config.data.path) and not rollout.environment
+        self._lengths_checked = bool(self._config.data.path) and not rollout.environment
         self._warnings = Once()
         self._playing: dict[int, PartialGroup] = {}
-        if (cursor := self._journal.cursor()) is not None and hasattr(source, "load_state_dict"):
+        cursor = self._journal.cursor()
+        if cursor is not None and hasattr(source, "load_state_dict"):
             source.load_state_dict(cursor)
 
     def _load_pending(self) -> None:
@@ -111,12 +112,15 @@ class GroupPool:
             return journal.started_groups()
         for group_id in journal.started_groups():
             journal.forget_turns(group_id)
-        return {
-            group.group_id: step
-            for group in pending
-            if (version := journal.first_partial_version(group.group_id)) is not None
-            and (step := journal.published_step(version)) <= len(journal.plan)
-        }
+        places = {}
+        for group in pending:
+            version = journal.first_partial_version(group.group_id)
+            if version is None:
+                continue
+            step = journal.published_step(version)
+            if step <= len(journal.plan):
+                places[group.group_id] = step
+        return places
 
     @property
     def in_flight(self) -> int:
@@ -156,7 +160,8 @@ class GroupPool:
     def apply(self, plan: Plan, policy_step: int) -> None:
         """Move the groups as `plan` says. Those that start get a place at `policy_step`."""
         for group_id in plan.suspend:  # it keeps its tokens and its environments
-            self._suspended[group_id], task = self._tasks.pop(group_id)
+            group, task = self._tasks.pop(group_id)
+            self._suspended[group_id] = group
             task.cancel()
         for group_id, step in sorted(plan.start_over.items(), reverse=True):
             self._start_over(group_id, self._batches.why_no_place(step))
@@ -209,7 +214,8 @@ class GroupPool:
         # The job that drew it may have had another data.max_image_pixels.
         prompt = replace(prompt, seen_sizes=self._context.codec.seen_sizes(prompt.text))
         max_tokens = self._config.rollout.max_prompt_tokens
-        if (length := len(self._rollout.encode(prompt))) > max_tokens:
+        length = len(self._rollout.encode(prompt))
+        if length > max_tokens:
             return self._drop(group_id, f"{TOO_LONG}: {length} tokens, at most {max_tokens}")
         task = self._context.background.start(self._roll_out(group_id, prompt))
         self._tasks[group_id], self._places[group_id] = (group, task), policy_step
@@ -222,7 +228,7 @@ class GroupPool:
         meta: dict[str, Any] | None = None,
     ) -> None:
         self._context.drop_group(group_id, reason, episodes, meta)
-        if reason.startswith(TOO_LONG) and not self._measured and self._warnings.first():
+        if reason.startswith(TOO_LONG) and not self._lengths_checked and self._warnings.first():
             cause = f"{reason}; raise rollout.max_prompt_tokens to train on such prompts"
             ev.emit(self._context.events, ev.Warn, cause=cause)
 
@@ -246,15 +252,18 @@ class GroupPool:
 
     def collect_finished(self) -> None:
         """Remove the ended tasks. Raises FATAL_ERRORS; other errors affect only their group."""
-        for group_id in [group_id for group_id, (_, task) in self._tasks.items() if task.done()]:
+        ended = [group_id for group_id, (_, task) in self._tasks.items() if task.done()]
+        for group_id in ended:
             group, task = self._tasks.pop(group_id)
             self._close_episodes(group_id)
-            if isinstance(error := task.exception(), FATAL_ERRORS):
+            error = task.exception()
+            if isinstance(error, FATAL_ERRORS):
                 raise error
             if error is not None:
                 self._retry_or_drop(group, error)
             if group_id not in self._suspended:
-                del self._places[group_id], self._crashes[group_id]
+                del self._places[group_id]
+                del self._crashes[group_id]
         if self._rollout.is_calling:
             self._context.ledger.note_progress()  # each call has its own time limit
             self._context.starvation.working()
@@ -273,23 +282,19 @@ class GroupPool:
         count = max(1, bisect(tokens, COMMIT_TOKENS))
         finished, self._finished = self._finished[:count], self._finished[count:]
         now_s = clock.real()
-        self._journal.accept_all(
-            [
-                FinishedGroup(
-                    group.group_id,
-                    group.arrays,
-                    meta={
-                        "reward_log": group.reward_log,
-                        "episodes": group.episodes,
-                        **group.meta,
-                    },
-                    min_version=group.min_version,
-                    max_version=group.max_version,
-                    event_data={"took_s": round(now_s - (group.started_s or now_s), 3), **data},
-                )
-                for group, data in finished
-            ]
-        )
+        records = []
+        for group, event_data in finished:
+            took_s = now_s - (group.started_s or now_s)
+            record = FinishedGroup(
+                group.group_id,
+                group.arrays,
+                meta={"reward_log": group.reward_log, "episodes": group.episodes, **group.meta},
+                min_version=group.min_version,
+                max_version=group.max_version,
+                event_data={"took_s": round(took_s, 3), **event_data},
+            )
+            records.append(record)
+        self._journal.accept_all(records)
         self._batches.accepted.update((group.group_id, group) for group, _ in finished)
         self._context.starvation.accepted()
         if tokens[count - 1] > TRIM_TOKENS:
@@ -317,7 +322,8 @@ class GroupPool:
 
     async def _roll_out(self, group_id: int, prompt: Prompt) -> None:
         started_s = clock.real()
-        if (partial := self._playing.get(group_id)) is None:
+        partial = self._playing.get(group_id)
+        if partial is None:
             step = self._places[group_id] if self._rollout.environment else None
             partial = await self.partials.restore(
                 group_id, self._config.rl.samples_per_prompt, step
@@ -334,19 +340,18 @@ class GroupPool:
                 self.responses.add_dropped(group_id, prompt, e.group, str(e))
             sums = sums_of(x.transcript for x in partial.episodes if x.transcript)
             await self._transcripts.add(group_id, prompt, partial.episodes, str(e))
-            return self._drop(
-                group_id, str(e), sums, self._origin(group_id, partial, trained=False)
-            )
+            origin = self._origin(group_id, partial, trained=False)
+            return self._drop(group_id, str(e), sums, origin)
         await self._transcripts.add(group_id, prompt, partial.episodes)
         group = AcceptedGroup(
             group_id,
             arrays,
-            min(sample.min_version for sample in scored.samples if sample.min_version),
-            max(sample.max_version for sample in scored.samples),
-            scored.reward_log,
-            started_s,
-            sums_of(scored.transcripts),
-            scored.outcomes() | self._origin(group_id, partial, trained=True),
+            min_version=min(sample.min_version for sample in scored.samples if sample.min_version),
+            max_version=max(sample.max_version for sample in scored.samples),
+            reward_log=scored.reward_log,
+            started_s=started_s,
+            episodes=sums_of(scored.transcripts),
+            meta=scored.outcomes() | self._origin(group_id, partial, trained=True),
         )
         if not self._finished:
             self._commit_delay = clock.Deadline(COMMIT_DELAY_S)

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -98,9 +98,9 @@ class GroupRollout:
     @property
     def is_calling(self) -> bool:
         """Whether the user's code runs or is waited for, under a time limit of its own."""
-        return (
-            bool(self.environment and self.environment.calls) or self._scorer.rewards.is_waiting()
-        )
+        if self.environment and self.environment.calls:
+            return True
+        return self._scorer.rewards.is_waiting()
 
     def encode(self, prompt: Prompt) -> list[int]:
         return self._context.codec.encode_prompt(prompt.text)
@@ -123,8 +123,9 @@ class GroupRollout:
         config, held_out = self._context.config, evaluated is not None
         started_s = clock.real()
         replies = Replies(self._context, name, prompt, partial, why_too_old, evaluated)
-        episodes = partial.episodes or self._start(name, prompt, partial, held_out)
-        partial.episodes = episodes
+        if not partial.episodes:
+            partial.episodes = self._start(name, prompt, partial, held_out)
+        episodes = partial.episodes
 
         async def play() -> None:
             outages = self._scorer.rewards.outages
@@ -184,7 +185,8 @@ class GroupRollout:
             try:
                 return await self._score(prompt, episodes, held_out)
             except RewardFailed as e:
-                await replies.back_off(e, failures := failures + 1)
+                failures += 1
+                await replies.back_off(e, failures)
 
     async def _score(self, prompt: Prompt, episodes: list[Episode], held_out: bool) -> ScoredGroup:
         transcripts = [e.transcript for e in episodes if e.transcript]
@@ -193,41 +195,37 @@ class GroupRollout:
             for episode in episodes:
                 await turn(sum(len(row.sample.output_ids) for row in episode.rows))
                 responses.append(episode.response())
-        judged = await self._scorer.score(prompt, episodes, responses, held_out=held_out)
-        if all(math.isnan(e.fixed_reward or 0) for e in episodes):
+        scored = await self._scorer.score(prompt, episodes, responses, held_out=held_out)
+        if all(e.fixed_reward is not None and math.isnan(e.fixed_reward) for e in episodes):
             raise GroupDropped(f"{ENVIRONMENT} failed: {transcripts[0].error}")
-        for episode, reward in zip(episodes, judged.rewards, strict=True):
+        for episode, reward in zip(episodes, scored.rewards, strict=True):
             episode.reward = reward
         any_prompt = next((e.prompt_ids for e in episodes if e.prompt_ids), [])
         rows = [row for e in episodes for row in e.rows]
         group = ScoredGroup(
-            [row.prompt_ids or any_prompt for row in rows],  # a failed reset leaves none
-            [row.sample for row in rows],
-            [i for i, e in enumerate(episodes) for _ in e.rows],
-            [response.text for response in responses],
-            judged.rewards,
-            reward_log(judged.scores),
-            transcripts,
-            {name: _by_episode(scores, episodes) for name, scores in judged.scores.items()},
+            prompts=[row.prompt_ids or any_prompt for row in rows],
+            samples=[row.sample for row in rows],
+            episode_of=[i for i, e in enumerate(episodes) for _ in e.rows],
+            texts=[response.text for response in responses],
+            rewards=scored.rewards,
+            reward_log=reward_log(scored.scores),
+            transcripts=transcripts,
+            scores={name: _by_episode(scores, episodes) for name, scores in scored.scores.items()},
         )
         if held_out:
-            scores = {name: iter(results) for name, results in judged.scores.items()}
-            group.sample_logs = [
-                reward_log(
-                    {name: [next(scores[name])] for name in scores if e.fixed_reward is None}
-                )
-                for e in episodes
-            ]
+            group.sample_logs = _sample_logs(scored.scores, episodes)
             return group
-        if (reason := await self._scorer.filter(prompt, group.rewards)) is not None:
+
+        reason = await self._scorer.filter(prompt, group.rewards)
+        if reason is not None:
             raise GroupFiltered(f"{FILTER}: {reason}", group)
-        # The penalty comes last: DAPO filters by accuracy, which lengths must not blur.
         rl = self._context.config.rl
         if rl.dynamic_sampling:
-            for scores in judged.scores.values():  # a broken reward is no mastered task
+            for scores in scored.scores.values():
                 if all(score.error for score in scores):
                     raise GroupFiltered(f"{REWARD} failed: {scores[0].error}", group)
             self._require_signal(group)
+        # The penalty comes last: DAPO filters by accuracy, which lengths must not blur.
         if rl.overlong_buffer_tokens:
             self._penalize_overlong(group, episodes)
             if self._context.config.environment.error_reward is None:
@@ -281,6 +279,19 @@ def _by_episode(scores: Sequence[Score], episodes: Sequence[Episode]) -> list[fl
     return [next(values) if e.fixed_reward is None else None for e in episodes]
 
 
+def _sample_logs(
+    scores: Mapping[str, Sequence[Score]], episodes: Sequence[Episode]
+) -> list[RewardLog]:
+    remaining = {name: iter(results) for name, results in scores.items()}
+    logs = []
+    for episode in episodes:
+        own = {}
+        if episode.fixed_reward is None:
+            own = {name: [next(results)] for name, results in remaining.items()}
+        logs.append(reward_log(own))
+    return logs
+
+
 async def _play(episodes: Sequence[Episode], replies: Replies) -> None:
     """The episode loop. Several episodes share one request, and then go on separately."""
     while await episodes[0].wants_reply():
@@ -308,7 +319,8 @@ async def _sharing_requests(episodes: Sequence[Episode]) -> list[list[Episode]]:
     if acting := [e.acting for e in episodes if e.acting]:
         await asyncio.wait(acting, return_when=asyncio.FIRST_COMPLETED)
         await asyncio.wait(acting, timeout=RESET_WAIT_S)
-    ready = [e for e in episodes if e.acting is None or e.acting.done()]
-    ready = [e for e in ready if await e.wants_reply() and not e.replies]
+    idle = [e for e in episodes if e.acting is None or e.acting.done()]
+    ready = [e for e in idle if await e.wants_reply() and not e.replies]
     shared = [e for e in ready if (e.prompt_ids, e.stop) == (ready[0].prompt_ids, ready[0].stop)]
-    return [part for part in (shared, *([e] for e in episodes if e not in shared)) if part]
+    alone = [[e] for e in episodes if e not in shared]
+    return [shared, *alone] if shared else alone

@@ -71,7 +71,9 @@ class RolloutLoop:
                 self._check_waits()
                 self._ledger.try_exit()
                 dumps = self._batches.dumps
-                if not await self._engine_guard.advance(dumps is None or dumps.idle):
+                dumps_idle = dumps is None or dumps.idle
+                handles_verdict = await self._engine_guard.advance(dumps_idle)
+                if not handles_verdict:
                     await self._advance()
                 if self._ledger.outcome is None:
                     await asyncio.sleep(0)  # `wait` does not yield if this pass changed anything
@@ -134,7 +136,8 @@ class RolloutLoop:
         context, step = self._context, self._context.journal.tip.step
         if self._ledger.trainers_busy:  # the limit counts from the end of a slow publish
             context.metrics.enter(context.metrics.phase)
-        if context.metrics.phase_s >= (limit_s := context.config.recovery.batch_wait_timeout_s):
+        limit_s = context.config.recovery.batch_wait_timeout_s
+        if context.metrics.phase_s >= limit_s:
             raise RolloutStalled(
                 f"the policy of the last step ({step}) was not served within {limit_s:g} s"
             )
@@ -188,14 +191,16 @@ class RolloutLoop:
     def status(self) -> dict[str, Any]:
         """The body of GET /v1/status."""
         context, journal, policy = self._context, self._context.journal, self._context.policy
-        served = policy.current
+        served = None
+        if policy.current is not None:
+            served = {"version": policy.current.number, "step": policy.current.version.step}
         return {
             "phase": context.metrics.phase,
             "mode": self._batches.rules.mode,
             "step": journal.tip.step,
             "total_steps": self._batches.rules.total_steps,
             "sealed": len(journal.plan),
-            "policy": served and {"version": served.number, "step": served.version.step},
+            "policy": served,
             "in_flight": self._groups.in_flight,
             "queued": self._groups.unstarted + len(self._groups.suspended),
             "accepted": len(self._batches.accepted),

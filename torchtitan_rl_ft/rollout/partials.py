@@ -129,17 +129,20 @@ class PartialWriter:
             if row.ends_reply:  # a chunk that was written later would open the next reply
                 own = group_id, row.sample
                 self._unwritten = [(g, c) for g, c in self._unwritten if (g, c.sample) != own]
-            self._turns.append(((group_id, policy_step, row), written := asyncio.Event()))
+            written = asyncio.Event()
+            self._turns.append(((group_id, policy_step, row), written))
             self._arrived.set()
             await written.wait()
 
         group = PartialGroup(n, write_later, write)
         if policy_step is not None:
-            for written in [written for row, written in self._turns if row[0] == group_id]:
+            unwritten = [written for entry, written in self._turns if entry[0] == group_id]
+            for written in unwritten:
                 await written.wait()  # from an attempt that crashed
             for row in await asyncio.to_thread(self._journal.turns, group_id):
                 group.turns.setdefault(row.sample, []).append(row)
-        if self._interval_tokens and (chunks := self._journal.partial_count(group_id)):
+        chunks = self._journal.partial_count(group_id) if self._interval_tokens else 0
+        if chunks:
             await turn(chunks * self._interval_tokens)
             group.load(self._journal.partial(group_id))
         if group.tokens:

@@ -30,9 +30,9 @@ class PolicyWatch:
 
     def serving(self, version: Version) -> ServedPolicy | None:
         """The current policy, if it has the weights `version`."""
-        return (
-            self.current if self.current is not None and self.current.version == version else None
-        )
+        if self.current is not None and self.current.version == version:
+            return self.current
+        return None
 
     async def run(self) -> None:
         """Long-poll serving until cancelled."""

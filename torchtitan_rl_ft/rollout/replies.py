@@ -104,7 +104,8 @@ class Replies:
                 context.starvation.available()
                 if not partial.grew:  # the partial samples may be the cause
                     partial.clear()
-                await self.back_off(e, failures := failures + 1)
+                failures += 1
+                await self.back_off(e, failures)
 
     async def back_off(self, error: Exception, failures: int) -> None:
         """Count a failed attempt and pause. Raises `error` if that attempt was the last."""
@@ -118,16 +119,15 @@ class Replies:
         await pause(failures - 1)
 
     def _discard_if_too_old(self, partial: PartialGroup) -> None:
-        oldest, name = partial.oldest_version, self._name
-        if oldest is not None and (cause := self._why_too_old(oldest)) is not None:
-            ev.emit(
-                self._context.events,
-                ev.Partial,
-                phase="discard",
-                cause=cause,
-                subject=name,
-                tokens=partial.clear(),
-            )
+        oldest = partial.oldest_version
+        if oldest is None:
+            return
+        cause = self._why_too_old(oldest)
+        if cause is None:
+            return
+        tokens = partial.clear()
+        events = self._context.events
+        ev.emit(events, ev.Partial, phase="discard", cause=cause, subject=self._name, tokens=tokens)
 
     def _request(self, episodes: Sequence[Episode]) -> GenerateRequest:
         config, prompt, first = self._context.config, self._prompt, episodes[0]
@@ -141,10 +141,12 @@ class Replies:
         if stop := [*config.rollout.stop_strings, *first.stop]:
             sampling["stop"] = stop
         epoch, offset = prompt.epoch, 0
-        if evaluated := self._evaluated:
+        evaluated = self._evaluated
+        if evaluated:
             sampling |= evaluated.sampling._asdict()
-        if evaluated and evaluated.sampling.temperature:  # the same seeds at every step
-            epoch, offset = -1 - zlib.crc32(evaluated.eval_set.encode()), evaluated.first_sample
+            if evaluated.sampling.temperature:
+                epoch = -1 - zlib.crc32(evaluated.eval_set.encode())
+                offset = evaluated.first_sample
         seeds = [
             sample_seed(config.rl.seed, epoch, prompt.index, offset + e.index) for e in episodes
         ]

@@ -44,7 +44,10 @@ class ResponseFiles:
 
     def write_step(self, step: int, responses: Iterable[KeptResponse]) -> None:
         """Make `step` the newest. As in `metrics.jsonl`, that undoes all later ones."""
-        while (newest := next(reversed(self._sizes), 0)) >= step:
+        while True:
+            newest = next(reversed(self._sizes), 0)
+            if newest < step:
+                break
             self._remove(newest)
         self._sizes[step] = self._write(step_file(self._folder, step), responses, self._step_bytes)
         bisect.insort(self._by_worth, step, key=_worth)
@@ -59,8 +62,9 @@ class ResponseFiles:
         excess = sum(self._sizes.values()) + self._dropped_bytes - self._limit
         while excess > 0 and len(self._sizes) > 2:
             early = min(EARLY_STEPS, 1 + len(self._sizes) // 4)
-            ends = *islice(self._sizes, early), next(reversed(self._sizes))
-            excess -= self._remove(next(step for step in self._by_worth if step not in ends))
+            spared = {*islice(self._sizes, early), next(reversed(self._sizes))}
+            least_useful = next(step for step in self._by_worth if step not in spared)
+            excess -= self._remove(least_useful)
 
     def _remove(self, step: int) -> int:
         step_file(self._folder, step).unlink(missing_ok=True)

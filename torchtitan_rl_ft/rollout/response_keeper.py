@@ -55,7 +55,9 @@ class ResponseKeeper:
         if not context.trains and StoredRun(context.run.journal).was_used():
             self._limit_mb = 0  # the responses in this folder belong to its training run
         self._work: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-        self._tip = self._dropped_step = self._dropped_groups = 0
+        self._tip = 0
+        self._dropped_step = 0
+        self._dropped_groups = 0
         # Of the thread:
         self._written: int | None = None
         self._dropped: list[KeptResponse] = []
@@ -79,8 +81,10 @@ class ResponseKeeper:
     def add_dropped(self, group_id: int, prompt: Prompt, scored: ScoredGroup, reason: str) -> None:
         """A dropped group reaches no batch. The first few of a step replace those of the last."""
         step = len(self._journal.plan) + 1
-        self._dropped_groups = self._dropped_groups + 1 if step == self._dropped_step else 1
-        self._dropped_step = step
+        if step != self._dropped_step:
+            self._dropped_step = step
+            self._dropped_groups = 0
+        self._dropped_groups += 1
         if self._limit_mb and self._dropped_groups <= DROPPED_GROUPS:
             self._work.put(lambda: self._write_dropped(step, group_id, prompt, scored, reason))
 

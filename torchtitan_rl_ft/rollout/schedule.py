@@ -91,21 +91,24 @@ def version_at(policy: Policy, step: int) -> int:
 def wanted(rules: Rules, policy_step: int, planned_steps: int) -> int:
     """How many groups from the policy of `policy_step` can be trained in time, by the batches after
     the `planned_steps` sealed ones."""
-    last = min(rules.total_steps - 1, policy_step + rules.max_age)
-    return sum(
-        rules.groups_per_step - (rules.fresh_needed if step > policy_step else 0)
-        for step in range(planned_steps, last + 1)
-    )
+    last_step = min(rules.total_steps - 1, policy_step + rules.max_age)
+    places = 0
+    for step in range(planned_steps, last_step + 1):
+        places += rules.groups_per_step
+        if step > policy_step:
+            places -= rules.fresh_needed
+    return places
 
 
 def room(rules: Rules, groups: Mapping[int, int], policy_step: int, planned_steps: int) -> int:
     """How many more groups from `policy_step` will be sealed in time, and delay none of the
     waiting `groups` for too long. Those are counted by policy step."""
-    return min(
-        wanted(rules, step, planned_steps) - sum(n for older, n in groups.items() if older <= step)
-        for step in {policy_step, *groups}
-        if step >= policy_step
-    )
+
+    def free_places(step: int) -> int:
+        taken = sum(count for older, count in groups.items() if older <= step)
+        return wanted(rules, step, planned_steps) - taken
+
+    return min(free_places(step) for step in {policy_step, *groups} if step >= policy_step)
 
 
 def has_room(rules: Rules, groups: Mapping[int, int], policy_step: int, planned_steps: int) -> bool:
@@ -134,8 +137,7 @@ def choose(rules: Rules, waiting: Sequence[Waiting], step: int) -> Choice:
     )
     fresh = [g.group_id for g in usable if g.policy_step >= step]
     stale = [g.group_id for g in usable if g.policy_step < step]
-    room = rules.groups_per_step - rules.fresh_needed
-    taken = stale[:room]
+    taken = stale[: rules.groups_per_step - rules.fresh_needed]
     missing = rules.groups_per_step - len(taken)
     if len(fresh) < missing:
         return Choice((), too_old)
@@ -210,39 +212,45 @@ def decide(state: State) -> Plan:
     # After a rewind the engines go back to older policies, which must not continue newer groups.
     plan.suspend = [g for g, step in state.running.items() if step > policy_step]
     plan.start_over = {g: step for g, step in state.suspended.items() if g not in placed}
-    plan.reissue = {
-        g: step for g, step in {**state.accepted, **state.finished}.items() if g not in placed
-    }
+    complete_groups = {**state.accepted, **state.finished}
+    plan.reissue = {g: step for g, step in complete_groups.items() if g not in placed}
     if state.stopping:
         return plan
 
     running = len(state.running) - len(plan.suspend)
     ready = [g for g, step in state.suspended.items() if g in placed and step <= policy_step]
-    plan.resume = sorted(ready, key=lambda g: (placed[g], g))[: max(0, state.max_running - running)]
+    ready.sort(key=lambda g: (placed[g], g))
+    plan.resume = ready[: max(0, state.max_running - running)]
     running += len(plan.resume)
 
     # A greedy request changes what SGLang draws for the seeds in its batch. So in sync mode an
     # evaluation has the engines to itself, after the groups that have started and before the rest.
     exclusive = state.evaluation_due and rules.mode == "sync"
-    plan.evaluate = state.evaluation_due and policy_step == planned and not (exclusive and running)
+    engines_taken = exclusive and running > 0
+    plan.evaluate = state.evaluation_due and policy_step == planned and not engines_taken
 
     unstarted = state.unstarted + len(plan.start_over) + len(plan.reissue)
     unfinished = len(state.running) + len(state.suspended) - len(plan.start_over)
-    free = 0 if exclusive else max(0, room(rules, Counter(placed.values()), policy_step, planned))
-    plan.draw = 0 if state.out_of_prompts else max(0, free - unstarted)
-    plan.start = min(free, unstarted + plan.draw, max(0, state.max_running - unfinished))
+    free_places = 0
+    if not exclusive:
+        free_places = max(0, room(rules, Counter(placed.values()), policy_step, planned))
+    if not state.out_of_prompts:
+        plan.draw = max(0, free_places - unstarted)
+    plan.start = min(free_places, unstarted + plan.draw, max(0, state.max_running - unfinished))
 
     exhausted = state.out_of_prompts and not (unstarted or unfinished or state.finished)
     waiting = [Waiting(*group) for group in placed.items()]
     # Once the data has ended, no group of a newer policy will come.
-    batch = choose(replace(rules, start_fraction=0) if exhausted else rules, waiting, planned).seal
+    batch_rules = replace(rules, start_fraction=0) if exhausted else rules
+    batch = choose(batch_rules, waiting, planned).seal
     # During a replay, a group that starts now can be older than these, and needs its place.
     displaced = plan.start and any(placed[g] > policy_step for g in batch)
     complete = state.accepted.keys() >= set(batch) and not displaced
     if complete and not (state.evaluation_due or state.dumps_full):
         plan.seal = batch
     plan.shorten = exhausted and not batch and policy_step == planned
-    plan.phase = "rollout" if running or plan.start or state.finished else "waiting_for_trainers"
+    has_work = running or plan.start or state.finished
+    plan.phase = "rollout" if has_work else "waiting_for_trainers"
     return plan
 
 
@@ -266,9 +274,10 @@ def _placed(state: State) -> Groups:
     steps = Counter(groups.values())
     if not steps or room(state.rules, steps, min(steps), state.planned) >= 0:
         return groups
-    placed, places = {}, Counter[int]()
+    placed = {}
+    taken = Counter[int]()
     for group_id, step in groups.items():
-        if has_room(state.rules, places, step, state.planned):
+        if has_room(state.rules, taken, step, state.planned):
             placed[group_id] = step
-            places[step] += 1
+            taken[step] += 1
     return placed

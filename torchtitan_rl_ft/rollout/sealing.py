@@ -125,20 +125,20 @@ class _MaskedGroup:
         newest_only: bool,
         mask_truncated: bool,
     ) -> None:
-        self.arrays = a = group.arrays
-        self.rows = np.bincount(episode_of(a))  # [S]
+        self.arrays = arrays = group.arrays
+        self.rows = np.bincount(episode_of(arrays))  # [S]
         # An episode's rows are adjacent, so all below treats their tokens as one sample.
-        offsets = a["sample_offsets"][np.cumsum([0, *self.rows])]
+        offsets = arrays["sample_offsets"][np.cumsum([0, *self.rows])]
         starts, self.lengths = offsets[:-1], np.diff(offsets)
-        response = a["versions"] != NOT_SAMPLED
+        response = arrays["versions"] != NOT_SAMPLED
         self.sampled = _counts(response, offsets)  # [S]
-        finite = np.isfinite(a["logprobs"])
-        self.mask = response & finite & np.isfinite(a["rewards"]).repeat(self.lengths)  # [T]
+        finite = np.isfinite(arrays["logprobs"])
+        self.mask = response & finite & np.isfinite(arrays["rewards"]).repeat(self.lengths)  # [T]
         if mask_truncated:
-            self.mask &= (a["truncated"] == 0).repeat(self.lengths)
+            self.mask &= (arrays["truncated"] == 0).repeat(self.lengths)
         ages = np.full(len(response), max(age_of.values()), np.int32)
         for version in group.versions:
-            ages[a["versions"] == version] = age_of[version]
+            ages[arrays["versions"] == version] = age_of[version]
         if newest_only:
             youngest = [part.min() if len(part) else 0 for part in np.split(ages, starts[1:])]
             self.mask &= ages == np.repeat(youngest, self.lengths)
@@ -182,12 +182,12 @@ def seal(
 
     Tokens are handled group by group, so this adds one byte for each to the memory of `groups`.
     """
-    ages = {v: age_of(v) for v in {v for g in groups for v in g.versions}}
+    versions = {v for group in groups for v in group.versions}
+    ages = {v: age_of(v) for v in versions}
     masked = [_MaskedGroup(g, ages, newest_version_only, mask_truncated) for g in groups]
-    weights = np.split(
-        _sample_weights(np.concatenate([m.trained for m in masked]), loss_norm),
-        np.cumsum([len(m.lengths) for m in masked[:-1]], dtype=int),
-    )
+    sample_weights = _sample_weights(np.concatenate([m.trained for m in masked]), loss_norm)
+    group_ends = np.cumsum([len(m.lengths) for m in masked[:-1]], dtype=int)
+    weights = np.split(sample_weights, group_ends)
     rows = np.concatenate([m.rows for m in masked])
     lengths = [np.diff(g.arrays["sample_offsets"]) for g in groups]
     arrays = {

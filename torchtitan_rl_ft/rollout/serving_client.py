@@ -131,7 +131,8 @@ class ServingClient:
         """Wait until a version above `after` is served; None at the timeout."""
         path = f"{VERSION_ROUTE}?after={after}&timeout_s={timeout_s}"
         answer = await self._request(path, None, timeout_s + GRACE_S)
-        if self._on_awaited is not None and (awaited := answer.get("awaits_publish")):
+        awaited = answer.get("awaits_publish")
+        if awaited and self._on_awaited is not None:
             self._on_awaited(awaited)
         self.newest = msgspec.convert(answer, Version) if answer.get("token") else None
         if not answer.get("serving") or answer["version"] <= after:
@@ -155,7 +156,8 @@ class ServingClient:
     async def free_memory(self, timeout_s: float, wait_s: float) -> None:
         """Make colocated engines free their device memory, and wait up to `wait_s` for that.
         `timeout_s` is the limit for an engine that is up."""
-        if (await self._call(ReleaseRequest(timeout_s, wait_s), wait_s + GRACE_S)).pending:
+        freed = await self._call(ReleaseRequest(timeout_s, wait_s), wait_s + GRACE_S)
+        if freed.pending:
             raise GenerationFailed(f"an engine still has its memory after {wait_s:g} s")
 
     async def profile(self, action: Literal["start", "stop"], folder: Path) -> list[int]:
@@ -176,12 +178,17 @@ class ServingClient:
         """POST `body`, or GET if it is None. `timeout_s` limits serving's silence."""
         answer: Any
         response: aiohttp.ClientResponse | None = None
-        limit = stall_limit(timeout_s, lambda: response and response.content.total_bytes)
+
+        def received_bytes() -> int | None:
+            return None if response is None else response.content.total_bytes
+
+        limit = stall_limit(timeout_s, received_bytes)
         try:
             async with contextlib.AsyncExitStack() as stack:
-                large = (held := count_tokens(getattr(body, "held", None))) > MANY_HELD_TOKENS
-                async with self._large_bodies if large else contextlib.nullcontext():
-                    await turn(held)
+                held_tokens = count_tokens(getattr(body, "held", None))
+                is_large = held_tokens > MANY_HELD_TOKENS
+                async with self._large_bodies if is_large else contextlib.nullcontext():
+                    await turn(held_tokens)
                     await stack.enter_async_context(limit)
                     response = await stack.enter_async_context(await self._send(path, body))
                 if response.content_type == NDJSON:
@@ -272,7 +279,9 @@ def row_label(prompts: Sequence[Sequence[int]]) -> int:
     """Tells the last of an episode's rows so far from the others, given their prompts. It is 0 for
     the first row. A later row's number is no part of it, because parallel requests may swap."""
     *earlier, own = prompts
-    return 1 + earlier.count(own) + zlib.crc32(array("i", own)) if earlier else 0
+    if not earlier:
+        return 0
+    return 1 + earlier.count(own) + zlib.crc32(array("i", own))
 
 
 def row_seed(seed: int, label: int) -> int:

@@ -53,7 +53,9 @@ class PolicyExporter:
         Raises ExportError."""
         step, lost = policy.version.step, 0
         record = {**extra, "run": str(self._job.run_folder.path)}
-        record |= ({} if adapter else {"version": policy.number}) | policy.version.to_json()
+        if not adapter:
+            record["version"] = policy.number
+        record |= policy.version.to_json()
         while lost < MAX_LOST_WRITERS:
             try:
                 end = await self._attempt(policy.version, target, record, adapter)
@@ -70,7 +72,8 @@ class PolicyExporter:
                     f"cannot export step {step}: no trainer group with its weights came within "
                     f"recovery.batch_wait_timeout_s = {self._patience_s:g}"
                 )
-            lost += end is Unfinished.WRITER_LOST
+            if end is Unfinished.WRITER_LOST:
+                lost += 1
         raise ExportError(f"cannot export step {step}: {lost} trainer groups were lost writing it")
 
     async def _attempt(
@@ -115,7 +118,9 @@ class PolicyExporter:
     def _origin(self, result: ExportResult) -> dict[str, str]:
         """The record's fields that describe a whole model's weights."""
         origin = {"published_dtype": narrowed(trained_dtype(self._job), result.engine_dtype)}
-        return origin | {"source": "adapter"} if self._job.sections.lora.enabled else origin
+        if self._job.sections.lora.enabled:
+            origin["source"] = "adapter"
+        return origin
 
 
 def remove_unfinished(target: Path) -> None:
@@ -134,7 +139,8 @@ def _stage(target: Path) -> Path:
 def _new_folder(target: Path) -> Path:
     check_target(target)
     remove_unfinished(target)
-    (folder := _unfinished(target) / secrets.token_hex(4)).mkdir(parents=True)
+    folder = _unfinished(target) / secrets.token_hex(4)
+    folder.mkdir(parents=True)
     return folder
 
 

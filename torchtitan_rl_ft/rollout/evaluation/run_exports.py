@@ -40,7 +40,9 @@ class RunExports:
     async def final(self, policy: ServedPolicy) -> None:
         """Export once per job and policy, because the trainers exit afterwards. Raises OSError."""
         note, done = self._note, (policy.version.step, policy.version.history_id)
-        if not self._wanted.final or (note and patiently(note.path, note.read) == done):
+        if not self._wanted.final:
+            return
+        if note and patiently(note.path, note.read) == done:
             return
         await self._export(policy, self._folder.export)
         if note:
@@ -68,9 +70,11 @@ class RunExports:
         """Set the best export of another series aside, and return the record of this one's."""
         merged = self._folder.export_best
         for target in (merged, adapters.beside(merged)):
-            if (best := read_record(target)) and (other := best.get("eval_series", 0)) != series:
-                target.rename(f"{target}_series_{other}")
-            if not target.exists() and (earlier := Path(f"{target}_series_{series}")).exists():
+            best = read_record(target)
+            if best and best.get("eval_series", 0) != series:
+                target.rename(f"{target}_series_{best.get('eval_series', 0)}")
+            earlier = Path(f"{target}_series_{series}")
+            if not target.exists() and earlier.exists():
                 earlier.rename(target)
         return read_record(merged) or {}
 
