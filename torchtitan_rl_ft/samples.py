@@ -94,7 +94,8 @@ class Column(array):
 if TYPE_CHECKING:
     Ids = Logprobs = Versions = Any
 else:
-    Ids, Logprobs = list[int] | bytes, list[float] | bytes
+    Ids = list[int] | bytes
+    Logprobs = list[float] | bytes
     Versions = list[Annotated[int, Meta(ge=1)]] | bytes
 
 
@@ -164,8 +165,10 @@ class Sample(Struct):
 
     def share_tokens(self, other: Sample) -> None:
         """Use the columns of `other` without copying them."""
-        self.output_ids, self.logprobs = other.output_ids, other.logprobs
-        self.versions, self.omitted = other.versions, other.omitted
+        self.output_ids = other.output_ids
+        self.logprobs = other.logprobs
+        self.versions = other.versions
+        self.omitted = other.omitted
 
     def chunk(self, index: int, start: int) -> SampleChunk:
         """The tokens from `start` on. `index` is the sample's position in its request."""
@@ -289,6 +292,8 @@ def _make_columns(tokens: Sample | SampleChunk) -> None:
         tokens.versions = Column("i", tokens.versions)
     except OverflowError as e:
         raise ValueError("a sample has a token or a version that does not fit in 32 bits") from e
-    ids, logprobs, versions = len(tokens.output_ids), len(tokens.logprobs), len(tokens.versions)
+    ids = len(tokens.output_ids)
+    logprobs = len(tokens.logprobs)
+    versions = len(tokens.versions)
     if not ids == logprobs == versions:
         raise ValueError(f"a sample has {ids} tokens, {logprobs} log-probs, {versions} versions")

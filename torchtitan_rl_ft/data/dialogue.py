@@ -49,8 +49,11 @@ class ChatFormat:
             self._renderer = Renderer(config.data, context)
         except ValueError as e:
             raise ConfigError(str(e)) from e
-        self._limits, self._codec, self._quoter = config.environment, codec, Quoter(codec)
-        self._warn, self._once = warn, Once()
+        self._limits = config.environment
+        self._codec = codec
+        self._quoter = Quoter(codec)
+        self._warn = warn
+        self._once = Once()
         self._token_forms = _token_forms(codec, model_path)
         self._style = functools.lru_cache(_CACHED)(self._new_style)
         self._recent: deque[tuple[tuple[dict[str, Any], str], Dialogue]] = deque(maxlen=_CACHED)
@@ -179,7 +182,8 @@ class Style:
         return self.template.prompt(messages, new_turn=new_turn)
 
     def _added(self, message: dict[str, Any], own: Messages) -> dict[str, Any]:
-        role, protected = message["role"], self.protect(message, message["role"])
+        role = message["role"]
+        protected = self.protect(message, message["role"])
         for text in (m["content"] for m in own if m["role"] == role):
             if text in message["content"] and self.protect(text, role) != text:
                 around = self.protect(message["content"].split(text, 1), role)
@@ -200,8 +204,12 @@ class Dialogue:
         limits: EnvironmentSection,
     ) -> None:
         """`start` is the assistant's message that the first reply continues, if any."""
-        self._ids, self._start, self._style = array("i", ids), start, style
-        self._codec, self._limits, self._thinking = codec, limits, Thinking.of(codec.tokenizer)
+        self._ids = array("i", ids)
+        self._start = start
+        self._style = style
+        self._codec = codec
+        self._limits = limits
+        self._thinking = Thinking.of(codec.tokenizer)
 
     @property
     def prompt_ids(self) -> list[int]:
@@ -226,7 +234,8 @@ class Dialogue:
     def tag_before(self, text: str, prompt: str, after: Sequence[int] | None) -> str:
         """Rewards read the reply `text` as if it continued `prompt`. Returns the tag that must then
         precede it, if only one of `prompt` and the observation `after` leaves a thought open."""
-        assumed, real = self._thinking.after_prompt(prompt).opened, self._thinking_at(after).opened
+        assumed = self._thinking.after_prompt(prompt).opened
+        real = self._thinking_at(after).opened
         if assumed == real:
             return ""
         if real:  # in other formats, rewards may rely on getting a reply without the start tag
@@ -244,8 +253,10 @@ class Dialogue:
     ) -> dict[str, Any]:
         """The assistant's message in `text`. It has no calls if it is truncated, there are no tools
         or `tool_choice` is "none"."""
-        style, text = self._style, self.text(reply_ids, after=after, stop=stop)
-        tools, max_calls = style.tools, self._limits.max_calls
+        style = self._style
+        text = self.text(reply_ids, after=after, stop=stop)
+        tools = style.tools
+        max_calls = self._limits.max_calls
         if truncated or not tools or tool_choice == "none":
             return parse_reply(text, None, tools, max_calls, thinking=self._thinking)
         message = parse_reply(text, style.template.form, tools, max_calls, tools, self._thinking)
@@ -256,7 +267,8 @@ class Dialogue:
     ) -> tuple[Messages, list[int]]:
         """The observations as the model sees them (within environment.max_observation_tokens), and
         all tokens between this reply and the next. Raises ValueError."""
-        style, limit = self._style, self._limits.max_observation_tokens
+        style = self._style
+        limit = self._limits.max_observation_tokens
         seen = [_normalized(m) for m in observations]
         for m in seen:
             text = style.escape(clip(m["content"], limit), m["role"])
@@ -277,7 +289,8 @@ class Dialogue:
             return self._thinking.after(self._start)
         if after is None and not self._style.template.tokens:
             return self._thinking.after(self._style.opening)
-        ids, opening = self._ids if after is None else after, self._style.opening
+        ids = self._ids if after is None else after
+        opening = self._style.opening
         tail = [i for i in ids[-len(opening.encode()) :] if i >= 0] if opening else []
         if tail and decode(self._codec.tokenizer, tail).endswith(opening):
             return self._thinking.after(opening)  # which may have text after the tag

@@ -92,15 +92,22 @@ class DatasetSource:
         """`state` is a `state_dict` that the caller will load. It has the commits of hub data sets
         and the rule for images. The source ends after `epochs`, unless that is 0. `rl` only affects
         warnings. The copies in a job's `inputs` replace the user's files. Raises ConfigError."""
-        self._rl, self._epochs = rl or RLSection(), epochs
-        self._config, self._environment = data, environment or EnvironmentSection()
-        self._context, self._eval_prompts, self._inputs = context, eval_prompts, inputs
+        self._rl = rl or RLSection()
+        self._epochs = epochs
+        self._config = data
+        self._environment = environment or EnvironmentSection()
+        self._context = context
+        self._eval_prompts = eval_prompts
+        self._inputs = inputs
         self._text_model = is_text_model(context.model_path)
         self._read(state)
 
     def _read(self, state: Any) -> None:
-        data, context, eval_prompts = self._config, self._context, self._eval_prompts
-        whole_rows, tables = self._environment.sets_task, data.sets if eval_prompts > 0 else []
+        data = self._config
+        context = self._context
+        eval_prompts = self._eval_prompts
+        whole_rows = self._environment.sets_task
+        tables = data.sets if eval_prompts > 0 else []
         self._knows_run = state is not None
         self.resume_warnings: list[str] = []
         self.template_warnings: list[str] = []
@@ -117,7 +124,8 @@ class DatasetSource:
             raise ConfigError(like(e, line) for line in str(e).split("\n")) from e
         self.rows = len(self._data)
         packs = {each.pack.checksum: each.pack for each in self._datasets if each.pack}.values()
-        self.image_count, self.image_bytes = sum(p.count for p in packs), sum(p.size for p in packs)
+        self.image_count = sum(p.count for p in packs)
+        self.image_bytes = sum(p.size for p in packs)
         self._vision = vision_of(context.model_path) if packs else None
         self.description = self._data.layout.describe()
         self.warnings = [*self._input_warnings(), *self._check_unread_images(context.model_path)]
@@ -178,7 +186,8 @@ class DatasetSource:
         return [prompt for name in self._sets for prompt in self.prompts_of(name)][:n]
 
     def prompts_of(self, eval_set: str) -> list[Prompt]:
-        data, rows = self._sets[eval_set], self._set_rows[eval_set]
+        data = self._sets[eval_set]
+        rows = self._set_rows[eval_set]
         prompts = (self._try_prompt(data, int(i), 0, eval_set) for i in rows)
         return [prompt for prompt in prompts if prompt]
 
@@ -234,9 +243,11 @@ class DatasetSource:
         self._visits.load_state_dict(state)
 
     def _train_on(self, rows: np.ndarray) -> None:
-        self._train_rows, self.training_rows = rows, len(rows)
+        self._train_rows = rows
+        self.training_rows = len(rows)
         self._visits = ShuffledVisits(len(rows), self._context.seed, self._config.shuffle)
-        layout, template = self._data.layout, self._config.prompt_template.replace(SHOWN + "}", "}")
+        layout = self._data.layout
+        template = self._config.prompt_template.replace(SHOWN + "}", "}")
         self._identity = {
             "content": self._data.fingerprint,
             "columns": [template or layout.prompt, layout.answer],
@@ -322,7 +333,8 @@ class DatasetSource:
         """Returns a set's rows, and removes its prompts from `_other_rows`. It takes those with
         the smallest hashes, which depends on neither the seed nor the order of the file."""
         data = self._sets[table.name]
-        tasks, eval_tasks = self._data.entries["prompt"], data.entries["prompt"]
+        tasks = self._data.entries["prompt"]
+        eval_tasks = data.entries["prompt"]
         if self._has_only_copies():
             tasks = np.random.RandomState(0).permutation(self.rows)  # NumPy keeps this stream
             eval_tasks = tasks if data is self._data else self.rows + np.arange(len(data))
@@ -388,7 +400,8 @@ class DatasetSource:
         self, rows: np.ndarray, data: Dataset, chosen: np.ndarray
     ) -> np.ndarray:
         """`rows` without those that differ from an evaluation prompt only in other messages."""
-        entries, held_out = self._data.entries, data is self._data
+        entries = self._data.entries
+        held_out = data is self._data
         evaluation = entries[chosen] if held_out else data.entries
         if self._environment.sets_task:
             alike = rows[relabelled_tasks(entries[rows], evaluation)]
@@ -433,7 +446,8 @@ class DatasetSource:
         raw = row.prompt if isinstance(row.prompt, str) else self._renderer.messages(row)
         answer, columns = dataset.typed(row)
         columns = columns | ({SET_COLUMN: eval_set or None} if self._config.eval_sets else {})
-        vision, limit = self._vision, self._config.max_image_pixels
+        vision = self._vision
+        limit = self._config.max_image_pixels
         seen = [vision.seen_size(mark, limit) for mark in marks_in(text)] if vision else []
         return Prompt(
             text, answer, epoch, index, columns, raw or None, row.origin, seen, row.image_paths

@@ -37,7 +37,8 @@ class ModelCannotSee(ValueError):
 class Renderer:
     def __init__(self, config: DataSection, context: PluginContext) -> None:
         """Raises ValueError."""
-        self._config, self._model = config, context.model_path
+        self._config = config
+        self._model = context.model_path
         if found := MARK.search(repr(config)):
             raise ValueError(f"[data] has the text {found[0]}, but only rows can have images")
         self._refusals = Once()
@@ -62,7 +63,8 @@ class Renderer:
                 + (ignore if found else "remove the image parts of the messages")
             )
         self.chat.placeholder = vision.placeholder
-        probe, arguments = f"{Mark(digest_of(b''), 1, 1)}?", self._config.chat_template_kwargs
+        probe = f"{Mark(digest_of(b''), 1, 1)}?"
+        arguments = self._config.chat_template_kwargs
         try:
             self.chat.render(self._with_system(probe, ""), arguments)
         except ValueError as e:
@@ -76,7 +78,8 @@ class Renderer:
 
     def inputs(self, prompt: Prompt) -> tuple[Messages, dict[str, Any]]:
         """The messages and template arguments behind `prompt.text`, to render them again."""
-        config, row = self._config, plain(prompt.columns)
+        config = self._config
+        row = plain(prompt.columns)
         if self._rendered.text_of(prompt.raw):
             whole = [{"role": "user", "content": prompt.text}], config.chat_template_kwargs
             return self._unrender(prompt.text) or whole
@@ -171,7 +174,8 @@ class Renderer:
                 self._refusals.first(problem)  # so that it is not logged as well
                 yield problem
             return
-        messages, arguments = self.messages(example), self._arguments(example)
+        messages = self.messages(example)
+        arguments = self._arguments(example)
         try:
             text = self.chat.render(messages, arguments)
         except ValueError as e:
@@ -183,12 +187,11 @@ class Renderer:
         unused = "the model's chat template does not use" if variables else "no chat template gets"
         for name, value in example.arguments.items():
             if name in ARGUMENT_COLUMNS:
-                what, used = (
-                    f"'{name}'",
-                    text != self.chat.try_render(messages, arguments | {name: None}),
-                )
+                what = f"'{name}'"
+                used = text != self.chat.try_render(messages, arguments | {name: None})
             else:
-                what, used = f"'{name}' of '{KWARGS}'", name in variables
+                what = f"'{name}' of '{KWARGS}'"
+                used = name in variables
             if not used:
                 yield f"{unused} {what}; list the column in data.ignore_columns to confirm"
             elif self._config.chat_template_kwargs.get(name, value) != value:

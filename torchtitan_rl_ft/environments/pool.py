@@ -59,7 +59,8 @@ FILES_PER_WORKER = 4
 MAX_TOKEN_CHARS = 128
 """Workers cut an observation to this many characters for each token that it may have."""
 
-BUSY_RETRY_S, MAX_BUSY_RETRY_S = 0.05, 5.0
+BUSY_RETRY_S = 0.05
+MAX_BUSY_RETRY_S = 5.0
 UNCLAIMED_S = 3600.0
 NEVER_SUCCEEDS_CALLS = 32
 
@@ -123,7 +124,9 @@ class Instance:
     """One episode's environment. Methods raise InstanceLost; only `release` may follow that."""
 
     def __init__(self, pool: EnvironmentPool, worker: Worker) -> None:
-        self._pool, self._worker, self._timeout_s = pool, worker, pool._config.timeout_s
+        self._pool = pool
+        self._worker = worker
+        self._timeout_s = pool._config.timeout_s
         self._failed = False
         self._released = False
         self._file: Path | None = None
@@ -138,7 +141,9 @@ class Instance:
         self, row: dict[str, Any], seed: int, expected: str = ""
     ) -> tuple[list[Message], list[Tool]]:
         """Waits while the environment is busy. For `expected`, see `Cue`."""
-        pool, began_s, pauses = self._pool, clock.now(), doubling(BUSY_RETRY_S, MAX_BUSY_RETRY_S)
+        pool = self._pool
+        began_s = clock.now()
+        pauses = doubling(BUSY_RETRY_S, MAX_BUSY_RETRY_S)
         row, types = split(row)
         try:
             while True:
@@ -167,7 +172,8 @@ class Instance:
 
     async def step(self, message: Message, episode: str, turn: int, cue: Cue | None = None) -> Step:
         """`episode` is a unique id, and `turn` counts from 1. Adds the ids of the calls."""
-        pool, answer = self._pool, None
+        pool = self._pool
+        answer = None
         if calls := message.get("tool_calls"):
             calls = [{**each, "id": f"{episode}-{turn}-{i}"} for i, each in enumerate(calls)]
             message = {**message, "tool_calls": calls}
@@ -202,7 +208,8 @@ class Instance:
     ) -> tuple[float | None, dict[str, Score]]:
         """The result of `get_reward`, and that of each hosted reward by its spec. With `outages`,
         those wait for their services, which can raise ServiceDown."""
-        pool, limit_s = self._pool, self._pool._reward_timeout_s
+        pool = self._pool
+        limit_s = self._pool._reward_timeout_s
         reward = await self.get_reward()
         scores = dict.fromkeys(pool.hosted_rewards, Score())
         if self.model_error:
@@ -262,7 +269,8 @@ class Instance:
             task.add_done_callback(self._pool._closing.discard)
 
     async def _close(self) -> None:
-        pool, worker = self._pool, self._worker
+        pool = self._pool
+        worker = self._worker
         try:
             if worker.ready and worker.id.alive():
                 try:
@@ -331,8 +339,11 @@ class EnvironmentPool:
     def __init__(
         self, resolved: Resolved, warn: Callable[[str], None], step: Callable[[], int]
     ) -> None:
-        config, run = resolved.sections.environment, resolved.run_folder
-        self._config, self._warn, self._step = config, warn, step
+        config = resolved.sections.environment
+        run = resolved.run_folder
+        self._config = config
+        self._warn = warn
+        self._step = step
         self.epochs_per_step = 0.0
         self._reward_timeout_s = resolved.sections.rl.reward_timeout_s
         self._start_timeout_s = max(START_TIMEOUT_S, config.timeout_s)
@@ -353,7 +364,8 @@ class EnvironmentPool:
         self._progress_s = 0.0
         self._failures: Counter[str] = Counter()
         self._succeeded: set[str] = set()
-        self._once, self._closed = Once(), False
+        self._once = Once()
+        self._closed = False
         self.capacity = Capacity(lambda e: isinstance(e, InstanceLost) and not e.worker_ended, warn)
         # Under a supervisor, a step outlives this process and is handed over to the next.
         hands_over = self.recovery == "resume" and is_supervised()
@@ -366,7 +378,8 @@ class EnvironmentPool:
         cls, resolved: Resolved, warn: Callable[[str], None], step: Callable[[], int] = lambda: 0
     ) -> EnvironmentPool:
         """Import the environment. `step` gives the last committed step. Raises ConfigError."""
-        pool, key = cls(resolved, warn, step), resolved.sections.environment.key
+        pool = cls(resolved, warn, step)
+        key = resolved.sections.environment.key
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(pool.close)
             try:
@@ -446,7 +459,8 @@ class EnvironmentPool:
                 "which lacks state_dict() and load_state_dict(): add them, or choose 'replay' or "
                 "'abandon'"
             )
-        self.has_reward, self.by_column = found["has_reward"], found["by_column"]
+        self.has_reward = found["has_reward"]
+        self.by_column = found["by_column"]
         self.hosted_rewards = self._setup.rewards = found["hosted"]
         if rewards == self.hosted_rewards:
             self._idle.append(worker)
@@ -484,7 +498,8 @@ class EnvironmentPool:
             self.tools_broken = ""
             return
         self._failures[tool] += 1
-        count, error = self._failures[tool], failure["error"]
+        count = self._failures[tool]
+        error = failure["error"]
         if count >= NEVER_SUCCEEDS_CALLS and not self._succeeded:
             self.tools_broken = f"no call has succeeded; the tool {tool} {error}"
         if count == 1:

@@ -50,7 +50,8 @@ class OwnAdvantages:
     KEY = "rl.advantage_function"
 
     def __init__(self, spec: str, samples: int) -> None:
-        self._spec, self._function = spec, loading.function(self.KEY, spec)
+        self._spec = spec
+        self._function = loading.function(self.KEY, spec)
         self._undefined_sizes = {0}
         self.warning = ""
         self._try(np.arange(samples) % 2.0, np.zeros(samples))
@@ -72,7 +73,8 @@ class OwnAdvantages:
     ) -> np.ndarray:
         """The function sees only the samples that have a reward. The others get 0, and so does
         a group with too few of them for the function, such as one for a standard deviation."""
-        known, advantages = np.isfinite(rewards), np.zeros(len(rewards), np.float32)
+        known = np.isfinite(rewards)
+        advantages = np.zeros(len(rewards), np.float32)
         if known.sum() in self._undefined_sizes:
             return advantages
         where = f"{self.KEY} = {self._spec!r} on the rewards {rewards[known].tolist()}"

@@ -37,9 +37,12 @@ class BatchBuilder:
         evaluations: EvaluationLog,
         dumps: DumpWriter | None,
     ) -> None:
-        rl, rollout = context.config.rl, context.config.rollout
-        self._context, self._journal = context, context.journal
-        self.evaluations, self.dumps = evaluations, dumps
+        rl = context.config.rl
+        rollout = context.config.rollout
+        self._context = context
+        self._journal = context.journal
+        self.evaluations = evaluations
+        self.dumps = dumps
         self._once = Once()
         self._advantages = own_advantages(rl) or rl.advantage_norm
         groups = groups_per_batch(rl, context.config.fault_tolerance)
@@ -62,7 +65,8 @@ class BatchBuilder:
         watch = self._context.policy
         if watch.current is None:
             return None
-        number, version = watch.current.number, watch.current.version
+        number = watch.current.number
+        version = watch.current.version
         self._context.metrics.served(number, watch.seen_s)
         if not self._context.trains:  # one policy serves every step
             return schedule.Policy(number, len(self._journal.plan))
@@ -70,7 +74,8 @@ class BatchBuilder:
 
     def policy_steps(self, groups: Iterable[AcceptedGroup]) -> schedule.Groups:
         """By group id, the step of the policy that sampled its oldest token."""
-        planned, age = len(self._journal.plan), cache(self._age)
+        planned = len(self._journal.plan)
+        age = cache(self._age)
         return {group.group_id: planned - max(map(age, group.versions)) for group in groups}
 
     def why_too_old(self, version_number: int) -> str | None:
@@ -85,7 +90,8 @@ class BatchBuilder:
     def shorten_run_to_data(self) -> None:
         """Make the last sealed step the run's last, because the data or its signal has run out.
         Raises ConfigError or NothingToLearn if there is none."""
-        sealed, rules = len(self._journal.plan), self.rules
+        sealed = len(self._journal.plan)
+        rules = self.rules
         rest = f"{len(self.accepted)} prompts do not fill a batch of {rules.groups_per_step}"
         no_signal = self._context.starvation.no_signal
         if sealed == 0 and no_signal:
@@ -107,7 +113,9 @@ class BatchBuilder:
     async def seal(self, group_ids: Sequence[int]) -> None:
         """Seal these groups as the next batch. The work on the tokens runs in a thread, so that
         the ledger keeps answering."""
-        context, rl, policy = self._context, self._context.config.rl, self.policy()
+        context = self._context
+        rl = self._context.config.rl
+        policy = self.policy()
         assert policy is not None
         groups = [self.accepted.pop(group_id) for group_id in group_ids]
         versions = {version for group in groups for version in group.versions}

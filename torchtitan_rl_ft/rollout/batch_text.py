@@ -31,7 +31,9 @@ class BatchText:
     ) -> None:
         """`arrays` are those of a sealed batch, and need only support slices. A text of more than
         `max_chars` loses its middle."""
-        self._arrays, self._codec, self._max_chars = arrays, codec, max_chars
+        self._arrays = arrays
+        self._codec = codec
+        self._max_chars = max_chars
         self._offsets = arrays["sample_offsets"][:].tolist()
         self._prompt_lens = arrays["prompt_lens"][:].tolist()
         firsts = np.arange(len(self._prompt_lens))
@@ -50,7 +52,8 @@ class BatchText:
         """Decodes each when it is asked for, so the caller can stop at any size. The best and the
         worst take turns at first. Whole groups follow, with rows in the same order in every
         epoch."""
-        ids, rewards = self._group_ids, self._rewards
+        ids = self._group_ids
+        rewards = self._rewards
         groups = [self._groups[group_id] for group_id in ids]
         ranked = sorted(
             (i for i, reward in enumerate(rewards) if reward is not None),
@@ -75,9 +78,12 @@ class BatchText:
         return self._groups[group_id].whole_prompt
 
     def _texts(self, first_row: int, end_row: int, is_episode: bool) -> dict[str, Any]:
-        start, end = self._offsets[first_row], self._offsets[end_row]
-        tokens, prompt_len = self._arrays["tokens"][start:end], self._prompt_lens[first_row]
-        prompt, tokens = tokens[:prompt_len], tokens[prompt_len:]
+        start = self._offsets[first_row]
+        end = self._offsets[end_row]
+        tokens = self._arrays["tokens"][start:end]
+        prompt_len = self._prompt_lens[first_row]
+        prompt = tokens[:prompt_len]
+        tokens = tokens[prompt_len:]
         if not is_episode:
             return {"response": self._decode(tokens, self._max_chars), "tokens": len(tokens)}
         sampled = self._arrays["versions"][start + prompt_len : end] != NOT_SAMPLED
@@ -108,7 +114,8 @@ class _Group:
     """What the responses of a prompt group share. An earlier release stored no scores."""
 
     def __init__(self, group: PromptGroup, first: int, max_chars: int) -> None:
-        prompt, self.first = Prompt.from_json(group.prompt), first
+        prompt = Prompt.from_json(group.prompt)
+        self.first = first
         self.whole_prompt = prompt.text
         self.scores = group.meta.get("scores", {})
         self.finish_reasons = group.meta.get("finish_reasons")

@@ -50,7 +50,8 @@ T = TypeVar("T")
 
 ROLE_RESTARTED = "the rollout role was restarted"
 
-RESET, STEP = "reset", "step"
+RESET = "reset"
+STEP = "step"
 
 
 class EnvironmentEpisode(Episode):
@@ -66,8 +67,11 @@ class EnvironmentEpisode(Episode):
     ) -> None:
         """Starts at once, from the turns in `partial`."""
         super().__init__(index, [], 0, environment.codec)
-        self._environment, self._config = environment, environment.config
-        self._prompt, self._partial, self._on_recovery = prompt, partial, on_recovery
+        self._environment = environment
+        self._config = environment.config
+        self._prompt = prompt
+        self._partial = partial
+        self._on_recovery = on_recovery
         # A group faces one task. Evaluation has its own, whatever rl.seed is.
         if held_out:
             self._seed = sample_seed(0, -1, prompt.index, -1)
@@ -100,7 +104,8 @@ class EnvironmentEpisode(Episode):
         self._act(reply)
 
     def response(self) -> Response:
-        state, text = self._state, self._codec.response_text
+        state = self._state
+        text = self._codec.response_text
         row, *later = (each.sample for each in state.trained_rows())
         transcript = "\n".join(text(each.output_ids) for each in (row, *later))
         for each in later:
@@ -134,7 +139,8 @@ class EnvironmentEpisode(Episode):
         self.acting.add_done_callback(self._environment.tasks.discard)
 
     async def _until_next_reply(self, reply: Sample | None) -> None:
-        state, losses = self._state, 0
+        state = self._state
+        losses = 0
         if reply is None:
             await self._load()
         else:
@@ -179,8 +185,10 @@ class EnvironmentEpisode(Episode):
     ) -> Verdict:
         """Decide whose fault the failure of the last call is. After RETRY, the instance is
         released, and the episode should try again. Raises ServiceDown."""
-        self._loss_cause, self._needs_new_worker = str(error), not error.worker_ended
-        self._excused, call = False, self._calls.get(self._last_call)
+        self._loss_cause = str(error)
+        self._needs_new_worker = not error.worker_ended
+        self._excused = False
+        call = self._calls.get(self._last_call)
         if call is None:
             return Verdict.MODEL
         operation, _ = self._last_call
@@ -239,7 +247,8 @@ class EnvironmentEpisode(Episode):
     async def _fails_again(self, suspect: InstanceLost) -> bool:
         """Whether the same replies lead to the same kind of error, whatever they get as
         observations, outside an outage. A restart would replace them with luckier ones."""
-        state, number = self._state, 0
+        state = self._state
+        number = 0
         instance, _ = await self._new_instance(self._cue(0).expected)
         last = len(state.observations) + 1
         try:
@@ -288,7 +297,8 @@ class EnvironmentEpisode(Episode):
 
     async def _connect(self) -> None:
         """Get an instance that is in the state of the last journaled observation."""
-        state, pool = self._state, self._environment.pool
+        state = self._state
+        pool = self._environment.pool
         abandons = bool(state.turns) and pool.recovery == "abandon"
         if abandons and not self._excused:
             return await self._end("abandoned", self._loss_cause)
@@ -365,7 +375,8 @@ class EnvironmentEpisode(Episode):
         )
 
     async def _record_start(self, start: EpisodeStart) -> None:
-        length, limit = len(start.prompt_ids), self._config.rollout.max_prompt_tokens
+        length = len(start.prompt_ids)
+        limit = self._config.rollout.max_prompt_tokens
         if length > limit:
             raise GroupDropped(f"{TOO_LONG}: {length} tokens, at most {limit}")
         start.took_s = self.times.unsettled_s
@@ -375,7 +386,8 @@ class EnvironmentEpisode(Episode):
         self, instance: Instance, old: EpisodeStart, new: EpisodeStart
     ) -> str | None:
         """Returns what the new instance does differently, if anything."""
-        state, resumes = self._state, self._environment.pool.recovery == "resume"
+        state = self._state
+        resumes = self._environment.pool.recovery == "resume"
         if resumes and state.snapshot is not None:
             self._begin_call("restore")
             await self._call(instance.restore(state.snapshot))
@@ -433,10 +445,12 @@ class EnvironmentEpisode(Episode):
         return self._state.cue(number, self.index)
 
     async def _send(self, instance: Instance, number: int) -> Step:
-        state, turn = self._state, self._state.turns[number - 1]
+        state = self._state
+        turn = self._state.turns[number - 1]
         assert state.start is not None
         self._begin_call(_operation(turn.message), number)
-        message, cue = state.sent(turn), self._cue(number)
+        message = state.sent(turn)
+        cue = self._cue(number)
         step = await self._call(instance.step(message, state.start.id, number, cue))
         if not (step.error or step.unreachable):
             self._call_succeeded(instance)
@@ -463,14 +477,17 @@ class EnvironmentEpisode(Episode):
     def _prepare_reply(self) -> None:
         state = self._state
         assert state.start is not None
-        self.prompt_ids, self.replies = state.start.prompt_ids, len(state.turns)
-        self.row_label, self.stop = state.row.label, state.ask.stop
+        self.prompt_ids = state.start.prompt_ids
+        self.replies = len(state.turns)
+        self.row_label = state.row.label
+        self.stop = state.ask.stop
         self.request_suffix = f".{state.start.id}.{self.replies}"
         limit = self._config.environment.max_reply_tokens
         self.max_reply_tokens = min(state.room, limit or state.room)
 
     def _set_result(self, end: End) -> None:
-        state, timeout_reward = self._state, self._config.environment.timeout_reward
+        state = self._state
+        timeout_reward = self._config.environment.timeout_reward
         (self.prompt_ids, self.sample), *self.later_rows = state.trained_rows()
         self.has_tools = bool(state.start and state.start.tools)
         self.transcript = state.transcript()
@@ -486,7 +503,8 @@ class EnvironmentEpisode(Episode):
         elif end.outcome in ("failed", "abandoned"):
             self.fixed_reward = math.nan
         elif end.error or end.outcome == "error":
-            self.fixed_reward, self.blamed = 0.0, True
+            self.fixed_reward = 0.0
+            self.blamed = True
         self.over = True
 
     async def _call(self, call: Awaitable[T]) -> T:

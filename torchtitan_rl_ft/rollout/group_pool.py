@@ -76,8 +76,12 @@ class GroupPool:
     ) -> None:
         """Restores the source's position and the pending prompts from the journal. Raises
         ValueError if the position belongs to another source."""
-        self._context, self._journal, self._config = context, context.journal, context.config
-        self._source, self._rollout, self._batches = source, rollout, batches
+        self._context = context
+        self._journal = context.journal
+        self._config = context.config
+        self._source = source
+        self._rollout = rollout
+        self._batches = batches
         self._transcripts = transcripts
         self.responses = ResponseKeeper(context, batches.rules.total_steps)
         self._joining = asyncio.Lock()  # or many groups would take all threads
@@ -210,7 +214,8 @@ class GroupPool:
         self._load_pending()
 
     def _start(self, group: PromptGroup, policy_step: int) -> None:
-        group_id, prompt = group.group_id, Prompt.from_json(group.prompt)
+        group_id = group.group_id
+        prompt = Prompt.from_json(group.prompt)
         # The job that drew it may have had another data.max_image_pixels.
         prompt = replace(prompt, seen_sizes=self._context.codec.seen_sizes(prompt.text))
         max_tokens = self._config.rollout.max_prompt_tokens
@@ -218,7 +223,8 @@ class GroupPool:
         if length > max_tokens:
             return self._drop(group_id, f"{TOO_LONG}: {length} tokens, at most {max_tokens}")
         task = self._context.background.start(self._roll_out(group_id, prompt))
-        self._tasks[group_id], self._places[group_id] = (group, task), policy_step
+        self._tasks[group_id] = (group, task)
+        self._places[group_id] = policy_step
 
     def _drop(
         self,
@@ -239,7 +245,8 @@ class GroupPool:
         self._journal.forget_turns(group_id)
         del self._places[group_id]
         self._unstarted.appendleft(self._suspended.pop(group_id))
-        events, name = self._context.events, f"group-{group_id}"
+        events = self._context.events
+        name = f"group-{group_id}"
         ev.emit(events, ev.Partial, phase="discard", cause=reason, subject=name, tokens=tokens)
 
     def _reissue(self, group_id: int, reason: str) -> None:
@@ -280,7 +287,8 @@ class GroupPool:
     def _accept_finished(self) -> None:
         tokens = list(accumulate(len(group.arrays["tokens"]) for group, _ in self._finished))
         count = max(1, bisect(tokens, COMMIT_TOKENS))
-        finished, self._finished = self._finished[:count], self._finished[count:]
+        finished = self._finished[:count]
+        self._finished = self._finished[count:]
         now_s = clock.real()
         records = []
         for group, event_data in finished:

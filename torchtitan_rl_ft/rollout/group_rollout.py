@@ -91,7 +91,9 @@ class GroupRollout:
     """Many tasks may use one instance at the same time."""
 
     def __init__(self, context: RolloutContext, scorer: Scorer) -> None:
-        self._context, self._scorer, self.environment = context, scorer, scorer.environment
+        self._context = context
+        self._scorer = scorer
+        self.environment = scorer.environment
         self._named: set[str] = set()
         self._decoding = asyncio.Lock()
 
@@ -120,7 +122,8 @@ class GroupRollout:
         oldest version. An `evaluated` group has no filters and no length penalty. The caller closes
         `partial`; until then, a cancelled group can be run again with its environments.
         """
-        config, held_out = self._context.config, evaluated is not None
+        config = self._context.config
+        held_out = evaluated is not None
         started_s = clock.real()
         replies = Replies(self._context, name, prompt, partial, why_too_old, evaluated)
         if not partial.episodes:
@@ -151,9 +154,11 @@ class GroupRollout:
     def _start(
         self, name: str, prompt: Prompt, partial: PartialGroup, held_out: bool
     ) -> list[Episode]:
-        context, indices = self._context, range(len(partial.samples))
+        context = self._context
+        indices = range(len(partial.samples))
         if self.environment is None:
-            ids, limit = self.encode(prompt), context.config.rollout.response_limit(held_out)
+            ids = self.encode(prompt)
+            limit = context.config.rollout.response_limit(held_out)
             return [Episode(i, ids, limit, context.codec) for i in indices]
 
         def emit(**fields: Any) -> None:
@@ -168,7 +173,8 @@ class GroupRollout:
 
     def _failure_reason(self, error: Exception, prompt: Prompt) -> str:
         """Also warns about the first prompts that cannot be generated."""
-        name, failures = describe_prompt(prompt), self._context.config.rl.max_prompt_failures
+        name = describe_prompt(prompt)
+        failures = self._context.config.rl.max_prompt_failures
         failed = f"failed {failures} times, the last one: {error}, on {name}"
         if not isinstance(error, GenerationFailed):
             return f"{REWARD} {failed}"
@@ -262,7 +268,8 @@ class GroupRollout:
 
     def _penalize_overlong(self, group: ScoredGroup, episodes: Sequence[Episode]) -> None:
         """The limit holds for each row, so an episode's longest row decides."""
-        rl, limit = self._context.config.rl, self._context.config.rollout.max_response_tokens
+        rl = self._context.config.rl
+        limit = self._context.config.rollout.max_response_tokens
         lengths = [max(row.sample.sampled_tokens for row in e.rows) for e in episodes]
         penalties = [
             rl.overlong_penalty * overlong_penalty(length, limit, rl.overlong_buffer_tokens)

@@ -50,9 +50,13 @@ class RolloutLoop:
         drain_note: ExitNote | None,
     ) -> None:
         """`drain_note` stores a request to drain, so that it survives a restart."""
-        self._context, self._ledger = context, context.ledger
-        self._groups, self._batches, self._evaluator = groups, batches, evaluator
-        self._engine_guard, self._deadlock_guard = engine_guard, deadlock_guard
+        self._context = context
+        self._ledger = context.ledger
+        self._groups = groups
+        self._batches = batches
+        self._evaluator = evaluator
+        self._engine_guard = engine_guard
+        self._deadlock_guard = deadlock_guard
         self._drain_note = drain_note
         noted = drain_note.read() if drain_note is not None else None
         self._drain_reason = noted[1] if noted is not None else None
@@ -91,7 +95,8 @@ class RolloutLoop:
 
     async def _advance(self) -> None:
         """Decide, and apply the plan. Only its last action may yield, or it would be outdated."""
-        batches, state = self._batches, self._state()
+        batches = self._batches
+        state = self._state()
         self._deadlock_guard.check(state, self._groups.holds_idle_workers)
         plan = schedule.decide(state)
         if state.policy_step is not None:
@@ -112,8 +117,12 @@ class RolloutLoop:
             self._limit_wait_for_final_policy()
 
     def _state(self) -> schedule.State:
-        context, groups, batches = self._context, self._groups, self._batches
-        planned, policy, dumps = len(context.journal.plan), batches.policy(), batches.dumps
+        context = self._context
+        groups = self._groups
+        batches = self._batches
+        planned = len(context.journal.plan)
+        policy = batches.policy()
+        dumps = batches.dumps
         return schedule.State(
             rules=batches.rules,
             max_running=context.max_groups,
@@ -133,7 +142,8 @@ class RolloutLoop:
         )
 
     def _limit_wait_for_final_policy(self) -> None:
-        context, step = self._context, self._context.journal.tip.step
+        context = self._context
+        step = self._context.journal.tip.step
         if self._ledger.trainers_busy:  # the limit counts from the end of a slow publish
             context.metrics.enter(context.metrics.phase)
         limit_s = context.config.recovery.batch_wait_timeout_s
@@ -144,7 +154,8 @@ class RolloutLoop:
 
     async def _finish_run(self) -> None:
         """Evaluate and export the final policy, then end the run."""
-        context, policy = self._context, self._context.policy.current
+        context = self._context
+        policy = self._context.policy.current
         assert policy is not None
         if context.config.rl.eval_prompts or not self._batches.rules.total_steps:
             self._enter("evaluation")
@@ -190,7 +201,9 @@ class RolloutLoop:
 
     def status(self) -> dict[str, Any]:
         """The body of GET /v1/status."""
-        context, journal, policy = self._context, self._context.journal, self._context.policy
+        context = self._context
+        journal = self._context.journal
+        policy = self._context.policy
         served = None
         if policy.current is not None:
             served = {"version": policy.current.number, "step": policy.current.version.step}

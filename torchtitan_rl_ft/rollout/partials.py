@@ -16,7 +16,8 @@ from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, OnChunks, ignore_chunks
 from torchtitan_rl_ft.samples import Sample, SampleChunk, count_tokens
 
-CHUNKS_PER_WRITE, TURNS_PER_WRITE = 1024, 64
+CHUNKS_PER_WRITE = 1024
+TURNS_PER_WRITE = 64
 """They keep a transaction short, because the ledger waits for it."""
 
 
@@ -34,7 +35,8 @@ class PartialGroup:
         self.turns: dict[int, list[TurnRow]] = {}
         """From the journal, by sample, until its episode takes them."""
         self.episodes: list[Episode] = []
-        self._on_chunks, self._on_turn = on_chunks, on_turn
+        self._on_chunks = on_chunks
+        self._on_turn = on_turn
         self.grew = False
         """Set whenever a chunk arrives."""
 
@@ -110,7 +112,9 @@ class PartialWriter:
     share the next transaction. `interval_tokens` is `recovery.partial_interval_tokens`."""
 
     def __init__(self, journal: Journal, events: EventSink, interval_tokens: int) -> None:
-        self._journal, self._events, self._interval_tokens = journal, events, interval_tokens
+        self._journal = journal
+        self._events = events
+        self._interval_tokens = interval_tokens
         self._unwritten: list[tuple[int, SampleChunk]] = []
         self._turns: list[tuple[tuple[int, int, TurnRow], asyncio.Event]] = []
         self._arrived = asyncio.Event()

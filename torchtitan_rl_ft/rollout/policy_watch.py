@@ -20,7 +20,8 @@ POLL_S = 20.0
 
 class PolicyWatch:
     def __init__(self, client: ServingClient, on_change: Callable[[ServedPolicy], None]) -> None:
-        self._client, self._on_change = client, on_change
+        self._client = client
+        self._on_change = on_change
         self.current: ServedPolicy | None = None
         """The newest policy that an engine has served."""
         self.seen_s = 0.0
@@ -46,9 +47,11 @@ class PolicyWatch:
                 await pause(failures, longest_s=UNAVAILABLE_RETRY_S)
                 failures += 1
                 continue
-            self.unavailable, failures = None, 0
+            self.unavailable = None
+            failures = 0
             if found is None:
                 await pause(0)  # serving may answer early; avoid a busy loop
             else:
-                self.current, self.seen_s = found, clock.now()
+                self.current = found
+                self.seen_s = clock.now()
                 self._on_change(found)

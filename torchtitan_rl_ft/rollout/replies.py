@@ -49,8 +49,12 @@ class Replies:
         evaluated: Evaluated | None,
     ) -> None:
         """The arguments are those of `GroupRollout.run`."""
-        self._context, self._name, self._prompt, self._partial = context, name, prompt, partial
-        self._why_too_old, self._evaluated = why_too_old, evaluated
+        self._context = context
+        self._name = name
+        self._prompt = prompt
+        self._partial = partial
+        self._why_too_old = why_too_old
+        self._evaluated = evaluated
         # Serving joins equal requests, and may still run one that a rewind has cancelled. That one
         # may have tokens from the older weights that the replay installed. The count is read once,
         # so that a request between a rewind and this group's cancellation keeps the old id.
@@ -63,7 +67,8 @@ class Replies:
     async def generate(self, episodes: Sequence[Episode]) -> list[Sample]:
         """The next reply of episodes that have the same tokens. Raises GenerationFailed after
         `rl.max_prompt_failures` attempts. One that finds serving unavailable does not count."""
-        context, partial = self._context, self._partial.select([e.index for e in episodes])
+        context = self._context
+        partial = self._partial.select([e.index for e in episodes])
         template = self._request(episodes)
         failures = outages = 0
 
@@ -130,7 +135,9 @@ class Replies:
         ev.emit(events, ev.Partial, phase="discard", cause=cause, subject=self._name, tokens=tokens)
 
     def _request(self, episodes: Sequence[Episode]) -> GenerateRequest:
-        config, prompt, first = self._context.config, self._prompt, episodes[0]
+        config = self._context.config
+        prompt = self._prompt
+        first = episodes[0]
         sampling: dict[str, object] = {
             "temperature": config.rollout.temperature,
             "top_p": config.rollout.top_p,
@@ -140,7 +147,8 @@ class Replies:
         }
         if stop := [*config.rollout.stop_strings, *first.stop]:
             sampling["stop"] = stop
-        epoch, offset = prompt.epoch, 0
+        epoch = prompt.epoch
+        offset = 0
         evaluated = self._evaluated
         if evaluated:
             sampling |= evaluated.sampling._asdict()

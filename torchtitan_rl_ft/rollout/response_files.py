@@ -18,10 +18,12 @@ from torchtitan_rl_ft.run_folder import RunFolder
 MB = 2**20
 EARLY_STEPS = 5
 
-REST_BYTES, REST_S = 2**15, 0.004
+REST_BYTES = 2**15
+REST_S = 0.004
 """Decoding holds the GIL. Without rests, the event loop waits for it after each system call."""
 
-FEWEST_SHARES, MOST_SHARES = 16, 128
+FEWEST_SHARES = 16
+MOST_SHARES = 128
 """A run's steps share the limit equally, within these bounds."""
 
 _LINE_BREAKS = re.compile("\x85|\u2028|\u2029".encode())
@@ -32,7 +34,8 @@ class ResponseFiles:
     """For one thread. The constructor and the methods raise OSError."""
 
     def __init__(self, folder: RunFolder, limit_mb: float, total_steps: int = MOST_SHARES) -> None:
-        self._folder, self._limit = folder, limit_mb * MB
+        self._folder = folder
+        self._limit = limit_mb * MB
         shares = min(max(total_steps, FEWEST_SHARES), MOST_SHARES)
         self._step_bytes = max(self._limit / shares, min(self._limit / 4, 2 * MB))
         self.max_chars = int(min(max(500, self._step_bytes / 8), MB))
@@ -74,7 +77,8 @@ class ResponseFiles:
     def _write(self, path: Path, responses: Iterable[KeptResponse], limit: float) -> int:
         """Write as many as fit, but at least two. `write_atomic` could pause the job."""
         path.parent.mkdir(exist_ok=True)
-        partial, size = path.with_name(".partial"), 0
+        partial = path.with_name(".partial")
+        size = 0
         try:
             with open(partial, "wb", buffering=MB // 8) as file:
                 for i, line in enumerate(map(_line, responses)):

@@ -41,16 +41,20 @@ from torchtitan_rl_ft.rollout.sealing import group_arrays
 
 logger = logging.getLogger(__name__)
 
-FINISH_S, INTERRUPT_S = 30.0, 2.0
+FINISH_S = 30.0
+INTERRUPT_S = 2.0
 """How long an ending job waits for the thread. One that will resume can catch up then."""
 
 DIGEST_CHARS = 16
-DROPPED_GROUPS, SAMPLES_OF_DROPPED = 4, 4
+DROPPED_GROUPS = 4
+SAMPLES_OF_DROPPED = 4
 
 
 class ResponseKeeper:
     def __init__(self, context: RolloutContext, total_steps: int) -> None:
-        self._context, self._journal, self._total_steps = context, context.journal, total_steps
+        self._context = context
+        self._journal = context.journal
+        self._total_steps = total_steps
         self._limit_mb = context.config.observability.responses_mb
         if not context.trains and StoredRun(context.run.journal).was_used():
             self._limit_mb = 0  # the responses in this folder belong to its training run
@@ -130,7 +134,8 @@ class ResponseKeeper:
 
     def _is_current(self, step: int) -> bool:
         """Whether the step's file is whole, and of the batch that the step has now."""
-        batch, damaged = self._journal.plan.get(step), []
+        batch = self._journal.plan.get(step)
+        damaged = []
         responses = read_responses(step_file(self._context.run, step), damaged.append)
         digests = {response.batch_digest for response in responses}
         return batch is not None and digests == {batch.digest[:DIGEST_CHARS]} and not damaged
@@ -138,7 +143,8 @@ class ResponseKeeper:
     def _write_step(self, step: int) -> None:
         if (batch := self._journal.plan.get(step)) is None:
             return
-        codec, digest = self._context.codec, batch.digest[:DIGEST_CHARS]
+        codec = self._context.codec
+        digest = batch.digest[:DIGEST_CHARS]
         with open(self._journal.batch_file(batch.batch_id), "rb") as file:
             text = BatchText(
                 arrays_in_file(file), self._journal.group, codec, self._files.max_chars
@@ -150,7 +156,8 @@ class ResponseKeeper:
         self, responses: Iterator[KeptResponse], text: BatchText
     ) -> Iterator[KeptResponse]:
         """Those that pages show get them, in up to a third of the step's size."""
-        folder, chars = self._context.run.images, self._files.max_chars // 4
+        folder = self._context.run.images
+        chars = self._files.max_chars // 4
         for response in itertools.islice(responses, 2 * EXTREMES):
             if found := thumbnails(folder, text.whole_prompt(response.group), chars):
                 response.thumbnails = found

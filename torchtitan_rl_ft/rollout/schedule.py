@@ -202,13 +202,16 @@ class Plan:
 
 def decide(state: State) -> Plan:
     """Decide what starts, what waits and what is sealed. The module's docstring has the rules."""
-    rules, planned, policy_step = state.rules, state.planned, state.policy_step
+    rules = state.rules
+    planned = state.planned
+    policy_step = state.policy_step
     if planned >= rules.total_steps:
         return _after_last_batch(state)
     if policy_step is None:
         return Plan(phase="waiting_for_policy")
 
-    plan, placed = Plan(), _placed(state)
+    plan = Plan()
+    placed = _placed(state)
     # After a rewind the engines go back to older policies, which must not continue newer groups.
     plan.suspend = [g for g, step in state.running.items() if step > policy_step]
     plan.start_over = {g: step for g, step in state.suspended.items() if g not in placed}

@@ -97,7 +97,8 @@ class AcceptedGroup:
     def restore(cls, group: PromptGroup) -> AcceptedGroup:
         """The group as the journal stores it."""
         assert group.min_version is not None and group.max_version is not None
-        log, sums = group.meta.get("reward_log", {}), group.meta.get("episodes", {})
+        log = group.meta.get("reward_log", {})
+        sums = group.meta.get("episodes", {})
         return cls(
             group.group_id, group.samples, group.min_version, group.max_version, log, episodes=sums
         )
@@ -129,7 +130,8 @@ class _MaskedGroup:
         self.rows = np.bincount(episode_of(arrays))  # [S]
         # An episode's rows are adjacent, so all below treats their tokens as one sample.
         offsets = arrays["sample_offsets"][np.cumsum([0, *self.rows])]
-        starts, self.lengths = offsets[:-1], np.diff(offsets)
+        starts = offsets[:-1]
+        self.lengths = np.diff(offsets)
         response = arrays["versions"] != NOT_SAMPLED
         self.sampled = _counts(response, offsets)  # [S]
         finite = np.isfinite(arrays["logprobs"])
@@ -144,7 +146,8 @@ class _MaskedGroup:
             self.mask &= ages == np.repeat(youngest, self.lengths)
         self.trained = _counts(self.mask, offsets)  # [S]
         ages = ages[response]
-        self.age_sum, self.age_max = int(ages.sum()), int(ages.max(initial=0))
+        self.age_sum = int(ages.sum())
+        self.age_max = int(ages.max(initial=0))
         self.bad_logprobs = int(np.count_nonzero(response & ~finite))
 
     def advantages(self, how: AdvantageNorm | OwnAdvantages) -> np.ndarray:
@@ -201,7 +204,8 @@ def seal(
     if isinstance(loss_norm, int):
         meta[LOSS_DIVISOR] = loss_norm
     if rows.max() > 1:
-        arrays["episode_of"], meta["samples"] = np.arange(len(rows)).repeat(rows), len(rows)
+        arrays["episode_of"] = np.arange(len(rows)).repeat(rows)
+        meta["samples"] = len(rows)
 
     def parts(name: str) -> Iterable[np.ndarray]:
         if name in arrays:

@@ -110,7 +110,9 @@ class ServingClient:
         secret: str,
         on_awaited: Callable[[str], None] | None = None,
     ) -> None:
-        self._session, self._find_url, self._on_awaited = session, find_url, on_awaited
+        self._session = session
+        self._find_url = find_url
+        self._on_awaited = on_awaited
         self._headers = {"Authorization": f"Bearer {secret}", "Content-Type": "application/json"}
         self._large_bodies = asyncio.Semaphore(LARGE_BODIES)
         self.newest: Version | None = None

@@ -43,7 +43,8 @@ class PolicyExporter:
     is cancelled or its time is up."""
 
     def __init__(self, job: Resolved, duty: ExportDuty) -> None:
-        self._job, self._duty = job, duty
+        self._job = job
+        self._duty = duty
         self._patience_s = job.sections.recovery.batch_wait_timeout_s
 
     async def export(
@@ -51,7 +52,8 @@ class PolicyExporter:
     ) -> None:
         """Write `policy`, or only its LoRA `adapter`, to `target`, with `extra` in its record.
         Raises ExportError."""
-        step, lost = policy.version.step, 0
+        step = policy.version.step
+        lost = 0
         record = {**extra, "run": str(self._job.run_folder.path)}
         if not adapter:
             record["version"] = policy.number

@@ -30,8 +30,10 @@ class RunExports:
     ) -> None:
         """`note` tells a restarted role that this job has finished its final export."""
         self._note = note
-        self._folder, self._wanted = resolved.run_folder, resolved.sections.export
-        self._exporter, self._events = PolicyExporter(resolved, duty), events
+        self._folder = resolved.run_folder
+        self._wanted = resolved.sections.export
+        self._exporter = PolicyExporter(resolved, duty)
+        self._events = events
         self._lora = resolved.sections.lora.enabled
         for merged in (self._folder.export, self._folder.export_best):
             for target in (merged, adapters.beside(merged)):
@@ -39,7 +41,8 @@ class RunExports:
 
     async def final(self, policy: ServedPolicy) -> None:
         """Export once per job and policy, because the trainers exit afterwards. Raises OSError."""
-        note, done = self._note, (policy.version.step, policy.version.history_id)
+        note = self._note
+        done = (policy.version.step, policy.version.history_id)
         if not self._wanted.final:
             return
         if note and patiently(note.path, note.read) == done:
