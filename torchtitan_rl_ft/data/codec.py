@@ -1,4 +1,8 @@
-"""Turns prompts into tokens, and sampled tokens into the text that rewards and dumps get."""
+"""Converts between text and the model's tokens, and knows which tokens end a response.
+
+Rollout uses one `Codec` to tokenize prompts, and to decode sampled tokens into the text that reward
+functions and dumps get.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,8 @@ from torchtitan_rl_ft.models.tokenizer import STANDARD_TOKENS, load_tokenizer, n
 from torchtitan_rl_ft.models.vision import Vision, vision_of
 from torchtitan_rl_ft.plugins.protocols import Response
 
-# Fine-tunes keep the end and padding tokens of their base model without naming them in any file.
+# This recognizes end and padding tokens by their spelling. A fine-tuned model may keep those of its
+# base model without naming them in any of its configuration files.
 _END_OR_PADDING = re.compile(
     r"^</s>$|end.?of.?(text|turn|sentence)|im_end|(?<![a-z])(eo[mst]|pad)(?![a-z])", re.IGNORECASE
 )
@@ -35,22 +40,33 @@ _MESSAGE = "0message0"
 
 @dataclass(frozen=True)
 class Codec:
+    """A model's tokenizer, with the tokens and strings that end its responses.
+
+    Create it with `of`.
+    """
+
     tokenizer: Tokenizer
     end_ids: Sequence[int]
-    """The tokens that end a response. The first is the one that the model should use."""
+    """The ids of all tokens that end a response. The model is expected to write the first one."""
 
     hidden_ids: Collection[int]
-    """Left out of a response's text: end, padding, start and unknown tokens, but no tags."""
+    """The ids of the tokens that are left out of a response's text: end, padding, start and unknown
+    tokens. Tags such as </answer> stay in the text."""
 
     stop: Sequence[str] = ()
-    """The strings that end every reply. Its text keeps them, because rewards look for them."""
+    """The stop strings that end any reply. A reply's text keeps its stop string, because reward
+    functions may look for it."""
 
     folder: Path | None = None
     max_image_pixels: int = sys.maxsize
 
     @classmethod
     def of(cls, folder: Path, stop_ids: Sequence[int] = (), stop: Sequence[str] = ()) -> Codec:
-        """`stop_ids` end a response besides the model's end tokens. Raises ModelConfigError."""
+        """Build the codec of the model in `folder`.
+
+        `stop_ids` are tokens that end a response in addition to the model's own end tokens, and
+        `stop` are strings that do. Raises ModelConfigError if the model's files cannot be read.
+        """
         tokenizer = load_tokenizer(folder)
         added = tokenizer.get_added_tokens_decoder()
         named = {name: tokenizer.token_to_id(text) for name, text in named_tokens(folder).items()}
@@ -67,30 +83,40 @@ class Codec:
         }
         hidden.update(turn_end)
         stops = [*ends, *(i for i in stop_ids if i in added and added[i].special)]
-        # A response that stops at </answer> keeps that tag.
+        # Hide the tokens that stop a response, except closing tags: a response that stops at
+        # </answer> keeps that tag in its text.
         hidden.update(i for i in stops if i in added and not _closes_tag(tokenizer, i))
         end_ids = tuple(dict.fromkeys([*turn_end, *ends, *stop_ids]))
         return cls(tokenizer, end_ids, hidden, stop, folder)
 
     @functools.cached_property
     def vision(self) -> Vision | None:
-        """Read on first use, because text needs no image processor. Raises ModelConfigError."""
+        """How the model takes images, or None if it takes only text.
+
+        This is read on first use, because a job with only text does not need the model's image
+        processor. Raises ModelConfigError.
+        """
         return vision_of(self.folder) if self.folder else None
 
     def encode(self, text: str) -> list[int]:
         return self.tokenizer.encode(text, add_special_tokens=False).ids
 
     def images(self, prompt: str) -> list[ImageTokens]:
-        """Empty if the model cannot see, for which a mark is plain text."""
+        """Return the tokens of each image that a mark in `prompt` names.
+
+        For a model that takes only text, marks are ordinary text, and the list is empty.
+        """
         marks = marks_in(prompt)
         return [self.vision.tokens(mark, self.max_image_pixels) for mark in marks if self.vision]
 
     def seen_sizes(self, prompt: str) -> list[tuple[int, int]]:
+        """Return the size of each image in `prompt` after it is resized for the model."""
         marks = marks_in(prompt)
         return [self.vision.seen_size(mark, self.max_image_pixels) for mark in marks if self.vision]
 
     def encode_prompt(self, text: str) -> list[int]:
-        """Like `encode`, but each mark becomes the ids of its image (images/tokens.py)."""
+        """Tokenize a prompt, and replace each image's mark with the ids that stand for that image
+        (see images/tokens.py)."""
         images = self.images(text)
         if not (images and self.vision):
             return self.encode(text)
@@ -101,7 +127,10 @@ class Codec:
         return ids
 
     def decodable(self, ids: list[int]) -> list[int]:
-        """A prompt's ids as the model's processor gives them, with its token for each image id."""
+        """Replace a prompt's negative ids, which stand for images, with the model's image token.
+
+        The result is what the model's own processor would give, and the tokenizer can decode it.
+        """
         if min(ids, default=0) >= 0:
             return ids
         vision = self.vision
@@ -112,15 +141,22 @@ class Codec:
         return [image_id if i < 0 else i for i in ids]
 
     def response_text(self, ids: Sequence[int]) -> str:
+        """Decode sampled tokens, without the end and padding tokens in `hidden_ids`."""
         shown = list(itertools.filterfalse(self.hidden_ids.__contains__, ids))
         return self.tokenizer.decode(shown, skip_special_tokens=False)
 
     def reply_text(self, ids: Sequence[int], prompt_ids: Sequence[int] = ()) -> str:
-        """The text of one reply, without what its last token has after a stop string."""
+        """Decode one reply, and cut the text after its first stop string.
+
+        The last token can extend beyond the stop string, and that remainder is removed.
+        `prompt_ids` show whether the reply begins inside thinking tags, where stop strings do not
+        count.
+        """
         return self._stops(self.stop, prompt_ids).cut(self.response_text(ids), keep=True)
 
     def unknown_tokens(self, text: str) -> int:
-        """How many tokens of `text` stand for something that the vocabulary lacks."""
+        """Return how many tokens of `text` become the unknown token, because the vocabulary lacks
+        their characters."""
         if (unknown := getattr(self.tokenizer.model, "unk_token", None)) is None:
             return 0
         count = sum(self.tokenizer.id_to_token(i) == unknown for i in self.encode(text))
@@ -129,8 +165,14 @@ class Codec:
     def as_sampled(
         self, text: str, prompt_ids: Sequence[int] = (), stop: Sequence[str] = ()
     ) -> Response:
-        """What a reward gets if the model writes `text` and stops. Text outside the vocabulary
-        stays as it is, so that any reward can be tried with the toy model. `stop` adds strings."""
+        """Return the response that a reward function would get if the model wrote `text` and
+        stopped.
+
+        Checks and previews use this to try rewards without an engine. The text is cut at end tokens
+        and stop strings, to which `stop` adds further strings. Text that the vocabulary cannot
+        spell is not passed through the tokenizer, so that any reward can be tried with the toy
+        model.
+        """
         ids = [*self.encode(text), *self.end_ids[:1]]
         length = next((n for n, i in enumerate(ids, 1) if i in self.end_ids), len(ids))
         ids = ids[:length]
@@ -145,28 +187,41 @@ class Codec:
 
 
 def _turn_end(folder: Path, tokenizer: Tokenizer, ends: Sequence[int]) -> list[int]:
-    """The added token with which the chat template closes an assistant's turn, if any."""
+    """Return the added token with which the chat template closes an assistant's turn, as a list of
+    one id.
+
+    The list is empty if there is no such token. `ends` are the model's configured end tokens.
+    """
     chat = [{"role": role, "content": _MESSAGE} for role in ("user", "assistant", "user")]
     try:
         _, *gaps, _ = ChatTemplate.of(folder).render(chat).split(_MESSAGE)
         after_user, after_assistant = (_nonblank_ids(tokenizer, gap) for gap in gaps)
-    except ValueError:  # it cannot render a dialogue; the prompt source reports a broken template
+    except ValueError:
+        # The template cannot render a dialogue. If it is broken, the prompt source reports that.
         return []
     match after_assistant:
         case [tag, end, *_] if _closes_tag(tokenizer, tag) and tag not in ends:
-            closing = [end if end in (*ends, *after_user[:1]) else tag]  # </answer><|im_end|>
+            # The template writes a closing tag first, as in </answer><|im_end|>. The token after
+            # the tag ends the turn if it is a known end token, or if it also ends a user's turn.
+            closing = [end if end in (*ends, *after_user[:1]) else tag]
         case _:
             closing = after_assistant[:1]
     return [i for i in closing if i in tokenizer.get_added_tokens_decoder()]
 
 
 def _result_starts(folder: Path, tokenizer: Tokenizer) -> list[int]:
-    """The token with which the model asks for the results of its calls, if the template has one."""
+    """Return the ids of the tokens with which the model asks for the results of its tool calls.
+
+    GLM and Gemma 4 write such a token instead of ending their turn, so it must stop generation. A
+    token counts only if the chat template really writes it.
+    """
     chat: Messages = [{"role": role, "content": _MESSAGE} for role in ("user", "assistant", "tool")]
     chat[1]["tool_calls"] = [new_call("f", {})]
     starts = []
     for token, form in RESULT_TOKENS.items():
-        with suppress(ValueError):  # the template takes no calls, or the prompt source reports it
+        # A template that takes no tool calls raises here. So does a broken template, which the
+        # prompt source reports.
+        with suppress(ValueError):
             if (token_id := tokenizer.token_to_id(token)) is not None:
                 messages = shaped(chat, form, "objects")
                 text = ChatTemplate.of(folder).render(messages, {"add_generation_prompt": True})
@@ -176,12 +231,13 @@ def _result_starts(folder: Path, tokenizer: Tokenizer) -> list[int]:
 
 
 def _nonblank_ids(tokenizer: Tokenizer, text: str) -> list[int]:
-    """The tokens that spell part of `text`, which an unknown token does not."""
+    """Tokenize `text`, and return the ids without those of white space and of unknown tokens."""
     ids = tokenizer.encode(text, add_special_tokens=False).ids
     pieces = (tokenizer.decode([i], skip_special_tokens=False).strip() for i in ids)
     return [i for i, piece in zip(ids, pieces, strict=True) if piece and piece in text]
 
 
 def _closes_tag(tokenizer: Tokenizer, token_id: int) -> bool:
+    """Return whether the token is a closing tag, like </answer>, whose opening tag is a token."""
     text = tokenizer.id_to_token(token_id) or ""
     return "/" in text and tokenizer.token_to_id(text.replace("/", "", 1)) is not None

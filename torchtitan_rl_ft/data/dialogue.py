@@ -1,7 +1,12 @@
-"""Turns an episode's messages into one append-only row of tokens, and replies into messages.
+"""Converts between an episode's chat messages and the tokens that the model sees and writes.
 
-A reply is never tokenized again, which could change its tokens. The tokens after it come from a
-dummy conversation with the same observations.
+An episode is one sequence of tokens that only grows: the prompt, and then replies and observations
+in turn. A reply is never tokenized again, because that could give other tokens than the model
+sampled. To get the tokens that follow a reply, the chat template renders a dummy conversation with
+the same observations.
+
+`ChatFormat` belongs to the job, a `Style` to one set of tools and template arguments, and a
+`Dialogue` to one prompt.
 """
 
 from __future__ import annotations
@@ -35,15 +40,18 @@ from torchtitan_rl_ft.models.hf_config import optional_json
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
 
 _CACHED = 64
+"""How many styles and how many dialogues are cached."""
 
 
 class ChatFormat:
-    """How a job's model writes dialogues and tool calls."""
+    """Opens dialogues in the chat and tool-call format of the job's model.
+
+    The constructor raises ConfigError if the chat template cannot be used.
+    """
 
     def __init__(
         self, config: Sections, codec: Codec, model_path: Path, warn: Callable[[str], None]
     ) -> None:
-        """Raises ConfigError."""
         context = PluginContext(config.rl.seed, codec.tokenizer, model_path)
         try:
             self._renderer = Renderer(config.data, context)
@@ -59,12 +67,17 @@ class ChatFormat:
         self._recent: deque[tuple[tuple[dict[str, Any], str], Dialogue]] = deque(maxlen=_CACHED)
 
     def messages(self, prompt: Prompt) -> Messages:
-        """The messages that the environment starts from, with the system prompt."""
+        """Return a copy of the prompt's messages, including the system prompt, for the
+        environment's `reset`."""
         return copy.deepcopy(self._renderer.inputs(prompt)[0])
 
     def open(self, prompt: Prompt, messages: Messages, tools: list[dict[str, Any]]) -> Dialogue:
-        """`messages` and `tools` are the result of the environment's `reset`. Raises ValueError if
-        the chat template refuses them."""
+        """Return the dialogue that begins with the `messages` and `tools` from the environment's
+        `reset`.
+
+        Recent dialogues are cached, because the episodes of a group usually begin alike. Raises
+        ValueError if the chat template refuses the messages or the tools.
+        """
         key = (prompt.to_json(), repr((messages, tools)))
         dialogue = next((dialogue for known, dialogue in self._recent if known == key), None)
         if dialogue is None:
@@ -73,16 +86,19 @@ class ChatFormat:
         return dialogue
 
     def shorten(self, text: str) -> str:
-        """`text` within environment.max_observation_tokens."""
+        """Shorten `text` to `environment.max_observation_tokens` by removing its middle."""
         limit = self._limits.max_observation_tokens
         return self._quoter.shorten(clip(text, limit).encode(errors="replace").decode(), limit)
 
     def _open(self, prompt: Prompt, messages: Messages, tools: list[dict[str, Any]]) -> Dialogue:
+        """Render and tokenize the first messages of an episode, and return its dialogue."""
         own, arguments = self._renderer.inputs(prompt)
         style = self._style(json.dumps([arguments, tools], default=str))
         if tools or any("tool_calls" in m for m in messages):
             self._check_calls(style.template, bool(tools))
-        # In OpenAI's API, a reply follows an assistant's message. Only the data can start one.
+        # If the messages end with an assistant's message, the reply normally continues it. But
+        # agents and verifiers environments follow OpenAI's API, where the reply is a new message.
+        # With them, only an assistant's message from the data is continued.
         new_turn = False
         if messages and self._limits.adapter in ("agent", "verifiers"):
             new_turn = messages[-1]["role"] == "assistant" and messages[-1] not in own[-1:]
@@ -105,7 +121,11 @@ class ChatFormat:
         return Dialogue(ids, start, style, self._codec, self._limits)
 
     def _check_calls(self, template: ToolTemplate, has_tools: bool) -> None:
-        """Warns about calls that may not work as the model has learned them. Raises ValueError."""
+        """Check that the chat template can show tools and their calls.
+
+        Raises ValueError if the job cannot read the template's format of calls. Warns once if calls
+        will work, but perhaps not in the format that the model was trained on.
+        """
         if template.is_unreadable:
             raise ValueError(
                 "the model's chat template lists tools, but does not write calls and their results "
@@ -136,7 +156,11 @@ class ChatFormat:
 
 
 class Style:
-    """What all dialogues with the same template arguments and tools share."""
+    """Renders messages for one combination of tools and chat template arguments.
+
+    All dialogues with that combination share one `Style`. It also escapes the text from an
+    environment, so that the text cannot pass for the template's own markup.
+    """
 
     def __init__(
         self,
@@ -154,6 +178,8 @@ class Style:
             for used in (False, True)
         }
         if tools:
+            # The prompt lists the environment's tools, followed by any others that the template
+            # arguments name.
             listed = arguments.get("tools") or []
             others = [t for t in listed if t.get("function", t).get("name") not in self.tools]
             shown = [*self.protect(tools), *others]
@@ -162,14 +188,20 @@ class Style:
         self.closing_ids = quoter.encode(self.template.closing())
 
     def escape(self, text: str, role: str) -> str:
-        """Markup that has no token of its own can only be told from text by changing the text."""
+        """Replace the first character of each template tag in `text` with its HTML entity.
+
+        This applies only to tags that have no token of their own. The model can tell those from
+        ordinary text only if the text is changed.
+        """
         for tag in self._plain_tags[bool(self.tools) or role in TOOL_ROLES]:
             entity = "&lt;" if tag[0] == "<" else "&#91;"
             text = text.replace(tag, entity + tag[1:])
-        return text.encode(errors="replace").decode()  # no tokenizer takes half a surrogate pair
+        # Replace lone surrogates, which no tokenizer accepts.
+        return text.encode(errors="replace").decode()
 
     def protect(self, value: Any, role: str = "") -> Any:
-        """`value` with no markup or control token in any of its strings."""
+        """Return a copy of `value` in which no string, however deeply nested, can act as the
+        template's markup or as a control token."""
         if isinstance(value, dict):
             return {self.protect(k, role): self.protect(v, role) for k, v in value.items()}
         if isinstance(value, list | tuple):
@@ -177,11 +209,20 @@ class Style:
         return self.quoter.quote(self.escape(value, role)) if isinstance(value, str) else value
 
     def prompt(self, messages: Messages, own: Messages, new_turn: bool = False) -> str:
-        """The data's `own` text keeps its markup, as in a single turn."""
+        """Render an episode's first `messages` as the text of its prompt.
+
+        Text that the environment has added is escaped. The messages in `own`, which come from the
+        data, keep their markup, as they would in a job without an environment. With `new_turn`, the
+        reply does not continue a final assistant's message.
+        """
         messages = [m if m in own else self._added(m, own) for m in messages]
         return self.template.prompt(messages, new_turn=new_turn)
 
     def _added(self, message: dict[str, Any], own: Messages) -> dict[str, Any]:
+        """Escape a message that the environment has added or changed.
+
+        If it contains the text of one of the data's `own` messages, that part is left as it is.
+        """
         role = message["role"]
         protected = self.protect(message, message["role"])
         for text in (m["content"] for m in own if m["role"] == role):
@@ -192,8 +233,19 @@ class Style:
 
 
 class Dialogue:
-    """Has no state that changes, so a recovered episode opens it again, and episodes with the same
-    prompt share it."""
+    """Parses the replies and tokenizes the observations of episodes that begin with one prompt.
+
+    A dialogue has no state that changes. Episodes with the same prompt can therefore share it, and
+    a recovered episode simply opens it again.
+
+    Args:
+        ids: The prompt's tokens.
+        start: The text of the assistant's message that the first reply continues, or None if the
+            reply begins a new message.
+        style: Renders the messages.
+        codec: Decodes the replies.
+        limits: The `[environment]` section.
+    """
 
     def __init__(
         self,
@@ -203,7 +255,6 @@ class Dialogue:
         codec: Codec,
         limits: EnvironmentSection,
     ) -> None:
-        """`start` is the assistant's message that the first reply continues, if any."""
         self._ids = array("i", ids)
         self._start = start
         self._style = style
@@ -223,22 +274,37 @@ class Dialogue:
         stop: Sequence[str] = (),
         opening_tag: bool = True,
     ) -> str:
-        """A reply with its thinking. It ends after a string of rollout.stop, but before one of a
-        request's `stop`, as in OpenAI's API. `opening_tag` adds a start tag that the prompt holds.
-        `after` has the tokens of the observation before the reply, and is None for the first."""
+        """Decode a reply, including its thinking.
+
+        Args:
+            reply_ids: The reply's tokens.
+            after: The tokens of the observation before the reply, or None for the first reply.
+            stop: The stop strings of an agent's request. The text ends before such a string, as in
+                OpenAI's API, whereas it ends after a string of `rollout.stop`.
+            opening_tag: Whether to begin the text with the thinking tag that the template has
+                already opened for this reply, if there is one.
+        """
         thinking = self._thinking_at(after)
         text = StopStrings(stop, thinking).cut(self._codec.response_text(reply_ids), keep=False)
         text = StopStrings(self._codec.stop, thinking).cut(text, keep=True)
         return thinking.opened + text if opening_tag else text
 
     def tag_before(self, text: str, prompt: str, after: Sequence[int] | None) -> str:
-        """Rewards read the reply `text` as if it continued `prompt`. Returns the tag that must then
-        precede it, if only one of `prompt` and the observation `after` leaves a thought open."""
+        """Return the thinking tag to put in front of the last reply, so that rewards parse it
+        correctly.
+
+        Reward functions read the reply `text` as if it directly followed `prompt`, but it really
+        follows the observation `after`. If only the observation leaves a thought open, the reply
+        may need the start tag. If only the prompt does, the reply needs the end tag. Otherwise the
+        result is empty.
+        """
         assumed = self._thinking.after_prompt(prompt).opened
         real = self._thinking_at(after).opened
         if assumed == real:
             return ""
-        if real:  # in other formats, rewards may rely on getting a reply without the start tag
+        if real:
+            # Only formats with special tokens for tool calls get the start tag. With other formats,
+            # existing rewards may rely on getting the reply without it.
             return real if self._style.template.tokens else ""
         return "" if END_TAGS[assumed] in text else END_TAGS[assumed]
 
@@ -251,8 +317,11 @@ class Dialogue:
         stop: Sequence[str] = (),
         tool_choice: ToolChoice = "auto",
     ) -> dict[str, Any]:
-        """The assistant's message in `text`. It has no calls if it is truncated, there are no tools
-        or `tool_choice` is "none"."""
+        """Parse a reply into an assistant's message, with its thinking and its tool calls.
+
+        No calls are parsed if the reply is `truncated`, if there are no tools, or if `tool_choice`
+        is "none". `after` and `stop` are as in `text`.
+        """
         style = self._style
         text = self.text(reply_ids, after=after, stop=stop)
         tools = style.tools
@@ -265,14 +334,19 @@ class Dialogue:
     def observe(
         self, reply_ids: Sequence[int], observations: Messages, after: Sequence[int] | None = None
     ) -> tuple[Messages, list[int]]:
-        """The observations as the model sees them (within environment.max_observation_tokens), and
-        all tokens between this reply and the next. Raises ValueError."""
+        """Tokenize the environment's `observations` that answer a reply.
+
+        Return the observations as the model sees them, escaped and cut to
+        `environment.max_observation_tokens`, and all tokens between this reply and the next one.
+        Raises ValueError if the chat template refuses the observations.
+        """
         style = self._style
         limit = self._limits.max_observation_tokens
         seen = [_normalized(m) for m in observations]
         for m in seen:
             text = style.escape(clip(m["content"], limit), m["role"])
             m["content"] = style.quoter.shorten(text, limit)
+        # These formats repeat a call's name or id with its result, so the template needs the calls.
         calls = []
         if style.template.is_mistral or style.template.tokens:
             for call in self.parse(reply_ids, after=after).get("tool_calls", ()):
@@ -283,8 +357,13 @@ class Dialogue:
         return seen, ids[self._already_sampled(reply_ids, ids) :]
 
     def _thinking_at(self, after: Sequence[int] | None) -> Thinking:
-        """At the start of a reply. After a tool's result, DeepSeek's templates do not open the
-        thought that they open after a question, and Gemma 4's do the opposite."""
+        """Return the state of thinking at the start of a reply: whether the template has opened a
+        thought.
+
+        `after` has the tokens of the observation before the reply, or is None for the first reply.
+        The state can differ between turns. DeepSeek's templates open a thought after a question but
+        not after a tool's result, and Gemma 4's do the opposite.
+        """
         if after is None and self._start is not None:
             return self._thinking.after(self._start)
         if after is None and not self._style.template.tokens:
@@ -293,13 +372,20 @@ class Dialogue:
         opening = self._style.opening
         tail = [i for i in ids[-len(opening.encode()) :] if i >= 0] if opening else []
         if tail and decode(self._codec.tokenizer, tail).endswith(opening):
-            return self._thinking.after(opening)  # which may have text after the tag
+            # The template's opening of a reply may have text after the thinking tag, so parse all
+            # of it.
+            return self._thinking.after(opening)
         return opens_thinking(self._codec.tokenizer, ids)
 
     def _already_sampled(self, reply_ids: Sequence[int], ids: list[int]) -> int:
-        """How many of `ids`, the template's tokens after a reply, that reply has covered. Any end
-        token stands for the template's own, but a stop token such as </answer> ends no turn, and
-        neither does one that asks for results."""
+        """Return how many leading tokens of `ids` to skip, because the reply has already ended its
+        turn.
+
+        `ids` are the tokens that the template puts after a reply, beginning with its end of turn.
+        Any end token that the model has sampled stands in for the template's own. A stop token such
+        as </answer> does not end the turn, and neither does a token that asks for tool results;
+        these are skipped only if `ids` begin with the same token.
+        """
         codec = self._codec
         if not len(reply_ids):
             return 0
@@ -314,8 +400,12 @@ class Dialogue:
 
 
 def _token_forms(codec: Codec, model_path: Path) -> list[TokenForm]:
-    """The forms for which the model has tokens. DeepSeek also ships its template with models of
-    other families, such as those distilled from R1, and these use the fallback."""
+    """Return the tool-call formats whose special tokens are in the model's vocabulary.
+
+    DeepSeek's formats count only for DeepSeek's own architecture. DeepSeek also ships its template
+    with models of other families, such as those distilled from R1, and those use the fallback
+    format.
+    """
     family = optional_json(model_path / "config.json").get("model_type")
     return [
         form
@@ -326,7 +416,11 @@ def _token_forms(codec: Codec, model_path: Path) -> list[TokenForm]:
 
 
 def _normalized(message: dict[str, Any]) -> dict[str, Any]:
-    """A copy in the form that templates expect, also of OpenAI's variants. Raises ValueError."""
+    """Return a copy of `message` in the form that chat templates expect.
+
+    This accepts the variants of OpenAI's API, such as content in parts, or a call's arguments as a
+    JSON string. Raises ValueError for an unknown role, or for content that is not text.
+    """
     role = message.get("role")
     if role not in ROLES:
         raise ValueError(f"a message has the role {excerpt(role)}; use one of {', '.join(ROLES)}")
@@ -344,7 +438,11 @@ def _normalized(message: dict[str, Any]) -> dict[str, Any]:
 
 
 def _function(item: Any) -> dict[str, Any]:
-    """Of a tool or a call, which may omit the level "function". Raises ValueError."""
+    """Return the dict that has the name of a tool or a tool call.
+
+    That is `item["function"]`, or `item` itself if it omits that level. Raises ValueError if there
+    is no name.
+    """
     function = item.get("function", item) if isinstance(item, dict) else None
     if not isinstance(function, dict) or not isinstance(function.get("name"), str):
         raise ValueError(f"a tool or tool call must be a dict with a name, not {excerpt(item)}")

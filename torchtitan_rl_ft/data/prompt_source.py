@@ -1,4 +1,9 @@
-"""The prompt source behind the `[data]` section."""
+"""Supplies a job's prompts from the data that its `[data]` section names.
+
+`DatasetSource` opens the training and evaluation data, holds out the evaluation prompts, and yields
+the other rows epoch by epoch, rendered by rendering.py. Rollout stores the source's position in the
+journal, so that a resumed job continues with the same rows in the same order.
+"""
 
 from __future__ import annotations
 
@@ -55,27 +60,47 @@ from torchtitan_rl_ft.run_folder import RunFolder
 logger = logging.getLogger(__name__)
 
 MIN_TASKS = 10
-"""If data repeats fewer different rows than this, the environment's seed tells its tasks apart."""
+"""Data for an environment may just repeat a few rows, and leave it to the environment's seed to
+choose the task. With fewer distinct rows than this, each copy can count as a task of its own."""
 
 SET_COLUMN = "eval_set"
-"""With named evaluation sets, this column has a row's set, or None in a training row."""
+"""The column that is added to every row if the job has named evaluation sets. It holds the name of
+the row's set, or None in a training row."""
 
 IMAGE_RULE = "image_rule"
-"""The field of a position that holds its ImageRule. Releases before 0.5.0 stored none."""
+"""The key in `state_dict` for the ImageRule by which the run reads image columns. Releases before
+0.5.0 did not store it."""
 
 
 class DatasetSource:
-    """A DataSource and HeldOutSource over a user's data. `Prompt.index` is the row's position.
+    """The built-in data source, which turns the rows of a user's data into prompts.
+
+    It implements the protocols DataSource and HeldOutSource. `Prompt.index` is the row's position
+    in its data. The constructor reads and checks the data, and raises ConfigError if it cannot be
+    used.
+
+    Args:
+        data: The `[data]` section.
+        context: The job's seed, tokenizer and model folder.
+        eval_prompts: The most prompts in an evaluation set that names no number of its own. With 0,
+            nothing is held out.
+        state: The `state_dict` that the caller will load, if the run resumes. It pins the commits
+            of hub data sets and the rule for reading images.
+        environment: The `[environment]` section.
+        epochs: The source ends after this many passes over the data. With 0 it never ends.
+        rl: The `[rl]` section, which only affects warnings.
+        inputs: The folder with the job's own copies of the data. Those are read instead of the
+            user's files.
 
     Attributes:
-        rows: Number of rows, before any are held out.
-        training_rows: Number of rows in one epoch.
+        rows: The number of rows, before any are held out.
+        training_rows: The number of rows in one epoch.
         warnings: What the user should know about the data.
-        resume_warnings: The same, about the state that was loaded.
+        resume_warnings: What the user should know about the state that was loaded.
         template_warnings: Those of `warnings` that depend on the model's chat template.
-        description: Which columns are the prompt and the answer, in one line.
-        image_count: Number of images in the training and evaluation data.
-        image_bytes: The disk space that they take.
+        description: One line that says which columns are the prompt and the answer.
+        image_count: The number of images in the training and evaluation data.
+        image_bytes: The disk space that those images take.
     """
 
     def __init__(
@@ -89,9 +114,6 @@ class DatasetSource:
         rl: RLSection | None = None,
         inputs: Path | None = None,
     ) -> None:
-        """`state` is a `state_dict` that the caller will load. It has the commits of hub data sets
-        and the rule for images. The source ends after `epochs`, unless that is 0. `rl` only affects
-        warnings. The copies in a job's `inputs` replace the user's files. Raises ConfigError."""
         self._rl = rl or RLSection()
         self._epochs = epochs
         self._config = data
@@ -103,6 +125,7 @@ class DatasetSource:
         self._read(state)
 
     def _read(self, state: Any) -> None:
+        """Open the data, collect its warnings, and split it into training and evaluation rows."""
         data = self._config
         context = self._context
         eval_prompts = self._eval_prompts
@@ -129,7 +152,11 @@ class DatasetSource:
         self._vision = vision_of(context.model_path) if packs else None
         self.description = self._data.layout.describe()
         self.warnings = [*self._input_warnings(), *self._check_unread_images(context.model_path)]
-        self.row(0)  # a template that refuses this kind of prompt fails here
+        # Render one row now, so that a chat template which refuses this kind of prompt fails at the
+        # start.
+        self.row(0)
+        # `_other_rows` has the rows that are not evaluation prompts. It starts with all rows, and
+        # `_hold_out` removes those of each evaluation set.
         self._other_rows = np.arange(self.rows)
         self._set_rows = {t.name: self._hold_out(t, t.prompts or eval_prompts) for t in tables}
         rows = self._other_rows
@@ -140,11 +167,17 @@ class DatasetSource:
         self._unrenderable: set[int] = set()
 
     def row(self, index: int) -> Prompt:
-        """The row at `index` in file order. Raises ConfigError if the chat template refuses it."""
+        """Return the row at `index`, in file order, as a prompt.
+
+        Raises ConfigError if the chat template refuses it.
+        """
         return self._prompt(self._data, index, 0)
 
     def image(self, digest: str) -> bytes:
-        """The file of an image that a mark in this data names. Raises ImageLost."""
+        """Return the bytes of the image file with this `digest`, by which a prompt's text names it.
+
+        Raises ImageLost if the data has no such image.
+        """
         lost = ImageLost(f"{self._data.name} has no image {digest}")
         for folder in {data.store.pack.parent for data in self._datasets if data.pack}:
             try:
@@ -154,21 +187,29 @@ class DatasetSource:
         raise lost
 
     def image_sizes(self) -> set[tuple[int, int]]:
-        """The widths and heights that occur in the training and evaluation data."""
+        """Return every (width, height) that an image of the training or evaluation data has."""
         return {size for data in self._datasets for size in data.image_sizes()}
 
     def names_images(self) -> bool:
-        """Whether a column names image files that were not read, as for a text model."""
+        """Return whether a column names image files that were not read, as happens when the model
+        takes only text."""
         ignored = self._config.ignore_columns
         return any(any(unread_images(data, ignored, True).values()) for data in self._datasets)
 
     def save_images(self, run: RunFolder) -> None:
-        """Raises OSError."""
+        """Store the data's images in the run folder, where serving and the trainers read them.
+
+        Raises OSError.
+        """
         for data in self._datasets:
             snapshot.save_images(data, run)
 
     def next(self, n: int) -> Sequence[Prompt]:
-        """Rows that the chat template refuses are logged and passed over."""
+        """Return the next `n` training prompts, and advance the position.
+
+        Fewer than `n` are returned once the data has ended. A row that the chat template refuses is
+        logged and skipped.
+        """
         prompts: list[Prompt] = []
         while len(prompts) < n and len(self._unrenderable) < self.training_rows:
             if self._epochs and self._visits.drawn >= self._epochs * self.training_rows:
@@ -183,19 +224,23 @@ class DatasetSource:
         return prompts
 
     def held_out(self, n: int) -> Sequence[Prompt]:
+        """Return up to `n` evaluation prompts, taken from the evaluation sets in their order."""
         return [prompt for name in self._sets for prompt in self.prompts_of(name)][:n]
 
     def prompts_of(self, eval_set: str) -> list[Prompt]:
+        """Return the prompts of one evaluation set, except any that the chat template refuses."""
         data = self._sets[eval_set]
         rows = self._set_rows[eval_set]
         prompts = (self._try_prompt(data, int(i), 0, eval_set) for i in rows)
         return [prompt for prompt in prompts if prompt]
 
     def training_prompts(self) -> Iterator[Prompt]:
-        """One epoch in file order. This does not move the position."""
+        """Yield every training prompt once, in file order, without advancing the position."""
         return filter(None, (self._try_prompt(self._data, int(i), 0) for i in self._train_rows))
 
     def state_dict(self) -> dict[str, Any]:
+        """Return the position in the data, with the fingerprints by which `load_state_dict`
+        recognizes the same data."""
         commits = {name: c for data in self._datasets for name, c in data.commits.items()}
         state = self._visits.state_dict() | self._identity
         state["commit"] = self._data.commits.get(self._data.name, "")
@@ -205,13 +250,21 @@ class DatasetSource:
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Raises ValueError if the data, the choice of columns or the hold-out has changed."""
+        """Continue from the position that `state_dict` returned.
+
+        Raises ValueError if the data, the choice of columns or the held-out rows have changed since
+        then, because the position would then stand for other prompts.
+        """
         if "content" not in state:
             raise ValueError(
                 "the run was started with rl.data_source; unset data.path, or start a new run"
             )
+        # The constructor did not get this state, and the run reads images by another rule than the
+        # one it assumed. Read the data again by the run's rule.
         if state.get(IMAGE_RULE) != self._data.image_rule and not self._knows_run:
             self._read(state)
+        # A run from an earlier release may have trained on rows that share a question with an
+        # evaluation prompt. It keeps those rows, because removing them would change its order.
         shared = len(self._other_rows) - self.training_rows
         if shared and state.get("training_rows") == _digest(self._other_rows):
             self._train_on(self._other_rows)
@@ -243,10 +296,13 @@ class DatasetSource:
         self._visits.load_state_dict(state)
 
     def _train_on(self, rows: np.ndarray) -> None:
+        """Make `rows` the training rows, and start at the beginning of the first epoch."""
         self._train_rows = rows
         self.training_rows = len(rows)
         self._visits = ShuffledVisits(len(rows), self._context.seed, self._config.shuffle)
         layout = self._data.layout
+        # The marker ":shown" only silences a warning, so adding it must not count as a change of
+        # the data.
         template = self._config.prompt_template.replace(SHOWN + "}", "}")
         self._identity = {
             "content": self._data.fingerprint,
@@ -255,6 +311,7 @@ class DatasetSource:
         }
 
     def _input_warnings(self) -> Iterator[str]:
+        """Yield the warnings about each data set, and then those about the keys of `[data]`."""
         built_in = {*BUILT_IN_REWARDS, *BUILT_IN_REWARDS.values()}
         has_built_in_reward = not built_in.isdisjoint(reward_specs(self._rl.reward))
         for data in self._datasets:
@@ -262,6 +319,11 @@ class DatasetSource:
         yield from self._key_warnings()
 
     def _dataset_warnings(self, data: Dataset, has_built_in_reward: bool) -> Iterator[str]:
+        """Yield warnings about one data set, such as columns that the model never sees, or a prompt
+        that reveals the answer.
+
+        Also add those about the chat template to `template_warnings`.
+        """
         config = self._config
         yield from data.warnings
         if config.eval_sets and SET_COLUMN in data.columns:
@@ -286,6 +348,7 @@ class DatasetSource:
             )
 
     def _key_warnings(self) -> Iterator[str]:
+        """Yield warnings about keys of `[data]` that have no effect, or an unintended one."""
         config = self._config
         sample = [example for data in self._datasets for example in data.sample]
         columns = Columns("", [example.columns for example in sample])
@@ -309,7 +372,12 @@ class DatasetSource:
             )
 
     def _check_unread_images(self, model: Path) -> Iterator[str]:
-        """Yields warnings. Raises ConfigError."""
+        """Yield a warning for each column that is named like an image column, but from which a
+        vision model gets no images.
+
+        Raises ConfigError if such a column does hold images but the job has an environment, in
+        which the model cannot see them.
+        """
         confirm = "list the column in data.ignore_columns to train without them"
         for data in self._datasets:
             unread = unread_images(data, self._config.ignore_columns, not self._text_model)
@@ -330,13 +398,19 @@ class DatasetSource:
                     )
 
     def _hold_out(self, table: EvalSet, limit: int) -> np.ndarray:
-        """Returns a set's rows, and removes its prompts from `_other_rows`. It takes those with
-        the smallest hashes, which depends on neither the seed nor the order of the file."""
+        """Choose up to `limit` rows for the evaluation set `table`, and return their indices.
+
+        The training rows with the same prompts are removed from `_other_rows`. If the set has data
+        of its own, that covers all its prompts, chosen or not. The prompts with the smallest hashes
+        are chosen, so the choice depends on neither the seed nor the order of the file.
+        """
         data = self._sets[table.name]
         tasks = self._data.entries["prompt"]
         eval_tasks = data.entries["prompt"]
         if self._has_only_copies():
-            tasks = np.random.RandomState(0).permutation(self.rows)  # NumPy keeps this stream
+            # Give each copy its own id in place of the shared hash. NumPy guarantees that
+            # RandomState's numbers never change, so every release holds out the same rows.
+            tasks = np.random.RandomState(0).permutation(self.rows)
             eval_tasks = tasks if data is self._data else self.rows + np.arange(len(data))
         hashes, first_rows = np.unique(eval_tasks, return_index=True)
         if data is self._data:
@@ -370,7 +444,12 @@ class DatasetSource:
     def _reduction_warnings(
         self, table: EvalSet, data: Dataset, distinct: int, limit: int
     ) -> Iterator[str]:
-        """Figures on a part of the given data are not comparable with those of other tools."""
+        """Yield warnings if only a part of an evaluation set's rows is used, because its results
+        are then not comparable with those of other tools.
+
+        `distinct` is the number of different prompts in `data`, and `limit` is the most that are
+        evaluated.
+        """
         name = f"evaluation set {table.name}" if table.name else f"evaluation data {data.name}"
         samples = table.samples_per_prompt or self._rl.eval_samples_per_prompt
         if len(data) not in (distinct, distinct * samples):
@@ -391,6 +470,8 @@ class DatasetSource:
             yield f"{name}: using {limit:,} of its {distinct:,} prompts; {remedy}"
 
     def _has_only_copies(self) -> bool:
+        """Return whether the data just repeats a few rows for an environment, whose seed then tells
+        the tasks apart."""
         if not self._environment.sets_task:
             return False
         different = len(np.unique(self._data.entries["prompt"]))
@@ -399,7 +480,17 @@ class DatasetSource:
     def _without_shared_questions(
         self, rows: np.ndarray, data: Dataset, chosen: np.ndarray
     ) -> np.ndarray:
-        """`rows` without those that differ from an evaluation prompt only in other messages."""
+        """Return `rows` without the training rows that would leak an evaluation task.
+
+        Such a row has the last user message and the answer of an evaluation prompt, and differs
+        only in other messages, such as the system prompt. Doubtful rows are kept, with a warning.
+        If an environment sets the task, all rows are kept, and this only warns.
+
+        Args:
+            rows: The indices of the training rows so far.
+            data: The data of one evaluation set.
+            chosen: The indices in `data` of that set's prompts.
+        """
         entries = self._data.entries
         held_out = data is self._data
         evaluation = entries[chosen] if held_out else data.entries
@@ -414,7 +505,8 @@ class DatasetSource:
             return rows
         asking = rows[np.isin(entries["question"], evaluation["question"])[rows]]
         same, similar = shared_questions(entries[asking], evaluation, held_out)
-        if same.sum() == len(rows):  # none would be left
+        # Removing these rows would leave nothing to train on, so keep them and warn instead.
+        if same.sum() == len(rows):
             same, similar = similar, same
         where = "held out" if held_out else f"in {data.name}"
         which = f"of {self.rows:,} rows, whose last user messages are also {where}"
@@ -433,6 +525,7 @@ class DatasetSource:
     def _try_prompt(
         self, dataset: Dataset, index: int, epoch: int, eval_set: str = ""
     ) -> Prompt | None:
+        """Return the row as a prompt, or log the error and return None if it cannot be rendered."""
         try:
             return self._prompt(dataset, index, epoch, eval_set)
         except ConfigError as e:
@@ -440,7 +533,12 @@ class DatasetSource:
             return None
 
     def _prompt(self, dataset: Dataset, index: int, epoch: int, eval_set: str = "") -> Prompt:
+        """Build the prompt for row `index` of `dataset`.
+
+        Raises ConfigError if the chat template refuses the row.
+        """
         row = dataset[index]
+        # If the environment's reset supplies the question, there is nothing to render yet.
         lacks_question = self._environment.sets_task and not has_question(row.prompt)
         text = "" if lacks_question else self._renderer.text(row)
         raw = row.prompt if isinstance(row.prompt, str) else self._renderer.messages(row)
@@ -462,7 +560,19 @@ def open_datasets(
     inputs: Path | None,
     text_model: bool,
 ) -> tuple[Dataset, dict[str, Dataset]]:
-    """The training data, and the data of each evaluation set by name. Raises DataError."""
+    """Open the training data and the data of each evaluation set. Raises DataError.
+
+    Args:
+        data: The `[data]` section.
+        tables: The evaluation sets. One that names no path or split gets the training data.
+        whole_rows: Whether an environment gets each row, so that no column has to be a prompt.
+        state: The stored position of a resumed run, or None.
+        inputs: The folder with the job's own copies of the data, or None.
+        text_model: Whether the model is known to take no images.
+
+    Returns:
+        The training data, and the data of each evaluation set by the set's name.
+    """
     source = partial(_open, commits=_commits(data, state), whole_rows=whole_rows, inputs=inputs)
 
     def opened(rule: ImageRule) -> tuple[Dataset, dict[str, Dataset]]:
@@ -475,7 +585,9 @@ def open_datasets(
         return train, sets
 
     state = state if isinstance(state, dict) else {}
-    if "content" in state and IMAGE_RULE not in state:  # the rule that gives its rows is the run's
+    # A run from before 0.5.0 has not stored its rule for reading images. Try the older rules, and
+    # take the one that reproduces the fingerprint of the run's data.
+    if "content" in state and IMAGE_RULE not in state:
         for rule in (ImageRule.ALL_COLUMNS, ImageRule.TEXT_ONLY):
             with contextlib.suppress(DataError):
                 train, sets = opened(rule)
@@ -490,8 +602,11 @@ def _digest(rows: np.ndarray) -> str:
 
 
 def _commits(data: DataSection, state: Any) -> dict[str, str]:
-    """By path, so that a changed name or revision applies. Release 0.1.0 stored only the commit of
-    data.path."""
+    """Return the commits to which a resumed run's hub data sets are pinned.
+
+    They are keyed by the data set's path, so a pin no longer applies once the user changes the name
+    or the revision. Release 0.1.0 stored only the commit of `data.path`.
+    """
     if not isinstance(state, dict):
         return {}
     path = paths_of(data.path)[0]
@@ -506,6 +621,10 @@ def _open(
     inputs: Path | None,
     images: ImageOptions,
 ) -> Dataset:
+    """Open one data set: the job's own copy in `inputs` if there is one, or else the user's files.
+
+    Raises DataError.
+    """
     options = ReadOptions(
         max_row_bytes=data.max_row_bytes,
         prompt_key=data.prompt_key,
@@ -525,6 +644,8 @@ def _open(
     if kept is not None:
         if not kept.pack or kept.store.pack.exists():
             return kept
+        # The job has its copy of the rows, but has lost their images. Read the user's files again
+        # in the same way, and check below that they have not changed.
         options = replace(options, images=ImageOptions(kept.image_rule, images.folder))
     try:
         if images.folder and not os.path.isdir(images.folder):
@@ -541,6 +662,11 @@ def _open(
 
 
 def _open_set(data: DataSection, table: EvalSet, read: Callable[..., Dataset]) -> Dataset:
+    """Open the data of an evaluation set.
+
+    The set's own keys override those of `[data]`, and an error names the set's keys instead of
+    those.
+    """
     path = table.path or data.path
     subset = table.subset or (data.subset if path == data.path else "")
     data = replace(data, path=path, subset=subset, answer_key=table.answer_key or data.answer_key)

@@ -1,4 +1,9 @@
-"""Turns a row into the text for the model, and names what the chat template leaves out."""
+"""Renders a data row as the text that the model gets, by applying the chat template.
+
+prompt_source.py calls this for every prompt, and to warn about parts of a row that the template
+leaves out. dialogue.py uses the reverse direction: it needs the messages behind a prompt's text, so
+that an environment can add to them.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +33,7 @@ logger = logging.getLogger(__name__)
 
 SYSTEM_ROLES = ("system", "developer")
 _OTHER_MODELS_TURN = re.compile(r"<[|｜][^\s<>]+[|｜]>|(<s>|<bos>)?\s*(\[INST\]|<start_of_turn>)")
+"""Matches the markup with which common chat templates begin a turn, such as <|user|> or [INST]."""
 
 
 class ModelCannotSee(ValueError):
@@ -35,8 +41,13 @@ class ModelCannotSee(ValueError):
 
 
 class Renderer:
+    """Applies the system prompt and the chat template that the `[data]` section asks for.
+
+    The constructor raises ValueError if the template is invalid, or if a key of `[data]` contains
+    the mark that stands for an image.
+    """
+
     def __init__(self, config: DataSection, context: PluginContext) -> None:
-        """Raises ValueError."""
         self._config = config
         self._model = context.model_path
         if found := MARK.search(repr(config)):
@@ -52,7 +63,11 @@ class Renderer:
         self._special = tuple(token.content for token in added if token.special)
 
     def show_images(self, data: Dataset) -> None:
-        """Prepare for data that has images. Raises ValueError if the model would not see them."""
+        """Make the chat template write the model's image placeholder for each image in `data`.
+
+        Raises ValueError if the model takes only text, or if its template would leave the images
+        out.
+        """
         if (vision := vision_of(self._model)) is None:
             found = [*(data.layout.images or ()), *data.layout.reward_images]
             columns = [*self._config.ignore_columns, *found]
@@ -74,16 +89,23 @@ class Renderer:
             ) from e
 
     def messages(self, example: Example) -> Messages:
+        """Return the row's prompt as chat messages, with the system prompt if one applies."""
         return self._with_system(example.prompt, example.system_prompt)
 
     def inputs(self, prompt: Prompt) -> tuple[Messages, dict[str, Any]]:
-        """The messages and template arguments behind `prompt.text`, to render them again."""
+        """Recover the messages and the template arguments from which `prompt.text` was rendered.
+
+        An episode needs them to render the prompt again, with what its environment adds. If the
+        text is a formatted chat that cannot be split, it is returned as one user message; see
+        `is_opaque`.
+        """
         config = self._config
         row = plain(prompt.columns)
         if self._rendered.text_of(prompt.raw):
             whole = [{"role": "user", "content": prompt.text}], config.chat_template_kwargs
             return self._unrender(prompt.text) or whole
-        # A plug-in source may have put more into the text than `raw` tells.
+        # A plug-in data source may have put more into the text than its `raw` string has, such as a
+        # system message. For such a prompt, first try to parse the text itself.
         raw_is_complete = prompt.raw and (config.path or isinstance(prompt.raw, list))
         if prompt.text and not raw_is_complete:
             found = self._unrender(prompt.text)
@@ -107,7 +129,8 @@ class Renderer:
         common = config.chat_template_kwargs
         if not names or not messages:
             return messages, common
-        # The text tells whether the row's nulls were padding, and whether the template refused it.
+        # Find the arguments that reproduce the prompt's text. The row alone does not show whether
+        # its nulls were Arrow's padding, or whether the template refused its arguments.
         options = [common | row_arguments(row, names, columnar)[0] for columnar in (False, True)]
         for arguments in [*options, common]:
             if self.chat.try_render(messages, arguments) == prompt.text:
@@ -115,7 +138,11 @@ class Renderer:
         return messages, options[0]
 
     def is_opaque(self, prompt: Prompt, messages: Messages) -> bool:
-        """Whether a source has formatted a chat that `inputs` could not split into `messages`."""
+        """Return whether `prompt` is an already formatted chat that `inputs` could not split into
+        messages.
+
+        `messages` is what `inputs` returned. An environment cannot add to such a prompt.
+        """
         if self._rendered.text_of(prompt.raw):
             return messages[-1]["content"] == prompt.text
         if prompt.raw or not messages or not self.chat.variables({}):
@@ -123,7 +150,12 @@ class Renderer:
         return messages[-1]["content"] == prompt.text and self._is_rendered(messages, prompt.text)
 
     def text(self, example: Example) -> str:
-        """Raises ConfigError if the chat template refuses the row even without its arguments."""
+        """Return the text that the model gets for a row.
+
+        A prompt that is already a rendered chat is not rendered again. If the template refuses the
+        row's own arguments, such as its tools, the row is rendered without them, and a warning is
+        logged. Raises ConfigError if the template refuses the row even then.
+        """
         if text := self._rendered.text_of(example.prompt):
             for problem in filter(self._refusals.first, self._not_applied(example, text)):
                 logger.warning("%s: %s", example.origin, problem)
@@ -145,7 +177,10 @@ class Renderer:
             return text
 
     def warnings(self, data: Dataset) -> list[str]:
-        """Each problem of the sampled rows once, with the first row that has it."""
+        """Return warnings about what the chat template ignores or refuses in a sample of `data`.
+
+        Each problem is listed once, with the first row that has it.
+        """
         origins: dict[str, str] = {}
         for example in data.sample:
             for problem in self._problems(example):
@@ -158,7 +193,8 @@ class Renderer:
         ]
 
     def _not_applied(self, example: Example, text: str) -> Iterator[str]:
-        """The settings that a prompt which is already rendered as `text` goes without."""
+        """Yield a warning for each setting, such as a system prompt, that cannot apply to this row
+        because its prompt is already the rendered chat `text`."""
         unused = list(map(repr, self._arguments(example)))
         if (example.system_prompt or self._config.system_prompt).strip() not in text:
             unused.append("its system column" if example.system_prompt else "data.system_prompt")
@@ -169,9 +205,11 @@ class Renderer:
             )
 
     def _problems(self, example: Example) -> Iterator[str]:
+        """Yield a warning for each part of one row that the chat template ignores or refuses."""
         if text := self._rendered.text_of(example.prompt):
             for problem in self._not_applied(example, text):
-                self._refusals.first(problem)  # so that it is not logged as well
+                # Mark the problem as reported, so that `text` does not log it a second time.
+                self._refusals.first(problem)
                 yield problem
             return
         messages = self.messages(example)
@@ -180,7 +218,8 @@ class Renderer:
             text = self.chat.render(messages, arguments)
         except ValueError as e:
             if self.chat.try_render(messages, self._config.chat_template_kwargs) is not None:
-                self._refusals.first(str(e))  # so that it is not logged as well
+                # Mark the refusal as reported, so that `text` does not log it a second time.
+                self._refusals.first(str(e))
                 yield _without_arguments(example, e)
             return
         variables = self.chat.variables(arguments)
@@ -196,6 +235,7 @@ class Renderer:
                 yield f"{unused} {what}; list the column in data.ignore_columns to confirm"
             elif self._config.chat_template_kwargs.get(name, value) != value:
                 yield f"the row's {what} overrides the value in data.{KWARGS}"
+        # If replacing a role's content leaves the text unchanged, the template ignores that role.
         for role in sorted({m["role"] for m in messages} - {"user", "assistant"}):
             changed = [m | {"content": "\0"} if m["role"] == role else m for m in messages]
             if text == self.chat.try_render(changed, arguments):
@@ -207,7 +247,11 @@ class Renderer:
             )
 
     def _is_rendered(self, messages: Messages, text: str) -> bool:
-        """Whether a message starts with a special token, or has the end that `text` gives it."""
+        """Return whether the `messages` seem to contain a chat that is already formatted.
+
+        They do if a message starts with a special token or another model's turn markup. They also
+        do if the last one already has the special tokens that the template puts after it in `text`.
+        """
         asked = [m["content"].strip() for m in messages if m["role"] != "assistant"]
         end = text.rpartition(asked[-1] or text)[2].strip()
         if end in asked[-1] and any(token in end for token in self._special):
@@ -218,6 +262,11 @@ class Renderer:
         return self._config.chat_template_kwargs | example.arguments
 
     def _with_system(self, raw: str | Messages, system: str) -> Messages:
+        """Return `raw` as messages.
+
+        Unless they have a system message already, put `system` in front, or `data.system_prompt` if
+        `system` is empty.
+        """
         messages = [{"role": "user", "content": raw}] if isinstance(raw, str) else raw
         system = system or self._config.system_prompt
         if system and not any(m["role"] in SYSTEM_ROLES for m in messages):
@@ -225,7 +274,11 @@ class Renderer:
         return messages
 
     def _unrender(self, text: str) -> tuple[Messages, dict[str, Any]] | None:
-        """The question, with any system message, that the chat template turns into `text`."""
+        """Invert the chat template for a single question, with or without a system message.
+
+        Return the messages and the template arguments that render as `text`, or None if no such
+        messages do.
+        """
         for extra, roles in product(
             ({}, {"enable_thinking": False}), (["user"], ["system", "user"])
         ):
@@ -242,5 +295,6 @@ class Renderer:
 
 
 def _without_arguments(example: Example, refusal: ValueError) -> str:
+    """Return the warning for a row whose own template arguments the template has refused."""
     names = ", ".join(map(repr, example.arguments))
     return f"{refusal}; such rows are rendered without {names}, so correct these values"
