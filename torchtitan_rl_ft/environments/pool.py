@@ -1,4 +1,9 @@
-"""The worker processes that host a job's environment, one for each running episode."""
+"""Manages the worker processes that host a job's environment, one for each running episode.
+
+`EnvironmentPool` forks and reuses the workers. `Instance` is an episode's handle on its worker:
+each of its calls runs the method of `EnvironmentHost` (hosting.py) in that process.
+rollout/environment_episode.py is the caller, and decides what follows a failure.
+"""
 
 from __future__ import annotations
 
@@ -51,46 +56,63 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 START_TIMEOUT_S = 300.0
-"""The least time that an import or a constructor gets."""
+"""The time limit for importing or constructing an environment, unless `environment.timeout_s` is
+longer."""
 
 FILES_PER_WORKER = 4
-"""Its socket, its pidfd, its episode's request to serving, and one for the rest of the role."""
+"""The number of file descriptors to budget for each worker: its socket, its pidfd, its episode's
+connection to serving, and one spare for the rest of the role."""
 
 MAX_TOKEN_CHARS = 128
-"""Workers cut an observation to this many characters for each token that it may have."""
+"""A generous bound on the characters in one token. Workers have no tokenizer, so they cut an
+observation to this many characters for each token of `environment.max_observation_tokens`."""
 
 BUSY_RETRY_S = 0.05
 MAX_BUSY_RETRY_S = 5.0
 UNCLAIMED_S = 3600.0
+"""How long a step's result is kept on disk for a restarted rollout role to collect, beyond the
+step's own time limit."""
+
 NEVER_SUCCEEDS_CALLS = 32
+"""A tool that has failed this many times without a single success is reported as broken."""
 
 
 class InstanceLost(Exception):
-    """The worker ended, or the environment raised. The message says what and where."""
+    """An episode's environment cannot be used any more, because its worker has ended or its code
+    has raised.
+
+    The message names the call and the error.
+    """
 
     @property
     def contact(self) -> Contact:
-        """What the failed call has met on the network."""
+        """The network services that the failed call used, and how they answered."""
         cause = self.__cause__
         return cause.contact if isinstance(cause, WorkerDied | WorkerTimeout) else Contact()
 
     @property
     def blameless(self) -> bool:
-        """Whether the model cannot be at fault."""
+        """Whether the model cannot have caused the error, because a service failed or the
+        environment asked for something that the job does not support."""
         return isinstance(self.__cause__, Disconnected | Unserved)
 
     @property
     def worker_ended(self) -> bool:
+        """Whether the worker's process has ended, rather than raised an error or timed out."""
         return type(self.__cause__) is WorkerDied
 
     @property
     def killed(self) -> bool:
-        """By SIGKILL or in an unknown way, so probably from outside."""
+        """Whether the worker ended by SIGKILL or with an unknown status, which suggests that it was
+        killed from outside."""
         return self.worker_ended and str(self).endswith(("SIGKILL)", "ended"))
 
 
 class NoInstance(InstanceLost):
-    """The worker or the constructor failed, before either saw a row."""
+    """A worker could not be started, or the environment's constructor failed.
+
+    Neither has seen a data row, so no prompt or reply is at fault.
+    """
 
 
 class CallTimeout(InstanceLost):
@@ -99,29 +121,39 @@ class CallTimeout(InstanceLost):
 
 @dataclass(frozen=True)
 class Step:
+    """The environment's answer to one reply of the model."""
+
     messages: list[Message]
     reward: float | None
     done: bool
     snapshot: str | None
-    """Only with the recovery "resume", of an environment that has `state_dict`."""
+    """The environment's pickled state after the step. It is set only if the recovery is `"resume"`
+    and the environment has `state_dict`."""
 
     ask: Ask | None = None
-    """Only from an agent that goes on."""
+    """What an agent requests for the next reply, such as its row and stop strings. It is None if
+    the environment is not an agent, or if the episode is over."""
 
     error: str = ""
-    """The text of a ModelError, which ends the episode."""
+    """The message of a ModelError that the environment raised to end the episode, or else empty."""
 
     digest: str = ""
-    """`Mask.digest` of the messages before they were shortened."""
+    """A hash of the messages before they were shortened (see `Mask.digest`). A recovery compares it
+    to tell whether a repeated step gave the same result."""
 
     unreachable: str = ""
-    """The error of a tool whose service failed. It is among the messages too."""
+    """The error of a tool whose network service failed, or else empty. `messages` also has this
+    error, as the tool's result."""
 
     contact: Contact = field(default_factory=Contact)
 
 
 class Instance:
-    """One episode's environment. Methods raise InstanceLost; only `release` may follow that."""
+    """A handle on the environment of one episode, which runs in a worker process.
+
+    Its async methods raise InstanceLost if the worker ends, times out or reports an exception.
+    After that, the caller may only call `release`.
+    """
 
     def __init__(self, pool: EnvironmentPool, worker: Worker) -> None:
         self._pool = pool
@@ -131,16 +163,23 @@ class Instance:
         self._released = False
         self._file: Path | None = None
         self.first_ask: Ask | None = None
-        """An agent's, after `reset`."""
+        """What an agent requests for its first reply. `reset` sets it; other environments leave it
+        None."""
         self.model_error = ""
-        """The text of a ModelError in `step` or `get_reward`."""
+        """The message of a ModelError that `step` or `get_reward` has raised, or else empty."""
         self.contact = Contact()
-        """What the last call has met on the network. `finish` counts as one call."""
+        """The network services that the last call used, and how they answered. All the calls that
+        `finish` makes count as one."""
 
     async def reset(
         self, row: dict[str, Any], seed: int, expected: str = ""
     ) -> tuple[list[Message], list[Tool]]:
-        """Waits while the environment is busy. For `expected`, see `Cue`."""
+        """Begin an episode for the data `row`, and return its first messages and its tools.
+
+        If the environment reports that it is busy, this waits and tries again. It gives up once no
+        episode of the pool has advanced for `environment.timeout_s`. For `expected`, see
+        `Cue.expected`.
+        """
         pool = self._pool
         began_s = clock.now()
         pauses = doubling(BUSY_RETRY_S, MAX_BUSY_RETRY_S)
@@ -167,17 +206,26 @@ class Instance:
         return answer["messages"], answer["tools"]
 
     async def restore(self, snapshot: str) -> None:
-        """After `reset`."""
+        """Load a snapshot from an earlier `Step` into the environment. Call `reset` first."""
         await self._ask("restore", snapshot=snapshot)
 
     async def step(self, message: Message, episode: str, turn: int, cue: Cue | None = None) -> Step:
-        """`episode` is a unique id, and `turn` counts from 1. Adds the ids of the calls."""
+        """Pass one reply of the model to the environment, and return the environment's answer.
+
+        Args:
+            message: The reply. The environment gets a copy in which each tool call has an id.
+            episode: An id that is unique to the episode.
+            turn: The number of the reply, counted from 1.
+            cue: Further information about the reply, which only agents use.
+        """
         pool = self._pool
         answer = None
         if calls := message.get("tool_calls"):
             calls = [{**each, "id": f"{episode}-{turn}-{i}"} for i, each in enumerate(calls)]
             message = {**message, "tool_calls": calls}
         request: dict[str, Any] = {"message": message, "turn": turn, "file": None}
+        # The worker also writes the step's result to a file. If an earlier rollout process has left
+        # one for this episode, collect that result instead of running the step again.
         if pool._job:
             self._file = pool._folder / hashlib.sha256(episode.encode()).hexdigest()[:32]
             request["file"] = str(self._file)
@@ -189,7 +237,8 @@ class Instance:
         pool._progress_s = clock.now()
         contact = self.contact
         for name, failure in answer.pop("calls"):
-            # An address that the model has chosen says nothing about the tool's own service.
+            # If a call's arguments contain a URL, the model has chosen the address. A failure to
+            # reach it then says nothing about the tool's own service.
             if failure and Contact.of(failure).failed and "://" not in str(calls):
                 answer["unreachable"] = f"step: the tool {name} {failure['error']}"
                 contact = Contact.of(failure)
@@ -201,13 +250,19 @@ class Instance:
         )
 
     async def get_reward(self) -> float | None:
+        """Return the environment's final reward, or None if it gives none."""
         return (await self._ask_reward("get_reward"))["reward"]
 
     async def finish(
         self, prompt: Prompt, response: Response, outages: Outages | None = None
     ) -> tuple[float | None, dict[str, Score]]:
-        """The result of `get_reward`, and that of each hosted reward by its spec. With `outages`,
-        those wait for their services, which can raise ServiceDown."""
+        """Compute the rewards of a finished episode that need its environment instance.
+
+        Return the result of the environment's `get_reward`, and the score of each reward function
+        in `pool.hosted_rewards`, by its spec. If `outages` is given, a reward function whose
+        service fails waits for that service, and ServiceDown is raised if the outage lasts too
+        long.
+        """
         pool = self._pool
         limit_s = self._pool._reward_timeout_s
         reward = await self.get_reward()
@@ -227,13 +282,19 @@ class Instance:
                 call = Call(outages, f"rl.reward = {spec!r}", prompt.index) if outages else None
                 scores[spec] = await self._score(call, limit_s, spec=spec, request=request)
             except CallTimeout as e:
-                if outages and e.contact.used:  # the episode decides, with a new instance
+                # A service may have caused the timeout, and the worker is killed now. Let the
+                # episode decide whether to retry with a new instance.
+                if outages and e.contact.used:
                     raise
                 scores[spec] = Score(error=f"timed out after {limit_s:g} s (rl.reward_timeout_s)")
                 break
         return reward, scores
 
     async def _score(self, call: Call | None, limit_s: float, **arguments: Any) -> Score:
+        """Run one reward function in the worker.
+
+        If `call` is given, retry a failure for as long as the outage rules say so.
+        """
         if call is None:
             return await self._score_once(limit_s, arguments)
         with contextlib.closing(call):
@@ -250,18 +311,24 @@ class Instance:
         return score
 
     async def _score_once(self, limit_s: float, arguments: dict[str, Any]) -> Score:
+        """Call one reward function in the worker. Its exception becomes a failed score."""
         earlier = self.contact
         answer = await self._ask_reward("score", limit_s, **arguments)
         if failed := answer.get("failure"):
             score = Score.failed(failed["error"], Contact.of(failed))
         else:
             score = Score(**answer["score"], contact=self.contact)
+        # `self.contact` describes all of `finish`. It keeps the first network contact of its calls,
+        # and ignores that of a failed reward, which the score carries.
         if earlier.used or score.error:
             self.contact = earlier
         return score
 
     def release(self) -> None:
-        """Close the episode in the background, then free the worker. Never raises."""
+        """End the episode in the background, and then return its worker to the pool.
+
+        This never raises, and a second call does nothing.
+        """
         if not (self._released or self._pool._closed):
             self._released = True
             task = asyncio.create_task(self._close())
@@ -269,6 +336,11 @@ class Instance:
             task.add_done_callback(self._pool._closing.discard)
 
     async def _close(self) -> None:
+        """Call the environment's `close`.
+
+        Then keep the worker for another episode, or stop it if one of its calls has failed or was
+        cancelled.
+        """
         pool = self._pool
         worker = self._worker
         try:
@@ -282,6 +354,7 @@ class Instance:
             else:
                 await pool._retire([worker])
         finally:
+            # The environment may have room now, so wake the episode that has waited longest.
             if waiting := [freed for freed in pool._waiting.values() if not freed.is_set()]:
                 waiting[0].set()
             pool._free.release()
@@ -291,7 +364,10 @@ class Instance:
                 await asyncio.to_thread(self._file.unlink)
 
     async def _ask_reward(self, method: str, limit_s: float = 0.0, **arguments: Any) -> Answer:
-        """`_ask` for code that may ask a judge. Also raises ConfigError."""
+        """Like `_ask`, for a method whose code may ask a judge model.
+
+        It can also raise ConfigError.
+        """
 
         def attempt(ticket: Ticket | None) -> Awaitable[Answer]:
             fields = None if ticket is None else vars(ticket)
@@ -300,9 +376,15 @@ class Instance:
         try:
             return await with_judges(attempt)
         except NoJudge:
+            # This command runs no engines, so code that needs a judge has no result.
             return {"reward": None, "score": {}}
 
     async def _ask(self, method: str, limit_s: float = 0.0, **arguments: Any) -> Answer:
+        """Call `method` in the worker, and return its answer.
+
+        A `limit_s` of 0 stands for `environment.timeout_s`. Raises InstanceLost, or its subclass
+        CallTimeout.
+        """
         try:
             answer = accepted(
                 await call(self._worker, method, limit_s or self._timeout_s, **arguments)
@@ -321,20 +403,30 @@ class Instance:
 
 
 class EnvironmentPool:
+    """Starts worker processes on demand, up to `environment.workers`, and lends them to episodes.
+
+    Create a pool with `open`. A worker keeps its environment object, and is reused for later
+    episodes until one of its calls fails.
+    """
+
     recovery: str
-    """environment.recovery, with "auto" resolved."""
+    """How an episode recovers from a lost worker: the value of `environment.recovery`, with
+    `"auto"` replaced by the method that it selects."""
 
     has_reward: bool
-    """The environment itself gives rewards, from `step` or `get_reward`."""
+    """Whether the environment itself gives rewards, from `step` or `get_reward`."""
 
     hosted_rewards: list[str]
-    """The specs in rl.reward that take `environments`, and so run in these workers."""
+    """The specs of the reward functions in `rl.reward` that take an `environments` argument. They
+    need the episode's environment object, so they run in its worker."""
 
     by_column: bool
-    """The column "environment" chooses between several factories."""
+    """Whether the job has several environment factories, between which each row chooses with its
+    column "environment"."""
 
     tools_broken = ""
-    """The last error, if many calls have raised and no tool has ever returned."""
+    """A description of the last tool error, if a tool has failed many times and no tool has ever
+    succeeded. Otherwise it is empty."""
 
     def __init__(
         self, resolved: Resolved, warn: Callable[[str], None], step: Callable[[], int]
@@ -347,7 +439,8 @@ class EnvironmentPool:
         self.epochs_per_step = 0.0
         self._reward_timeout_s = resolved.sections.rl.reward_timeout_s
         self._start_timeout_s = max(START_TIMEOUT_S, config.timeout_s)
-        self._grace_s = resolved.sections.rollout.cleanup_timeout / 4  # for each stage of `close`
+        # `close` has several stages, and each may take this part of the role's time to clean up.
+        self._grace_s = resolved.sections.rollout.cleanup_timeout / 4
         self._setup = _setup(resolved)
         self.mask = Mask(config.ignored_patterns)
         automatic = "replay" if self._setup.stateful else "resume"
@@ -360,14 +453,16 @@ class EnvironmentPool:
         self._workers: set[Worker] = set()
         self._idle: list[Worker] = []
         self._closing: set[asyncio.Task[None]] = set()
-        self._waiting: dict[Instance, asyncio.Event] = {}  # for a busy environment, oldest first
+        # These instances wait in `reset` because the environment is busy. The oldest comes first.
+        self._waiting: dict[Instance, asyncio.Event] = {}
         self._progress_s = 0.0
         self._failures: Counter[str] = Counter()
         self._succeeded: set[str] = set()
         self._once = Once()
         self._closed = False
         self.capacity = Capacity(lambda e: isinstance(e, InstanceLost) and not e.worker_ended, warn)
-        # Under a supervisor, a step outlives this process and is handed over to the next.
+        # Under a supervisor, a worker finishes its step even if this process dies, and leaves the
+        # result in a file for the restarted role (see handover.py).
         hands_over = self.recovery == "resume" and is_supervised()
         self._job = ProcessId.of(os.getppid()) if hands_over else None
         self._folder = plugins_folder(run) / "steps"
@@ -377,7 +472,16 @@ class EnvironmentPool:
     async def open(
         cls, resolved: Resolved, warn: Callable[[str], None], step: Callable[[], int] = lambda: 0
     ) -> EnvironmentPool:
-        """Import the environment. `step` gives the last committed step. Raises ConfigError."""
+        """Create a pool, and check that a worker can import and construct the environment.
+
+        Args:
+            resolved: The job's configuration.
+            warn: Shows a warning to the user.
+            step: Returns the last committed training step, which reward functions can read.
+
+        Raises:
+            ConfigError: The environment cannot be loaded, or does not suit the configuration.
+        """
         pool = cls(resolved, warn, step)
         key = resolved.sections.environment.key
         async with contextlib.AsyncExitStack() as stack:
@@ -396,8 +500,12 @@ class EnvironmentPool:
         return pool
 
     async def acquire(self, *, fresh: bool = False) -> Instance:
-        """Wait for a worker, first come first served. A `fresh` one replaces an idle one, whose
-        connections may date from before an outage. Raises InstanceLost."""
+        """Wait until a worker is free, and return it as an instance that is not reset yet.
+
+        Callers are served in the order of their arrival. With `fresh`, a new worker replaces an
+        idle one, whose network connections may date from before an outage. Raises InstanceLost if
+        no worker can be started.
+        """
         await self._free.acquire()
         try:
             if fresh and self._idle:
@@ -415,8 +523,11 @@ class EnvironmentPool:
     async def start(
         self, reset: Callable[[Instance], Awaitable[T]], *, fresh: bool = False
     ) -> tuple[Instance, T]:
-        """Acquire an instance and `reset` it. A failure is waited out while other episodes hold
-        instances. Raises InstanceLost."""
+        """Acquire an instance, call `reset` on it, and return the instance with that call's result.
+
+        A failure may only mean that the environment's server is full. So while other episodes hold
+        instances, this waits and tries again. Otherwise it raises InstanceLost.
+        """
 
         async def attempt(fresh: bool) -> tuple[Instance, T]:
             instance = await self.acquire(fresh=fresh)
@@ -429,6 +540,7 @@ class EnvironmentPool:
         return await self.capacity.enter(attempt, fresh=fresh)
 
     async def close(self) -> None:
+        """Stop all workers, after giving the released episodes a short time to close."""
         self._closed = True
         if self._closing:
             await asyncio.wait(self._closing, timeout=self._grace_s)
@@ -440,7 +552,11 @@ class EnvironmentPool:
             await asyncio.to_thread(shutil.rmtree, self._folder, ignore_errors=True)
 
     async def _probe(self, rewards: list[str]) -> None:
-        """Make a first instance, and find the rewards that need one."""
+        """Construct the environment in a first worker, to learn what it offers and which of the
+        reward functions in `rewards` need its instance.
+
+        Raises ConfigError if the chosen recovery cannot work.
+        """
         rewards = [
             spec
             for spec in rewards
@@ -451,7 +567,8 @@ class EnvironmentPool:
             worker, found = await self._describe(rewards)
         except WorkerRefused:
             raise
-        except WorkerDied:  # it may have been killed from outside
+        except WorkerDied:
+            # The worker may have been killed from outside, so try once more.
             worker, found = await self._describe(rewards)
         if self._setup.snapshots and not found["snapshots"]:
             raise ConfigError(
@@ -464,7 +581,7 @@ class EnvironmentPool:
         self.hosted_rewards = self._setup.rewards = found["hosted"]
         if rewards == self.hosted_rewards:
             self._idle.append(worker)
-        else:  # it has imported more than the other workers will
+        else:
             await self._retire([worker])
 
     async def _describe(self, rewards: list[str]) -> tuple[Worker, Answer]:
@@ -478,21 +595,32 @@ class EnvironmentPool:
         return worker
 
     async def _hand_out(self, worker: Worker, timeout_s: float) -> Instance:
-        """A worker that has its instance already only proves that it lives."""
+        """Have `worker` construct its environment, and return it as an instance.
+
+        A reused worker has its environment already, so the call only proves that it is alive. A
+        worker that fails the call is stopped.
+        """
         try:
             accepted(await call(worker, "construct", timeout_s))
         except BaseException:
+            # This worker has imported reward functions that the other workers will not import. Stop
+            # it, so that every episode runs in the same kind of process.
             await self._retire([worker])
             raise
         return Instance(self, worker)
 
     async def _retire(self, workers: list[Worker]) -> None:
+        """Give `workers` a short time to run their clean-up, and then kill them."""
         quitting = [call(w, "quit", self._start_timeout_s) for w in workers if w.ready]
         await wait_up_to(asyncio.gather(*quitting, return_exceptions=True), self._grace_s)
         await kill(workers)
         self._workers.difference_update(workers)
 
     def _count_call(self, tool: str, failure: Answer | None) -> None:
+        """Record the outcome of one tool call, where `failure` is None for a success.
+
+        Warn at a tool's first failure, and again if it has failed many times without a success.
+        """
         if failure is None:
             self._succeeded.add(tool)
             self.tools_broken = ""
@@ -509,7 +637,12 @@ class EnvironmentPool:
             self._warn(f"the tool {tool} has failed in all of its {count} calls. The last {error}")
 
     def _show_first(self, error: str, traceback: str) -> None:
-        """It may be a bug in the agent. The console shows only a warning's first line."""
+        """Warn about the first error that counts as the model's failure, because it may really be a
+        bug in the user's agent.
+
+        The console shows only the first line of a warning, so that line includes a short form of
+        the stack.
+        """
         if not self._once.first("model"):
             return
         found = re.findall(r'File "(.+)", line (\d+), in (.+)', traceback)
@@ -528,11 +661,14 @@ class EnvironmentPool:
         )
 
     def _close_failed(self, error: InstanceLost) -> None:
+        """Report that an environment's `close` has failed: as a warning the first time, and later
+        only in the log."""
         report = self._warn if self._once.first("close") else logger.info
         report(f"{self._config.key} failed after an episode, and its worker is replaced: {error}")
 
 
 def _setup(resolved: Resolved) -> Setup:
+    """Return the settings with which each worker loads the environment and its rewards."""
     config = resolved.sections.environment
     stateful = config.sets_task
     return Setup(
