@@ -1,13 +1,15 @@
-"""Has the trainers export the policy that they hold. No weights pass through this role, unless the
-export is a link to storage that the trainers cannot reach.
+"""Exports a policy by having one trainer group write the weights that it holds.
+
+No weights pass through the rollout role, unless the export's folder is a link to storage that the
+trainers cannot reach.
 
     rollout                                 one trainer group
     creates .export.unfinished/ID  ------>  all ranks write and sync their parts of the files
     adds the record                <------  reports
     swaps the folder with export/
 
-Each attempt has a folder of its own, and only rollout renames it. A writer that was given up and
-comes back therefore cannot reach the export.
+Each attempt writes to a folder of its own, and only rollout renames that folder. So if a frozen
+trainer group wakes up after its attempt was given up, it cannot damage the export.
 """
 
 from __future__ import annotations
@@ -36,11 +38,16 @@ if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
 
 MAX_LOST_WRITERS = 3
+"""An export fails once this many trainer groups have been lost while writing it."""
 
 
 class PolicyExporter:
-    """The trainers must not advance during an export. If they lose its weights, it waits until it
-    is cancelled or its time is up."""
+    """Orders a trainer group to write an export, and puts the finished folder in place.
+
+    The caller must keep the trainers from training further during an export. If they lose the
+    policy's weights, the export waits until it is cancelled, or until
+    `recovery.batch_wait_timeout_s` has passed.
+    """
 
     def __init__(self, job: Resolved, duty: ExportDuty) -> None:
         self._job = job
@@ -50,8 +57,17 @@ class PolicyExporter:
     async def export(
         self, policy: ServedPolicy, target: Path, extra: Mapping[str, Any], *, adapter: bool = False
     ) -> None:
-        """Write `policy`, or only its LoRA `adapter`, to `target`, with `extra` in its record.
-        Raises ExportError."""
+        """Export `policy` to the folder `target`, and try again if the writing group is lost.
+
+        Args:
+            policy: The policy to export, which the trainers must hold.
+            target: The export's folder. An earlier export there is replaced.
+            extra: Further fields for the export's record.
+            adapter: Whether to write only the LoRA adapter, instead of the whole model.
+
+        Raises:
+            ExportError: The export has failed.
+        """
         step = policy.version.step
         lost = 0
         record = {**extra, "run": str(self._job.run_folder.path)}
@@ -67,6 +83,8 @@ class PolicyExporter:
                 return
             if end is Unfinished.OWN_TRAINER and adapter:
                 raise ExportError(f"cannot export the adapter of step {step}: no trainer writes it")
+            # A user's own training program takes no orders, so export the weights that it has
+            # published to serving.
             if end is Unfinished.OWN_TRAINER:
                 return await export_served(self._job, policy.version, target, record)
             if end is Unfinished.NOT_TAKEN:
@@ -81,10 +99,16 @@ class PolicyExporter:
     async def _attempt(
         self, version: Version, target: Path, record: Mapping[str, Any], adapter: bool
     ) -> Unfinished | None:
-        """Returns None once the export is in place. Raises ExportError, OSError."""
+        """Make one attempt at the export, in a new folder.
+
+        Return None once the export is in place, or else the reason why no trainer group finished
+        it. Raises ExportError or OSError if writing fails.
+        """
         folder = await asyncio.to_thread(patiently, target, lambda: _new_folder(target))
         try:
             result = await self._order(folder, version, adapter)
+            # An error that names the folder suggests that the trainers cannot reach it. If `target`
+            # is a link, it may lead to a disk that only this node has.
             unreachable = isinstance(result, ExportResult) and str(folder) in result.error
             if unreachable and target.is_symlink():
                 result = await self._order_and_copy(target, folder, version, adapter)
@@ -107,7 +131,10 @@ class PolicyExporter:
     async def _order_and_copy(
         self, link: Path, folder: Path, version: Version, adapter: bool
     ) -> ExportResult | Unfinished:
-        """Fill `folder` by way of the run folder. `link` may name a disk of the head alone."""
+        """Have the trainers write into the run folder, and then copy their files to `folder`.
+
+        This is for an export whose path, `link`, leads to a disk that only the head node can reach.
+        """
         staged = await asyncio.to_thread(patiently, link, lambda: _new_folder(_stage(link)))
         try:
             result = await self._order(staged, version, adapter)
@@ -118,7 +145,8 @@ class PolicyExporter:
             await asyncio.to_thread(_discard, staged)
 
     def _origin(self, result: ExportResult) -> dict[str, str]:
-        """The record's fields that describe a whole model's weights."""
+        """Return the fields that the export's record has only for a whole model: the precision in
+        which the engines got its weights, and whether a LoRA adapter was merged into them."""
         origin = {"published_dtype": narrowed(trained_dtype(self._job), result.engine_dtype)}
         if self._job.sections.lora.enabled:
             origin["source"] = "adapter"
@@ -126,7 +154,11 @@ class PolicyExporter:
 
 
 def remove_unfinished(target: Path) -> None:
-    """Undo what killed attempts to export to `target` have left. Raises OSError."""
+    """Clean up after killed exports to `target`: finish an interrupted swap of folders, and delete
+    the folders of unfinished attempts.
+
+    Raises OSError.
+    """
     finish_replacing(target)
     for place in (target, _stage(target)):
         for folder in glob(_unfinished(place), "*"):
@@ -134,11 +166,17 @@ def remove_unfinished(target: Path) -> None:
 
 
 def _stage(target: Path) -> Path:
-    """Stands for `target` in the run folder, if that is a link."""
+    """Return the path in the run folder that stands in for `target` when `target` is a link that
+    the trainers cannot follow."""
     return target.with_name(f"{target.name}-staged")
 
 
 def _new_folder(target: Path) -> Path:
+    """Create an empty folder for one attempt to export to `target`, and remove those of earlier
+    attempts.
+
+    Raises ExportError if `target` may not be replaced.
+    """
     check_target(target)
     remove_unfinished(target)
     folder = _unfinished(target) / secrets.token_hex(4)
@@ -147,7 +185,11 @@ def _new_folder(target: Path) -> Path:
 
 
 def _copy(source: Path, target: Path) -> None:
-    """Copy a folder's content, and report progress, so that the trainers keep waiting."""
+    """Copy the content of the folder `source` into `target`, and report progress while doing so.
+
+    The trainers keep waiting only as long as this role reports progress. `files.copy_tree` reports
+    none, so with it they could time out during the copy of a large model.
+    """
     for path in source.iterdir():
         if path.is_dir():
             (target / path.name).mkdir(exist_ok=True)
@@ -158,15 +200,22 @@ def _copy(source: Path, target: Path) -> None:
 
 
 def _discard(folder: Path) -> None:
-    """The rename comes first, because the thread of a cancelled attempt may be putting its folder
-    in place. It then gets all files or none."""
-    with contextlib.suppress(OSError):  # it has become the export, or the next attempt removes it
+    """Delete the folder of an attempt, if it still exists.
+
+    The folder is renamed before it is deleted, because the thread of a cancelled attempt may be
+    moving it into place at this moment. That thread then gets either all of the files or none.
+    """
+    # An error is harmless: either the folder has become the export, or the next attempt removes it.
+    with contextlib.suppress(OSError):
         shutil.rmtree(folder.rename(f"{folder}-discarded"))
     with contextlib.suppress(OSError):
         folder.parent.rmdir()
 
 
 def _unfinished(target: Path) -> Path:
-    """The folder of the attempts. It is beside the place that a symbolic link names."""
+    """Return the hidden folder that holds the attempts to export to `target`.
+
+    If `target` is a symbolic link, the folder is beside the link's destination.
+    """
     target = target.resolve()
     return target.with_name(f".{target.name}.unfinished")

@@ -1,4 +1,8 @@
-"""Decides which policies of a run are exported: the final one, and the best evaluated one."""
+"""Decides which policies of a run are exported: the final one, and the best evaluated one.
+
+The evaluator calls this after each evaluation and at the end of the run. exporting.py then has the
+trainers write the files.
+"""
 
 from __future__ import annotations
 
@@ -23,12 +27,21 @@ if TYPE_CHECKING:
 
 
 class RunExports:
-    """A failed export is a warning: the checkpoints still have the model."""
+    """Exports the final and the best policy of a run, as the `[export]` section asks.
+
+    A failed export only causes a warning, because the checkpoints still have the model. The
+    constructor removes what killed exports have left.
+
+    Args:
+        resolved: The job's configuration.
+        duty: Passes an order to export to the trainers.
+        events: Receives the warnings.
+        note: The file that tells a restarted role that this job has finished its final export.
+    """
 
     def __init__(
         self, resolved: Resolved, duty: ExportDuty, events: EventSink, note: ExitNote | None
     ) -> None:
-        """`note` tells a restarted role that this job has finished its final export."""
         self._note = note
         self._folder = resolved.run_folder
         self._wanted = resolved.sections.export
@@ -40,7 +53,11 @@ class RunExports:
                 patiently(target, partial(remove_unfinished, target))
 
     async def final(self, policy: ServedPolicy) -> None:
-        """Export once per job and policy, because the trainers exit afterwards. Raises OSError."""
+        """Export the run's final policy, unless this job has exported it already.
+
+        The trainers exit after the final export, so a restarted role must not ask them for it
+        again. Raises OSError.
+        """
         note = self._note
         done = (policy.version.step, policy.version.history_id)
         if not self._wanted.final:
@@ -52,12 +69,19 @@ class RunExports:
             patiently(note.path, lambda: note.write(*done))
 
     async def evaluated(self, policy: ServedPolicy, record: dict[str, Any]) -> None:
-        """Export `policy` if its evaluation is the best of its series. Raises OSError."""
+        """Export `policy` as the best one if `record`, its evaluation, beats that of the current
+        best export.
+
+        Only evaluations of the same series are compared, which means those with the same prompts,
+        reward and environment. Raises OSError.
+        """
         if not self._wanted.best:
             return
         best = patiently(self._folder.export_best, lambda: self._select_series(record["series"]))
         floor = record["reward/floor"]
-        # The prompts that failed in either evaluation get the same reward.
+        # A failed answer counts with the floor, the lowest reward seen so far, which may have
+        # dropped since the best export was evaluated. Adjust that export's mean reward to the
+        # current floor, so that failures count the same in both evaluations.
         correction = best.get("eval_failed_share", 0) * (floor - best.get("eval_floor", 0))
         if record["reward/mean"] > best.get("eval_reward", -math.inf) + correction:
             await self._export(
@@ -70,7 +94,13 @@ class RunExports:
             )
 
     def _select_series(self, series: int) -> dict[str, Any]:
-        """Set the best export of another series aside, and return the record of this one's."""
+        """Make the folder of the best export belong to evaluation series `series`, and return its
+        record.
+
+        A best export from another series is renamed with the suffix `_series_N`, and one that was
+        set aside for this series is moved back. The record is empty if this series has no export
+        yet.
+        """
         merged = self._folder.export_best
         for target in (merged, adapters.beside(merged)):
             best = read_record(target)
@@ -82,9 +112,14 @@ class RunExports:
         return read_record(merged) or {}
 
     async def _export(self, policy: ServedPolicy, target: Path, **extra: float) -> None:
+        """Export `policy` to `target`, with `extra` in its record.
+
+        A LoRA job also exports its adapter beside `target`. A failure becomes a warning.
+        """
         run = shlex.quote(str(self._folder.path))
         remedy = f"use `torchtitan export {run} OUT` to export a checkpoint"
-        # First, because the merged export's record tells a restarted role that both are done.
+        # Export the adapter first. A restarted role takes the merged export's record as proof that
+        # both exports are done.
         if self._lora:
             try:
                 await self._exporter.export(policy, adapters.beside(target), extra, adapter=True)
