@@ -1,4 +1,9 @@
-"""Group-normalised advantages (GRPO, arXiv 2402.03300, section 4.1.2: outcome supervision)."""
+"""Computes the advantages of a prompt group's samples from their rewards.
+
+The built-in methods compare each reward with the others of its group (GRPO, arXiv 2402.03300,
+section 4.1.2: outcome supervision). A user can supply a function instead. sealing.py calls either
+for each group of a batch.
+"""
 
 from __future__ import annotations
 
@@ -18,22 +23,25 @@ AdvantageNorm = Literal["std", "none", "rloo"]
 
 
 def group_advantages(rewards: np.ndarray, norm: AdvantageNorm) -> np.ndarray:
-    """Advantages of the samples of one prompt, [S] float32 from rewards [S].
+    """Return the advantages of one prompt's samples, [S] float32, from their rewards, [S].
 
-    "std":  A_i = (r_i - mean(r)) / (std(r) + 1e-6), std over the group as a population;
-    "none": A_i = r_i - mean(r), without the division that favours prompts of little spread
-    (Dr. GRPO, arXiv 2503.20783, section 3.1);
-    "rloo": A_i = r_i - the mean of the other rewards (RLOO, arXiv 2402.14740).
+    `norm` selects the formula:
 
-    A missing reward (NaN or infinite) is left out of mean and std and gets 0. Where there is no
-    signal (fewer than two rewards, or all equal) every advantage is exactly 0. Always finite.
+    * "std": A_i = (r_i - mean(r)) / (std(r) + 1e-6), with the population standard deviation.
+    * "none": A_i = r_i - mean(r). This omits the division, which favours prompts whose rewards vary
+      little (Dr. GRPO, arXiv 2503.20783, section 3.1).
+    * "rloo": A_i = r_i - the mean of the other rewards (RLOO, arXiv 2402.14740).
+
+    A sample whose reward is NaN or infinite is left out of the mean and the standard deviation, and
+    gets advantage 0. If fewer than two rewards remain, or all are equal, every advantage is exactly
+    0. The result is always finite.
     """
     rewards = np.asarray(rewards, dtype=np.float64)
     known = np.isfinite(rewards)
     values = rewards[known]
     advantages = np.zeros(rewards.shape, np.float64)
-    # Compare the rewards themselves: the mean of equal numbers can differ from them by a rounding
-    # error, which the division by an equally tiny std would amplify.
+    # Test for equal rewards directly. The mean of equal numbers can differ from them by a rounding
+    # error, and the division by an equally tiny standard deviation would amplify that error.
     if len(values) >= 2 and values.min() != values.max():
         centred = values - values.mean()
         if norm == "std":
@@ -45,13 +53,19 @@ def group_advantages(rewards: np.ndarray, norm: AdvantageNorm) -> np.ndarray:
 
 
 class OwnAdvantages:
-    """`rl.advantage_function`, tried on made-up prompt groups. Raises ConfigError."""
+    """Wraps the user's `rl.advantage_function`, and checks its results.
+
+    The constructor loads the function that `spec` names, and tries it on made-up rewards. It raises
+    ConfigError if the function fails for a full group of `samples` rewards. If it fails only for a
+    smaller group, groups of that size get advantage 0, and `warning` says so.
+    """
 
     KEY = "rl.advantage_function"
 
     def __init__(self, spec: str, samples: int) -> None:
         self._spec = spec
         self._function = loading.function(self.KEY, spec)
+        # The function cannot handle groups with these numbers of scored samples.
         self._undefined_sizes = {0}
         self.warning = ""
         self._try(np.arange(samples) % 2.0, np.zeros(samples))
@@ -61,18 +75,25 @@ class OwnAdvantages:
                     self._try(np.arange(1, scored + 1) % 2.0, np.zeros(scored))
             except ConfigError as e:
                 self._undefined_sizes.add(scored)
-                if scored > 1:  # one sample has no signal for the built-in advantages either
+                # A single sample needs no warning, because the built-in methods give it 0 too.
+                if scored > 1:
                     self.warning = f"groups with only {scored} judged samples get advantage 0: {e}"
 
     def _try(self, *groups: np.ndarray) -> None:
+        """Call the function on each array of made-up rewards. Raises ConfigError if it fails."""
         for rewards in groups:
             self(rewards, np.arange(len(rewards)) + 1, np.zeros(len(rewards), bool))
 
     def __call__(
         self, rewards: np.ndarray, lengths: np.ndarray, truncated: np.ndarray
     ) -> np.ndarray:
-        """The function sees only the samples that have a reward. The others get 0, and so does
-        a group with too few of them for the function, such as one for a standard deviation."""
+        """Return the advantages of one group's samples, [S] float32.
+
+        The user's function sees only the samples that have a reward, and the others get 0. All get
+        0 if too few are scored for the function, as when it takes the standard deviation of one
+        value. Raises ConfigError if the function raises, or does not return one finite number per
+        sample.
+        """
         known = np.isfinite(rewards)
         advantages = np.zeros(len(rewards), np.float32)
         if known.sum() in self._undefined_sizes:
@@ -80,10 +101,12 @@ class OwnAdvantages:
         where = f"{self.KEY} = {self._spec!r} on the rewards {rewards[known].tolist()}"
         offered = {"lengths": lengths[known], "truncated": truncated[known].astype(bool)}
         try:
+            # Pass `lengths` and `truncated` only if the function has parameters of those names.
             named = offered.keys() & inspect.signature(self._function).parameters
             values = rewards[known].astype(np.float64)
             found = np.asarray(self._function(values, **{k: offered[k] for k in named}), np.float32)
-        except Exception as e:  # the user's code
+        except Exception as e:
+            # The function is the user's code, which may raise any exception.
             raise ConfigError(f"{where}: {loading.describe_error(e)}") from e
         if found.shape != values.shape or not np.isfinite(found).all():
             raise ConfigError(f"{where} gave {found.tolist()}: return one finite number for each")
@@ -92,11 +115,15 @@ class OwnAdvantages:
 
 
 def own_advantages(rl: RLSection) -> OwnAdvantages | None:
-    """Raises ConfigError."""
+    """Return the user's advantage function, or None if the job sets none.
+
+    Raises ConfigError if it cannot be loaded or fails its trial.
+    """
     spec = rl.advantage_function
     return OwnAdvantages(spec, rl.samples_per_prompt) if spec else None
 
 
 def has_signal(rewards: np.ndarray) -> bool:
-    """True when the group's advantages are not all zero."""
+    """Return whether a group with these rewards has any advantage that is not zero, so that the
+    model can learn from it."""
     return bool(np.any(group_advantages(rewards, "none")))

@@ -1,4 +1,8 @@
-"""Collects accepted prompt groups and seals them into batches, as schedule.py decides."""
+"""Holds the accepted prompt groups, and seals them into batches when schedule.py says so.
+
+sealing.py computes a batch's arrays. This module adds its metrics and writes it to the journal,
+from which the trainers fetch it.
+"""
 
 from __future__ import annotations
 
@@ -26,10 +30,16 @@ from torchtitan_rl_ft.rollout.sealing import AcceptedGroup, loss_norm_of, seal
 from torchtitan_rl_ft.rollout.starvation import NothingToLearn
 
 FUNCTION_CHECK_STEP = 20
-"""A job need not run to its summary to learn that a reward function teaches nothing."""
+"""The step after which the job warns about reward functions whose scores have never varied within a
+group. The user then need not wait for the final summary to learn that they teach nothing."""
 
 
 class BatchBuilder:
+    """Seals accepted prompt groups into batches, and computes how old their samples are.
+
+    The constructor restores the groups that the journal has accepted but not yet sealed.
+    """
+
     def __init__(
         self,
         context: RolloutContext,
@@ -58,38 +68,50 @@ class BatchBuilder:
             on_usage=context.note_usage,
         )
         self.accepted = {g.group_id: AcceptedGroup.restore(g) for g in self._journal.accepted()}
-        """The groups that wait for a batch."""
+        """The scored groups that are in the journal and wait for a batch, by group id."""
 
     def policy(self) -> schedule.Policy | None:
-        """The served policy, placed in the run's history."""
+        """Return the served policy with the training step that it counts as, or None if the engines
+        serve none yet.
+
+        This also records in the metrics when that policy was first served.
+        """
         watch = self._context.policy
         if watch.current is None:
             return None
         number = watch.current.number
         version = watch.current.version
         self._context.metrics.served(number, watch.seen_s)
-        if not self._context.trains:  # one policy serves every step
+        # A job that does not train has one fixed policy, which counts as up to date for every
+        # batch.
+        if not self._context.trains:
             return schedule.Policy(number, len(self._journal.plan))
         return schedule.known_policy(number, version, self._journal.history_ids)
 
     def policy_steps(self, groups: Iterable[AcceptedGroup]) -> schedule.Groups:
-        """By group id, the step of the policy that sampled its oldest token."""
+        """Map each group's id to the training step of the policy that sampled its oldest token."""
         planned = len(self._journal.plan)
         age = cache(self._age)
         return {group.group_id: planned - max(map(age, group.versions)) for group in groups}
 
     def why_too_old(self, version_number: int) -> str | None:
-        """Why this version's tokens cannot go into the next batch, or None if they can."""
+        """Return why tokens from this policy version are too old for the next batch, or None if
+        they are recent enough."""
         age = self._age(version_number)
         return self._age_reason(age) if age > self.rules.max_age else None
 
     def why_no_place(self, policy_step: int) -> str:
-        """The reason to record when no batch has room in time for a group from `policy_step`."""
+        """Return the reason to record for discarding a group from the policy of `policy_step`, when
+        every batch with room for it would come too late."""
         return self._age_reason(max(len(self._journal.plan) - policy_step, self.rules.max_age + 1))
 
     def shorten_run_to_data(self) -> None:
-        """Make the last sealed step the run's last, because the data or its signal has run out.
-        Raises ConfigError or NothingToLearn if there is none."""
+        """Make the last sealed step the run's last, and warn that the job ends early.
+
+        The loop calls this when no further batch can be filled: the data has ended, or dynamic
+        sampling drops every group. If not even one batch is sealed, this raises ConfigError in the
+        first case, and NothingToLearn in the second.
+        """
         sealed = len(self._journal.plan)
         rules = self.rules
         rest = f"{len(self.accepted)} prompts do not fill a batch of {rules.groups_per_step}"
@@ -111,8 +133,12 @@ class BatchBuilder:
         self._context.background.wake()
 
     async def seal(self, group_ids: Sequence[int]) -> None:
-        """Seal these groups as the next batch. The work on the tokens runs in a thread, so that
-        the ledger keeps answering."""
+        """Build the next batch from these accepted groups, and store it in the journal for the
+        trainers.
+
+        The work on the tokens runs in a thread, so that the ledger can keep answering the trainers
+        on the event loop.
+        """
         context = self._context
         rl = self._context.config.rl
         policy = self.policy()
@@ -145,16 +171,22 @@ class BatchBuilder:
         sealed = self._journal.seal(written, group_ids)
         if self.dumps is not None:
             self.dumps.add(sealed.step)
-        if not rl.teacher:  # which gives every batch a signal
+        # Count the batches whose advantages are all zero. With a teacher, the model learns from
+        # every batch, so none is counted.
+        if not rl.teacher:
             context.starvation.sealed(any(part.any() for part in batch.parts("advantages")))
         if sealed.step == FUNCTION_CHECK_STEP and sealed.step < self.rules.total_steps:
             self._warn_of_flat_functions()
 
     def _warn_of_flat_functions(self) -> None:
-        """If no function varies, `Starvation` has warned already."""
+        """Warn about the reward functions whose scores have not varied within any group so far.
+
+        This stays silent if no function has varied, because `Starvation` has then warned already.
+        """
         functions = FunctionRewards()
         for step, batch in self._journal.plan.items():
-            with contextlib.suppress(JournalStateError):  # before a journal in memory began
+            # A journal that is kept in memory lacks the batches from before it began.
+            with contextlib.suppress(JournalStateError):
                 functions.add(self._journal.batch_info(batch.batch_id)[0] | {"step": step})
         shares = {name: varied.values for name, (_, varied) in functions.by_name.items()}
         flat = [
@@ -171,7 +203,8 @@ class BatchBuilder:
             ev.emit(self._context.events, ev.Warn, cause=cause)
 
     def _age(self, version_number: int) -> int:
-        """The age in the next batch of the tokens that `version_number` sampled."""
+        """Return by how many steps tokens from this policy version would lag behind the policy that
+        trains on the next batch."""
         if not self._context.trains:
             return 0
         return max(0, len(self._journal.plan) - self._journal.published_step(version_number))

@@ -1,4 +1,4 @@
-"""Turns the tokens of a batch back into responses that one can read."""
+"""Decodes the tokens of a batch into readable responses, which response_keeper.py stores."""
 
 from __future__ import annotations
 
@@ -18,10 +18,22 @@ from torchtitan_rl_ft.reports.responses import EXTREMES, KeptResponse, rank, row
 from torchtitan_rl_ft.samples import NOT_SAMPLED
 
 ANSWER_CHARS = 2000
+"""A reference answer with more characters than this is stored without its middle."""
+
 LEFT_OUT = "\n[... not kept ...]\n"
 
 
 class BatchText:
+    """A view of one batch as text, with one response for each episode.
+
+    Args:
+        arrays: The arrays of a sealed batch. They only need to support slicing, so they can be read
+            from a file on demand.
+        read_group: Returns the journal's record of a prompt group, given its id.
+        codec: Decodes the tokens.
+        max_chars: A text that is longer than this is kept without its middle.
+    """
+
     def __init__(
         self,
         arrays: Mapping[str, Any],
@@ -29,18 +41,18 @@ class BatchText:
         codec: Codec,
         max_chars: int,
     ) -> None:
-        """`arrays` are those of a sealed batch, and need only support slices. A text of more than
-        `max_chars` loses its middle."""
         self._arrays = arrays
         self._codec = codec
         self._max_chars = max_chars
         self._offsets = arrays["sample_offsets"][:].tolist()
         self._prompt_lens = arrays["prompt_lens"][:].tolist()
+        # Find the first row of each episode. Without "episode_of", every row is an episode.
         firsts = np.arange(len(self._prompt_lens))
         if "episode_of" in arrays:
             firsts = np.unique(arrays["episode_of"][:], return_index=True)[1]
         self._rows = list(pairwise([*firsts.tolist(), len(self._prompt_lens)]))
-        rewards = (float(str(r)) for r in arrays["rewards"][:][firsts])  # 0.1, not 0.100000001
+        # Convert each float32 by way of its text, so that 0.1 does not become 0.100000001.
+        rewards = (float(str(r)) for r in arrays["rewards"][:][firsts])
         self._rewards = [r if math.isfinite(r) else None for r in rewards]
         self._group_ids = arrays["group_ids"][:][firsts].tolist()
         self._groups: dict[int, _Group] = {}
@@ -49,9 +61,12 @@ class BatchText:
                 self._groups[group_id] = _Group(read_group(group_id), i, max_chars)
 
     def responses(self, **fields: Any) -> Iterator[KeptResponse]:
-        """Decodes each when it is asked for, so the caller can stop at any size. The best and the
-        worst take turns at first. Whole groups follow, with rows in the same order in every
-        epoch."""
+        """Yield the batch's responses, the most informative first, each with the extra `fields`.
+
+        Each response is decoded only when it is requested, so the caller can stop at any size. The
+        best and the worst responses come first, in alternation. Whole groups follow, ordered by a
+        hash of their data row, so that the same rows tend to be kept in every epoch.
+        """
         ids = self._group_ids
         rewards = self._rewards
         groups = [self._groups[group_id] for group_id in ids]
@@ -75,9 +90,16 @@ class BatchText:
             )
 
     def whole_prompt(self, group_id: int) -> str:
+        """Return the text of a group's prompt, without shortening it."""
         return self._groups[group_id].whole_prompt
 
     def _texts(self, first_row: int, end_row: int, is_episode: bool) -> dict[str, Any]:
+        """Decode the rows of one response, and return the fields of `KeptResponse` that hold its
+        text.
+
+        `is_episode` says whether the response comes from an environment. It then also gets its own
+        prompt, and the character ranges of the observations in its text.
+        """
         start = self._offsets[first_row]
         end = self._offsets[end_row]
         tokens = self._arrays["tokens"][start:end]
@@ -87,7 +109,8 @@ class BatchText:
         if not is_episode:
             return {"response": self._decode(tokens, self._max_chars), "tokens": len(tokens)}
         sampled = self._arrays["versions"][start + prompt_len : end] != NOT_SAMPLED
-        # Replies alternate with observations, or with the prompts of later rows.
+        # Split the tokens wherever they change between sampled and not sampled. The even parts are
+        # replies. The odd parts are observations, or the prompts of the episode's later rows.
         parts = np.split(tokens, np.flatnonzero(np.diff(sampled, prepend=True)))
         fits = len(tokens) <= self._max_chars // 4
         limit = self._max_chars if fits else max(2, self._max_chars // len(parts))
@@ -101,6 +124,10 @@ class BatchText:
         }
 
     def _decode(self, tokens: np.ndarray, limit: int) -> str:
+        """Decode `tokens` into about `limit` characters at most.
+
+        Of a longer text, only the beginning and the end are kept.
+        """
         decode = self._codec.response_text
         if len(tokens) <= limit:
             return _without_middle(decode(tokens.tolist()), limit)
@@ -111,7 +138,11 @@ class BatchText:
 
 
 class _Group:
-    """What the responses of a prompt group share. An earlier release stored no scores."""
+    """The data that all responses of one prompt group share.
+
+    `first` is the index in the batch of the group's first response. A group that an earlier release
+    stored has no scores by reward function.
+    """
 
     def __init__(self, group: PromptGroup, first: int, max_chars: int) -> None:
         prompt = Prompt.from_json(group.prompt)
@@ -121,7 +152,9 @@ class _Group:
         self.finish_reasons = group.meta.get("finish_reasons")
         self.has_episodes = bool(group.meta.get("episodes"))
         self.sort_key = xxhash.xxh3_64_intdigest(str(prompt.index).encode())
-        answer = group.prompt.get("answer")  # as plain JSON
+        # Take the answer as plain JSON from the stored prompt. `prompt.answer` may have Python
+        # types that cannot be written to the file.
+        answer = group.prompt.get("answer")
         text = answer if isinstance(answer, str) else text_of(answer)
         self.fields: dict[str, Any] = {
             "row": row_number(prompt.origin, prompt.index),
@@ -134,4 +167,5 @@ class _Group:
 
 
 def _without_middle(text: str, limit: int) -> str:
+    """Return `text`, or only its beginning and its end if it has more than `limit` characters."""
     return text if len(text) <= limit else text[: limit // 2] + LEFT_OUT + text[-limit // 2 :]

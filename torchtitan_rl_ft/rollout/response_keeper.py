@@ -1,7 +1,8 @@
-"""Keeps the responses of each committed step as text.
+"""Writes the responses of each committed step to `responses/` as text, for the user to read.
 
-A thread follows the journal, and decodes the batches that were trained. Nothing waits for it, and
-after a kill or a failed write it catches up from the journal.
+A background thread follows the journal, and decodes each batch once it is trained. Training never
+waits for that thread. After a kill or a failed write, the thread catches up from the journal.
+batch_text.py decodes a batch, and response_files.py writes the files.
 """
 
 from __future__ import annotations
@@ -42,27 +43,43 @@ from torchtitan_rl_ft.rollout.sealing import group_arrays
 logger = logging.getLogger(__name__)
 
 FINISH_S = 30.0
+"""How long a job that has ended for good waits for the thread to write the remaining steps."""
+
 INTERRUPT_S = 2.0
-"""How long an ending job waits for the thread. One that will resume can catch up then."""
+"""How long an interrupted job waits for the thread. The wait is short, because the thread can catch
+up when the job resumes."""
 
 DIGEST_CHARS = 16
+"""How many characters of a batch's digest are stored with each response, to identify its batch."""
+
 DROPPED_GROUPS = 4
+"""The most dropped groups of one step whose responses are kept."""
+
 SAMPLES_OF_DROPPED = 4
+"""The most responses that are kept of one dropped group."""
 
 
 class ResponseKeeper:
+    """Keeps trained responses, and a few dropped ones, as text files in the run folder.
+
+    Its public methods are called on the event loop, and only queue work for the thread that
+    `running` starts. Setting `observability.responses_mb` to 0 turns it off.
+    """
+
     def __init__(self, context: RolloutContext, total_steps: int) -> None:
         self._context = context
         self._journal = context.journal
         self._total_steps = total_steps
         self._limit_mb = context.config.observability.responses_mb
         if not context.trains and StoredRun(context.run.journal).was_used():
-            self._limit_mb = 0  # the responses in this folder belong to its training run
+            # This job only generates, in the folder of a training run. Write nothing, so that the
+            # responses of that run stay as they are.
+            self._limit_mb = 0
         self._work: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._tip = 0
         self._dropped_step = 0
         self._dropped_groups = 0
-        # Of the thread:
+        # Only the thread changes the attributes from here on.
         self._written: int | None = None
         self._dropped: list[KeptResponse] = []
         self._once = Once()
@@ -70,6 +87,10 @@ class ResponseKeeper:
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncGenerator[None]:
+        """Run the writing thread for the duration of the block.
+
+        On exit, wait a limited time for it to finish its queue.
+        """
         thread = threading.Thread(target=self._run, name="responses", daemon=True)
         thread.start()
         self._journal.on_change(self._follow)
@@ -83,7 +104,11 @@ class ResponseKeeper:
             await asyncio.to_thread(thread.join, INTERRUPT_S if resumes else FINISH_S)
 
     def add_dropped(self, group_id: int, prompt: Prompt, scored: ScoredGroup, reason: str) -> None:
-        """A dropped group reaches no batch. The first few of a step replace those of the last."""
+        """Keep some responses of a group that a filter has dropped, which no batch will contain.
+
+        Only the first few dropped groups of a step are kept, and they replace those of the previous
+        step.
+        """
         step = len(self._journal.plan) + 1
         if step != self._dropped_step:
             self._dropped_step = step
@@ -93,12 +118,20 @@ class ResponseKeeper:
             self._work.put(lambda: self._write_dropped(step, group_id, prompt, scored, reason))
 
     def _follow(self) -> None:
+        """Queue the writing of new steps if the last committed step has changed.
+
+        The journal calls this after each of its changes.
+        """
         tip = self._journal.tip.step if self._context.trains else len(self._journal.plan)
         if self._limit_mb and tip != self._tip:
             self._tip = tip
             self._work.put(lambda: self._catch_up(tip))
 
     def _run(self) -> None:
+        """Run the queued work until None arrives.
+
+        This is the body of the thread; an error only causes a warning.
+        """
         for work in iter(self._work.get, None):
             try:
                 work()
@@ -117,23 +150,29 @@ class ResponseKeeper:
         return ResponseFiles(self._context.run, self._limit_mb, self._total_steps)
 
     def _catch_up(self, tip: int) -> None:
+        """Write the missing or outdated files of all steps up to `tip`, the last committed."""
+        # After a start, continue from the newest file that still matches the journal.
         if self._written is None:
             steps = reversed(kept_steps(self._context.run))
             self._written = next((n for n in steps if n <= tip and self._is_current(n)), 0)
+        # After a rewind, the steps beyond `tip` must be written again once they are committed.
         self._written = min(self._written, tip)
         for step in range(max(self._written + 1, self._journal.freed_through), tip + 1):
             try:
                 self._write_step(step)
-            except OSError:  # the next commit tries again
+            except OSError:
+                # Leave `_written` as it is, so that the next commit tries this step again.
                 raise
-            except JournalStateError:  # its batch is gone
+            except JournalStateError:
+                # The journal no longer has the step's batch, so skip the step.
                 pass
             except Exception as e:
                 self._warn(e)
             self._written = step
 
     def _is_current(self, step: int) -> bool:
-        """Whether the step's file is whole, and of the batch that the step has now."""
+        """Return whether the step's file is undamaged, and comes from the batch that the journal
+        now has for that step."""
         batch = self._journal.plan.get(step)
         damaged = []
         responses = read_responses(step_file(self._context.run, step), damaged.append)
@@ -141,6 +180,7 @@ class ResponseKeeper:
         return batch is not None and digests == {batch.digest[:DIGEST_CHARS]} and not damaged
 
     def _write_step(self, step: int) -> None:
+        """Decode the batch of `step`, and write its responses to the step's file."""
         if (batch := self._journal.plan.get(step)) is None:
             return
         codec = self._context.codec
@@ -155,7 +195,11 @@ class ResponseKeeper:
     def _with_thumbnails(
         self, responses: Iterator[KeptResponse], text: BatchText
     ) -> Iterator[KeptResponse]:
-        """Those that pages show get them, in up to a third of the step's size."""
+        """Yield `responses`, and add thumbnails of the prompt's images to the first few.
+
+        Those are the best and the worst responses, which the report pages show. The thumbnails take
+        up to about a third of the size of the step's file.
+        """
         folder = self._context.run.images
         chars = self._files.max_chars // 4
         for response in itertools.islice(responses, 2 * EXTREMES):
@@ -167,7 +211,11 @@ class ResponseKeeper:
     def _write_dropped(
         self, step: int, group_id: int, prompt: Prompt, scored: ScoredGroup, reason: str
     ) -> None:
+        """Add a few responses of a dropped group to the file of dropped responses, and remove those
+        of other steps from it."""
         arrays = group_arrays(scored.prompts, scored.samples, scored.rewards, scored.episode_of)
+        # `BatchText` expects the arrays of a batch, which have a reward and a group id for each
+        # row.
         arrays["rewards"] = arrays["rewards"][scored.episode_of]
         arrays["group_ids"] = np.full(len(scored.samples), group_id)
         meta = scored.outcomes() | {"episodes": bool(scored.transcripts)}

@@ -1,4 +1,12 @@
-"""Builds a sealed batch from accepted prompt groups: advantages, masks, loss weights, ages."""
+"""Computes the arrays of a training batch from its prompt groups.
+
+`group_arrays` packs one scored group for the journal. `seal` joins several such groups, and adds
+advantages, the loss mask, loss weights and statistics. Nothing here has side effects;
+batch_builder.py stores the result.
+
+In shapes, S is the number of samples (episodes), R of rows, and T of tokens. A row is one sequence
+of tokens to train on. An episode has one row, except that an agent's can have several.
+"""
 
 from __future__ import annotations
 
@@ -32,19 +40,31 @@ if TYPE_CHECKING:
     from torchtitan_rl_ft.config.sections import RLSection, RolloutSection
 
 LossNorm = Literal["token", "sample"] | int
-"""`rl.loss_norm`, with a number in the place of "constant"."""
+"""How the loss is averaged. This is the value of `rl.loss_norm`, except that "constant" is replaced
+by the number to divide by."""
 
-# Arrays of an accepted group in the journal; S samples (episodes), R rows, T tokens.
+# These are the arrays that the journal stores for an accepted group, with their types. In the
+# shapes, S counts samples (episodes), R their rows, and T the tokens of all rows.
 GROUP_ARRAYS: dict[str, Any] = {
-    "tokens": np.int32,  # [T] prompt then response of each row
-    "sample_offsets": np.int64,  # [R + 1]
-    "prompt_lens": np.int32,  # [R]
-    "episode_of": np.int32,  # [R] ascending from 0; absent if each episode has one row
-    "logprobs": np.float32,  # [T] 0 on prompts and observations
-    "versions": np.int32,  # [T] -1 on prompts and observations
-    TEACHER_LOGPROBS: np.float32,  # [T] from teacher.py; absent without a teacher
-    "rewards": np.float32,  # [S] NaN where there is none
-    "truncated": np.uint8,  # [S] 1: cut at the length limit
+    # [T] Each row has its prompt's tokens, followed by its response's.
+    "tokens": np.int32,
+    # [R + 1] Row i has the tokens from offset i up to offset i + 1.
+    "sample_offsets": np.int64,
+    # [R] This many tokens at the start of each row are its prompt.
+    "prompt_lens": np.int32,
+    # [R] This numbers each row's episode, ascending from 0. It is absent if no episode has more
+    # than one row.
+    "episode_of": np.int32,
+    # [T] These are the engines' log-probs of the sampled tokens. Prompts and observations have 0.
+    "logprobs": np.float32,
+    # [T] This is the policy version that sampled each token. Prompts and observations have -1.
+    "versions": np.int32,
+    # [T] These are the teacher's log-probs (see teacher.py). They are absent without a teacher.
+    TEACHER_LOGPROBS: np.float32,
+    # [S] An unscored sample has NaN as its reward.
+    "rewards": np.float32,
+    # [S] A sample that was cut at the length limit has 1, and any other has 0.
+    "truncated": np.uint8,
 }
 
 
@@ -54,13 +74,24 @@ def group_arrays(
     rewards: Sequence[float],
     episodes: Sequence[int] = (),
 ) -> dict[str, np.ndarray]:
-    """GROUP_ARRAYS of one prompt group. Each row has a prompt (usually the same object), a sample,
-    and in `episodes` the index of its episode's reward. By default each row is an episode."""
+    """Pack one scored prompt group into the arrays that GROUP_ARRAYS describes.
+
+    Args:
+        prompts: The prompt tokens of each row. Rows usually share one object, which is then
+            converted only once.
+        samples: The tokens that follow the prompt in each row.
+        rewards: The reward of each episode.
+        episodes: The index of each row's episode. By default, each row is an episode of its own.
+    """
     episodes = episodes or range(len(samples))
     distinct = {id(prompt): prompt for prompt in prompts}
     rows = list(zip(prompts, samples, strict=True))
 
     def joined(column: str, dtype: Any, on_prompt: int | None = None) -> np.ndarray:
+        """Concatenate one per-token field over all rows.
+
+        Prompt positions get the value `on_prompt`, or the prompt's own tokens if that is None.
+        """
         heads = {
             key: np.asarray(p, dtype) if on_prompt is None else np.full(len(p), on_prompt, dtype)
             for key, p in distinct.items()
@@ -84,18 +115,28 @@ def group_arrays(
 
 @dataclass(frozen=True)
 class AcceptedGroup:
+    """A scored prompt group that is ready to be sealed into a batch."""
+
     group_id: int
-    arrays: dict[str, np.ndarray]  # GROUP_ARRAYS
-    min_version: int  # oldest policy version that sampled one of its tokens
+    arrays: dict[str, np.ndarray]
+    """The group's tokens and rewards, as GROUP_ARRAYS describes them."""
+
+    min_version: int
+    """The oldest policy version that sampled one of the group's tokens."""
+
     max_version: int
     reward_log: RewardLog = field(default_factory=dict)
-    started_s: float | None = None  # monotonic; None if an earlier process rolled it out
+    started_s: float | None = None
+    """When the group started, on the monotonic clock. It is None if an earlier process generated
+    the group."""
+
     episodes: EpisodeSums = field(default_factory=dict)
-    meta: dict[str, Any] = field(default_factory=dict)  # the rest of its `meta` in the journal
+    meta: dict[str, Any] = field(default_factory=dict)
+    """The metadata to store with the group in the journal, besides `reward_log` and `episodes`."""
 
     @classmethod
     def restore(cls, group: PromptGroup) -> AcceptedGroup:
-        """The group as the journal stores it."""
+        """Rebuild an accepted group from its record in the journal, after a restart."""
         assert group.min_version is not None and group.max_version is not None
         log = group.meta.get("reward_log", {})
         sums = group.meta.get("episodes", {})
@@ -105,19 +146,28 @@ class AcceptedGroup:
 
     @cached_property
     def versions(self) -> set[int]:
-        """The policy versions that sampled its tokens."""
+        """All policy versions that sampled one of the group's tokens."""
         versions = self.arrays["versions"]
+        # Versions come in long runs, so look only at the tokens where the version changes.
         changes = versions[versions != np.roll(versions, 1)]
         return {self.min_version, *np.unique(changes).tolist()} - {NOT_SAMPLED}
 
 
 def _counts(flags: np.ndarray, offsets: np.ndarray) -> list[int]:
-    """The number of set flags between each two offsets."""
+    """Count the true `flags` in each segment between two consecutive `offsets`."""
     return [int(np.count_nonzero(flags[a:b])) for a, b in pairwise(offsets.tolist())]
 
 
 class _MaskedGroup:
-    """Which tokens of a group are trained on, and statistics of its sampled tokens."""
+    """One group with its loss mask, which says which tokens are trained on, and with token counts.
+
+    Attributes:
+        rows: [S] The number of rows of each sample.
+        lengths: [S] The number of tokens of each sample, including prompts and observations.
+        sampled: [S] The number of tokens of each sample that the model sampled.
+        trained: [S] The number of tokens of each sample that are trained on.
+        mask: [T] Whether each token is trained on.
+    """
 
     def __init__(
         self,
@@ -127,15 +177,16 @@ class _MaskedGroup:
         mask_truncated: bool,
     ) -> None:
         self.arrays = arrays = group.arrays
-        self.rows = np.bincount(episode_of(arrays))  # [S]
-        # An episode's rows are adjacent, so all below treats their tokens as one sample.
+        self.rows = np.bincount(episode_of(arrays))
+        # An episode's rows are adjacent, so these offsets span whole episodes. The code below thus
+        # treats all rows of an episode as one sample.
         offsets = arrays["sample_offsets"][np.cumsum([0, *self.rows])]
         starts = offsets[:-1]
         self.lengths = np.diff(offsets)
         response = arrays["versions"] != NOT_SAMPLED
-        self.sampled = _counts(response, offsets)  # [S]
+        self.sampled = _counts(response, offsets)
         finite = np.isfinite(arrays["logprobs"])
-        self.mask = response & finite & np.isfinite(arrays["rewards"]).repeat(self.lengths)  # [T]
+        self.mask = response & finite & np.isfinite(arrays["rewards"]).repeat(self.lengths)
         if mask_truncated:
             self.mask &= (arrays["truncated"] == 0).repeat(self.lengths)
         ages = np.full(len(response), max(age_of.values()), np.int32)
@@ -144,7 +195,7 @@ class _MaskedGroup:
         if newest_only:
             youngest = [part.min() if len(part) else 0 for part in np.split(ages, starts[1:])]
             self.mask &= ages == np.repeat(youngest, self.lengths)
-        self.trained = _counts(self.mask, offsets)  # [S]
+        self.trained = _counts(self.mask, offsets)
         ages = ages[response]
         self.age_sum = int(ages.sum())
         self.age_max = int(ages.max(initial=0))
@@ -156,7 +207,10 @@ class _MaskedGroup:
         return group_advantages(self.arrays["rewards"], how)
 
     def part(self, name: str, weights: np.ndarray) -> np.ndarray:
-        """Its part of one of the batch's PER_TOKEN arrays. `weights` are its samples', [S]."""
+        """Return this group's part of the batch's per-token array `name`.
+
+        `weights` has the loss weight of each of the group's samples, [S].
+        """
         if name == "weights":
             return weights.repeat(self.lengths) * self.mask
         if name == "logprobs":
@@ -174,16 +228,24 @@ def seal(
     newest_version_only: bool = False,
     mask_truncated: bool = False,
 ) -> StreamedBatch:
-    """The batch of `groups`, to be trained by policy `version`. The journal assigns its id.
-    `age_of` gives the age of the tokens that a version sampled.
+    """Build a training batch from `groups`. The journal later assigns its id.
 
-    A sample is an episode, however many rows it has. Each row gets its reward and advantage.
+    A sample is a whole episode, however many rows it has. Each row gets its episode's reward and
+    advantage. Unscored samples, and tokens without a finite log-prob, are left out of the loss and
+    of its denominator.
 
-    Samples without a reward and tokens without a finite log-prob are masked out of the loss and of
-    its denominator. `newest_version_only` also masks the tokens of a sample that are older than its
-    newest ones, and `mask_truncated` the samples that were cut at a length limit.
+    The batch's per-token arrays are produced group by group while it is written. Sealing therefore
+    needs only one more byte per token than `groups` already take.
 
-    Tokens are handled group by group, so this adds one byte for each to the memory of `groups`.
+    Args:
+        groups: The prompt groups of the batch.
+        version: The version number of the policy that will train on the batch.
+        age_of: Given a policy version, returns the age in steps of the tokens that it sampled.
+        advantage_norm: How advantages are computed from a group's rewards.
+        loss_norm: How the loss is averaged; see `loss_weights`.
+        newest_version_only: Whether to train only on those tokens of a sample that its newest
+            policy sampled.
+        mask_truncated: Whether to leave out the samples that were cut at a length limit.
     """
     versions = {v for group in groups for v in group.versions}
     ages = {v: age_of(v) for v in versions}
@@ -220,23 +282,30 @@ def seal(
 
 
 def loss_norm_of(rl: RLSection, rollout: RolloutSection) -> LossNorm:
+    """Return `rl.loss_norm`, with "constant" replaced by the response length limit."""
     return rollout.max_response_tokens if rl.loss_norm == "constant" else rl.loss_norm
 
 
 def loss_weights(mask: np.ndarray, sample_of: np.ndarray, norm: LossNorm) -> np.ndarray:
-    """Weights w, [T] float32, such that the objective of the batch is sum_t w_t l_t.
+    """Return each token's weight w, [T] float32, such that the batch's loss is sum_t w_t l_t.
 
-    "token": the mean over all trained tokens of the batch (DAPO, arXiv 2503.14476, eq. 8);
-    "sample": the mean over samples of the mean over a sample's tokens (GRPO, arXiv 2402.03300,
-    eq. 3). Samples without a trained token do not count in either.
-    A number: the mean over all samples of a sample's sum, divided by that number (Dr. GRPO, arXiv
-    2503.20783). All zero when nothing is trained.
+    `mask` marks the trained tokens, and `sample_of` gives each token's sample. All weights are zero
+    if no token is trained. `norm` selects the average:
+
+    * "token" is the mean over all trained tokens of the batch (DAPO, arXiv 2503.14476, eq. 8).
+    * "sample" is the mean over samples of the mean over a sample's tokens (GRPO, arXiv 2402.03300,
+      eq. 3). Here, as with "token", a sample without a trained token does not count.
+    * A number gives the mean over all samples of a sample's sum, divided by that number (Dr. GRPO,
+      arXiv 2503.20783).
     """
     return _sample_weights(np.bincount(sample_of, weights=mask), norm)[sample_of] * mask
 
 
 def _sample_weights(trained: np.ndarray, norm: LossNorm) -> np.ndarray:
-    """The weight of each sample's trained tokens, [N] float32, from their number."""
+    """Return the loss weight that the trained tokens of each sample get, [S] float32.
+
+    `trained` has each sample's number of trained tokens.
+    """
     if isinstance(norm, int):
         return np.full(len(trained), 1 / (len(trained) * norm), np.float32)
     if norm == "token":
@@ -247,7 +316,7 @@ def _sample_weights(trained: np.ndarray, norm: LossNorm) -> np.ndarray:
 def _meta(
     groups: Sequence[AcceptedGroup], masked: Sequence[_MaskedGroup], version_number: int
 ) -> dict[str, Any]:
-    """Batch statistics."""
+    """Compute the batch's rewards, lengths and policy ages for the metrics of its step."""
     given = np.concatenate([g.arrays["rewards"] for g in groups])
     rewards = given[np.isfinite(given)].astype(np.float64)
     lengths = np.concatenate([m.sampled for m in masked])
