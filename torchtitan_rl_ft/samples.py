@@ -4,7 +4,8 @@
     rollout <--SampleChunk...--- serving    while samples grow, with `partial_interval_tokens`
     rollout <--Sample x n------- serving    at the end
 
-msgspec checks types and bounds on decoding. The `__post_init__` checks also run on construction.
+msgspec checks the types and bounds of fields only when it decodes a message. The checks in
+`__post_init__` also run when code constructs one.
 """
 
 from __future__ import annotations
@@ -23,34 +24,40 @@ from torchtitan_rl_ft.config.derived.groups import POLICY
 MAX_SAMPLES = 4096
 
 NDJSON = "application/x-ndjson"
-"""Content type of a response that streams chunks."""
+"""The content type of a response that streams partial samples, as one JSON object per line."""
 
 MANY_HELD_TOKENS = 4096
-"""Serving acknowledges a packed request with more held tokens as soon as it has read it."""
+"""A request counts as large if its partial samples (`GenerateRequest.held`) have more tokens than
+this. Serving acknowledges a large packed request as soon as it has read it, so that the client can
+send the next one."""
 
 IMAGE_LOST = 410
-"""The status of a request whose image is missing from the run folder, or damaged."""
+"""The HTTP status for a request whose image is damaged, or missing from the run folder."""
 
 FROZEN_VERSION = 0
-"""The version of a frozen engine group's weights. Policy versions count from 1."""
+"""The version number of tokens from a frozen model, such as a judge or a teacher. The policy's
+versions count from 1."""
 
 NOT_SAMPLED = -1
-"""The version of the tokens of prompts and observations."""
+"""The placeholder version number of tokens that the model did not sample: those of prompts and of
+an environment's observations."""
 
 Count = Annotated[int, Meta(ge=0)]
 
 LegTrace = tuple[str, float, float | None, float, int, float | None]
-"""One engine's work on a sample: (engine, sent_ms, first_token_ms, end_ms, tokens, queue_ms).
-Times count from the arrival of the request; `queue_ms` is a duration."""
+"""The timing of one engine's work on a sample, as (engine, sent_ms, first_token_ms, end_ms, tokens,
+queue_ms). `queue_ms` is a duration. The other times count from the request's arrival at serving."""
 
-GREEDY_BELOW = 1e-6  # SGLang decodes greedily below this temperature
+GREEDY_BELOW = 1e-6
+"""SGLang decodes greedily if the temperature is below this value."""
 
 
 def logprob_temperature(temperature: float, top_k: int) -> float:
-    """The temperature of the log-probs that SGLang reports under these sampling parameters.
+    """Return the temperature at which SGLang computes the log-probs that it reports.
 
-    It reports log softmax(logits / temperature) over the whole vocabulary, before top-k and top-p
-    truncate it. For greedy decoding it reports the log-softmax of the unscaled logits.
+    SGLang reports log softmax(logits / temperature) over the whole vocabulary, before top-k and
+    top-p truncate it. For greedy decoding it reports the log-softmax of the unscaled logits, which
+    is temperature 1.
     """
     return 1.0 if temperature < GREEDY_BELOW or top_k == 1 else temperature
 
@@ -62,8 +69,8 @@ class RequestRejected(Exception):
 class RequestFailed(Exception):
     """No engine completed the request.
 
-    `tried` is True if the request itself is the cause. Otherwise the engines made no progress
-    within its timeout.
+    `tried` is True if the request itself caused the failure. It is False if the engines made no
+    progress within the request's timeout.
     """
 
     def __init__(self, message: str, tried: bool) -> None:
@@ -72,8 +79,10 @@ class RequestFailed(Exception):
 
 
 class Column(array):
-    """One int32 ("i") or float32 ("f") per token, in a tenth of the memory of a list. It equals a
-    list of the same values."""
+    """A compact array with one int32 ("i") or float32 ("f") value per token.
+
+    It needs about a tenth of the memory of a list, and compares equal to a list of the same values.
+    """
 
     __slots__ = ()
 
@@ -84,13 +93,13 @@ class Column(array):
         return not self == other
 
     def bounds(self, default: int = 0) -> tuple[int, int]:
-        """The smallest and the largest value."""
+        """Return the smallest and the largest value, or `default` twice for an empty column."""
         values = np.asarray(self or [default])
         return int(values.min()), int(values.max())
 
 
-# A field of these types holds a Column, a copy of the given values. In JSON it is a list,
-# or the little-endian values in base64.
+# A field with one of these types holds a Column at run time: `__post_init__` copies the given
+# values into one. In JSON the field is a list, or the little-endian bytes of the values in base64.
 if TYPE_CHECKING:
     Ids = Logprobs = Versions = Any
 else:
@@ -100,12 +109,19 @@ else:
 
 
 def encode(message: object, *, packed: bool = False) -> bytes:
-    """JSON, with each Column as a list, or in base64 if `packed`."""
+    """Encode `message` as JSON.
+
+    Each Column becomes a list, or a base64 string if `packed` is set.
+    """
     return msgspec.json.encode(message, enc_hook=methodcaller("tobytes" if packed else "tolist"))
 
 
 class SampleChunk(Struct):
-    """Replaces the tokens of a request's sample number `sample` from position `start` on."""
+    """New tokens of one sample, which serving streams while the sample grows.
+
+    `sample` is the sample's index in its request. The chunk replaces that sample's tokens from
+    position `start` on, so it can also take tokens back.
+    """
 
     sample: int = msgspec.field(name="index")
     start: int
@@ -129,7 +145,7 @@ class Sample(Struct):
     logprobs: Logprobs = []
     versions: Versions = []
     finish_reason: str | None = None
-    """Either "stop" or "length"; None while the sample is partial."""
+    """Why the sample ended: "stop" or "length". It is None while the sample is unfinished."""
 
     engine: str = ""
     """The engine that finished the sample."""
@@ -137,17 +153,20 @@ class Sample(Struct):
     min_version: int = 0
     max_version: int = 0
     legs: list[LegTrace] = []
-    """Empty unless the request asked for a trace."""
+    """The timing of each engine that worked on the sample. It is filled in only if the request set
+    `trace`."""
 
     omitted: Count = 0
-    """The number of leading tokens that a packed response leaves out, as the caller has them."""
+    """The number of leading tokens that a packed response leaves out, because the caller has them
+    already from its own request or from streamed chunks."""
 
     sources: list[tuple[int, int, str]] = []
-    """(start, end, source) for the tokens that this request has added. A source names one
-    incarnation of an engine, such as "engine-0@1f2e3d4c", or a pair of them joined by "+"."""
+    """Which engine sampled which of the tokens that this request added, as (start, end, source). A
+    source names one process of an engine, such as "engine-0@1f2e3d4c", or a pair of them joined by
+    "+"."""
 
     input_logprobs: Logprobs | None = None
-    """Those that `GenerateRequest.score_from` asked for."""
+    """The log-probs of the prompt's tokens, if the request asked for them with `score_from`."""
 
     def __post_init__(self) -> None:
         _make_columns(self)
@@ -156,27 +175,38 @@ class Sample(Struct):
 
     @classmethod
     def copy_of(cls, other: Sample) -> Self:
-        """A copy of the tokens and the finish reason of `other`."""
+        """Return a new sample with copies of the tokens, log-probs, versions and finish reason of
+        `other`."""
         return cls(other.output_ids, other.logprobs, other.versions, other.finish_reason)
 
     @property
     def sampled_tokens(self) -> int:
+        """The number of tokens that the model sampled, which excludes observations."""
         return int(np.count_nonzero(np.asarray(self.versions) != NOT_SAMPLED))
 
     def share_tokens(self, other: Sample) -> None:
-        """Use the columns of `other` without copying them."""
+        """Make this sample use the same token, log-prob and version arrays as `other`, without
+        copying them."""
         self.output_ids = other.output_ids
         self.logprobs = other.logprobs
         self.versions = other.versions
         self.omitted = other.omitted
 
     def chunk(self, index: int, start: int) -> SampleChunk:
-        """The tokens from `start` on. `index` is the sample's position in its request."""
+        """Return the tokens from position `start` on as a chunk.
+
+        `index` is this sample's index in its request.
+        """
         tail = self.output_ids[start:], self.logprobs[start:], self.versions[start:]
         return SampleChunk(index, start, *tail, self.finish_reason)
 
     def apply(self, chunk: SampleChunk) -> bool:
-        """Apply `chunk`. Returns False and changes nothing if that would leave a gap."""
+        """Replace this sample's tokens from `chunk.start` on with those of `chunk`, and return
+        True.
+
+        If the chunk starts beyond the sample's end, which would leave a gap, return False and
+        change nothing.
+        """
         if not 0 <= chunk.start <= len(self.output_ids):
             return False
         self.output_ids[chunk.start :] = chunk.output_ids
@@ -186,8 +216,11 @@ class Sample(Struct):
         return True
 
     def to_json(self, omit: int = 0) -> dict[str, Any]:
-        """The form in a response. A sample of a frozen group has null versions, so it does not
-        decode as a Sample and cannot be trained on by mistake."""
+        """Return the sample's fields for a response, without its first `omit` tokens.
+
+        A sample from a frozen model gets null as its versions. It then fails to decode as a Sample,
+        so it cannot be trained on by mistake.
+        """
         fields = msgspec.structs.asdict(self)
         del fields["omitted"]
         if omit:
@@ -203,7 +236,10 @@ class Sample(Struct):
 
 
 class StopRules(Struct):
-    """The sampling parameters that serving reads itself, with SGLang's defaults."""
+    """The sampling parameters that say when a sample ends.
+
+    Serving reads these itself, besides passing them to the engine. The defaults are SGLang's.
+    """
 
     max_new_tokens: Count = 128
     min_new_tokens: Count = 0
@@ -212,50 +248,53 @@ class StopRules(Struct):
 
 
 class GenerateRequest(Struct, frozen=True, omit_defaults=True):
-    """Asks for `n` samples of one prompt."""
+    """A request to serving for `n` samples of one prompt."""
 
     route = "/v1/generate"
 
     request_id: str
     input_ids: list[int]
-    """Negative ones name images (images/tokens.py)."""
+    """The prompt's token ids. Negative ids stand for images (see images/tokens.py)."""
 
     n: Annotated[int, Meta(ge=1, le=MAX_SAMPLES)]
     sampling: dict[str, Any] = {}
     """SGLang's sampling parameters."""
 
     seeds: list[int] | None = None
-    """One per sample."""
+    """The sampling seed of each of the `n` samples."""
 
     timeout_s: float = 0.0
-    """How long neither the request nor those that it waits for may advance. Required."""
+    """Serving fails the request if neither it nor the requests that it waits behind make progress
+    for this long. The caller must set a positive value."""
 
     group: str = POLICY
-    """The engine group to ask; by default, all groups that serve the policy."""
+    """The engine group that should answer. By default, that is any group that serves the policy."""
 
     held: Sequence[Sample] | None = None
-    """Partial samples to resume, one per sample."""
+    """The unfinished samples that the caller already has, one for each of the `n` samples. Serving
+    continues them instead of starting from the prompt."""
 
     partial_interval_tokens: Count = 0
-    """Stream chunks, so that the caller is always fewer than this many tokens behind on every
-    sample. 0 turns this off."""
+    """If positive, serving streams new tokens often enough that the caller lacks fewer than this
+    many tokens of any sample. 0 turns streaming off."""
 
     trace: bool | None = False
-    """Fill in `Sample.legs`."""
+    """Whether serving records the timing of each engine's work in `Sample.legs`."""
 
     packed: bool = False
-    """Answer with columns in base64, do not repeat streamed tokens (`Sample.omitted`), and send
-    heartbeats."""
+    """Whether to use the compact form of the response. It has its per-token arrays in base64, does
+    not repeat tokens that were streamed (see `Sample.omitted`), and includes heartbeats."""
 
     affinity: str = ""
-    """Requests with the same key share a prefix, so they prefer the engine that has it."""
+    """A key for requests that share a prefix, such as the turns of an episode. Serving prefers to
+    send them to the same engine, which has that prefix cached."""
 
     score_from: Count = 0
-    """Also return the log-probs of `input_ids[score_from:]`, at temperature 1. The request must
-    generate one token. 0 turns this off."""
+    """If positive, the response also has the log-probs of `input_ids[score_from:]`, at temperature
+    1. Such a request must generate exactly one token."""
 
     stop_in_thinking: bool = True
-    """Whether `sampling.stop` also applies while the model thinks."""
+    """Whether the strings in `sampling.stop` also end a sample inside thinking tags."""
 
     def __post_init__(self) -> None:
         if not self.timeout_s > 0:
@@ -286,6 +325,10 @@ def count_tokens(samples: Sequence[Sample] | None) -> int:
 
 
 def _make_columns(tokens: Sample | SampleChunk) -> None:
+    """Convert the per-token fields to Columns.
+
+    Raises ValueError if their lengths differ, or if a value does not fit.
+    """
     try:
         tokens.output_ids = Column("i", tokens.output_ids)
         tokens.logprobs = Column("f", tokens.logprobs)

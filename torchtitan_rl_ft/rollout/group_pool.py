@@ -1,4 +1,9 @@
-"""The prompt groups in progress: drawn from the data source, rolled out, accepted or dropped."""
+"""Keeps the prompt groups that are in progress, and runs one task for each running group.
+
+A group begins when its prompt is drawn from the data source. It ends when it is dropped, or when it
+is accepted: stored in the journal with its rewards, and handed to the `BatchBuilder`. schedule.py
+decides when groups start, and group_rollout.py generates and scores each one.
+"""
 
 from __future__ import annotations
 
@@ -47,24 +52,39 @@ from torchtitan_rl_ft.rollout.wrong_engines.origins import origin_of
 logger = logging.getLogger(__name__)
 
 FATAL_ERRORS = (ConfigError, ImageLost, JournalError, RolloutStalled, OSError)
-"""Errors that no single group causes. An OSError means that events cannot be written."""
+"""The errors that end the role instead of one prompt group, because no single group causes them. An
+OSError here means that events cannot be written."""
 
 COMMIT_DELAY_S = 0.1
-"""How long a finished group may wait for others, to share their transaction and its fsync. It does
-not wait if it completes a batch, or if no other group is running."""
+"""How long a finished group may wait for others, so that they share one journal transaction and its
+fsync. A group does not wait if it completes a batch, or if no other group is running."""
 
 COMMIT_TOKENS = 1 << 19
-"""The most tokens that several groups may have in one transaction, for which the ledger waits."""
+"""The most tokens that are stored in one journal transaction, unless a single group has more. The
+limit keeps transactions short, because the ledger cannot answer trainers during one."""
 
 MAX_GROUP_BYTES = 990_000_000
-"""SQLite stores at most 1e9 bytes in a row, which also holds the group's prompt and origins."""
+"""The size limit of one group's arrays. SQLite stores at most 1e9 bytes in a row, and the group's
+row also holds its prompt and the record of which engines sampled it."""
 
 TRIM_TOKENS = 1 << 15
-"""Long samples leave holes in the heap, into which the arrays of their group do not fit."""
+"""After storing more tokens than this at once, the role returns free heap memory to the system.
+Long samples leave holes in the heap that are too small to reuse for the arrays of their group."""
 
 
 class GroupPool:
-    """Runs one task per prompt group, as schedule.py decides. Accepted groups go to `batches`."""
+    """Starts, suspends and collects prompt groups, as the schedule decides.
+
+    The constructor restores the data source's position and the unfinished groups from the journal.
+    It raises ValueError if the stored position belongs to another data source.
+
+    Args:
+        context: The configuration, journal and clients that all parts of the role share.
+        source: Supplies the prompts.
+        rollout: Generates and scores one group.
+        batches: Receives the accepted groups.
+        transcripts: Logs the episodes of groups that have an environment.
+    """
 
     def __init__(
         self,
@@ -74,8 +94,6 @@ class GroupPool:
         batches: BatchBuilder,
         transcripts: TranscriptLog,
     ) -> None:
-        """Restores the source's position and the pending prompts from the journal. Raises
-        ValueError if the position belongs to another source."""
         self._context = context
         self._journal = context.journal
         self._config = context.config
@@ -84,36 +102,49 @@ class GroupPool:
         self._batches = batches
         self._transcripts = transcripts
         self.responses = ResponseKeeper(context, batches.rules.total_steps)
-        self._joining = asyncio.Lock()  # or many groups would take all threads
+        # Only one group at a time builds its arrays in a thread, or many groups that finish
+        # together would occupy the whole thread pool.
+        self._joining = asyncio.Lock()
         teacher = teacher_group(context.config)
         self._teacher = Teacher(context, teacher) if teacher else None
         interval = context.config.recovery.partial_interval_tokens
         self.partials = PartialWriter(self._journal, context.events, interval)
         self._load_pending()
         self._tasks: dict[int, tuple[PromptGroup, asyncio.Task[None]]] = {}
-        self._finished: list[tuple[AcceptedGroup, dict[str, Any]]] = []  # with their event data
+        # This holds each scored group that is not yet in the journal, with the data for its event.
+        self._finished: list[tuple[AcceptedGroup, dict[str, Any]]] = []
         self._commit_delay = clock.Deadline(0.0)
         self._crashes: Counter[int] = Counter()
         self._source_ended = False
-        # A file is measured at the start, but without what an environment adds.
+        # The start checks have already warned about overlong prompts in a data file. They cannot
+        # measure prompts from a plug-in source, or the text that an environment adds.
         self._lengths_checked = bool(self._config.data.path) and not rollout.environment
         self._warnings = Once()
+        # This holds the open episodes of groups with an environment, by group id. They outlive a
+        # suspended group's task, so that the group can resume with the same instances.
         self._playing: dict[int, PartialGroup] = {}
         cursor = self._journal.cursor()
         if cursor is not None and hasattr(source, "load_state_dict"):
             source.load_state_dict(cursor)
 
     def _load_pending(self) -> None:
+        """Read the unfinished groups from the journal.
+
+        Those that have started count as suspended.
+        """
         pending = self._journal.pending()
-        self._places = self._journaled_places(pending)  # of the running and suspended groups
+        # This maps each running or suspended group to the policy step with which it started.
+        self._places = self._journaled_places(pending)
         self._unstarted = deque(g for g in pending if g.group_id not in self._places)
         self._suspended = {g.group_id: g for g in pending if g.group_id in self._places}
 
     def _journaled_places(self, pending: list[PromptGroup]) -> dict[int, int]:
-        """The groups that an earlier process has begun, with the policy step of their start."""
+        """Return the groups that an earlier process has started, each with the training step of the
+        policy that it started with."""
         journal = self._journal
         if self._rollout.environment:
             return journal.started_groups()
+        # This job has no environment, so it cannot continue episodes that an earlier job has left.
         for group_id in journal.started_groups():
             journal.forget_turns(group_id)
         places = {}
@@ -128,6 +159,7 @@ class GroupPool:
 
     @property
     def in_flight(self) -> int:
+        """The number of groups that are running, or are scored but not yet in the journal."""
         return len(self._tasks) + len(self._finished)
 
     @property
@@ -148,22 +180,33 @@ class GroupPool:
 
     @property
     def holds_idle_workers(self) -> bool:
-        """Whether episodes are open although no group is running."""
+        """Whether suspended groups hold environment workers while no group is running."""
         return bool(self._playing) and not self._tasks
 
     @property
     def out_of_prompts(self) -> bool:
+        """Whether to stop drawing prompts, because the data has ended or because dynamic sampling
+        has dropped too many groups in a row."""
         return self._source_ended or self._context.starvation.no_signal is not None
 
     def _places_of(self, group_ids: Iterable[int]) -> Groups:
-        planned = len(self._journal.plan)  # it shrinks when a batch is dropped
-        if not self._context.trains:  # nothing ages
+        """Return the policy step that the schedule assumes for each of these unfinished groups."""
+        # No group may count as newer than the next batch. The number of sealed batches shrinks when
+        # a batch is dropped.
+        planned = len(self._journal.plan)
+        # A job that does not train has one fixed policy, so its groups never become old.
+        if not self._context.trains:
             return dict.fromkeys(group_ids, planned)
         return {group_id: min(self._places[group_id], planned) for group_id in group_ids}
 
     def apply(self, plan: Plan, policy_step: int) -> None:
-        """Move the groups as `plan` says. Those that start get a place at `policy_step`."""
-        for group_id in plan.suspend:  # it keeps its tokens and its environments
+        """Suspend, discard, accept, resume, draw and start groups, as `plan` says.
+
+        `policy_step` is the training step of the served policy. A group that starts now is recorded
+        with that step, from which the schedule computes its age.
+        """
+        # A suspended group keeps its tokens and its environment instances. Only its task ends.
+        for group_id in plan.suspend:
             group, task = self._tasks.pop(group_id)
             self._suspended[group_id] = group
             task.cancel()
@@ -182,12 +225,20 @@ class GroupPool:
 
     @property
     def may_repeat(self) -> bool:
-        """Whether an episode whose tools have run may be played again."""
+        """Whether an episode may be played again after its tools have run.
+
+        The recovery `"abandon"` forbids that, because tools can have side effects.
+        """
         environment = self._rollout.environment
         return environment is None or environment.pool.recovery != "abandon"
 
     async def halt(self) -> None:
-        """End all running groups and their episodes. `discard_after` must follow."""
+        """Cancel all running groups, close their episodes, and forget the groups that are scored
+        but not yet stored.
+
+        The engine guard calls this when an engine has given wrong results. It must call
+        `discard_after` next, which reloads the groups from the journal.
+        """
         tasks = [task for _, task in self._tasks.values()]
         self._tasks.clear()
         for task in tasks:
@@ -199,14 +250,18 @@ class GroupPool:
         await self.partials.flush()
 
     def discard_after(self, step: int, reason: str) -> None:
-        """Discard all samples after the batch of `step`. Their groups start over if they
-        `may_repeat`, and are dropped otherwise."""
+        """Discard all samples that are not in the batches up to `step`.
+
+        Their groups are generated again from the start. If episodes must not be repeated (see
+        `may_repeat`), the groups are dropped instead. The journal records `reason`.
+        """
         journal = self._journal
         if self.may_repeat:
             journal.discard_after(step, reason=reason, member="rollout")
         else:
             reason = f"{GENERATION} failed: {reason}"
-            while batch := journal.plan.get(step + 1):  # the later ones move up
+            # Dropping a batch moves each later batch up by one step, so this drops all of them.
+            while batch := journal.plan.get(step + 1):
                 journal.drop_batch(batch.batch_id, reason)
             for group_id in [*self._batches.accepted, *journal.started_groups()]:
                 journal.drop(group_id, reason)
@@ -214,9 +269,11 @@ class GroupPool:
         self._load_pending()
 
     def _start(self, group: PromptGroup, policy_step: int) -> None:
+        """Start the task that rolls out `group`, or drop the group if its prompt is too long."""
         group_id = group.group_id
         prompt = Prompt.from_json(group.prompt)
-        # The job that drew it may have had another data.max_image_pixels.
+        # Compute the sizes of the prompt's images again, because the job that drew the prompt may
+        # have had another data.max_image_pixels.
         prompt = replace(prompt, seen_sizes=self._context.codec.seen_sizes(prompt.text))
         max_tokens = self._config.rollout.max_prompt_tokens
         length = len(self._rollout.encode(prompt))
@@ -233,13 +290,17 @@ class GroupPool:
         episodes: EpisodeSums | None = None,
         meta: dict[str, Any] | None = None,
     ) -> None:
+        """Drop a group for good.
+
+        Warn once about overlong prompts, unless the start checks have already measured the prompts.
+        """
         self._context.drop_group(group_id, reason, episodes, meta)
         if reason.startswith(TOO_LONG) and not self._lengths_checked and self._warnings.first():
             cause = f"{reason}; raise rollout.max_prompt_tokens to train on such prompts"
             ev.emit(self._context.events, ev.Warn, cause=cause)
 
     def _start_over(self, group_id: int, reason: str) -> None:
-        """Discard what a suspended group has generated, and put it first in the queue."""
+        """Discard what a suspended group has generated, and put the group first in the queue."""
         self._close_episodes(group_id)
         tokens = self._journal.partial_tokens(group_id)
         self._journal.forget_turns(group_id)
@@ -250,7 +311,7 @@ class GroupPool:
         ev.emit(events, ev.Partial, phase="discard", cause=reason, subject=name, tokens=tokens)
 
     def _reissue(self, group_id: int, reason: str) -> None:
-        """Drop a finished or accepted group, and queue its prompt again."""
+        """Drop a finished or accepted group, and queue its prompt again as a new group."""
         if self._batches.accepted.pop(group_id, None) is None:
             self._finished = [each for each in self._finished if each[0].group_id != group_id]
         group = self._journal.reissue(group_id, reason)
@@ -258,7 +319,11 @@ class GroupPool:
         self._unstarted.append(group)
 
     def collect_finished(self) -> None:
-        """Remove the ended tasks. Raises FATAL_ERRORS; other errors affect only their group."""
+        """Remove the group tasks that have ended, and handle their errors.
+
+        The loop calls this in every iteration. One of FATAL_ERRORS is raised again and ends the
+        role. After any other error, only that group is retried or dropped.
+        """
         ended = [group_id for group_id, (_, task) in self._tasks.items() if task.done()]
         for group_id in ended:
             group, task = self._tasks.pop(group_id)
@@ -271,8 +336,10 @@ class GroupPool:
             if group_id not in self._suspended:
                 del self._places[group_id]
                 del self._crashes[group_id]
+        # A running call of an environment or a reward has its own time limit, so it counts as
+        # progress for the limits of the trainers and of this role.
         if self._rollout.is_calling:
-            self._context.ledger.note_progress()  # each call has its own time limit
+            self._context.ledger.note_progress()
             self._context.starvation.working()
 
     def _close_episodes(self, group_id: int) -> None:
@@ -280,11 +347,17 @@ class GroupPool:
             partial.close()
 
     def _commit_is_due(self) -> bool:
+        """Return whether to store the finished groups now, instead of waiting for more of them."""
         batches = self._batches
         fills_batch = len(batches.accepted) + len(self._finished) >= batches.rules.groups_per_step
         return fills_batch or not self._tasks or self._commit_delay.expired()
 
     def _accept_finished(self) -> None:
+        """Store finished groups in the journal in one transaction, and hand them to the batch
+        builder.
+
+        Groups beyond COMMIT_TOKENS stay for the next call.
+        """
         tokens = list(accumulate(len(group.arrays["tokens"]) for group, _ in self._finished))
         count = max(1, bisect(tokens, COMMIT_TOKENS))
         finished = self._finished[:count]
@@ -309,11 +382,18 @@ class GroupPool:
             trim_heap()
 
     def _draw_prompts(self, count: int) -> None:
-        """Journal new prompts as pending, in one transaction with the source's position."""
+        """Draw up to `count` prompts from the data source, and queue a group for each.
+
+        The prompts and the source's new position are stored in one transaction, so a restart
+        neither skips nor repeats a prompt.
+        """
         try:
-            with pulse.waiting():  # a source may query a service now and then
+            # A data source may block while it queries a service. Declare that as a wait, so that it
+            # is not taken for a hang.
+            with pulse.waiting():
                 prompts = list(self._source.next(count))
-        except Exception as e:  # the user's code
+        except Exception as e:
+            # The data source is the user's code, which may raise any exception.
             logger.exception("the data source failed")
             raise RolloutStalled(f"the data source failed: {describe_error(e)}") from e
         if not self._config.data.path:
@@ -329,6 +409,11 @@ class GroupPool:
                 self._unstarted.append(PromptGroup(group_id, group.key, group.prompt))
 
     async def _roll_out(self, group_id: int, prompt: Prompt) -> None:
+        """Generate and score one group, continuing from what the journal has of it.
+
+        This is the group's background task. It ends by queueing the scored group to be stored in
+        the journal, or by dropping the group.
+        """
         started_s = clock.real()
         partial = self._playing.get(group_id)
         if partial is None:
@@ -368,11 +453,19 @@ class GroupPool:
         self._finished.append((group, {key: value for key, value in data.items() if value}))
 
     async def _arrays(self, group_id: int, scored: ScoredGroup) -> dict[str, np.ndarray]:
-        """Raises GroupDropped, RolloutStalled."""
+        """Build the arrays that the journal stores for a scored group, with the teacher's log-probs
+        if the job has a teacher.
+
+        Raises:
+            GroupDropped: The teacher could not score the group.
+            RolloutStalled: The arrays are too large for the journal.
+        """
         parts = scored.prompts, scored.samples, scored.rewards, scored.episode_of
         if len(scored.samples) == len(scored.rewards):
             arrays = group_arrays(*parts)
-        else:  # each row can repeat a long history
+        else:
+            # An episode with several rows of tokens can repeat a long history in each, which is too
+            # much to copy on the event loop.
             async with self._joining:
                 arrays = await asyncio.to_thread(group_arrays, *parts)
         if self._teacher is not None:
@@ -386,11 +479,18 @@ class GroupPool:
         return arrays
 
     def _origin(self, group_id: int, partial: PartialGroup, *, trained: bool) -> dict[str, Any]:
+        """Return the metadata that records which engine sampled each token of the group.
+
+        `trained` is False for a dropped group, which no trainer will see.
+        """
         origin = origin_of(group_id, partial.episodes, self._config, trained=trained)
         return {ORIGIN: msgspec.to_builtins(origin)} if origin else {}
 
     def _retry_or_drop(self, group: PromptGroup, error: BaseException) -> None:
-        """Handle a crashed task. Its prompt is still pending in the journal."""
+        """Suspend a group whose task has crashed, so that the schedule resumes it from the journal.
+
+        Drop the group instead once it has crashed `rl.max_prompt_failures` times.
+        """
         group_id = group.group_id
         self._crashes[group_id] += 1
         self._context.metrics.failures += 1

@@ -3,8 +3,9 @@
     prompt --> reply --> observation --> reply --> ... --> reward
                serving   environment     serving
 
-Episodes with the same prompt share the request for their first reply. Without an environment, that
-reply ends them.
+Episodes with the same prompt share one request to serving for their first reply. Without an
+environment, each episode ends after that reply. Training (group_pool.py) and evaluation both use
+this module.
 """
 
 from __future__ import annotations
@@ -45,42 +46,59 @@ from torchtitan_rl_ft.rollout.transcript import Transcript
 from torchtitan_rl_ft.samples import Sample
 
 MAX_NAMED_PROMPTS = 10
+"""The most prompts that get a warning of their own when their generation keeps failing."""
 
 RESET_WAIT_S = 0.5
-"""How long an episode waits for the others of its group, to share their first request. They may
-need its worker."""
+"""How long an episode whose environment is reset waits for the other episodes of its group, so that
+they can share their first request. The wait is short, because the others may be waiting for this
+episode's worker."""
 
 
 @dataclass
 class ScoredGroup:
+    """The tokens and rewards of a finished prompt group.
+
+    A *row* is one sequence of tokens to train on. An episode usually has one row, but an agent's
+    episode can have several.
+    """
+
     prompts: list[list[int]]
-    """One per row, like `samples`. The rows of an episode are adjacent."""
+    """The prompt tokens of each row, in the order of `samples`. An episode's rows are adjacent."""
 
     samples: list[Sample]
     episode_of: list[int]
-    """Each row's index in the lists below, which have one entry per episode."""
+    """For each row, the index of its episode. The lists below have one entry per episode."""
 
     texts: list[str]
     rewards: list[float]
     reward_log: RewardLog
     transcripts: list[Transcript]
-    """Empty without an environment."""
+    """The messages and the outcome of each episode. Without an environment, the list is empty."""
 
     scores: dict[str, list[float | None]]
-    """By reward function, before its weight."""
+    """Each reward function's unweighted score for each episode, by the function's name."""
 
-    trace: dict[str, Any] | None = None  # see sample_times.py
+    trace: dict[str, Any] | None = None
+    """The group's timeline (see sample_times.py), if `observability.trace_samples` is on."""
+
     sample_logs: Sequence[RewardLog] = ()
-    """In an evaluation, each sample's part of `reward_log`."""
+    """The entries of `reward_log`, split by episode. Only an evaluation fills this in."""
 
     def outcomes(self) -> dict[str, Any]:
-        """What a kept response needs besides the arrays of its batch."""
+        """Return each episode's scores and finish reason.
+
+        The journal stores them with the group, because the files in `responses/` show them and a
+        batch's arrays lack them.
+        """
         reasons = {i: s.finish_reason for i, s in zip(self.episode_of, self.samples, strict=True)}
         return {"scores": self.scores, "finish_reasons": list(reasons.values())}
 
 
 class GroupFiltered(GroupDropped):
-    """The group is dropped for its rewards."""
+    """A filter has dropped the group because of its rewards.
+
+    `group` holds the scored samples, so that some of them can be kept for the user to read.
+    """
 
     def __init__(self, reason: str, group: ScoredGroup) -> None:
         super().__init__(reason)
@@ -88,7 +106,7 @@ class GroupFiltered(GroupDropped):
 
 
 class GroupRollout:
-    """Many tasks may use one instance at the same time."""
+    """Generates, scores and filters prompt groups. Many tasks may call `run` at the same time."""
 
     def __init__(self, context: RolloutContext, scorer: Scorer) -> None:
         self._context = context
@@ -99,7 +117,10 @@ class GroupRollout:
 
     @property
     def is_calling(self) -> bool:
-        """Whether the user's code runs or is waited for, under a time limit of its own."""
+        """Whether a call of an environment or a reward is running or waiting for a service.
+
+        Such a call has its own time limit, so the caller counts it as progress.
+        """
         if self.environment and self.environment.calls:
             return True
         return self._scorer.rewards.is_waiting()
@@ -116,11 +137,23 @@ class GroupRollout:
         *,
         evaluated: Evaluated | None = None,
     ) -> ScoredGroup:
-        """Play and score the group. Raises GroupDropped, ConfigError, NothingToLearn.
+        """Play all episodes of one prompt group, and return them with their rewards.
 
-        It resumes from `partial`, but discards open replies if `why_too_old` objects to their
-        oldest version. An `evaluated` group has no filters and no length penalty. The caller closes
-        `partial`; until then, a cancelled group can be run again with its environments.
+        Args:
+            name: Identifies the group in request ids and events.
+            prompt: The group's prompt.
+            partial: What exists of the group so far. The caller must close it. Until then, a
+                cancelled call can be repeated, and continues with the same environment instances.
+            why_too_old: Given a policy version, returns why its tokens are too old to train on, or
+                None. Unfinished replies with such tokens are generated again.
+            evaluated: Makes the group part of an evaluation, which has no filters and no length
+                penalty.
+
+        Raises:
+            GroupDropped: The group has failed or is filtered out, and must not be retried.
+            ConfigError: The user's settings or code cannot work.
+            NothingToLearn: The job cannot get usable samples, for example because a service stays
+                down.
         """
         config = self._context.config
         held_out = evaluated is not None
@@ -131,6 +164,8 @@ class GroupRollout:
         episodes = partial.episodes
 
         async def play() -> None:
+            # Announce that this group will call the rewards later. Reward calls that are failing
+            # now can then wait for that call to show whether their service is down.
             outages = self._scorer.rewards.outages
             with outages.expecting() if outages else contextlib.nullcontext():
                 await _play_all(await _sharing_requests(episodes), replies)
@@ -154,6 +189,7 @@ class GroupRollout:
     def _start(
         self, name: str, prompt: Prompt, partial: PartialGroup, held_out: bool
     ) -> list[Episode]:
+        """Create the group's episodes. Those with an environment begin to reset it at once."""
         context = self._context
         indices = range(len(partial.samples))
         if self.environment is None:
@@ -172,7 +208,11 @@ class GroupRollout:
         ]
 
     def _failure_reason(self, error: Exception, prompt: Prompt) -> str:
-        """Also warns about the first prompts that cannot be generated."""
+        """Return the reason to record for a group whose generation or reward has kept failing.
+
+        For a failed generation, this also emits a warning that names the prompt, up to
+        MAX_NAMED_PROMPTS prompts.
+        """
         name = describe_prompt(prompt)
         failures = self._context.config.rl.max_prompt_failures
         failed = f"failed {failures} times, the last one: {error}, on {name}"
@@ -186,6 +226,7 @@ class GroupRollout:
     async def _score_with_retries(
         self, prompt: Prompt, episodes: list[Episode], replies: Replies, held_out: bool
     ) -> ScoredGroup:
+        """Score the finished episodes, and retry up to `rl.max_prompt_failures` attempts in all."""
         failures = 0
         while True:
             try:
@@ -195,9 +236,16 @@ class GroupRollout:
                 await replies.back_off(e, failures)
 
     async def _score(self, prompt: Prompt, episodes: list[Episode], held_out: bool) -> ScoredGroup:
+        """Decode and score the finished episodes.
+
+        For a training group, also apply the filters and the length penalty. Raises GroupDropped if
+        the group must not be trained on.
+        """
         transcripts = [e.transcript for e in episodes if e.transcript]
         responses = []
-        async with self._decoding:  # or all groups would get their last turn together
+        # Decode one group at a time. Interleaved groups would all finish decoding together, and
+        # only then begin to be scored.
+        async with self._decoding:
             for episode in episodes:
                 await turn(sum(len(row.sample.output_ids) for row in episode.rows))
                 responses.append(episode.response())
@@ -206,6 +254,7 @@ class GroupRollout:
             raise GroupDropped(f"{ENVIRONMENT} failed: {transcripts[0].error}")
         for episode, reward in zip(episodes, scored.rewards, strict=True):
             episode.reward = reward
+        # An episode whose reset has failed has no prompt tokens, so its row uses another episode's.
         any_prompt = next((e.prompt_ids for e in episodes if e.prompt_ids), [])
         rows = [row for e in episodes for row in e.rows]
         group = ScoredGroup(
@@ -227,11 +276,14 @@ class GroupRollout:
             raise GroupFiltered(f"{FILTER}: {reason}", group)
         rl = self._context.config.rl
         if rl.dynamic_sampling:
+            # A reward that fails for every episode also gives equal rewards. Report that as a
+            # failure, so that it does not look like a task that the model has mastered.
             for scores in scored.scores.values():
                 if all(score.error for score in scores):
                     raise GroupFiltered(f"{REWARD} failed: {scores[0].error}", group)
             self._require_signal(group)
-        # The penalty comes last: DAPO filters by accuracy, which lengths must not blur.
+        # The length penalty comes after the filters. DAPO drops groups with equal accuracy, and
+        # differences in length must not hide that the accuracy is equal.
         if rl.overlong_buffer_tokens:
             self._penalize_overlong(group, episodes)
             if self._context.config.environment.error_reward is None:
@@ -241,8 +293,12 @@ class GroupRollout:
         return group
 
     def _log_variation(self, group: ScoredGroup, episodes: Sequence[Episode]) -> None:
-        """A function teaches only if it tells responses to one prompt apart. As in the reward,
-        None counts as 0. A function of weight 0 is not meant to teach."""
+        """Log for each reward function whether its scores differ within this group.
+
+        A function contributes to learning only if it tells the responses to one prompt apart. A
+        score of None counts as 0, as it does in the total reward. Functions of weight 0 are
+        skipped, because they are not meant to contribute.
+        """
         compared = [
             i
             for i, episode in enumerate(episodes)
@@ -254,20 +310,29 @@ class GroupRollout:
                 group.reward_log[VARIED + term.name] = [float(len(scores) > 1)]
 
     def _require_signal(self, group: ScoredGroup) -> None:
-        """DAPO's dynamic sampling (arXiv 2503.14476, eq. 11). Raises GroupDropped."""
+        """Raise GroupFiltered unless the group has at least two different rewards.
+
+        This is DAPO's dynamic sampling (arXiv 2503.14476, eq. 11).
+        """
         starvation = self._context.starvation
-        rewards = np.array(group.rewards, np.float32)  # as the journal stores them
+        # Compare the rewards in float32, because the journal stores them in that precision.
+        rewards = np.array(group.rewards, np.float32)
         rewards = rewards[np.isfinite(rewards)]
         if len(rewards) < 2:
             raise GroupFiltered(f"{FILTER}: fewer than two responses have a reward", group)
         if not has_signal(rewards):
             starvation.flat(float(rewards[0]))
             raise GroupFiltered(FLAT_GROUP, group)
-        # Dropped groups reach no batch, so the next one that is kept logs their rewards.
+        # Groups that were dropped for equal rewards reach no batch, so the next group that is kept
+        # logs their rewards along with its own.
         group.reward_log["reward/unfiltered"] = [*starvation.not_flat(), float(rewards.mean())]
 
     def _penalize_overlong(self, group: ScoredGroup, episodes: Sequence[Episode]) -> None:
-        """The limit holds for each row, so an episode's longest row decides."""
+        """Add DAPO's overlong penalty to each episode's reward.
+
+        The length limit applies to each row of tokens separately, so the penalty of an episode with
+        several rows depends on its longest one.
+        """
         rl = self._context.config.rl
         limit = self._context.config.rollout.max_response_tokens
         lengths = [max(row.sample.sampled_tokens for row in e.rows) for e in episodes]
@@ -281,7 +346,11 @@ class GroupRollout:
 
 
 def _by_episode(scores: Sequence[Score], episodes: Sequence[Episode]) -> list[float | None]:
-    """`scores` lacks the episodes that have a fixed reward."""
+    """Return one reward function's score for each episode, with None for the episodes that have a
+    fixed reward.
+
+    Those were not scored, so `scores` has no entry for them.
+    """
     values = (score.value for score in scores)
     return [next(values) if e.fixed_reward is None else None for e in episodes]
 
@@ -289,6 +358,10 @@ def _by_episode(scores: Sequence[Score], episodes: Sequence[Episode]) -> list[fl
 def _sample_logs(
     scores: Mapping[str, Sequence[Score]], episodes: Sequence[Episode]
 ) -> list[RewardLog]:
+    """Return a separate reward log for each episode.
+
+    An episode with a fixed reward has no entry in `scores`, and gets a log without scores.
+    """
     remaining = {name: iter(results) for name, results in scores.items()}
     logs = []
     for episode in episodes:
@@ -300,7 +373,11 @@ def _sample_logs(
 
 
 async def _play(episodes: Sequence[Episode], replies: Replies) -> None:
-    """The episode loop. Several episodes share one request, and then go on separately."""
+    """Generate replies for `episodes` until they are over.
+
+    Several episodes share only one request, because their tokens differ after that reply. Each then
+    continues in a task of its own.
+    """
     while await episodes[0].wants_reply():
         for episode, reply in zip(episodes, await replies.generate(episodes), strict=True):
             episode.add_reply(reply)
@@ -309,7 +386,7 @@ async def _play(episodes: Sequence[Episode], replies: Replies) -> None:
 
 
 async def _play_all(parts: Sequence[Sequence[Episode]], replies: Replies) -> None:
-    """The first error cancels the other parts."""
+    """Play each list of episodes in `parts` concurrently. The first error cancels the others."""
     if len(parts) == 1:
         return await _play(parts[0], replies)
     tasks = [asyncio.create_task(_play(part, replies)) for part in parts]
@@ -321,8 +398,11 @@ async def _play_all(parts: Sequence[Sequence[Episode]], replies: Replies) -> Non
 
 
 async def _sharing_requests(episodes: Sequence[Episode]) -> list[list[Episode]]:
-    """Split a group into the episodes that are ready for a first reply to the same prompt, and
-    each other one."""
+    """Split a group's episodes into lists that each send one request for their next reply.
+
+    The episodes that are ready for their first reply, and have the same prompt, form one list.
+    Every other episode gets a list of its own.
+    """
     if acting := [e.acting for e in episodes if e.acting]:
         await asyncio.wait(acting, return_when=asyncio.FIRST_COMPLETED)
         await asyncio.wait(acting, timeout=RESET_WAIT_S)

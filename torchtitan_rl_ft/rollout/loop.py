@@ -36,9 +36,22 @@ from torchtitan_rl_ft.rollout.wrong_engines.guard import EngineGuard
 from torchtitan_rl_ft.storage import pause
 
 FLUSH_S = 1.0
+"""How long an exiting job waits for the tokens of unfinished samples to reach the journal."""
 
 
 class RolloutLoop:
+    """The main loop of the rollout role, which carries out the schedule's decisions.
+
+    Args:
+        context: The configuration, journal and clients that all parts of the role share.
+        groups: Runs the prompt groups.
+        batches: Seals accepted groups into batches.
+        evaluator: Evaluates and exports policies.
+        engine_guard: Discards the samples of an engine that has given wrong results.
+        deadlock_guard: Ends the role if rollout, serving and the trainers all wait for each other.
+        drain_note: The file that stores a request to drain, so that the request survives a restart.
+    """
+
     def __init__(
         self,
         context: RolloutContext,
@@ -49,7 +62,6 @@ class RolloutLoop:
         deadlock_guard: DeadlockGuard,
         drain_note: ExitNote | None,
     ) -> None:
-        """`drain_note` stores a request to drain, so that it survives a restart."""
         self._context = context
         self._ledger = context.ledger
         self._groups = groups
@@ -62,8 +74,14 @@ class RolloutLoop:
         self._drain_reason = noted[1] if noted is not None else None
 
     async def run(self) -> None:
-        """Run until the ledger has an outcome. Raises RolloutStalled, ConfigError, JournalError,
-        DumpWriteError."""
+        """Generate and seal batches until the ledger records how the job ends.
+
+        Raises:
+            RolloutStalled: The role cannot get samples to train on.
+            ConfigError: The user's settings, data or code cannot work.
+            JournalError: The journal cannot be read or written.
+            DumpWriteError: A batch cannot be written to its dump file.
+        """
         async with self._groups.responses.running(), self._context.background as background:
             background.keep_running(self._context.policy.run())
             background.keep_running(self._groups.partials.run())
@@ -80,21 +98,31 @@ class RolloutLoop:
                 if not handles_verdict:
                     await self._advance()
                 if self._ledger.outcome is None:
-                    await asyncio.sleep(0)  # `wait` does not yield if this pass changed anything
+                    # Let other tasks run: `background.wait` returns without yielding if this
+                    # iteration has changed anything.
+                    await asyncio.sleep(0)
                     await background.wait()
             if self._ledger.exit_asked:
                 await wait_up_to(self._groups.partials.flush(), FLUSH_S)
 
     def _check_waits(self) -> None:
+        """Raise RolloutStalled if the role has waited too long for samples or for frozen engines
+        (those of a judge or a teacher)."""
         context = self._context
         context.frozen.check()
-        if context.frozen.waiting:  # that wait has its own limit
+        # A wait for frozen engines has its own time limit. Count it as progress, so that neither
+        # the trainers' wait for a batch nor this role's wait for samples times out meanwhile.
+        if context.frozen.waiting:
             self._ledger.note_progress()
             context.starvation.working()
         context.starvation.check(self._groups.in_flight)
 
     async def _advance(self) -> None:
-        """Decide, and apply the plan. Only its last action may yield, or it would be outdated."""
+        """Ask the schedule what to do now, and do it.
+
+        Only the last action may await, because other tasks could change the state during an await,
+        and the rest of the plan would then be out of date.
+        """
         batches = self._batches
         state = self._state()
         self._deadlock_guard.check(state, self._groups.holds_idle_workers)
@@ -117,6 +145,7 @@ class RolloutLoop:
             self._limit_wait_for_final_policy()
 
     def _state(self) -> schedule.State:
+        """Collect the current values of everything that `schedule.decide` depends on."""
         context = self._context
         groups = self._groups
         batches = self._batches
@@ -142,9 +171,11 @@ class RolloutLoop:
         )
 
     def _limit_wait_for_final_policy(self) -> None:
+        """Raise RolloutStalled if the engines take too long to serve the last step's weights."""
         context = self._context
         step = self._context.journal.tip.step
-        if self._ledger.trainers_busy:  # the limit counts from the end of a slow publish
+        # Restart the timer while a trainer is busy, so that a slow publish does not count.
+        if self._ledger.trainers_busy:
             context.metrics.enter(context.metrics.phase)
         limit_s = context.config.recovery.batch_wait_timeout_s
         if context.metrics.phase_s >= limit_s:
@@ -153,7 +184,11 @@ class RolloutLoop:
             )
 
     async def _finish_run(self) -> None:
-        """Evaluate and export the final policy, then end the run."""
+        """Evaluate and export the final policy, and then end the run.
+
+        The loop calls this in every iteration after the last step. It returns early while the
+        evaluation is still running in the background.
+        """
         context = self._context
         policy = self._context.policy.current
         assert policy is not None
@@ -172,19 +207,25 @@ class RolloutLoop:
         return True
 
     async def _until_overtaken(self, policy: ServedPolicy) -> bool:
-        """Returns False once no trainer will export `policy`: the job exits, or the groups have
-        lost its weights and train the last steps again."""
+        """Wait until no trainer can export `policy` any more, and then return False.
+
+        That happens when the job exits, or when the trainers lose the policy's weights and rewind
+        to a checkpoint.
+        """
         while self._ledger.outcome is None and self._context.journal.tip == policy.version:
             await self._ledger.changed(TICK_S)
         return False
 
     def _finish_draining(self, reason: str, all_dumped: bool) -> None:
+        """End a draining job once its groups are finished and its dumps are written, or after
+        `rollout.request_timeout_s` at the latest."""
         self._enter("draining")
         timed_out = self._context.metrics.phase_s >= self._context.config.rollout.request_timeout_s
         if timed_out or (not self._groups.in_flight and all_dumped):
             self._ledger.set_outcome("drained", reason)
 
     def _enter(self, phase: str) -> None:
+        """Record the loop's current phase in the metrics and the events, if it has changed."""
         if phase != self._context.metrics.phase:
             self._context.metrics.enter(phase)
             ev.emit(
@@ -192,7 +233,11 @@ class RolloutLoop:
             )
 
     def drain(self, reason: str) -> None:
-        """Start no more groups, and end the run once the running ones are done. Raises OSError."""
+        """Stop starting prompt groups, and end the job once the running ones are finished.
+
+        The request is stored on disk, so a restarted role keeps draining. Raises OSError if it
+        cannot be stored.
+        """
         if self._drain_reason is None:
             if self._drain_note is not None:
                 self._drain_note.write(self._context.journal.tip.step, reason)
@@ -200,7 +245,7 @@ class RolloutLoop:
         self._context.background.wake()
 
     def status(self) -> dict[str, Any]:
-        """The body of GET /v1/status."""
+        """Return the role's progress and problems, as the body of GET /v1/status."""
         context = self._context
         journal = self._context.journal
         policy = self._context.policy

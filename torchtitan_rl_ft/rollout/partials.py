@@ -1,4 +1,9 @@
-"""Journals open replies and finished turns, so that a group resumes from them after a fault."""
+"""Stores the progress of unfinished prompt groups in the journal, so that a fault does not lose it.
+
+Two things are stored: the tokens of replies that are still being generated (*chunks*), and the
+finished turns of episodes with an environment. `PartialGroup` holds them in memory, and
+`PartialWriter` writes and restores them.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +21,19 @@ from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, OnChunks, ignore_chunks
 from torchtitan_rl_ft.samples import Sample, SampleChunk, count_tokens
 
+# These two limits keep each journal transaction short, because the ledger has to wait for it.
 CHUNKS_PER_WRITE = 1024
 TURNS_PER_WRITE = 64
-"""They keep a transaction short, because the ledger waits for it."""
 
 
 class PartialGroup:
-    """What exists so far of one prompt group. `on_chunks` and `on_turn` see every change."""
+    """The unfinished replies and the episodes of one prompt group.
+
+    Args:
+        n: The number of samples in the group.
+        on_chunks: Called with every change to the tokens of an unfinished reply.
+        on_turn: Called and awaited with every new record of an episode with an environment.
+    """
 
     def __init__(
         self,
@@ -31,14 +42,16 @@ class PartialGroup:
         on_turn: Callable[[TurnRow], Awaitable[None]] | None = None,
     ) -> None:
         self.samples = [Sample() for _ in range(n)]
-        """The open reply of each episode."""
+        """The reply that is currently being generated for each episode."""
         self.turns: dict[int, list[TurnRow]] = {}
-        """From the journal, by sample, until its episode takes them."""
+        """The records that were restored from the journal, by sample index. Each episode removes
+        its own records when it loads them."""
         self.episodes: list[Episode] = []
         self._on_chunks = on_chunks
         self._on_turn = on_turn
         self.grew = False
-        """Set whenever a chunk arrives."""
+        """Set to True whenever a chunk arrives. A caller resets it to find out whether a request
+        made progress."""
 
     @property
     def tokens(self) -> int:
@@ -46,10 +59,17 @@ class PartialGroup:
 
     @property
     def oldest_version(self) -> int | None:
+        """The oldest policy version that sampled a token of the unfinished replies, or None if they
+        have no tokens."""
         return min((s.versions.bounds()[0] for s in self.samples if s.versions), default=None)
 
     def select(self, indices: Sequence[int]) -> PartialGroup:
-        """A view of the open replies of some samples, for one request. `indices` ascend."""
+        """Return a view of the unfinished replies at `indices`, for a request that covers only
+        those.
+
+        `indices` must be in ascending order. The view numbers its samples from 0, as the request
+        does, and its changes also apply to this group.
+        """
         if len(indices) == len(self.samples):
             return self
 
@@ -61,24 +81,36 @@ class PartialGroup:
         return view
 
     async def keep_turn(self, row: TurnRow) -> None:
+        """Store one record of an episode, and return once it is written.
+
+        If the record ends a reply, the episode's next reply starts empty.
+        """
         if row.ends_reply:
             self.samples[row.sample] = Sample()
         if self._on_turn is not None:
             await self._on_turn(row)
 
     def close(self) -> None:
+        """Close all episodes, which releases their environment instances."""
         while self.episodes:
             self.episodes.pop().close()
 
     def load(self, chunks: Sequence[SampleChunk]) -> None:
-        """Apply journaled chunks. Skips those after a gap, and those of samples beyond `n`."""
+        """Rebuild the unfinished replies from the chunks in the journal.
+
+        If a sample's chunks have a gap, the chunks after the gap are skipped. So are chunks for a
+        sample index that this group does not have.
+        """
         intact = set(range(len(self.samples)))
         for chunk in chunks:
             if chunk.sample in intact and not self.samples[chunk.sample].apply(chunk):
                 intact.remove(chunk.sample)
 
     def add(self, chunks: Sequence[SampleChunk]) -> None:
-        """Apply new chunks. Raises ValueError if one does not fit the tokens so far."""
+        """Apply chunks that have just arrived, and pass them to `on_chunks`.
+
+        Raises ValueError if a chunk names an unknown sample or would leave a gap.
+        """
         for chunk in chunks:
             known = 0 <= chunk.sample < len(self.samples)
             if not (known and self.samples[chunk.sample].apply(chunk)):
@@ -87,12 +119,19 @@ class PartialGroup:
         self._on_chunks(chunks)
 
     def held(self) -> list[Sample] | None:
-        """The value of `GenerateRequest.held` for the next attempt. It is not a copy."""
+        """Return the unfinished replies for the next request to continue, or None if they have no
+        tokens.
+
+        The list is not a copy.
+        """
         return self.samples if self.tokens else None
 
     def complete(self, finished: Sequence[Sample]) -> None:
-        """Put the tokens that a packed response omitted in front of its samples. Raises
-        GenerationFailed."""
+        """Complete the `finished` samples in place with the tokens that were streamed earlier.
+
+        A packed response omits the leading tokens that this group already has. Raises
+        GenerationFailed if some of the omitted tokens never arrived.
+        """
         for own, sample in zip(self.samples, finished, strict=True):
             if sample.omitted:
                 tail = sample.output_ids, sample.logprobs, sample.versions, sample.finish_reason
@@ -101,15 +140,18 @@ class PartialGroup:
                 sample.share_tokens(own)
 
     def clear(self) -> int:
-        """Discard all tokens and return their number."""
+        """Discard the tokens of all unfinished replies, and return how many there were."""
         if tokens := self.tokens:
             self.add([SampleChunk(i, 0, [], [], []) for i in range(len(self.samples))])
         return tokens
 
 
 class PartialWriter:
-    """Writes the chunks and turns of all groups in a thread. Those that arrive during one write
-    share the next transaction. `interval_tokens` is `recovery.partial_interval_tokens`."""
+    """Writes the streamed tokens and the episode records of all groups to the journal.
+
+    Writes happen in a thread, and everything that arrives during one write shares the next
+    transaction. `interval_tokens` is the value of `recovery.partial_interval_tokens`.
+    """
 
     def __init__(self, journal: Journal, events: EventSink, interval_tokens: int) -> None:
         self._journal = journal
@@ -121,8 +163,14 @@ class PartialWriter:
         self._idle = asyncio.Event()
 
     async def restore(self, group_id: int, n: int, policy_step: int | None = None) -> PartialGroup:
-        """What the journal has of the group. Later changes to the result are journaled. A group
-        with an environment names the `policy_step` at which it started."""
+        """Return the group as far as the journal has it. Later changes to it are journaled too.
+
+        Args:
+            group_id: The group's id in the journal.
+            n: The number of samples in the group.
+            policy_step: For a group with an environment, the training step of the policy that it
+                started with. None for any other group.
+        """
 
         def write_later(chunks: Sequence[SampleChunk]) -> None:
             self._unwritten += ((group_id, chunk) for chunk in chunks)
@@ -130,7 +178,9 @@ class PartialWriter:
 
         async def write(row: TurnRow) -> None:
             assert policy_step is not None
-            if row.ends_reply:  # a chunk that was written later would open the next reply
+            # This record has the whole reply, so drop the reply's unwritten chunks. If they were
+            # written after the record, they would look like the start of the next reply.
+            if row.ends_reply:
                 own = group_id, row.sample
                 self._unwritten = [(g, c) for g, c in self._unwritten if (g, c.sample) != own]
             written = asyncio.Event()
@@ -140,9 +190,11 @@ class PartialWriter:
 
         group = PartialGroup(n, write_later, write)
         if policy_step is not None:
+            # A crashed task of this group may have left records in the queue. Wait until they are
+            # written, so that the read below includes them.
             unwritten = [written for entry, written in self._turns if entry[0] == group_id]
             for written in unwritten:
-                await written.wait()  # from an attempt that crashed
+                await written.wait()
             for row in await asyncio.to_thread(self._journal.turns, group_id):
                 group.turns.setdefault(row.sample, []).append(row)
         chunks = self._journal.partial_count(group_id) if self._interval_tokens else 0
@@ -154,13 +206,19 @@ class PartialWriter:
         return group
 
     async def flush(self) -> None:
-        """Wait until `run` has written all that has arrived."""
+        """Wait until everything that has arrived so far is in the journal.
+
+        `run` must be running.
+        """
         self._idle.clear()
         self._arrived.set()
         await self._idle.wait()
 
     async def run(self) -> None:
-        """Run until cancelled. Raises JournalError."""
+        """Write queued tokens and records to the journal until cancelled.
+
+        Raises JournalError if a write fails.
+        """
         while True:
             await self._arrived.wait()
             chunks: dict[int, list[SampleChunk]] = {}

@@ -1,4 +1,8 @@
-"""Gets the replies of one prompt group from serving, through outages and failures."""
+"""Requests the replies of one prompt group from serving, and retries after outages and failures.
+
+group_rollout.py calls this for every turn of an episode. Tokens that stream back are kept in the
+group's `PartialGroup`, so a retry continues an unfinished reply instead of starting again.
+"""
 
 from __future__ import annotations
 
@@ -28,17 +32,24 @@ from torchtitan_rl_ft.samples import GenerateRequest, Sample, SampleChunk
 
 
 class Evaluated(NamedTuple):
-    """What makes a prompt group part of an evaluation."""
+    """The settings of a prompt group that belongs to an evaluation instead of to training."""
 
     version_number: int
-    """The only policy version that may answer."""
+    """The version of the policy under evaluation. A reply from any other version is an error."""
 
     sampling: Sampling
     eval_set: str
     first_sample: int
+    """The number of this group's first sample among all samples of its prompt. An evaluation splits
+    a prompt's samples over several groups, and their seeds must differ."""
 
 
 class Replies:
+    """Generates the replies for one run of a prompt group.
+
+    `GroupRollout.run` creates it, and documents the constructor's arguments.
+    """
+
     def __init__(
         self,
         context: RolloutContext,
@@ -48,25 +59,31 @@ class Replies:
         why_too_old: Callable[[int], str | None],
         evaluated: Evaluated | None,
     ) -> None:
-        """The arguments are those of `GroupRollout.run`."""
         self._context = context
         self._name = name
         self._prompt = prompt
         self._partial = partial
         self._why_too_old = why_too_old
         self._evaluated = evaluated
-        # Serving joins equal requests, and may still run one that a rewind has cancelled. That one
-        # may have tokens from the older weights that the replay installed. The count is read once,
-        # so that a request between a rewind and this group's cancellation keeps the old id.
+        # Give requests a new id after each rewind. Serving merges equal requests, and may still be
+        # running one that was cancelled by the rewind. That request may have tokens from the older
+        # weights that the rewind installed, so it must not be merged with ours.
+        # The count is read only once, so that a request sent between a rewind and this group's
+        # cancellation still has the old id.
         rewinds = context.journal.rewinds
         self._id_suffix = f"-rewind{rewinds}" if rewinds else ""
         self.retries = 0
         self.asked_s = clock.real()
-        """When the last request for a first reply was sent."""
+        """The time at which the latest request for a first reply was sent, for the group's
+        trace."""
 
     async def generate(self, episodes: Sequence[Episode]) -> list[Sample]:
-        """The next reply of episodes that have the same tokens. Raises GenerationFailed after
-        `rl.max_prompt_failures` attempts. One that finds serving unavailable does not count."""
+        """Generate the next reply for each of `episodes`, which must all have the same tokens.
+
+        A failed request is retried from the tokens that have arrived so far. Raises
+        GenerationFailed after `rl.max_prompt_failures` failed attempts. An attempt that finds
+        serving unavailable does not count toward that limit.
+        """
         context = self._context
         partial = self._partial.select([e.index for e in episodes])
         template = self._request(episodes)
@@ -75,6 +92,7 @@ class Replies:
         def on_chunks(chunks: Sequence[SampleChunk]) -> None:
             if chunks:
                 partial.add(chunks)
+            # An empty list of chunks is serving's heartbeat for samples that are growing.
             if not chunks or any(chunk.output_ids for chunk in chunks):
                 context.ledger.note_progress()
                 context.starvation.advanced()
@@ -93,7 +111,9 @@ class Replies:
                 partial.complete(samples)
                 context.ledger.note_progress()
                 context.starvation.available()
-                if template.affinity:  # short turns stream no chunks
+                # Only requests with an environment have an affinity. Their turns may be too short
+                # to stream a chunk, so each finished reply counts as progress.
+                if template.affinity:
                     context.starvation.working()
                     for episode, sample in zip(episodes, samples, strict=True):
                         episode.times.replied(sample, samples)
@@ -107,13 +127,19 @@ class Replies:
                 self.retries += 1
             except GenerationFailed as e:
                 context.starvation.available()
-                if not partial.grew:  # the partial samples may be the cause
+                # If the attempt added no token, the stored tokens may be what makes it fail.
+                # Discard them, so that the next attempt starts from the prompt.
+                if not partial.grew:
                     partial.clear()
                 failures += 1
                 await self.back_off(e, failures)
 
     async def back_off(self, error: Exception, failures: int) -> None:
-        """Count a failed attempt and pause. Raises `error` if that attempt was the last."""
+        """Record a failed attempt, and sleep before the next one.
+
+        `failures` counts the failed attempts, including this one. If it has reached
+        `rl.max_prompt_failures`, this raises `error` instead of sleeping.
+        """
         context = self._context
         self.retries += 1
         if self._evaluated is None:
@@ -124,6 +150,7 @@ class Replies:
         await pause(failures - 1)
 
     def _discard_if_too_old(self, partial: PartialGroup) -> None:
+        """Discard the tokens of the unfinished replies if the oldest are too old to train on."""
         oldest = partial.oldest_version
         if oldest is None:
             return
@@ -135,6 +162,7 @@ class Replies:
         ev.emit(events, ev.Partial, phase="discard", cause=cause, subject=self._name, tokens=tokens)
 
     def _request(self, episodes: Sequence[Episode]) -> GenerateRequest:
+        """Build the request for the next reply of `episodes`, with one seed for each."""
         config = self._context.config
         prompt = self._prompt
         first = episodes[0]
@@ -152,6 +180,8 @@ class Replies:
         evaluated = self._evaluated
         if evaluated:
             sampling |= evaluated.sampling._asdict()
+            # Derive the seeds from the evaluation set's name, so that every evaluation of the run
+            # samples with the same seeds.
             if evaluated.sampling.temperature:
                 epoch = -1 - zlib.crc32(evaluated.eval_set.encode())
                 offset = evaluated.first_sample
@@ -174,6 +204,7 @@ class Replies:
 
 
 def _require_version(samples: Sequence[Sample], version_number: int) -> None:
+    """Raise GenerationFailed unless policy `version_number` has sampled every token."""
     found = {v for sample in samples for v in (sample.min_version, sample.max_version)}
     if found != {version_number}:
         raise GenerationFailed(

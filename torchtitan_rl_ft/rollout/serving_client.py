@@ -1,4 +1,8 @@
-"""The rollout role's client for the serving role."""
+"""The HTTP client through which the rollout role reaches the serving role.
+
+It sends requests for samples, polls the served policy, and turns each failure into an exception
+that says whether the request or serving is at fault. The module also derives the samples' seeds.
+"""
 
 from __future__ import annotations
 
@@ -49,19 +53,24 @@ from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.messages import PublishRequest
 
 GRACE_S = 10.0
-"""Added to a request's own timeout, for the response to arrive."""
+"""The extra time that the client waits beyond a request's own timeout, for the response to
+arrive."""
 
 JUST_ANSWERED_S = 1.0
+"""A health check skips an engine that has sent a token within this many seconds."""
+
 CHECK_GRACE_S = 1.0
 
 PROFILE_TIMEOUT_S = 180.0
-"""For all engines to start profiling, or to write their traces."""
+"""How long the engines may take to start their profilers, or to stop them and write the traces."""
 
 UNAVAILABLE_RETRY_S = 0.5
-"""The longest pause between retries. A killed serving role is back in 1 to 2 s."""
+"""The longest wait between retries while serving is unavailable. It is short because a killed
+serving role is back in 1 to 2 s."""
 
 LARGE_BODIES = 3
-"""The most that serving has not acknowledged. After a fault, all groups resume at once."""
+"""The most large requests that may be on their way to serving at once. A request is large if it
+carries many tokens of unfinished samples. After a fault, all groups send such requests together."""
 
 SEED_BITS = 31
 
@@ -69,15 +78,18 @@ OnChunks = Callable[[Sequence[SampleChunk]], None]
 
 
 class ServingUnavailable(Exception):
-    """Serving is down, silent or has no engine. The prompt is not at fault, so retry."""
+    """Serving is down, does not answer, or has no engine.
+
+    The prompt is not at fault, so the caller should retry without counting a failure.
+    """
 
 
 class GenerationFailed(Exception):
-    """Serving was reached, but returned an error, unusable samples, or nothing in time."""
+    """Serving was reached, but it returned an error or unusable samples, or timed out."""
 
 
 class RequestInvalid(GenerationFailed):
-    """Serving or an engine refused the request, and would do so again."""
+    """Serving or an engine refused the request as invalid, so a retry would be refused too."""
 
 
 @dataclass(frozen=True)
@@ -97,10 +109,18 @@ def ignore_chunks(chunks: Sequence[SampleChunk]) -> None:
 
 
 class ServingClient:
-    """Methods raise ServingUnavailable and GenerationFailed, and for prompts ImageLost.
+    """Calls the routes of the serving role.
 
-    `find_url` is called for each request, because a restarted role has a new port. While serving
-    waits for a publish, `on_awaited` is called with its `awaits_publish` text.
+    Every method can raise ServingUnavailable or GenerationFailed. Those that send prompts also
+    raise ImageLost if an image of the prompt is missing from the run folder.
+
+    Args:
+        session: The HTTP session to use.
+        find_url: Returns serving's address, or None if it has none yet. It is called for each
+            request, because a restarted role has a new port.
+        secret: The credential for the run's HTTP routes.
+        on_awaited: Called by `policy` while serving waits for the trainers to publish weights, with
+            serving's description of that wait.
     """
 
     def __init__(
@@ -116,13 +136,17 @@ class ServingClient:
         self._headers = {"Authorization": f"Bearer {secret}", "Content-Type": "application/json"}
         self._large_bodies = asyncio.Semaphore(LARGE_BODIES)
         self.newest: Version | None = None
-        """The weights that the engines served or were loading at the last call of `policy`."""
+        """The weights that the engines were serving or loading at the last call of `policy`."""
 
     async def generate(
         self, request: GenerateRequest, on_chunks: OnChunks = ignore_chunks
     ) -> list[Sample]:
-        """`on_chunks` receives the partial samples, and is not called after this returns. A call
-        without chunks means that the samples grow."""
+        """Generate the samples of `request`, and return them once all are finished.
+
+        `on_chunks` receives new tokens while the samples grow, and is never called after this
+        returns. A call with an empty list is a heartbeat: the samples have grown, but no tokens are
+        sent yet.
+        """
         timeout_s = request.timeout_s + GRACE_S
         answer = await self._request(request.route, request, timeout_s, on_chunks)
         if request.group != POLICY:
@@ -130,7 +154,10 @@ class ServingClient:
         return checked_samples(answer, request.n)
 
     async def policy(self, after: int, timeout_s: float) -> ServedPolicy | None:
-        """Wait until a version above `after` is served; None at the timeout."""
+        """Wait until the engines serve a version number above `after`, and return that policy.
+
+        Return None if that does not happen within `timeout_s`.
+        """
         path = f"{VERSION_ROUTE}?after={after}&timeout_s={timeout_s}"
         answer = await self._request(path, None, timeout_s + GRACE_S)
         awaited = answer.get("awaits_publish")
@@ -142,28 +169,38 @@ class ServingClient:
         return ServedPolicy(answer["version"], msgspec.convert(answer, Version))
 
     async def check(self, timeout_s: float) -> list[int]:
-        """Probe the engines that have not just answered. Returns the slots of the dead ones."""
+        """Have serving probe its engines, except those that have just sent tokens.
+
+        Return the slots of the engines that it found dead.
+        """
         request = TimedRequest(timeout_s, JUST_ANSWERED_S)
         return (await self._call(request, timeout_s + CHECK_GRACE_S)).retired
 
     async def take_usage(self) -> Usage:
+        """Return how much the engines have worked since the previous call, for the metrics."""
         return await self._call(TakeUsage(), CHECK_GRACE_S)
 
     async def examine(self, request: Examine) -> Examined:
+        """Have every engine continue the same prompts, so that a wrong engine can be found."""
         return await self._call(request, request.timeout_s + GRACE_S)
 
     async def retire_wrong(self, sources: list[str]) -> None:
+        """Have serving stop the engines named in `sources`, and forget its cached samples."""
         await self._call(RetireWrong(sources), GRACE_S)
 
     async def free_memory(self, timeout_s: float, wait_s: float) -> None:
-        """Make colocated engines free their device memory, and wait up to `wait_s` for that.
-        `timeout_s` is the limit for an engine that is up."""
+        """Make the engines free their device memory for the trainers that share their devices.
+
+        Args:
+            timeout_s: How long a running engine may take before serving retires it.
+            wait_s: How long to wait for all engines. After that, this raises GenerationFailed.
+        """
         freed = await self._call(ReleaseRequest(timeout_s, wait_s), wait_s + GRACE_S)
         if freed.pending:
             raise GenerationFailed(f"an engine still has its memory after {wait_s:g} s")
 
     async def profile(self, action: Literal["start", "stop"], folder: Path) -> list[int]:
-        """Start or stop the engines' profilers. Returns the slots that did."""
+        """Start or stop the engines' profilers, and return the slots of the engines that did so."""
         return (await self._call(Profile(action, str(folder)), PROFILE_TIMEOUT_S)).slots
 
     async def publish(self, request: PublishRequest) -> int:
@@ -171,13 +208,19 @@ class ServingClient:
         return (await self._call(request, request.deadline_s + GRACE_S)).version
 
     async def _call(self, request: Request[Answer], timeout_s: float) -> Answer:
+        """Send a typed request to its route, and decode the answer as the type that it names."""
         answer = await self._request(request.route, request, timeout_s)
         return msgspec.convert(answer, request.answer)
 
     async def _request(
         self, path: str, body: object, timeout_s: float, on_chunks: OnChunks = ignore_chunks
     ) -> Any:
-        """POST `body`, or GET if it is None. `timeout_s` limits serving's silence."""
+        """Send `body` to `path` as a POST, or send a GET if `body` is None. Return the decoded
+        answer.
+
+        `timeout_s` limits the time in which no bytes arrive, not the duration of the request. HTTP
+        and network errors are raised as ServingUnavailable, GenerationFailed or ImageLost.
+        """
         answer: Any
         response: aiohttp.ClientResponse | None = None
 
@@ -189,6 +232,8 @@ class ServingClient:
             async with contextlib.AsyncExitStack() as stack:
                 held_tokens = count_tokens(getattr(body, "held", None))
                 is_large = held_tokens > MANY_HELD_TOKENS
+                # A large request holds the semaphore only until serving's response headers arrive,
+                # which serving sends as soon as it has read the body.
                 async with self._large_bodies if is_large else contextlib.nullcontext():
                     await turn(held_tokens)
                     await stack.enter_async_context(limit)
@@ -218,6 +263,7 @@ class ServingClient:
         raise failure(f"{path}: status {answer['status']}: {answer['error'][:200]}")
 
     async def _send(self, path: str, body: object) -> aiohttp.ClientResponse:
+        """Send the request to serving's current address, and return once the headers arrive."""
         if (url := self._find_url()) is None:
             raise ServingUnavailable("the serving role has not come up")
         return await self._session.request(
@@ -230,8 +276,11 @@ class ServingClient:
 
 
 async def _read_stream(response: aiohttp.ClientResponse, on_chunks: OnChunks) -> Any:
-    """Pass the chunks to `on_chunks` and return the last line. aiohttp's own readline would limit
-    the length of a line."""
+    """Read a streamed response: pass its partial samples to `on_chunks`, and return its last line,
+    which has the result.
+
+    This splits the lines itself, because aiohttp's `readline` limits the length of a line.
+    """
     parts: list[bytes] = []
     async for data in response.content.iter_any():
         *ends, rest = data.split(b"\n")
@@ -247,7 +296,11 @@ async def _read_stream(response: aiohttp.ClientResponse, on_chunks: OnChunks) ->
 
 
 def checked_samples(answer: object, n: int) -> list[Sample]:
-    """The `n` samples of a response. Raises GenerationFailed if one cannot be trained on."""
+    """Decode and return the `n` samples of a response from serving.
+
+    Raises GenerationFailed if their number is wrong, or if one is malformed, unfinished or without
+    a policy version, and so cannot be trained on.
+    """
     try:
         samples = msgspec.convert(answer, _Samples).samples
     except msgspec.ValidationError as e:
@@ -263,7 +316,10 @@ def checked_samples(answer: object, n: int) -> list[Sample]:
 
 
 def _frozen_sample(fields: dict[str, Any]) -> Sample:
-    """Serving sends null for its versions. They become FROZEN_VERSION."""
+    """Decode a sample from a frozen model, such as a judge or a teacher.
+
+    Serving sends null as the versions of such a sample. Each token gets FROZEN_VERSION instead.
+    """
     ids = msgspec.convert(fields["output_ids"], list[int] | bytes)
     tokens = len(ids) // Column("i").itemsize if isinstance(ids, bytes) else len(ids)
     given = {key: value for key, value in fields.items() if value is not None}
@@ -272,14 +328,22 @@ def _frozen_sample(fields: dict[str, Any]) -> Sample:
 
 
 def sample_seed(run_seed: int, epoch: int, index: int, sample: int) -> int:
-    """The seed of one sample. It differs for each visit of a prompt and is equal on a retry."""
+    """Return the sampling seed of one sample of the prompt at `index`.
+
+    The seed differs between epochs and between the samples of a prompt, but a retry gets the same
+    seed again.
+    """
     text = f"{run_seed}|{epoch}|{index}|{sample}".encode()
     return int.from_bytes(hashlib.sha256(text).digest()[:4], "big") >> (32 - SEED_BITS)
 
 
 def row_label(prompts: Sequence[Sequence[int]]) -> int:
-    """Tells the last of an episode's rows so far from the others, given their prompts. It is 0 for
-    the first row. A later row's number is no part of it, because parallel requests may swap."""
+    """Return a number that tells an episode's newest row of tokens from its earlier rows.
+
+    `prompts` has the prompt of each row so far, with the newest last. The first row gets 0. A later
+    row's label depends on its prompt and on how often that prompt has occurred. It does not depend
+    on the row's position, because an agent's parallel requests can arrive in any order.
+    """
     *earlier, own = prompts
     if not earlier:
         return 0
@@ -287,11 +351,16 @@ def row_label(prompts: Sequence[Sequence[int]]) -> int:
 
 
 def row_seed(seed: int, label: int) -> int:
-    """Each row of a sample has its own seed, or an agent that asks again would get the same reply.
-    The turns of a row share it, because SGLang draws from seed and position."""
+    """Return the seed for one row of an episode, given the episode's `seed` and the row's `label`.
+
+    Each row needs its own seed, or an agent that asks the same question again would get the same
+    reply. The turns within a row can share a seed, because SGLang's random draws depend on both the
+    seed and the token's position.
+    """
     return sample_seed(seed, 0, 0, label) if label else seed
 
 
 async def pause(attempt: int, *, longest_s: float = 5.0) -> None:
-    """Exponential backoff from 0.2 s, for `attempt` = 0, 1, ..."""
+    """Sleep before a retry: 0.2 s for `attempt` 0, and twice as long for each later attempt, up to
+    `longest_s`."""
     await asyncio.sleep(doubled(0.2, attempt, longest_s))
