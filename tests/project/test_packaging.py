@@ -18,6 +18,9 @@ pytestmark = pytest.mark.extended
 PROJECT = tomli.loads((ROOT / "pyproject.toml").read_text())["project"]
 EXTRAS = PROJECT["optional-dependencies"]
 
+PINNED = r"(==|>=.*,<=)[\d.]+"
+"""One version, or a closed range. test_tested_versions.py checks the ends of the ranges."""
+
 
 def requirements(path):
     lines = (line.split("#")[0].strip() for line in path.read_text().splitlines())
@@ -30,7 +33,7 @@ def test_torchft_pins_are_equal_in_both_files():
 
 @pytest.mark.parametrize("name", ["torch", "torchtitan"])
 def test_what_must_match_is_pinned(name):
-    assert any(re.fullmatch(rf"{name}==[\d.]+", d) for d in PROJECT["dependencies"])
+    assert any(re.fullmatch(name + PINNED, d) for d in PROJECT["dependencies"])
 
 
 @pytest.mark.parametrize(
@@ -38,7 +41,7 @@ def test_what_must_match_is_pinned(name):
     [("torchft", "torchft"), ("sglang", "sglang"), ("ucx", "nixl-cu13"), ("smg", "smg")],
 )
 def test_extras_are_pinned_and_not_needed_by_the_base(extra, name):
-    assert any(d.startswith(f"{name}==") for d in EXTRAS[extra])
+    assert any(re.fullmatch(name + PINNED, d) for d in EXTRAS[extra])
     assert not any(d.startswith(name) and "torchtitan" not in d for d in PROJECT["dependencies"])
 
 
