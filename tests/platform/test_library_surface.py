@@ -13,7 +13,7 @@ from types import ModuleType
 import pytest
 
 import torchtitan_rl_ft
-from torchtitan_rl_ft.platform import torchtitan_cpu
+from torchtitan_rl_ft.platform import torchtitan_cpu, versions
 from torchtitan_rl_ft.platform.patching import patch
 
 PACKAGE = Path(torchtitan_rl_ft.__file__).parent
@@ -72,6 +72,7 @@ trainer.sealed_batches:SealedBatchLoader __iter__ state_dict load_state_dict
 
 # A library's file, and its names that we replace or that are private. The files are searched, since
 # SGLang cannot be imported beside a trainer, and attributes of instances are in no class.
+# {a,b} is a place in the next release of SGLang, and that in the locked one.
 USED = table("""
 absl/flags/_flagvalues.py _flagvalues
 ray/_private/worker.py _private print_to_stdstream
@@ -96,8 +97,8 @@ sglang/srt/layers/sampler.py multinomial_with_seed
 sglang/srt/managers/detokenizer_manager.py event_loop sock_recv
 sglang/srt/managers/load_snapshot.py shm_path_for
 sglang/srt/managers/mm_utils.py get_embedding_and_mask
-sglang/srt/managers/schedule_batch.py _compute_max_prefix_len
-sglang/srt/managers/schedule_policy.py add_one_req
+sglang/srt/managers/{req,schedule_batch}.py _compute_max_prefix_len
+sglang/srt/managers/{scheduler_components/prefill_admission,schedule_policy}.py add_one_req
 sglang/srt/managers/scheduler.py on_idle process_input_requests run_batch run_event_loop
     init_model_config
 sglang/srt/managers/scheduler_components/weight_updater.py check_weights _export_static_state
@@ -114,9 +115,9 @@ sglang/srt/models/qwen2_moe.py fused_gate_sigmoid_mul_add
 sglang/srt/models/qwen3_5.py _GDN_FUSED_QKVZBA_RATIOS fused_sigmoid_mul forward
     forward_prepare_fused_gate _apply_qk_norm
 sglang/srt/runtime_context.py get_buffer
-sglang/srt/utils/common.py get_free_cpu_memory
+sglang/srt/utils/{device,common}.py get_free_cpu_memory
 sglang/srt/utils/torch_memory_saver_adapter.py create
-sglang/srt/utils/weight_checker.py _hash_tensor _compute_checksum _get_model
+sglang/srt/{model_executor,utils}/weight_checker.py _hash_tensor _compute_checksum _get_model
 starlette/requests.py _body
 nixl_cu13/_api.py create_backend nixlAgent
 torch/_C/_distributed_c10d.pyi _C _timeout _device_types _get_backend
@@ -236,7 +237,9 @@ def test_the_library_has_the_names(file):
     if ":" in file:  # a compiled class
         text = f"{file} {dir(pkgutil.resolve_name(file))}".encode()
     else:
-        text = f"{file} ".encode() + Path(sysconfig.get_path("purelib"), file).read_bytes()
+        is_locked = versions.installed("sglang") == versions.LOCKED.sglang
+        path = re.sub(r"\{(.*),(.*)\}", r"\2" if is_locked else r"\1", file)
+        text = f"{path} ".encode() + Path(sysconfig.get_path("purelib"), path).read_bytes()
     patterns = {name: rf"{name}\b(?<!\w{name})".encode() for name in USED[file]}
     assert [name for name, pattern in patterns.items() if not re.search(pattern, text)] == []
 
@@ -275,5 +278,5 @@ def test_nothing_of_a_library_is_replaced_by_assignment(modules):
 
 
 def test_a_renamed_attribute_is_an_error():
-    with pytest.raises(AttributeError, match="library has no purge.*pinned versions"):
+    with pytest.raises(AttributeError, match="library has no purge.*tested versions"):
         patch(ModuleType("library"), "purge", print)

@@ -8,7 +8,7 @@ def patch(owner: object, name: str, value: object) -> None:
     if not hasattr(owner, name):
         where = getattr(owner, "__name__", type(owner).__name__)
         raise AttributeError(
-            f"{where} has no {name}, which torchtitan_rl_ft replaces: install the pinned versions "
+            f"{where} has no {name}, which torchtitan_rl_ft replaces: install the tested versions "
             "of its libraries, which `torchtitan doctor` checks"
         )
     setattr(owner, name, value)

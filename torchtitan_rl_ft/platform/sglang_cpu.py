@@ -1,4 +1,4 @@
-"""What SGLang 0.5.23 needs to serve on a machine without an accelerator.
+"""What SGLang needs to serve on a machine without an accelerator.
 
     python -m torchtitan_rl_ft.platform.sglang_cpu <arguments of sglang.launch_server>
 
@@ -18,7 +18,7 @@
 * SGLang counts all memory that any process takes during its start as its own weights. Here the KV
   cache's budget is `--mem-fraction-static` of the machine's memory.
 * `--enable-memory-saver` needs CUDA. Here a release frees the weights and keeps the KV cache.
-* The checksum of a CPU's weights is SHA-256. Serving can ask for the GPU's, which is much faster.
+* SGLang's checksum of a CPU's weights is slow. Serving can ask for that of gpu_hash.py instead.
 * Prefill and decode engines transfer only GPU memory. sglang_nixl.py adapts them.
 
 Importing this module changes nothing and needs no torch; `main` does the work.
@@ -45,11 +45,13 @@ from typing import Any
 if __package__:
     from torchtitan_rl_ft.platform import sglang_images, sglang_nixl, sglang_smolvlm
     from torchtitan_rl_ft.platform.patching import patch
-    from torchtitan_rl_ft.platform.sglang_server import serve
+    from torchtitan_rl_ft.platform.sglang_modules import module_with
+    from torchtitan_rl_ft.platform.sglang_server import naming_untested_sglang, serve
 else:  # run by path, by an interpreter that may lack this package
     import sglang_nixl  # type: ignore[import-not-found]
     from patching import patch  # type: ignore[import-not-found]
-    from sglang_server import serve  # type: ignore[import-not-found]
+    from sglang_modules import module_with  # type: ignore[import-not-found]
+    from sglang_server import naming_untested_sglang, serve  # type: ignore[import-not-found]
 
 MADV_FREE = 8  # conda's Python lacks this name
 
@@ -193,21 +195,24 @@ def _keep_out_of_shared_memory() -> None:
 def _budget_cache_from_total_memory() -> None:
     """Free memory changes as trainers start. In a container, it also excludes the page cache."""
     import psutil
-    from sglang.srt.utils import common
 
+    memory = module_with("get_free_cpu_memory")
     total = psutil.virtual_memory().total
-    limit = common.get_instance_memory_status("/sys/fs/cgroup/memory.max") or total
-    patch(common, "get_free_cpu_memory", lambda: min(total, limit))
+    limit = memory.get_instance_memory_status("/sys/fs/cgroup/memory.max") or total
+    patch(memory, "get_free_cpu_memory", lambda: min(total, limit))
 
 
 def _offer_gpu_hash() -> None:
     """It is compiled here, so that the forks of a fork server need not do it."""
     import torch
-    from sglang.srt.utils import weight_checker
 
     from torchtitan_rl_ft.platform.gpu_hash import compile_loop, gpu_hash
 
-    compute, sha256 = weight_checker.WeightChecker._compute_checksum, weight_checker._hash_tensor
+    weight_checker = module_with("WeightChecker")
+    compute, stock_hash = (
+        weight_checker.WeightChecker._compute_checksum,
+        weight_checker._hash_tensor,
+    )
     ahead: dict[tuple[Any, ...], str] = {}
 
     def place(t: Any) -> tuple[Any, ...]:
@@ -215,7 +220,7 @@ def _offer_gpu_hash() -> None:
 
     def hash_tensor(t: Any) -> str:
         if not os.environ.get(GPU_HASH_ENV):
-            return sha256(t)
+            return stock_hash(t)
         return ahead.get(place(t)) or gpu_hash([t.contiguous().view(-1).view(torch.uint8).numpy()])
 
     def compute_in_threads(self: Any, *args: Any, **kwargs: Any) -> Any:
@@ -316,9 +321,8 @@ def _architectures(argv: Sequence[str]) -> list[str]:
 
 def _prefill_shared_prefixes_once() -> None:
     """Leave a request in the queue while another one of the same pass computes its prefix."""
-    from sglang.srt.managers.schedule_policy import AddReqResult, PrefillAdder
-
-    add = PrefillAdder.add_one_req
+    admission = module_with("PrefillAdder")
+    add = admission.PrefillAdder.add_one_req
 
     def add_unless_shared(self: Any, req: Any, *args: Any, **kwargs: Any) -> Any:
         tokens, end = req.full_untruncated_fill_ids, req.prefix_len + SHARED_PREFIX_TOKENS
@@ -326,10 +330,10 @@ def _prefill_shared_prefixes_once() -> None:
         if reusable and self.tree_cache.supports_prefix_sharing():
             prefix = tokens[:end]
             if any(other.full_untruncated_fill_ids[:end] == prefix for other in self.can_run_list):
-                return AddReqResult.CONTINUE
+                return admission.AddReqResult.CONTINUE
         return add(self, req, *args, **kwargs)
 
-    patch(PrefillAdder, "add_one_req", add_unless_shared)
+    patch(admission.PrefillAdder, "add_one_req", add_unless_shared)
 
 
 # Seeded sampling ------------------------------------------------------------------------------
@@ -395,6 +399,7 @@ def seed_hash(seed: Any, positions: Any, columns: Any) -> Any:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    with naming_untested_sglang():
+        main(sys.argv[1:])
 elif __name__ == "__mp_main__":  # a child that was spawned instead of forked
     _stub_kernel_loader()

@@ -1,4 +1,4 @@
-"""Corrections to Gemma 4 in SGLang 0.5.23, on every device. sglang_server.py installs them.
+"""Corrections to Gemma 4 in SGLang, on every device. sglang_server.py installs them.
 
 * A router folds its scale into its norm's weight at its first pass, and would keep that product
   after an update. Here every load writes it, in place, so that CUDA graphs read the new one.

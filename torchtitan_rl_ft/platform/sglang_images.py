@@ -1,4 +1,4 @@
-"""Lets an SGLang 0.5.23 server take prompts whose token ids name images (images/tokens.py).
+"""Lets an SGLang server take prompts whose token ids name images (images/tokens.py).
 
 Such a /generate request is a batch, and its `image_data` has each file once. The ids give each
 image's position and grid, so SGLang's processors are bypassed. They search the decoded prompt for
@@ -24,8 +24,10 @@ from typing import Any
 
 if __package__:
     from torchtitan_rl_ft.platform.patching import patch
+    from torchtitan_rl_ft.platform.sglang_modules import module_with
 else:  # run by path, by an interpreter that may lack this package
     from patching import patch  # type: ignore[import-not-found]
+    from sglang_modules import module_with  # type: ignore[import-not-found]
 
 FILE_PREFIX = "data:image/x-rl-ft;base64,"
 SMOLVLM = "Idefics3ForConditionalGeneration"
@@ -89,8 +91,11 @@ def _adapt_server(server: Any) -> None:
                 case [str(first), *_] if first.startswith(FILE_PREFIX):
                     obj.input_ids = await asyncio.to_thread(_prompts, config, prepare, obj)
                     obj.image_data = None
-                    patch(request, "_body", b"")  # or the files would stay until the last token
-                    patch(request, "_json", {})
+                    # The request would keep the files until the last token. SGLang 1.0 has
+                    # already dropped the parsed copy of the body.
+                    patch(request, "_body", b"")
+                    if hasattr(request, "_json"):
+                        patch(request, "_json", {})
             if obj.image_data and server.mm_processor is None:
                 raise ValueError("this engine takes images only from the serving role")
         except ValueError as e:
@@ -116,12 +121,12 @@ def _adapt_server(server: Any) -> None:
 def _prompts(config: Any, prepare: Any, request: Any) -> list[_Prompt]:
     """Raises ValueError."""
     import torch
-    from sglang.srt.managers import schedule_batch as sglang
     from sglang.srt.runtime_context import get_exec
 
     from torchtitan_rl_ft.images.marks import digest_of
     from torchtitan_rl_ft.images.tokens import find_images, rope_positions
 
+    sglang = module_with("MultimodalDataItem")
     flat = config.model_is_mrope and get_exec().deterministic.rl_on_policy_target
     if flat or config.is_lm_only or config.model_impl == "transformers":
         raise ValueError(
@@ -177,9 +182,9 @@ def _preparation(folder: str) -> Any:
 
 def _adapt_scheduler(scheduler: Any) -> None:
     from sglang.srt.managers import mm_schedule, mm_utils
-    from sglang.srt.utils.weight_checker import WeightChecker
 
-    embed, compute = mm_utils.get_embedding_and_mask, WeightChecker._compute_checksum
+    checker_class = module_with("WeightChecker").WeightChecker
+    embed, compute = mm_utils.get_embedding_and_mask, checker_class._compute_checksum
     known: list[str] = []
 
     def embed_singly(data_embedding_func: Any, embedding_items: list[Any], **rest: Any) -> Any:
@@ -198,7 +203,7 @@ def _adapt_scheduler(scheduler: Any) -> None:
         return found
 
     patch(mm_utils, "get_embedding_and_mask", embed_singly)
-    patch(WeightChecker, "_compute_checksum", compute_and_compare)
+    patch(checker_class, "_compute_checksum", compute_and_compare)
 
 
 def _features(stock: Any, items: list[Any]) -> list[Any]:

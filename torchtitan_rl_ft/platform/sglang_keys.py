@@ -1,7 +1,9 @@
-"""Makes the HTTP routes of SGLang 0.5.23 require keys that SGLang itself does not know.
+"""Makes the HTTP routes of SGLang require keys, which neither its log nor its answers show.
 
-SGLang logs the values of `--api-key` and `--admin-api-key`, and returns them from `/server_info`.
-Its own check also leaves health, metrics, OPTIONS and WebSocket requests open.
+SGLang 0.5 logs the values of `--api-key` and `--admin-api-key`, and returns them from
+`/server_info`, so it is told neither key. Release 1.0 hides them, and refuses weight updates
+unless it knows the admin key. In both, SGLang's own check leaves health, metrics and OPTIONS
+requests open, and in 0.5 also WebSockets.
 
 Like sglang_server.py, this file imports nothing from this package.
 """
@@ -19,8 +21,15 @@ else:  # run by path, by an interpreter that may lack this package
     from patching import patch  # type: ignore[import-not-found]
 
 
+def needs_to_know_admin_key() -> bool:
+    """Whether this SGLang always guards its admin routes itself, as release 1.0 does."""
+    from sglang.srt.utils import auth
+
+    return hasattr(auth, "AUTH_LEVELS")
+
+
 def require_admin_key(key: str) -> None:
-    """Guard the routes that SGLang marks as administrative."""
+    """Guard the routes that SGLang 0.5 marks as administrative."""
     from sglang.srt.entrypoints import http_server
     from sglang.srt.utils.auth import AuthLevel, add_api_key_middleware, auth_level
 
@@ -45,7 +54,7 @@ def unguarded_server(args: Any) -> str | None:
     settings = {
         "--tokenizer-worker-num": args.tokenizer_worker_num > 1,
         "--grpc-mode": args.grpc_mode,
-        "--smg-grpc-mode": args.smg_grpc_mode,
+        "--smg-grpc-mode": getattr(args, "smg_grpc_mode", False),  # removed in release 1.0
         "--grpc-port": args.grpc_port is not None,
         "--encoder-only": args.encoder_only,
         "--use-ray": args.use_ray,

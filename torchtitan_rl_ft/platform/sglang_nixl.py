@@ -1,4 +1,4 @@
-"""Lets prefill and decode engines of SGLang 0.5.23 transfer their KV cache with the NIXL of the
+"""Lets prefill and decode engines of SGLang transfer their KV cache with the NIXL of the
 `ucx` extra, also on a CPU.
 
 Like sglang_server.py, this file imports nothing from this package.

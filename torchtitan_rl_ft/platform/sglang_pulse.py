@@ -1,4 +1,4 @@
-"""Gives the processes of an SGLang 0.5.23 server a pulse (liveness/pulse.py).
+"""Gives the processes of an SGLang server a pulse (liveness/pulse.py).
 
 Each keeps its record in an open file without a name, which engines/pulses.py finds through /proc.
 So the record needs no storage and no clean-up, and an adopted engine needs no new address for it.

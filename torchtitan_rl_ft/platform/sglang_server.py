@@ -1,4 +1,4 @@
-"""Run an SGLang 0.5.23 server with guarded routes and its torch store on loopback.
+"""Run an SGLang server with guarded routes and its torch store on loopback.
 
     python -m torchtitan_rl_ft.platform.sglang_server <arguments of sglang.launch_server>
 
@@ -9,15 +9,22 @@ The keys come from the environment, so that no command line shows them.
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import os
 import socket
 import sys
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
 from typing import Any
 
 if __package__:
-    from torchtitan_rl_ft.platform import sglang_keys, sglang_nixl, sglang_pulse, sglang_stages
+    from torchtitan_rl_ft.platform import (
+        sglang_keys,
+        sglang_nixl,
+        sglang_pulse,
+        sglang_stages,
+        versions,
+    )
     from torchtitan_rl_ft.platform.patching import patch
     from torchtitan_rl_ft.platform.sglang_gemma4 import correct_gemma4
     from torchtitan_rl_ft.platform.sglang_images import add_images
@@ -26,6 +33,7 @@ else:  # run by path, by an interpreter that may lack this package
     import sglang_nixl  # type: ignore[import-not-found]
     import sglang_pulse  # type: ignore[import-not-found]
     import sglang_stages  # type: ignore[import-not-found]
+    import versions  # type: ignore[import-not-found]
     from patching import patch  # type: ignore[import-not-found]
     from sglang_gemma4 import correct_gemma4  # type: ignore[import-not-found]
     from sglang_images import add_images  # type: ignore[import-not-found]
@@ -52,13 +60,15 @@ def serve(argv: Sequence[str]) -> None:
     load_plugins()
     bind_stores_to_loopback()
     try:
+        if admin_key and sglang_keys.needs_to_know_admin_key():
+            argv = [*argv, f"--admin-api-key={admin_key}"]
         args = prepare_server_args(list(argv))
         if api_key and (setting := sglang_keys.unguarded_server(args)):
             problem = f"{setting} would let requests bypass the engine's key on a cluster"
             print(f"torchtitan: error: {problem}; remove it", file=sys.stderr)
             sys.exit(REFUSED)
         args.resolve_once()  # sets environment variables, so it precedes the server's imports
-        if admin_key:
+        if admin_key and not sglang_keys.needs_to_know_admin_key():
             sglang_keys.require_admin_key(admin_key)
         if api_key:
             sglang_keys.require_key(api_key, admin_key, for_gateway=GATEWAY_ENV in os.environ)
@@ -69,6 +79,23 @@ def serve(argv: Sequence[str]) -> None:
         run_server(args)
     finally:
         kill_process_tree(os.getpid(), include_parent=False)
+
+
+@contextlib.contextmanager
+def naming_untested_sglang() -> Generator[None]:
+    """Warn in the engine's log about an untested SGLang, and name it in any error of the block.
+
+    Only the engine's own process sees its versions if `rollout.engine_python` is a wrapper script.
+    """
+    warning = versions.engine_warning(versions.installed("sglang"), versions.installed("torch"))
+    if warning:
+        print(f"torchtitan: warning: {warning}", file=sys.stderr, flush=True)
+    try:
+        yield
+    except Exception as e:
+        if warning:
+            raise RuntimeError(f"{type(e).__name__}: {e} ({warning})") from e
+        raise
 
 
 def bind_stores_to_loopback() -> None:
@@ -105,7 +132,8 @@ def release_attention_workspace() -> None:
 
 
 if __name__ == "__main__":
-    serve(sys.argv[1:])
+    with naming_untested_sglang():
+        serve(sys.argv[1:])
 elif __name__ == "__mp_main__":  # a scheduler that SGLang spawned
     importlib.import_module("sglang.launch_server")  # what it would import first without this file
     bind_stores_to_loopback()

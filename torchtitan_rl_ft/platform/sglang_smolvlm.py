@@ -1,4 +1,4 @@
-"""SmolVLM for SGLang 0.5.23: its Llama with transformers' tower. sglang_images.py registers it.
+"""SmolVLM for SGLang: its Llama with transformers' tower. sglang_images.py registers it.
 
 SGLang's own fallback has no prefix cache, and runs the tower for every sample.
 """

@@ -1,4 +1,4 @@
-"""Makes `/weights_checker` of SGLang 0.5.23 answer for all stages of a pipeline-parallel engine.
+"""Makes `/weights_checker` of SGLang answer for all stages of a pipeline-parallel engine.
 
 Only the first stage has a channel to the HTTP server, so the other stages would go unverified. It
 also passes a request on only after it has answered, which rules out a collective. Here the later
