@@ -21,7 +21,13 @@ from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.platform import sglang_cpu
 from torchtitan_rl_ft.roles.serving import IDLE_CONNECTION_S
 from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
-from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash, gpu_hash_on_cpu
+from torchtitan_rl_ft.weights.engine_hashes import (
+    BLAKE3_ON_GPU,
+    EITHER_ON_CPU,
+    EITHER_ON_GPU,
+    gpu_hash,
+    gpu_hash_on_cpu,
+)
 
 POLICY = EngineGroup(name="policy")
 
@@ -77,7 +83,6 @@ def test_engines_on_gpus_take_devices_side_by_side(tmp_path: Path) -> None:
     assert option(argv, ("--base-gpu-id",)) == "6"
     layout = made.layout(POLICY)
     assert (layout.dtype, layout.ranks) == ("float16", 2)
-    assert layout.hash is gpu_hash
     assert not made.seeded(POLICY)
 
 
@@ -95,12 +100,12 @@ def hash_of(commands):
 @pytest.mark.parametrize(
     "keys", [{"engine_python": "/usr/bin/python3"}, {"external_urls": ["http://127.0.0.1:1"]}]
 )
-def test_cpu_engines_keep_sha256_if_one_may_be_stock(tmp_path, monkeypatch, keys):
+def test_cpu_engines_keep_sglangs_hash_if_one_may_be_stock(tmp_path, monkeypatch, keys):
     monkeypatch.setenv(sglang_cpu.GPU_HASH_ENV, "1")
-    assert hash_of(launcher(tmp_path, **keys)) == (cpu_hash, False)
+    assert hash_of(launcher(tmp_path, **keys)) == (EITHER_ON_CPU, False)
 
 
-def test_cpu_engines_keep_sha256_beside_one_of_an_earlier_release(tmp_path, monkeypatch):
+def test_cpu_engines_keep_sglangs_hash_beside_one_of_an_earlier_release(tmp_path, monkeypatch):
     made = launcher(tmp_path)
     made.match({0: made.fingerprint(0), 1: "another command line"})
     assert hash_of(made) == (gpu_hash_on_cpu, True)
@@ -109,7 +114,22 @@ def test_cpu_engines_keep_sha256_beside_one_of_an_earlier_release(tmp_path, monk
     released = "c14e1573d89ecbcc"
     made.match({0: released})
     assert made.fingerprint(0) == released
-    assert hash_of(made) == (cpu_hash, False)
+    assert hash_of(made) == (EITHER_ON_CPU, False)
+
+
+@pytest.mark.parametrize(
+    ("sglang", "keys", "expected"),
+    [
+        ("0.5.23", {}, gpu_hash),
+        ("1.0.1+cu130", {}, BLAKE3_ON_GPU),
+        ("0.0.0.dev1", {}, EITHER_ON_GPU),
+        ("0.5.23", {"engine_python": "/usr/bin/python3"}, EITHER_ON_GPU),
+        ("0.5.23", {"external_urls": ["http://127.0.0.1:1"]}, EITHER_ON_GPU),
+    ],
+)
+def test_gpu_engines_have_the_hash_of_their_sglang(tmp_path, monkeypatch, sglang, keys, expected):
+    monkeypatch.setattr("torchtitan_rl_ft.platform.versions.installed", lambda _: sglang)
+    assert launcher(tmp_path, on_cpu=False, **keys).layout(POLICY).hash is expected
 
 
 def test_gpu_engines_of_the_release_keep_their_fingerprint(tmp_path):

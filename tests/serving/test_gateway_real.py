@@ -4,73 +4,34 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
-from pathlib import Path
 
 import httpx
-import psutil
 import pytest
-from engine_commands import prepared
+from external_server import ADMIN_KEY, ExternalServer, external_server
 from policies import tiny_model
 from serving_role import ServingRole, serving_role
 
-from torchtitan_rl_ft.config.sections import RolloutSection
-from torchtitan_rl_ft.engines.launch import SGLangCommands
-from torchtitan_rl_ft.platform.sglang_cpu import GPU_HASH_ENV
-from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.engines.external import EXTERNAL_KEY_ENV
 
 pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(240)]
 
 
-@dataclass
-class Owner:
-    """Of one real engine, at one address."""
-
-    argv: list[str]
-    env: dict[str, str]
-    url: str
-    log: Path
-    process: subprocess.Popen[bytes] | None = None
-
-    @classmethod
-    def of(cls, folder: Path) -> Owner:
-        run = RunFolder(folder)
-        launcher = SGLangCommands(RolloutSection(), tiny_model(run.model), run, on_cpu=True)
-        launch = prepared(launcher, 0)
-        del launch.envs[0][GPU_HASH_ENV]  # only a job sets it
-        return cls(launch.nodes[0], launch.envs[0], launch.url, folder / "engine.log")
-
-    def start(self) -> None:
-        with open(self.log, "ab") as log:
-            self.process = subprocess.Popen(
-                self.argv, env=self.env, stdout=log, stderr=log, start_new_session=True
-            )
-
-    def kill(self) -> None:
-        if self.process is None or self.process.poll() is not None:
-            return
-        tree = [*psutil.Process(self.process.pid).children(recursive=True)]
-        self.process.kill()
-        for child in tree:
-            if child.is_running():
-                child.kill()
-        self.process.wait()
+@pytest.fixture(scope="module")
+def owner(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ExternalServer]:
+    folder = tmp_path_factory.mktemp("owner")
+    with (
+        pytest.MonkeyPatch.context() as patch,
+        external_server(folder, tiny_model(folder / "model")) as server,
+    ):
+        patch.setenv(EXTERNAL_KEY_ENV, ADMIN_KEY)
+        yield server
 
 
 @pytest.fixture(scope="module")
-def owner(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Owner]:
-    owner = Owner.of(tmp_path_factory.mktemp("owner"))
-    owner.start()
-    yield owner
-    owner.kill()
-
-
-@pytest.fixture(scope="module")
-def role(owner: Owner, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServingRole]:
+def role(owner: ExternalServer, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServingRole]:
     """One engine of ours and the owner's, behind a gateway, serving version 1."""
     with serving_role(
         tmp_path_factory.mktemp("serving"),
@@ -153,7 +114,7 @@ def test_a_killed_gateway_is_back_with_both_engines_within_5_s(role: ServingRole
 
 
 def test_an_external_engine_dies_and_comes_back_as_a_new_generation(
-    role: ServingRole, owner: Owner
+    role: ServingRole, owner: ExternalServer
 ) -> None:
     with ThreadPoolExecutor(4) as threads:
         long = {"max_new_tokens": 400, "ignore_eos": True}

@@ -24,7 +24,13 @@ from torchtitan_rl_ft.platform.sglang_cpu import seed_hash
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.dtype_casts import CastUnknown, cast
-from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash, gpu_hash_on_cpu
+from torchtitan_rl_ft.weights.engine_hashes import (
+    BLAKE3_ON_CPU,
+    EITHER_ON_CPU,
+    cpu_hash,
+    gpu_hash,
+    gpu_hash_on_cpu,
+)
 from torchtitan_rl_ft.weights.engine_parameters import (
     engine_parameters,
     known_family,
@@ -150,6 +156,22 @@ def test_only_a_cpu_pads_the_inner_width(tmp_path: Path, hash: Any, zeros: int) 
     exact = proof_of(path, EngineLayout("float32", 1, hash)).exact
     assert exact[f"{at}.gate_up_proj.weight"] == hash([np.vstack([gate, rows, up, rows]).tobytes()])
     assert exact[f"{at}.down_proj.weight"] == hash([np.hstack([down, rows.T]).tobytes()])
+
+
+def test_an_engine_of_unknown_release_must_match_one_release_throughout(tmp_path: Path) -> None:
+    path, name = published(tmp_path / "m"), "model.norm.weight"
+    old, new, either = (
+        proof_of(path, EngineLayout("float32", 1, hash))
+        for hash in (cpu_hash, BLAKE3_ON_CPU, EITHER_ON_CPU)
+    )
+    assert either.kind == "exact"
+    for own, other in ((old.exact, new.exact), (new.exact, old.exact)):
+        assert either.problem([own], [], None) is None
+        for wrong in ("0" * 16, other[name]):
+            problem = either.problem([own | {name: wrong}], [], None)
+            assert problem.startswith("1 of") and problem.endswith(own[name])
+    assert "another version of SGLang" in old.problem([new.exact], [], None)
+    assert either.problem([either.exact], [], None) and either.problem([{}], [], None)
 
 
 def test_each_half_of_a_fused_checkpoint_tensor_is_padded() -> None:

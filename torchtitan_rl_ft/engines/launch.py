@@ -48,10 +48,11 @@ from torchtitan_rl_ft.platform import (
     sglang_nixl,
     sglang_server,
     sglang_stages,
+    versions,
 )
 from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
 from torchtitan_rl_ft.supervisor.launchers.base import Place, Preload
-from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash, gpu_hash_on_cpu
+from torchtitan_rl_ft.weights.engine_hashes import EngineHash, gpu_hash_on_cpu, stock_hash
 from torchtitan_rl_ft.weights.engine_parameters import layout_arguments
 from torchtitan_rl_ft.weights.manifest import stored_parameters
 from torchtitan_rl_ft.weights.proof import EngineLayout
@@ -140,13 +141,11 @@ class SGLangCommands:
         self._fractions: dict[tuple[str, int], StaticFraction] = {}  # by group and size of GPU
         self._started: dict[int, _Start] = {}  # by slot
         self._short: set[int] = set()  # slots that ran out of memory, and have not started since
-        # One proof serves all engines, so they keep SHA-256 if any of them may be a stock SGLang.
-        own = not (rollout.engine_python or rollout.external_urls)
-        self._hash = gpu_hash if not on_cpu else gpu_hash_on_cpu if own else cpu_hash
+        self._hash = _expected_hash(rollout, on_cpu)
 
     def match(self, running: Mapping[int, str]) -> None:
         if self.on_cpu and any(self._stock_fingerprint(i) == f for i, f in running.items()):
-            self._hash = cpu_hash
+            self._hash = stock_hash(None, on_cpu=True)
 
     def layout(self, group: EngineGroup) -> EngineLayout:
         fixed = self._fixed(group)
@@ -350,6 +349,16 @@ class SGLangCommands:
         env.setdefault("HF_HUB_OFFLINE", "1")  # everything that it loads is a folder here
         env.setdefault("GLOO_SOCKET_IFNAME", host.interface if spans_hosts else "lo")
         return env
+
+
+def _expected_hash(rollout: RolloutSection, on_cpu: bool) -> EngineHash:
+    """Return the hash function with which serving predicts the checksums of the job's engines."""
+    if rollout.engine_python or rollout.external_urls:
+        # Serving cannot know which SGLang these engines run, and its patches may not reach them.
+        return stock_hash(None, on_cpu=on_cpu)
+    if on_cpu:
+        return gpu_hash_on_cpu
+    return stock_hash(versions.installed("sglang"), on_cpu=False)
 
 
 def fingerprint(command: Sequence[str]) -> str:

@@ -1,4 +1,4 @@
-"""How SGLang 0.5.23 lays a Hugging Face checkpoint out as parameters.
+"""How SGLang lays a Hugging Face checkpoint out as parameters.
 
 SGLang fuses projections (`qkv_proj`, `gate_up_proj`) by rows and pads vocabularies with zero rows
 to a multiple of 64 (sglang/srt/models/{llama,qwen2,qwen3}.py, layers/vocab_parallel_embedding.py).
@@ -47,6 +47,17 @@ class Parameter:
     parts: tuple[str, ...]
     zero_rows: int = 0
 
+    def shape(self, part_shapes: Sequence[Sequence[int]]) -> tuple[int, ...]:
+        """Return the parameter's shape in the engine, given the shape of each part there."""
+        if not part_shapes[0]:
+            return ()
+        rows = sum(shape[0] for shape in part_shapes) + self.zero_rows
+        row_shape = part_shapes[0][1:]
+        experts = {expert_index(name) for name in self.parts} - {None}
+        if experts:
+            return len(experts), rows // len(experts), *row_shape
+        return rows, *row_shape
+
 
 def known_family(config: Mapping[str, Any]) -> bool:
     """Whether the layout of a model with this config.json is known here."""
@@ -92,19 +103,35 @@ def engine_parameters(
 
 def padded_for_cpu(name: str, shape: Sequence[int], raw: Any) -> Any:
     """The bytes that an engine on a CPU holds for the HF tensor with the bytes `raw`."""
-    match name.split(".")[-2:]:
-        case ["gate_proj" | "up_proj", _]:
-            runs, width = 1, shape[0]
-        case ["gate_up_proj", _]:
-            runs, width = 2, shape[0] // 2
-        case ["down_proj", "weight"]:
-            runs, width = shape
-        case _:
-            return raw
+    runs, width = _inner_width(name, shape)
     if not (missing := -width % CPU_WIDTH_PADDING):
         return raw
     units = np.frombuffer(raw, np.uint8).reshape(runs, width, -1)
     return np.pad(units, ((0, 0), (0, missing), (0, 0))).tobytes()
+
+
+def shape_on_cpu(name: str, shape: Sequence[int]) -> Sequence[int]:
+    """Return the shape of the bytes that `padded_for_cpu` returns."""
+    runs, width = _inner_width(name, shape)
+    if not (missing := -width % CPU_WIDTH_PADDING):
+        return shape
+    if name.endswith("down_proj.weight"):
+        return runs, width + missing
+    return runs * (width + missing), *shape[1:]
+
+
+def _inner_width(name: str, shape: Sequence[int]) -> tuple[int, int]:
+    """Return how often an HF tensor spans an MLP's inner width, and that width. A tensor that is
+    not part of an MLP gives (0, 0)."""
+    match name.split(".")[-2:]:
+        case ["gate_proj" | "up_proj", _]:
+            return 1, shape[0]
+        case ["gate_up_proj", _]:
+            return 2, shape[0] // 2
+        case ["down_proj", "weight"]:
+            rows, columns = shape
+            return rows, columns
+    return 0, 0
 
 
 def _engine_name(name: str) -> tuple[str, int]:

@@ -22,15 +22,17 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 from torchtitan_rl_ft.platform.sglang_images import TOWER
 from torchtitan_rl_ft.weights.dtype_casts import ENGINE_DTYPES, CastUnknown, cast
-from torchtitan_rl_ft.weights.engine_hashes import EngineHash, gpu_hash
+from torchtitan_rl_ft.weights.engine_hashes import OR, EngineHash, is_for_cpu, predict_checksum
 from torchtitan_rl_ft.weights.engine_parameters import (
     MOE_BACKEND_OPTIONS,
     Parameter,
     engine_parameters,
     known_family,
     padded_for_cpu,
+    shape_on_cpu,
 )
 from torchtitan_rl_ft.weights.manifest import (
     HASH_THREADS,
@@ -84,7 +86,7 @@ class EngineLayout:
 
     @property
     def on_cpu(self) -> bool:
-        return self.hash is not gpu_hash
+        return is_for_cpu(self.hash)
 
     @property
     def plain(self) -> EngineLayout | None:
@@ -97,6 +99,15 @@ class EngineLayout:
 def plain_layouts(layouts: Iterable[EngineLayout]) -> list[EngineLayout]:
     """The distinct layouts for which checksums have to be derived."""
     return list(dict.fromkeys(filter(None, (layout.plain for layout in layouts))))
+
+
+def can_be_exact(model: Path, layout: EngineLayout) -> bool:
+    """Whether the checksums of engines with `layout` can be derived for the model in `model`."""
+    try:
+        config = read_hf_config(model)
+    except ModelConfigError:
+        return False
+    return known_family(config) and layout.plain is not None and layout.dtype in ENGINE_DTYPES
 
 
 class Proof:
@@ -128,7 +139,8 @@ class Proof:
         version that it held then, or None if that is unknown.
         """
         if self.exact is not None:
-            return _difference(self.exact, shown[0], "the published weights imply")
+            expected = _closest_prediction(self.exact, shown[0])
+            return _difference(expected, shown[0], "the published weights imply")
         if self._witness is not None:
             if len(shown) != len(self._witness):
                 return (
@@ -282,24 +294,39 @@ def _hash(
     if target is None:
         raise CastUnknown(f"dtype {layout.dtype}")
     chunks = [cast(read(n), manifest.tensors[n].dtype, target) for n in parameter.parts]
+    shapes: list[Sequence[int]] = [manifest.tensors[n].shape for n in parameter.parts]
     if layout.on_cpu:
-        parts = zip(parameter.parts, chunks, strict=True)
-        chunks = [padded_for_cpu(n, manifest.tensors[n].shape, raw) for n, raw in parts]
+        chunks = list(map(padded_for_cpu, parameter.parts, shapes, chunks))
+        shapes = list(map(shape_on_cpu, parameter.parts, shapes))
     if parameter.zero_rows:
         first = manifest.tensors[parameter.parts[0]]
         row_bytes = memoryview(chunks[0]).nbytes // first.shape[0]
         chunks.append(bytes(parameter.zero_rows * row_bytes))
-    return layout.hash(chunks)
+    return predict_checksum(layout.hash, chunks, target, parameter.shape(shapes))
+
+
+def _closest_prediction(exact: Mapping[str, str], found: Mapping[str, str]) -> Mapping[str, str]:
+    """Return the checksums of the one SGLang release that agrees best with those `found`.
+
+    `exact` has a checksum per release if serving does not know which one the engines run. An engine
+    must match a single release in all parameters.
+    """
+    by_release = zip(*(checksum.split(OR) for checksum in exact.values()), strict=True)
+    predictions = [dict(zip(exact, checksums, strict=True)) for checksums in by_release]
+    return max(predictions, key=lambda p: len(p.items() & found.items()), default=exact)
 
 
 def _difference(expected: Mapping[str, str], found: Mapping[str, str], source: str) -> str | None:
     names = [n for n in expected if found.get(n) != expected[n]]
     if names:
         name = names[0]
-        return (
+        problem = (
             f"{len(names)} of {len(expected)} parameters differ; {name}: the engine shows "
             f"{found.get(name)}, {source} {expected[name]}"
         )
+        if len(names) == len(expected):
+            problem += " (another version of SGLang may hash differently: run `torchtitan doctor`)"
+        return problem
     extra = sorted(set(found) - set(expected))
     if extra:
         return f"the engine has a parameter that was not published: {extra[0]}"
