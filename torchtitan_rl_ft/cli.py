@@ -32,6 +32,7 @@ from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.job.start_warnings import StartWarnings
 from torchtitan_rl_ft.planning.role_types import ROLE_TYPES
+from torchtitan_rl_ft.platform.versions import torchtitan_problem
 from torchtitan_rl_ft.preflight.devices import hide_unused_gpus, settle_device
 from torchtitan_rl_ft.run_folder import INPUTS_ENV, RUN_ENV, RunFolder, is_supervised
 from torchtitan_rl_ft.session_folder import SessionUnreadable
@@ -78,10 +79,19 @@ def run_job(
 
 def job_of(file: str | None, values: Mapping[str, object]) -> Resolved:
     """The job that `run_job` would use. Raises ConfigError."""
+    _require_torchtitan()
     return _resolve(file, None, _script_overrides(file, values), command="run")
 
 
+def _require_torchtitan() -> None:
+    """Refuse another release of TorchTitan before anything imports it. Raises ConfigError."""
+    if problem := torchtitan_problem():
+        raise ConfigError(problem)
+
+
 def _command(args: argparse.Namespace, overrides: list[Override]) -> int:
+    if args.command in _NEED_TORCHTITAN:
+        _require_torchtitan()
     home.move_caches()
     try:
         return _COMMANDS[args.command](args, overrides)
@@ -438,6 +448,9 @@ def _doctor(args: argparse.Namespace, overrides: list[Override]) -> int:
     args.smoke |= bool(args.smoke_model)
     if args.smoke and any(o.path == "job.config_file" for o in overrides):
         raise ConfigError("--smoke runs its own job: leave out the file, or pass --section.key")
+    if torchtitan_problem():  # reading or examining the job could import it
+        with ignore_broken_pipe():
+            return doctor.main([doctor.system(), *doctor.libraries()], args.json)
     resolved = resolve_overrides(overrides)
     on_ray = resolved.sections.cluster.on_ray
     if args.smoke and on_ray:
@@ -506,6 +519,9 @@ _COMMANDS = {
     "download": _download,
     "chaos": _chaos,
 }
+_NEED_TORCHTITAN = ("run", "check", "preview", "eval", "export")
+"""These commands may import it. The others work with any release, so a job can still be stopped."""
+
 _WITHOUT_KEYS = {
     "init": "edit the job file afterwards",
     "scale": "use --replica-groups and --engines",

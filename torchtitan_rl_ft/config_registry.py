@@ -10,8 +10,10 @@ from __future__ import annotations
 import dataclasses
 import os
 
-from torchtitan_rl_ft.platform import torchtitan_cpu
+from torchtitan_rl_ft.platform import torchtitan_cpu, versions
 
+if _problem := versions.torchtitan_problem():
+    raise SystemExit(f"torchtitan: error: {_problem}")
 torchtitan_cpu.install()
 
 from torchtitan.components.metrics import MetricsProcessor  # noqa: E402

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+from importlib import metadata
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -97,6 +98,7 @@ def test_what_cannot_be_in_weights_is_refused_before_anything_is_tried(
     ("installed", "ok", "text"),
     [
         ("2.14.1+cpu", True, "2.14.1+cpu"),
+        ("2.15.0", True, "2.15.0"),
         ("2.13.0", False, "2.13.0"),
         (None, False, "not installed"),
     ],
@@ -106,11 +108,10 @@ def test_versions_are_those_that_this_package_was_made_for(
 ) -> None:
     def version(name: str) -> str:
         if name == "sglang" or installed is None:
-            raise doctor.metadata.PackageNotFoundError(name)
+            raise metadata.PackageNotFoundError(name)
         return installed
 
-    monkeypatch.setattr(doctor.metadata, "version", version)
-    monkeypatch.setattr(doctor.metadata, "requires", lambda _: ["torch==2.14.1", "rich>=13"])
+    monkeypatch.setattr(metadata, "version", version)
     findings = {f.name: f for f in doctor.libraries()}
     assert (findings["torch"].ok, findings["torch"].text) == (ok, text)
     assert findings["sglang"].ok is None, "roles are installed on machines of their own"

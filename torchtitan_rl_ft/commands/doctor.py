@@ -7,12 +7,10 @@ import contextlib
 import json
 import os
 import platform
-import re
 import socket
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict
-from importlib import metadata
 from pathlib import Path
 
 import psutil
@@ -27,6 +25,7 @@ from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.network import INFINIBAND
 from torchtitan_rl_ft.host.ports import free_of
 from torchtitan_rl_ft.planning.job_plan import JobPlan
+from torchtitan_rl_ft.platform import versions
 from torchtitan_rl_ft.preflight import host_check, table
 from torchtitan_rl_ft.preflight.findings import Finding
 from torchtitan_rl_ft.preflight.start import Command, Start
@@ -47,9 +46,7 @@ YAMA = Path("/proc/sys/kernel/yama/ptrace_scope")
 NVIDIA_DRIVER = Path("/sys/module/nvidia/version")
 IN_MEMORY = frozenset({"tmpfs", "ramfs", "hugetlbfs"})
 
-SHOWN = ("torch", "torchtitan", "torchft", "sglang")
 _NEEDED = ("torch", "torchtitan")
-_PINNED = re.compile(r"([A-Za-z0-9_.-]+)==([^\s;]+)")
 
 
 def main(findings: Iterable[Finding], as_json: bool) -> int:
@@ -146,23 +143,23 @@ def files(resolved: Resolved) -> Finding:
 
 
 def libraries() -> Iterator[Finding]:
-    """Compare the installed versions with the pinned ones."""
-    wanted = {}
-    for line in metadata.requires(PACKAGE) or ():
-        if (found := _PINNED.match(line)) is not None:
-            wanted[found[1]] = found[2]
-    for name in SHOWN:
-        try:
-            version = metadata.version(name)
-        except metadata.PackageNotFoundError:
-            needed = name in _NEEDED
-            yield Finding(name, False if needed else None, "not installed", _install(name))
-            continue
-        pinned = wanted.get(name)
-        fits = pinned is None or version.partition("+")[0] == pinned
-        yield Finding(
-            name, fits, version, "" if fits else f"this package needs {pinned}: {_install(name)}"
-        )
+    """Compare the installed versions with the tested ones."""
+    for name in versions.Tested._fields:
+        yield _library(name, versions.installed(name))
+
+
+def _library(name: str, version: str | None) -> Finding:
+    if version is None:
+        fault = False if name in _NEEDED else None
+        return Finding(name, fault, "not installed", _install(name))
+    if name == "sglang":  # only a note, because many run a source build of it
+        warning = versions.engine_warning(version, versions.installed("torch"))
+        return Finding(name, None, warning) if warning else Finding(name, True, version)
+    if versions.is_tested(name, version):
+        return Finding(name, True, version)
+    needed = " or ".join(versions.tested(name))
+    command = f"pip install {name}=={getattr(versions.LOCKED, name)}"
+    return Finding(name, False, version, f"this package needs {needed}: {command}")
 
 
 def _install(name: str) -> str:
@@ -172,17 +169,17 @@ def _install(name: str) -> str:
 def transports(resolved: Resolved, tried: Probe) -> Iterator[Finding]:
     yield Finding("disk", True, "works where trainers and engines share a file system")
     try:
-        versions = f"{nixl_version()}, UCX {tried.ucx or 'unknown'}"
+        installed = f"{nixl_version()}, UCX {tried.ucx or 'unknown'}"
     except NixlUnavailable:
-        versions = "not installed"
+        installed = "not installed"
     sections = resolved.sections
     needed = sections.rollout.weight_transport == "nixl" and sections.weights.holders > 1
     if tried.problem is None:
-        text = f"{versions}: a transfer between two weight servers worked ({tried.seconds:.1f} s)"
+        text = f"{installed}: a transfer between two weight servers worked ({tried.seconds:.1f} s)"
         yield Finding("nixl", True, text)
     else:
         fault = False if needed else None
-        yield Finding("nixl", fault, f"{versions}: not usable", tried.problem)
+        yield Finding("nixl", fault, f"{installed}: not usable", tried.problem)
     yield _chosen(resolved, tried)
 
 

@@ -312,7 +312,7 @@ class EngineClient:
         self, method: str, path: str, body: dict[str, Any] | None, timeout_s: float
     ) -> bytes:
         limit = aiohttp.ClientTimeout(total=timeout_s)
-        headers = self._admin_headers if method == "POST" and path != "/generate" else self._headers
+        headers = self._admin_headers if is_admin_request(method, path) else self._headers
         with self._reaching(path, f"no answer in {timeout_s:.3g} s"):
             async with await self._send(method, path, body, headers=headers, timeout=limit) as r:
                 data = await r.read()
@@ -333,6 +333,11 @@ class EngineClient:
     def _check_fence(self, path: str) -> None:
         if self._fenced:
             raise EngineUnreachable(f"{self.name} {path}: this engine is retired")
+
+
+def is_admin_request(method: str, path: str) -> bool:
+    """Whether a request of `EngineClient` changes the engine, and so carries the admin key."""
+    return method == "POST" and path != "/generate"
 
 
 async def _payload(body: dict[str, Any]) -> JsonBody:

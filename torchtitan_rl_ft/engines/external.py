@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, NoReturn
 
 import aiohttp
@@ -16,6 +16,7 @@ from torchtitan_rl_ft.engines.client import (
     EngineClient,
     EngineRefused,
     EngineUnreachable,
+    is_admin_request,
 )
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.groups import SlotPlan
@@ -29,15 +30,18 @@ from torchtitan_rl_ft.engines.slot import Slot
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.liveness import clock
+from torchtitan_rl_ft.platform import versions
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.supervisor.restarts import Retry
-from torchtitan_rl_ft.weights.proof import EngineLayout
+from torchtitan_rl_ft.weights.proof import EngineLayout, can_be_exact
 
 EXTERNAL_KEY_ENV = "TORCHTITAN_RL_FT_EXTERNAL_ADMIN_KEY"
 """The admin key of the servers in `rollout.external_urls`, if they have one."""
 
 EXTERNAL_API_KEY_ENV = "TORCHTITAN_RL_FT_EXTERNAL_API_KEY"
 """Their `--api-key`, if they have one."""
+
+_ADMIN_KEY_REMEDY = f"start it with --admin-api-key, and set {EXTERNAL_KEY_ENV} to that key"
 
 CALL_LIMIT_S = 2.0
 FIRST_POLL_S = 1.0
@@ -49,6 +53,23 @@ NO_ANSWER = (EngineUnreachable, EngineRefused, AnswerInvalid)
 def external_key(variable: str) -> str:
     """A key that was copied from a file may end with a newline, which no header can hold."""
     return os.environ.get(variable, "").strip()
+
+
+def server_warnings(url: str, info: Mapping[str, Any]) -> list[str]:
+    """Return warnings about an external server's SGLang. `info` is its answer to `/server_info`."""
+    version = _sglang_version(info)
+    if version is None:
+        return []
+    if untested := versions.untested("sglang", version):
+        return [f"{untested}: {url} (rollout.external_urls)"]
+    if versions.release(version) == versions.NEXT.sglang and not info.get("admin_api_key"):
+        return [f"{url} runs sglang {version}, which refuses weight updates: {_ADMIN_KEY_REMEDY}"]
+    return []
+
+
+def _sglang_version(info: Mapping[str, Any]) -> str | None:
+    version = info.get("version")
+    return version if isinstance(version, str) else None
 
 
 class ExternalProcess(EngineProcess):
@@ -94,28 +115,77 @@ class ExternalClient(EngineClient):
         if expected is not None and found != expected:
             raise AnswerInvalid(f"{self.name}: reports version {found}, not {expected}")
 
-    async def same_layout(self, layout: EngineLayout, timeout_s: float) -> bool:
-        """Whether its dtype, ranks and device match `layout`. Raises one of NO_ANSWER."""
+    async def server_info(self, timeout_s: float) -> dict[str, Any]:
+        """Return the server's settings and its version of SGLang. Raises one of NO_ANSWER."""
         info = await self._json("GET", "/server_info", timeout_s=timeout_s)
+        with self._parsing("server info"):
+            return dict(info)
+
+    def has_layout(self, info: Mapping[str, Any], layout: EngineLayout) -> bool:
+        """Whether the dtype, ranks and device in `info` match `layout`. Raises AnswerInvalid."""
         with self._parsing("server info"):
             ranks = int(info["tp_size"]) * int(info["pp_size"]) * int(info["dp_size"])
             on_cpu = info["device"] == "cpu"
             same_dtype = info["dtype"] == layout.dtype
         return same_dtype and ranks == layout.ranks and on_cpu == layout.on_cpu
 
+    async def _bytes(
+        self, method: str, path: str, body: dict[str, Any] | None, timeout_s: float
+    ) -> bytes:
+        """Add the remedy to an error that says that an admin route lacks its key."""
+        try:
+            return await super()._bytes(method, path, body, timeout_s)
+        except EngineRefused as e:
+            if e.status in (401, 403) and is_admin_request(method, path):
+                raise EngineRefused(e.status, f"{e.message} ({_ADMIN_KEY_REMEDY})") from None
+            raise
+
 
 class ExternalIncarnation(Incarnation):
     """Lasts from the engine's first answer until it is found dead or serving ends."""
 
     async def _wait_until_up(self) -> None:
-        """It has already answered. An unknown layout counts as a different one."""
+        """Read the settings of the engine, which has already answered, and choose its proof."""
         engine, client = self.engine, self.engine.client
         engine.up.set()
         with contextlib.suppress(*NO_ANSWER):
             assert isinstance(client, ExternalClient)
             layout = self._shared.commands.layout(engine.group)
-            engine.same_layout = await client.same_layout(layout, CALL_LIMIT_S)
+            info = await client.server_info(CALL_LIMIT_S)
+            for text in server_warnings(client.url, info):
+                self._warn(text)
+            engine.same_layout = client.has_layout(info, layout)
+            if engine.same_layout and (text := await self._incomparable(info, layout)):
+                engine.same_layout = False
+                self._warn(text)
         self._slot.ready(client.url, duty=str(EngineRole.EXTERNAL))
+
+    async def _incomparable(self, info: Mapping[str, Any], layout: EngineLayout) -> str | None:
+        """Return why this engine's checksums cannot be compared with those of the job's own
+        engines, or None.
+
+        An exact proof knows the hash of each tested SGLang. A witness proof compares engines with
+        each other, which needs the same hash in all of them.
+        """
+        group, rollout = self.engine.group, self._shared.rollout
+        if rollout.engine_python or not group.engines:
+            return None
+        own, theirs = versions.installed("sglang"), _sglang_version(info)
+        if own is None or theirs is None:
+            return None
+        both = {versions.release(own), versions.release(theirs)}
+        if both != set(versions.tested("sglang")):
+            return None
+        if await asyncio.to_thread(can_be_exact, self._shared.commands.model_path(group), layout):
+            return None
+        return (
+            f"{self.engine.client.url} runs sglang {theirs} and the job's engines run {own}, whose "
+            "checksums differ, so an update is only checked to change this server's weights; use "
+            "one version for all engines"
+        )
+
+    def _warn(self, cause: str) -> None:
+        ev.emit(self._shared.events, ev.Warn, cause=cause, subject=self.engine.name)
 
     async def _retire(self, reason: str) -> None:
         """Remove it from routing and fence it. Resume it if an interrupted install left it paused,
