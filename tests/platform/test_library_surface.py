@@ -72,7 +72,7 @@ trainer.sealed_batches:SealedBatchLoader __iter__ state_dict load_state_dict
 
 # A library's file, and its names that we replace or that are private. The files are searched, since
 # SGLang cannot be imported beside a trainer, and attributes of instances are in no class.
-# {a,b} is a place in the next release of SGLang, and that in the locked one.
+# {a,b} is a place in the next release of SGLang, and that in the locked one, if it has any.
 USED = table("""
 absl/flags/_flagvalues.py _flagvalues
 ray/_private/worker.py _private print_to_stdstream
@@ -99,6 +99,7 @@ sglang/srt/managers/load_snapshot.py shm_path_for
 sglang/srt/managers/mm_utils.py get_embedding_and_mask
 sglang/srt/managers/{req,schedule_batch}.py _compute_max_prefix_len
 sglang/srt/managers/{scheduler_components/prefill_admission,schedule_policy}.py add_one_req
+{sglang/srt/managers/scheduler_components/prefill_admission.py,} deterministic_cuts_on_grid
 sglang/srt/managers/scheduler.py on_idle process_input_requests run_batch run_event_loop
     init_model_config
 sglang/srt/managers/scheduler_components/weight_updater.py check_weights _export_static_state
@@ -109,6 +110,7 @@ sglang/srt/managers/tokenizer_manager.py handle_loop init_model_config _tokenize
 sglang/srt/models/deepseek_common/attention_forward_methods/forward_mla.py torch
 sglang/srt/models/deepseek_v2.py F
 sglang/srt/models/gemma4_causal.py __init__
+{sglang/srt/models/gemma4_causal.py,} _is_cpu
 sglang/srt/models/glm4_moe.py F
 sglang/srt/models/glm4_moe_lite.py F
 sglang/srt/models/qwen2_moe.py fused_gate_sigmoid_mul_add
@@ -239,6 +241,8 @@ def test_the_library_has_the_names(file):
     else:
         is_locked = versions.installed("sglang") == versions.LOCKED.sglang
         path = re.sub(r"\{(.*),(.*)\}", r"\2" if is_locked else r"\1", file)
+        if not path:
+            pytest.skip("only the next release of SGLang has these names")
         text = f"{path} ".encode() + Path(sysconfig.get_path("purelib"), path).read_bytes()
     patterns = {name: rf"{name}\b(?<!\w{name})".encode() for name in USED[file]}
     assert [name for name, pattern in patterns.items() if not re.search(pattern, text)] == []

@@ -21,10 +21,21 @@ else:  # run by path, by an interpreter that may lack this package
     import sglang_gemma4  # type: ignore[import-not-found]
     from patching import patch  # type: ignore[import-not-found]
 
+# SGLang 1.0 looks these up when it imports Gemma 4. `_gemma4` selects the code without them.
+_UNUSED_BY_GEMMA4 = (
+    "gemma_qkv_rmsnorm_cpu",
+    "gemma_rmsnorm_residual_scalar_cpu",
+    "gemma_dual_rmsnorm_residual_scalar_cpu",
+    "gemma4_fused_routing_cpu",
+    "gemma_routing_post_topk_cpu",
+)
+
 
 def prepare_imports() -> None:
     """Precedes the import of any model."""
     sglang_cpu_qwen3_5.declare_operators()
+    for name in _UNUSED_BY_GEMMA4:
+        setattr(torch.ops.sgl_kernel, name, None)
 
 
 def adapt(architecture: str) -> Sequence[str]:
@@ -82,11 +93,14 @@ def _latent_attention() -> None:
 def _gemma4() -> None:
     from sglang.srt.arg_groups import model_hook
     from sglang.srt.layers.layernorm import Gemma4RMSNorm
+    from sglang.srt.models import gemma4_causal
 
     def norm(self: Any, x: torch.Tensor) -> torch.Tensor:
         """As on a GPU, even a norm without a scale applies its weight. A router relies on that."""
         return (self._norm(x.float()) * (self.weight.float() + self.scale_shift)).type_as(x)
 
     patch(Gemma4RMSNorm, "forward_native", norm)
+    if hasattr(gemma4_causal, "_is_cpu"):  # SGLang 1.0 would call fused kernels that PyPI lacks
+        patch(gemma4_causal, "_is_cpu", False)
     # For this model, the hook only compares them with a list that lacks `torch_native`.
     patch(model_hook, "attention_backends_of", lambda _: ("intel_amx", "intel_amx"))

@@ -14,8 +14,10 @@ import torch.nn.functional as F
 
 if __package__:
     from torchtitan_rl_ft.platform.patching import patch
+    from torchtitan_rl_ft.platform.sglang_modules import module_with
 else:  # run by path, by an interpreter that may lack this package
     from patching import patch  # type: ignore[import-not-found]
+    from sglang_modules import module_with  # type: ignore[import-not-found]
 
 
 ARGUMENTS = (
@@ -54,6 +56,11 @@ def install() -> None:
     patch(attention, "forward_prepare_fused_gate", attention.forward_prepare_native)
     patch(attention, "_apply_qk_norm", _head_norms)
     patch(qwen2_moe, "fused_gate_sigmoid_mul_add", _add_shared_expert)
+    # SGLang 1.0 cuts a prefill only at multiples of 64 tokens, the chunks of its own kernel. The
+    # recurrence here gives the same result for any cut.
+    admission = module_with("PrefillAdder")
+    if hasattr(admission, "deterministic_cuts_on_grid"):
+        patch(admission, "deterministic_cuts_on_grid", lambda tree_cache: False)
 
 
 def _linear_attention(
