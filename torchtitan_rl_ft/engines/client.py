@@ -51,7 +51,8 @@ class EngineRefused(Exception):
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(f"status {status}: {message}")
-        self.status, self.message = status, message
+        self.status = status
+        self.message = message
 
 
 class EngineClient:
@@ -72,8 +73,10 @@ class EngineClient:
     ) -> None:
         """`half` marks a prefill or decode engine, which needs a room in every request. `admin_key`
         opens the admin routes, and `api_key` all others; alone, it opens both."""
-        self._http, self.url, self.name = http, url, name
-        self._half = half
+        self._http = http
+        self.url = url
+        self.name = name
+        self._disaggregated = half
         self._admin_headers = _bearer(admin_key or api_key)
         self._headers = _bearer(api_key)
         self._fenced = False
@@ -115,7 +118,8 @@ class EngineClient:
             await self.stream(body, take, timeout_s)
             return
         answer = await self._json("POST", "/generate", body, timeout_s=timeout_s)
-        for index, message in enumerate(answer if isinstance(answer, list) else [answer]):
+        messages = answer if isinstance(answer, list) else [answer]
+        for index, message in enumerate(messages):
             if not isinstance(message, dict):
                 raise AnswerInvalid(f"{self.name} /generate: not understood: {message!r:.100}")
             take({**message, "index": index})
@@ -124,18 +128,19 @@ class EngineClient:
         """`generate` for a streaming `body`. The connection is not reused: SGLang closes it two
         seconds after an invalid request, even if another request is using it by then."""
         limit = aiohttp.ClientTimeout(total=timeout_s)
-        with self._reaching("/generate", f"not done in {timeout_s:.3g} s"):
-            async with await self._send(
+        with self._network_errors("/generate", f"not done in {timeout_s:.3g} s"):
+            response = await self._send(
                 "POST",
                 "/generate",
                 body,
                 headers=self.stream_headers,
                 timeout=limit,
                 read_bufsize=READ_BYTES,
-            ) as response:
+            )
+            async with response:
                 await self._check_headers(response)
                 if response.status != 200:
-                    raise EngineRefused(response.status, await _message(response))
+                    raise EngineRefused(response.status, await _error_text(response))
                 events = EventSplitter()
                 while data := await response.content.read(READ_BYTES):
                     await turn(len(data) // BYTES_PER_TOKEN)
@@ -172,12 +177,14 @@ class EngineClient:
             "sampling_params": {"max_new_tokens": 1, "temperature": 1.0, "top_p": 1.0, "top_k": -1},
             "log_metrics": False,
         }
-        if self._half:
+        if self._disaggregated:
             body |= {"bootstrap_host": NOWHERE, "bootstrap_room": 0}
         answer = await self._json("POST", "/generate", body, timeout_s=timeout_s)
-        found = answer.get("meta_info", {}).get("id") if isinstance(answer, dict) else None
-        if found != rid:
-            raise AnswerInvalid(f"{self.name}: probe {rid} got the answer of {found}")
+        answered_rid = None
+        if isinstance(answer, dict):
+            answered_rid = answer.get("meta_info", {}).get("id")
+        if answered_rid != rid:
+            raise AnswerInvalid(f"{self.name}: probe {rid} got the answer of {answered_rid}")
 
     # Weights ------------------------------------------------------------------------------
 
@@ -219,7 +226,9 @@ class EngineClient:
     async def held_version(self, timeout_s: float) -> int | None:
         """The published version that the engine says it holds; None for its start weights."""
         version = (await self.model_info(timeout_s)).get("weight_version")
-        return int(version) if isinstance(version, str) and version.isdigit() else None
+        if isinstance(version, str) and version.isdigit():
+            return int(version)
+        return None
 
     async def checksums(self, timeout_s: float) -> list[dict[str, str]]:
         """Checksum of each parameter, by SGLang's parameter name, for each rank."""
@@ -237,17 +246,17 @@ class EngineClient:
         """The length of each scheduler queue, by SGLang's names and summed over ranks. Includes the
         queues of disaggregated engines, whose requests count as neither running nor waiting."""
         answer = await self._json("GET", "/v1/loads", timeout_s=timeout_s)
-        found: Counter[str] = Counter()
+        lengths: Counter[str] = Counter()
         with self._parsing("queues"):
             for rank in answer["loads"]:
-                found["running"] += int(rank["num_running_reqs"])
-                found["waiting"] += int(rank["num_waiting_reqs"])
+                lengths["running"] += int(rank["num_running_reqs"])
+                lengths["waiting"] += int(rank["num_waiting_reqs"])
                 for name in ("grammar", "paused", "retracted"):
-                    found[name] += int(rank["queues"][name])
+                    lengths[name] += int(rank["queues"][name])
                 for name, count in (rank.get("disaggregation") or {}).items():
                     if name.endswith("_queue_reqs"):
-                        found[name.removesuffix("_reqs")] += int(count)
-        return dict(found)
+                        lengths[name.removesuffix("_reqs")] += int(count)
+        return dict(lengths)
 
     @property
     def all_released(self) -> bool:
@@ -256,16 +265,14 @@ class EngineClient:
     async def release_memory(self, timeout_s: float) -> None:
         """Free weights, KV cache and graphs. The engine must be idle, or its scheduler exits."""
         self.released = set(MEMORY)
-        path, body = "/release_memory_occupation", {"tags": list(MEMORY)}
-        await self._bytes("POST", path, body, timeout_s)
+        await self._bytes("POST", "/release_memory_occupation", {"tags": list(MEMORY)}, timeout_s)
 
     async def resume_memory(self, kinds: Iterable[str], timeout_s: float) -> None:
         """Reallocate those of `kinds` that were freed. The weights are then uninitialized."""
-        tags = [k for k in kinds if k in self.released]
+        tags = [kind for kind in kinds if kind in self.released]
         if tags:
             self.released -= set(tags)
-            path = "/resume_memory_occupation"
-            await self._bytes("POST", path, {"tags": tags}, timeout_s)
+            await self._bytes("POST", "/resume_memory_occupation", {"tags": tags}, timeout_s)
 
     # Profiles -----------------------------------------------------------------------------
 
@@ -273,8 +280,12 @@ class EngineClient:
         """Start profiling. Stopping writes the traces to `folder`, with `name` as their prefix.
         Do not start twice: SGLang would lose the first profile."""
         # Stacks and shapes make traces that take longer to write than the steps took.
-        body: dict[str, Any] = {"output_dir": folder, "profile_id": name}
-        body |= {"with_stack": False, "record_shapes": False}
+        body = {
+            "output_dir": folder,
+            "profile_id": name,
+            "with_stack": False,
+            "record_shapes": False,
+        }
         await self._bytes("POST", "/start_profile", body, timeout_s)
 
     async def stop_profile(self, timeout_s: float) -> None:
@@ -284,11 +295,11 @@ class EngineClient:
     # Transport ----------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def _reaching(self, path: str, if_late: str) -> Generator[None]:
+    def _network_errors(self, path: str, timeout_text: str) -> Generator[None]:
         try:
             yield
         except TimeoutError:
-            raise EngineTimeout(f"{self.name} {path}: {if_late}") from None
+            raise EngineTimeout(f"{self.name} {path}: {timeout_text}") from None
         except (aiohttp.ClientError, OSError) as e:
             raise EngineUnreachable(f"{self.name} {path}: {type(e).__name__}: {e}") from e
 
@@ -313,19 +324,21 @@ class EngineClient:
     ) -> bytes:
         limit = aiohttp.ClientTimeout(total=timeout_s)
         headers = self._admin_headers if is_admin_request(method, path) else self._headers
-        with self._reaching(path, f"no answer in {timeout_s:.3g} s"):
-            async with await self._send(method, path, body, headers=headers, timeout=limit) as r:
-                data = await r.read()
+        with self._network_errors(path, f"no answer in {timeout_s:.3g} s"):
+            response = await self._send(method, path, body, headers=headers, timeout=limit)
+            async with response:
+                data = await response.read()
                 self._check_fence(path)
-                if r.status != 200:
-                    raise EngineRefused(r.status, await _message(r))
+                if response.status != 200:
+                    raise EngineRefused(response.status, await _error_text(response))
                 return data
 
     async def _send(
         self, method: str, path: str, body: dict[str, Any] | None, **options: Any
     ) -> aiohttp.ClientResponse:
         """Returns when the response's headers have arrived."""
-        async with self._uploads if body and "image_data" in body else contextlib.nullcontext():
+        has_images = body is not None and "image_data" in body
+        async with self._uploads if has_images else contextlib.nullcontext():
             payload = None if body is None else await _payload(body)
             self._check_fence(path)
             return await self._http.request(method, self.url + path, data=payload, **options)
@@ -341,31 +354,36 @@ def is_admin_request(method: str, path: str) -> bool:
 
 
 async def _payload(body: dict[str, Any]) -> JsonBody:
-    rows = body.get("input_ids", ())
-    await turn(sum(len(row) for row in rows if not isinstance(row, int)))
-    if isinstance(files := body.get("image_data"), ImageFiles):
+    prompts = body.get("input_ids", ())
+    batch_tokens = sum(len(prompt) for prompt in prompts if not isinstance(prompt, int))
+    await turn(batch_tokens)
+    files = body.get("image_data")
+    if isinstance(files, ImageFiles):
         body = body | {"image_data": msgspec.Raw(await asyncio.to_thread(files.to_json))}
     return JsonBody(_encode(body))
 
 
 def _encode(body: dict[str, Any]) -> bytes:
     """msgspec is faster on tokens, but would turn a parameter that is not finite into null."""
-    raw = {k: msgspec.Raw(json.dumps(body[k])) for k in body.keys() - {"input_ids", "image_data"}}
-    return encode(body | raw)
+    small_fields = body.keys() - {"input_ids", "image_data"}
+    encoded = {name: msgspec.Raw(json.dumps(body[name])) for name in small_fields}
+    return encode(body | encoded)
 
 
 def _bearer(key: str) -> dict[str, str]:
     return {"Authorization": f"Bearer {key}"} if key else {}
 
 
-async def _message(response: aiohttp.ClientResponse) -> str:
+async def _error_text(response: aiohttp.ClientResponse) -> str:
     """SGLang has four shapes of error bodies: {"error": {"message"}}, {"error": text},
     {"message"} and {"detail"}; and empty ones."""
     text = await response.text()
     try:
         body = await response.json(content_type=None)
         error = body.get("error", body)
-        found = error if isinstance(error, str) else error.get("message", error.get("detail"))
-        return str(found if found is not None else text)[:500]
+        if isinstance(error, str):
+            return error[:500]
+        message = error.get("message", error.get("detail"))
+        return str(text if message is None else message)[:500]
     except (ValueError, AttributeError):
         return text[:500]

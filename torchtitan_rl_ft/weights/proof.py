@@ -68,10 +68,12 @@ ALTERING_OPTIONS = (
 """Prefixes of the SGLang options that may add, rename or convert parameters, or move them to a
 device with another hash function."""
 
-_LOADED = re.compile(r"(?!.*vis(ion|ual)).*((_proj\w*|embed_tokens)\.weight|\.w(13|2)_weight)")
+_LANGUAGE_MATRIX = re.compile(
+    r"(?!.*vis(ion|ual)).*((_proj\w*|embed_tokens)\.weight|\.w(13|2)_weight)"
+)
 """The language model's matrices. Other tensors may be zero, or absent from the files."""
 
-_PUBLISHED_TOWER = "visual.", "model.visual.", "model.vision_model.", "model.connector."
+_TOWER_PREFIXES = ("visual.", "model.visual.", "model.vision_model.", "model.connector.")
 
 
 @dataclass(frozen=True)
@@ -91,14 +93,17 @@ class EngineLayout:
     @property
     def plain(self) -> EngineLayout | None:
         """The layout without what has no effect on an exact proof, or None if there can be none."""
-        if self.ranks > 1 or any(word.startswith(ALTERING_OPTIONS) for word in self.arguments):
+        if self.ranks > 1:
+            return None
+        if any(word.startswith(ALTERING_OPTIONS) for word in self.arguments):
             return None
         return replace(self, arguments=())
 
 
 def plain_layouts(layouts: Iterable[EngineLayout]) -> list[EngineLayout]:
     """The distinct layouts for which checksums have to be derived."""
-    return list(dict.fromkeys(filter(None, (layout.plain for layout in layouts))))
+    plain = (layout.plain for layout in layouts)
+    return list(dict.fromkeys(layout for layout in plain if layout is not None))
 
 
 def can_be_exact(model: Path, layout: EngineLayout) -> bool:
@@ -115,10 +120,11 @@ class Proof:
 
     def __init__(self, model_digest: str, exact: dict[str, str] | None, tower: str = "") -> None:
         """`tower` is the digest of the version's vision tower, if it has one."""
-        self.model_digest, self.tower = model_digest, tower
+        self.model_digest = model_digest
+        self.tower = tower
         self.exact = exact
         self._witness: Checksums | None = None
-        self._torn: Checksums | None = None
+        self._partly_updated: Checksums | None = None
 
     @property
     def kind(self) -> str:
@@ -142,32 +148,27 @@ class Proof:
             expected = _closest_prediction(self.exact, shown[0])
             return _difference(expected, shown[0], "the published weights imply")
         if self._witness is not None:
-            if len(shown) != len(self._witness):
-                return (
-                    f"this engine reported checksums for {len(shown)} ranks, "
-                    f"another for {len(self._witness)}"
-                )
-            for rank, (known, found) in enumerate(zip(self._witness, shown, strict=True)):
-                if found != known:
-                    return _difference(known, found, f"another engine holds at rank {rank}")
-        elif (problem := self._not_updated(shown, before, digest_before)) is not None:
-            return problem
-        self._witness = shown
-        return None
+            problem = _witness_difference(self._witness, shown)
+        else:
+            problem = self._missed_update(shown, before, digest_before)
+        if problem is None:
+            self._witness = shown
+        return problem
 
-    def _not_updated(
+    def _missed_update(
         self, shown: Checksums, before: Checksums, digest_before: str | None
     ) -> str | None:
-        if shown == before == self._torn:
+        if shown == before == self._partly_updated:
             return "a second load has not changed the rank that kept its old checksums"
         pairs = zip(shown, before, strict=False)
-        stale = [rank for rank, (now, earlier) in enumerate(pairs) if now == earlier]
-        if not stale or digest_before in (None, self.model_digest):
+        unchanged_ranks = [rank for rank, (now, earlier) in enumerate(pairs) if now == earlier]
+        weights_changed = digest_before is not None and digest_before != self.model_digest
+        if not unchanged_ranks or not weights_changed:
             return None
-        if len(stale) == len(shown):
+        if len(unchanged_ranks) == len(shown):
             return "all checksums are those from before the update"
-        self._torn = shown
-        return f"the checksums of rank {stale[0]} are those from before the update"
+        self._partly_updated = shown
+        return f"the checksums of rank {unchanged_ranks[0]} are those from before the update"
 
 
 @dataclass
@@ -190,10 +191,20 @@ class ChecksumHistory:
     def problem(self, shown: Checksums, tower: str = "") -> str | None:
         """Name a matrix that lost its values with the release, and that no load has written, or a
         parameter of the tower that should not have changed."""
+        return self._still_blank(shown, tower) or self._changed_tower(shown, tower)
+
+    def _still_blank(self, shown: Checksums, tower: str) -> str | None:
         for rank, (now, blank, old) in enumerate(zip(shown, self.blank, self.proved, strict=False)):
-            for name in (n for n in now if _LOADED.fullmatch(n) or (tower and _in_tower(n))):
-                if now[name] == blank.get(name) != old.get(name):
+            for name in now:
+                must_be_loaded = _LANGUAGE_MATRIX.fullmatch(name) or (tower and _in_tower(name))
+                if not must_be_loaded:
+                    continue
+                lost_its_values = blank.get(name) != old.get(name)
+                if lost_its_values and now[name] == blank.get(name):
                     return f"{name} of rank {rank} was not loaded after its memory was released"
+        return None
+
+    def _changed_tower(self, shown: Checksums, tower: str) -> str | None:
         for rank, (now, old) in enumerate(zip(shown, self.towers.get(tower, ()), strict=False)):
             for name in filter(_in_tower, old):
                 if now.get(name) != old[name]:
@@ -210,10 +221,12 @@ class PendingProof(Proof):
 
     def __init__(self, model_digest: str) -> None:
         super().__init__(model_digest, {})
-        self._ended, self._failure = asyncio.Event(), ""
+        self._ended = asyncio.Event()
+        self._failure = ""
 
     def end(self, exact: dict[str, str] | None, failure: str = "") -> None:
-        self.exact, self._failure = exact or {}, failure
+        self.exact = exact or {}
+        self._failure = failure
         self._ended.set()
 
     async def derived(self) -> None:
@@ -228,11 +241,19 @@ def proofs_of(
     derived: Iterable[dict[str, str] | None],
 ) -> dict[EngineLayout, Proof]:
     """One proof for each distinct layout. `derived` has the checksums of `plain_layouts`."""
-    exact = dict(zip(plain_layouts(layouts), derived, strict=True))
-    tensors = {n: t for n, t in manifest.tensors.items() if n.startswith(_PUBLISHED_TOWER)}
-    digest = manifest.model_digest
-    tower = Manifest(manifest.version, tensors).model_digest if tensors else ""
-    return {x: Proof(digest, exact[x.plain] if x.plain else None, tower) for x in layouts}
+    exact_by_layout = dict(zip(plain_layouts(layouts), derived, strict=True))
+    model_digest = manifest.model_digest
+    tower_digest = _tower_digest(manifest)
+    proofs = {}
+    for layout in layouts:
+        exact = None if layout.plain is None else exact_by_layout[layout.plain]
+        proofs[layout] = Proof(model_digest, exact, tower_digest)
+    return proofs
+
+
+def _tower_digest(manifest: Manifest) -> str:
+    tensors = {n: t for n, t in manifest.tensors.items() if n.startswith(_TOWER_PREFIXES)}
+    return Manifest(manifest.version, tensors).model_digest if tensors else ""
 
 
 def make_proofs(
@@ -259,11 +280,11 @@ def derive_proof(
     exact = None
     if known_family(config) and layout.plain is not None:
         with contextlib.suppress(CastUnknown):
-            exact = _exact(path, manifest, config, layout, image)
+            exact = _predict_checksums(path, manifest, config, layout, image)
     return Proof(manifest.model_digest, exact)
 
 
-def _exact(
+def _predict_checksums(
     path: Path,
     manifest: Manifest,
     config: Mapping[str, Any],
@@ -280,20 +301,23 @@ def _exact(
             span = manifest.image.tensors[name]
             return image[span.start : span.end]
 
-        hashes = threads.map(lambda p: _hash(p, manifest, read, layout), parameters.values())
-        return dict(zip(parameters, hashes, strict=True))
+        def checksum(parameter: Parameter) -> str:
+            return _parameter_checksum(parameter, manifest, read, layout)
+
+        checksums = threads.map(checksum, parameters.values())
+        return dict(zip(parameters, checksums, strict=True))
 
 
-def _hash(
+def _parameter_checksum(
     parameter: Parameter,
     manifest: Manifest,
     read: Callable[[str], memoryview],
     layout: EngineLayout,
 ) -> str:
-    target = ENGINE_DTYPES.get(layout.dtype)
-    if target is None:
+    dtype = ENGINE_DTYPES.get(layout.dtype)
+    if dtype is None:
         raise CastUnknown(f"dtype {layout.dtype}")
-    chunks = [cast(read(n), manifest.tensors[n].dtype, target) for n in parameter.parts]
+    chunks = [cast(read(n), manifest.tensors[n].dtype, dtype) for n in parameter.parts]
     shapes: list[Sequence[int]] = [manifest.tensors[n].shape for n in parameter.parts]
     if layout.on_cpu:
         chunks = list(map(padded_for_cpu, parameter.parts, shapes, chunks))
@@ -302,7 +326,7 @@ def _hash(
         first = manifest.tensors[parameter.parts[0]]
         row_bytes = memoryview(chunks[0]).nbytes // first.shape[0]
         chunks.append(bytes(parameter.zero_rows * row_bytes))
-    return predict_checksum(layout.hash, chunks, target, parameter.shape(shapes))
+    return predict_checksum(layout.hash, chunks, dtype, parameter.shape(shapes))
 
 
 def _closest_prediction(exact: Mapping[str, str], found: Mapping[str, str]) -> Mapping[str, str]:
@@ -316,15 +340,24 @@ def _closest_prediction(exact: Mapping[str, str], found: Mapping[str, str]) -> M
     return max(predictions, key=lambda p: len(p.items() & found.items()), default=exact)
 
 
+def _witness_difference(witness: Checksums, shown: Checksums) -> str | None:
+    if len(shown) != len(witness):
+        return f"this engine reported checksums for {len(shown)} ranks, another for {len(witness)}"
+    for rank, (known, found) in enumerate(zip(witness, shown, strict=True)):
+        if found != known:
+            return _difference(known, found, f"another engine holds at rank {rank}")
+    return None
+
+
 def _difference(expected: Mapping[str, str], found: Mapping[str, str], source: str) -> str | None:
-    names = [n for n in expected if found.get(n) != expected[n]]
-    if names:
-        name = names[0]
+    differing = [name for name in expected if found.get(name) != expected[name]]
+    if differing:
+        name = differing[0]
         problem = (
-            f"{len(names)} of {len(expected)} parameters differ; {name}: the engine shows "
+            f"{len(differing)} of {len(expected)} parameters differ; {name}: the engine shows "
             f"{found.get(name)}, {source} {expected[name]}"
         )
-        if len(names) == len(expected):
+        if len(differing) == len(expected):
             problem += " (another version of SGLang may hash differently: run `torchtitan doctor`)"
         return problem
     extra = sorted(set(found) - set(expected))
