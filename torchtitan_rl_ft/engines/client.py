@@ -1,4 +1,9 @@
-"""The HTTP interface of one SGLang 0.5.23 server."""
+"""The HTTP client for one SGLang server, of release 0.5 or 1.0.
+
+Serving sends every request to an engine through this client: samples, health probes, weight
+updates, and the release of memory. The client never retries; its callers decide what a failure
+means for the engine.
+"""
 
 from __future__ import annotations
 
@@ -21,33 +26,35 @@ from torchtitan_rl_ft.rpc.json_body import JsonBody
 from torchtitan_rl_ft.samples import encode
 
 Take = Callable[[dict[str, Any]], None]
-"""Receives the messages of a response, in order."""
+"""A callback that is given each message of a /generate response, in order."""
 
 MEMORY = ("weights", "kv_cache", "cuda_graph")
-"""Kinds of an engine's memory (sglang/srt/constants.py)."""
+"""The kinds of memory that an engine can release, by their tags in sglang/srt/constants.py."""
 
 NOWHERE = "2.2.2.2"
-"""SGLang's FAKE_BOOTSTRAP_HOST: a prefill or decode engine answers alone, without a transfer."""
+"""SGLang's FAKE_BOOTSTRAP_HOST, which is never contacted. If a request names this host, a prefill
+or decode engine answers it alone, without transferring a KV cache."""
 
 PROBE_PREFIX = "probe-"
-"""Starts the request id of every health probe."""
+"""The request id of every health probe starts with this prefix."""
 
 READ_BYTES = 32 * 1024
-"""The most of one stream that is parsed in one turn."""
+"""A stream is parsed in pieces of at most this size, so that other tasks can run in between."""
 
-BYTES_PER_TOKEN = 64  # about, in a stream
+BYTES_PER_TOKEN = 64
+"""One token takes about this many bytes in a stream. It serves to estimate the work of parsing."""
 
 
 class EngineUnreachable(Exception):
-    """The connection was refused or lost, or the request timed out."""
+    """The engine gave no complete answer: the connection was refused or lost, or time ran out."""
 
 
 class EngineTimeout(EngineUnreachable):
-    """The request timed out. A short timeout says little about the engine's health."""
+    """The engine did not answer in time. If the timeout was short, it may only be busy."""
 
 
 class EngineRefused(Exception):
-    """The engine answered with an error; `status` is the HTTP status."""
+    """The engine answered with an error. `status` is the HTTP status, and `message` is its text."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(f"status {status}: {message}")
@@ -58,7 +65,15 @@ class EngineRefused(Exception):
 class EngineClient:
     """Sends requests to one engine, each with a timeout and without retries.
 
-    Methods raise EngineUnreachable, EngineRefused and AnswerInvalid, and for images ImageLost.
+    Every method that sends a request may raise EngineUnreachable, EngineRefused or AnswerInvalid. A
+    request with images may also raise ImageLost, if an image file cannot be read.
+
+    Args:
+        name: The engine's name in error messages.
+        half: Whether this is a prefill or decode engine, which does half of each request. SGLang
+            requires a bootstrap host and room in every request to such an engine.
+        admin_key: The key for requests that control the engine. Without it, they carry `api_key`.
+        api_key: The key for generation and for read-only requests.
     """
 
     def __init__(
@@ -71,8 +86,6 @@ class EngineClient:
         admin_key: str = "",
         api_key: str = "",
     ) -> None:
-        """`half` marks a prefill or decode engine, which needs a room in every request. `admin_key`
-        opens the admin routes, and `api_key` all others; alone, it opens both."""
         self._http = http
         self.url = url
         self.name = name
@@ -82,17 +95,22 @@ class EngineClient:
         self._fenced = False
         self._uploads = asyncio.Semaphore(UPLOADS)
         self.released: set[str] = set()
-        """Kinds of memory that the engine has freed."""
+        """The kinds of memory, out of MEMORY, that the engine has been told to release."""
         self.stream_headers = {"Connection": "close", **self._headers}
 
     def fence(self) -> None:
-        """Stop using a retired engine. Another process may take over its address, so later requests
-        fail and pending responses are discarded."""
+        """Cut this client off from its engine, which serving has retired.
+
+        Another process may take over the engine's address. So later requests fail with
+        EngineUnreachable, and responses that are still on their way are discarded.
+        """
         self._fenced = True
 
     async def answers(self, timeout_s: float) -> bool:
-        """Whether an HTTP server answers at its address. Sends no key, because another program may
-        have taken the port."""
+        """Return whether any HTTP server answers at the engine's address, even with an error.
+
+        The request carries no key, because another program may have taken the port.
+        """
         limit = aiohttp.ClientTimeout(total=timeout_s)
         try:
             async with self._http.get(self.url + "/model_info", timeout=limit):
@@ -104,7 +122,10 @@ class EngineClient:
         return await self._json("GET", "/model_info", timeout_s=timeout_s)
 
     async def warming_up(self, timeout_s: float) -> bool:
-        """Whether SGLang's own first request is unfinished. Also true while it is paused."""
+        """Return whether SGLang is still running the warm-up request that it sends to itself.
+
+        SGLang gives the same answer while generation is suspended for a weight update.
+        """
         try:
             await self._bytes("GET", "/ready", None, timeout_s)
         except EngineRefused as e:
@@ -112,8 +133,11 @@ class EngineClient:
         return False
 
     async def generate(self, body: dict[str, Any], take: Take, timeout_s: float) -> None:
-        """Call /generate and pass each message to `take`. A response that is not streamed has one
-        message per sample. An exception from `take` aborts the request and propagates."""
+        """Send `body` to /generate, and call `take` with each message of the response.
+
+        A response that is not streamed has one message per sample. If `take` raises an exception,
+        the request is aborted and the exception propagates.
+        """
         if body.get("stream"):
             await self.stream(body, take, timeout_s)
             return
@@ -125,8 +149,11 @@ class EngineClient:
             take({**message, "index": index})
 
     async def stream(self, body: dict[str, Any], take: Take, timeout_s: float) -> None:
-        """`generate` for a streaming `body`. The connection is not reused: SGLang closes it two
-        seconds after an invalid request, even if another request is using it by then."""
+        """Send a streaming `body` to /generate, and call `take` with each message as it arrives.
+
+        The connection is never reused. SGLang closes a connection two seconds after an invalid
+        request, even if another request is using it by then.
+        """
         limit = aiohttp.ClientTimeout(total=timeout_s)
         with self._network_errors("/generate", f"not done in {timeout_s:.3g} s"):
             response = await self._send(
@@ -152,10 +179,15 @@ class EngineClient:
         raise EngineUnreachable(f"{self.name} /generate: the answer broke off")
 
     async def _check_headers(self, response: aiohttp.ClientResponse) -> None:
-        """Lets a subclass inspect the headers of a streamed response, whatever its status."""
+        """Let a subclass inspect a streamed response's headers, before its status is checked."""
 
     def _parse_event(self, event: bytes) -> dict[str, Any]:
-        """Raises EngineRefused if the event is an error, AnswerInvalid if it is malformed."""
+        """Decode one server-sent event of /generate into a message.
+
+        Raises:
+            EngineRefused: The event reports an error.
+            AnswerInvalid: The event is malformed.
+        """
         try:
             message = decode_event(event)
             refusal = stream_refusal(message)
@@ -166,14 +198,18 @@ class EngineClient:
         return message
 
     async def probe(self, timeout_s: float) -> None:
-        """Generate one token. A healthy idle engine takes about 10 ms; a paused one does not
-        answer. SGLang's /health_generate takes a second and accepts any scheduler message, whereas
-        this matches the response to the request."""
+        """Check the engine's health by having it generate one token.
+
+        A healthy idle engine takes about 10 ms. An engine that has suspended generation does not
+        answer. SGLang's own /health_generate takes a second, and accepts any message from the
+        scheduler as a sign of health, whereas this method requires the answer to its own request.
+        """
         rid = PROBE_PREFIX + uuid.uuid4().hex
         body = {
             "rid": rid,
             "input_ids": [0],
-            # A greedy or truncated request changes what SGLang draws for the seeds in its batch.
+            # The probe samples from the full distribution. With greedy, top-p or top-k sampling, it
+            # would change the tokens that SGLang draws for seeded requests in the same batch.
             "sampling_params": {"max_new_tokens": 1, "temperature": 1.0, "top_p": 1.0, "top_k": -1},
             "log_metrics": False,
         }
@@ -189,27 +225,39 @@ class EngineClient:
     # Weights ------------------------------------------------------------------------------
 
     async def pause(self, mode: str, timeout_s: float) -> None:
-        """`retract`: running requests are recomputed; `in_place`: they keep their cache;
-        `abort`: they end with what they have."""
+        """Suspend generation until `resume` is called, so that the weights can be replaced.
+
+        Args:
+            mode: What happens to running requests. With `retract`, their KV cache is recomputed
+                afterwards. With `in_place`, they keep it. With `abort`, they end with the tokens
+                that they have.
+        """
         await self._json("POST", "/pause_generation", {"mode": mode}, timeout_s=timeout_s)
 
     async def resume(self, timeout_s: float) -> None:
+        """Continue the generation that `pause` has suspended."""
         await self._json("POST", "/continue_generation", {}, timeout_s=timeout_s)
 
     async def abort(self, request_id: str, timeout_s: float) -> None:
-        """End one sample, by the id in its messages. Its last message has its remaining tokens."""
+        """End one sample early. `request_id` is the id that SGLang puts into the sample's messages.
+
+        The sample's last message still delivers the tokens that have not been sent yet.
+        """
         await self._bytes("POST", "/abort_request", {"rid": request_id}, timeout_s)
 
     async def abort_all(self, timeout_s: float) -> None:
-        """End all requests, running and waiting."""
+        """End all of the engine's requests, whether they are running or waiting."""
         body = {"rid": "", "abort_all": True}
         await self._bytes("POST", "/abort_request", body, timeout_s)
 
     async def load(
         self, path: str, version_number: int, flush_cache: bool, timeout_s: float
     ) -> None:
-        """Load the weights in `path`. With `flush_cache`, it is an error if the cache cannot be
-        flushed (requests still running in `in_place` mode)."""
+        """Have the engine load the weights in the folder `path`, and label them `version_number`.
+
+        With `flush_cache`, the engine also empties its prefix cache, and reports an error if it
+        cannot. That happens if requests have kept their cache through `pause` with mode `in_place`.
+        """
         body = {
             "model_path": path,
             "weight_version": str(version_number),
@@ -220,18 +268,19 @@ class EngineClient:
             raise AnswerInvalid(f"{self.name}: update not confirmed: {answer}")
 
     async def flush(self, timeout_s: float) -> None:
-        """Empty the prefix cache. The engine refuses while requests are running."""
+        """Empty the engine's prefix cache. The engine refuses this while requests are running."""
         await self._bytes("POST", "/flush_cache", None, timeout_s)
 
     async def held_version(self, timeout_s: float) -> int | None:
-        """The published version that the engine says it holds; None for its start weights."""
+        """Return the number of the version that the engine claims to hold, or None if it still has
+        the weights that it started with."""
         version = (await self.model_info(timeout_s)).get("weight_version")
         if isinstance(version, str) and version.isdigit():
             return int(version)
         return None
 
     async def checksums(self, timeout_s: float) -> list[dict[str, str]]:
-        """Checksum of each parameter, by SGLang's parameter name, for each rank."""
+        """Return, for each rank of the engine, the checksum of every parameter by SGLang's name."""
         body = {"action": "checksum"}
         answer = await self._json("POST", "/weights_checker", body, timeout_s=timeout_s)
         with self._parsing("checksums"):
@@ -243,8 +292,11 @@ class EngineClient:
     # Memory -------------------------------------------------------------------------------
 
     async def queues(self, timeout_s: float) -> dict[str, int]:
-        """The length of each scheduler queue, by SGLang's names and summed over ranks. Includes the
-        queues of disaggregated engines, whose requests count as neither running nor waiting."""
+        """Return the length of each scheduler queue, by SGLang's name and summed over the ranks.
+
+        The result includes the transfer queues of prefill and decode engines, whose requests SGLang
+        counts as neither running nor waiting.
+        """
         answer = await self._json("GET", "/v1/loads", timeout_s=timeout_s)
         lengths: Counter[str] = Counter()
         with self._parsing("queues"):
@@ -263,12 +315,19 @@ class EngineClient:
         return self.released == set(MEMORY)
 
     async def release_memory(self, timeout_s: float) -> None:
-        """Free weights, KV cache and graphs. The engine must be idle, or its scheduler exits."""
+        """Have a colocated engine free its weights, KV cache and CUDA graphs for the trainer.
+
+        The engine must be idle, or its scheduler exits.
+        """
         self.released = set(MEMORY)
         await self._bytes("POST", "/release_memory_occupation", {"tags": list(MEMORY)}, timeout_s)
 
     async def resume_memory(self, kinds: Iterable[str], timeout_s: float) -> None:
-        """Reallocate those of `kinds` that were freed. The weights are then uninitialized."""
+        """Have the engine reallocate those `kinds` of memory that it has released.
+
+        The weights come back without their values, so a load must follow, unless the engine keeps a
+        backup of them on the host.
+        """
         tags = [kind for kind in kinds if kind in self.released]
         if tags:
             self.released -= set(tags)
@@ -277,9 +336,12 @@ class EngineClient:
     # Profiles -----------------------------------------------------------------------------
 
     async def start_profile(self, folder: str, name: str, timeout_s: float) -> None:
-        """Start profiling. Stopping writes the traces to `folder`, with `name` as their prefix.
-        Do not start twice: SGLang would lose the first profile."""
-        # Stacks and shapes make traces that take longer to write than the steps took.
+        """Start SGLang's profiler. `stop_profile` then writes the traces into `folder`, with `name`
+        as the prefix of their files.
+
+        Do not call this again before `stop_profile`, because SGLang would lose the first profile.
+        """
+        # With stacks and shapes, writing the traces would take longer than the profiled steps.
         body = {
             "output_dir": folder,
             "profile_id": name,
@@ -289,13 +351,16 @@ class EngineClient:
         await self._bytes("POST", "/start_profile", body, timeout_s)
 
     async def stop_profile(self, timeout_s: float) -> None:
-        """Returns when the traces are written; the engine computes nothing meanwhile."""
+        """Stop the profiler, and wait until the traces are written. The engine computes nothing
+        during that time."""
         await self._bytes("POST", "/stop_profile", None, timeout_s)
 
     # Transport ----------------------------------------------------------------------------
 
     @contextlib.contextmanager
     def _network_errors(self, path: str, timeout_text: str) -> Generator[None]:
+        """Turn a timeout in the block into EngineTimeout, and a connection error into
+        EngineUnreachable."""
         try:
             yield
         except TimeoutError:
@@ -305,6 +370,7 @@ class EngineClient:
 
     @contextlib.contextmanager
     def _parsing(self, what: str) -> Generator[None]:
+        """Raise AnswerInvalid if the block fails because an answer has an unexpected structure."""
         try:
             yield
         except (KeyError, TypeError, ValueError, AttributeError) as e:
@@ -313,6 +379,7 @@ class EngineClient:
     async def _json(
         self, method: str, path: str, body: dict[str, Any] | None = None, *, timeout_s: float
     ) -> Any:
+        """Send a request, and return its decoded answer, or None if the answer is empty."""
         data = await self._bytes(method, path, body, timeout_s)
         try:
             return json.loads(data) if data.strip() else None
@@ -322,6 +389,7 @@ class EngineClient:
     async def _bytes(
         self, method: str, path: str, body: dict[str, Any] | None, timeout_s: float
     ) -> bytes:
+        """Send a request with the key that its route needs, and return the body of the answer."""
         limit = aiohttp.ClientTimeout(total=timeout_s)
         headers = self._admin_headers if is_admin_request(method, path) else self._headers
         with self._network_errors(path, f"no answer in {timeout_s:.3g} s"):
@@ -336,7 +404,11 @@ class EngineClient:
     async def _send(
         self, method: str, path: str, body: dict[str, Any] | None, **options: Any
     ) -> aiohttp.ClientResponse:
-        """Returns when the response's headers have arrived."""
+        """Send a request, and return as soon as the response's headers have arrived.
+
+        Only UPLOADS requests with images are in this method at a time, which limits the memory that
+        their files take.
+        """
         has_images = body is not None and "image_data" in body
         async with self._uploads if has_images else contextlib.nullcontext():
             payload = None if body is None else await _payload(body)
@@ -349,11 +421,12 @@ class EngineClient:
 
 
 def is_admin_request(method: str, path: str) -> bool:
-    """Whether a request of `EngineClient` changes the engine, and so carries the admin key."""
+    """Return whether a request controls the engine, and so has to carry the admin key."""
     return method == "POST" and path != "/generate"
 
 
 async def _payload(body: dict[str, Any]) -> JsonBody:
+    """Encode a request's body with its image files, without blocking the event loop for long."""
     prompts = body.get("input_ids", ())
     batch_tokens = sum(len(prompt) for prompt in prompts if not isinstance(prompt, int))
     await turn(batch_tokens)
@@ -364,7 +437,11 @@ async def _payload(body: dict[str, Any]) -> JsonBody:
 
 
 def _encode(body: dict[str, Any]) -> bytes:
-    """msgspec is faster on tokens, but would turn a parameter that is not finite into null."""
+    """Encode `body` as JSON, with msgspec for the tokens and images and `json` for the rest.
+
+    msgspec is faster, but it would silently turn a sampling parameter that is NaN or infinite into
+    null.
+    """
     small_fields = body.keys() - {"input_ids", "image_data"}
     encoded = {name: msgspec.Raw(json.dumps(body[name])) for name in small_fields}
     return encode(body | encoded)
@@ -375,8 +452,12 @@ def _bearer(key: str) -> dict[str, str]:
 
 
 async def _error_text(response: aiohttp.ClientResponse) -> str:
-    """SGLang has four shapes of error bodies: {"error": {"message"}}, {"error": text},
-    {"message"} and {"detail"}; and empty ones."""
+    """Return the message of an error response, cut to 500 characters.
+
+    SGLang's error bodies have four forms: {"error": {"message": text}}, {"error": text},
+    {"message": text} and {"detail": text}. Any other body, such as an empty one, is returned as it
+    is.
+    """
     text = await response.text()
     try:
         body = await response.json(content_type=None)

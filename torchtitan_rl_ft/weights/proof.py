@@ -1,13 +1,19 @@
-"""The parameter checksums that an engine must report before it may serve a version.
+"""Decides from an engine's parameter checksums whether it really holds a version of the weights.
 
-`exact`: for known model families without tensor parallelism, the checksums are derived from the
-published bytes and every parameter is compared.
+An engine that missed an update would go on generating plausible text. So after each load,
+weights/installer.py asks the engine for a checksum of every parameter, and lets it serve only if
+the version's `Proof` accepts them. There are two kinds of proof:
 
-`witness`: otherwise all engines with the same arguments must report the same checksums, and those
-of every rank must change with the load if the content did. This catches a lost, stale or torn
-update of one engine, but not an error that all engines make alike. An engine that has released its
-memory must also have overwritten every matrix of its layers, and a vision tower must keep its
-checksums for as long as the published one stays the same (`ChecksumHistory`).
+* An *exact* proof predicts every checksum from the published bytes. That needs a model family whose
+  layout in SGLang is known, and an engine with one rank.
+* A *witness* proof covers all other cases. The first engine whose checksums have changed on every
+  rank becomes the witness, and all engines with the same arguments must then report its checksums.
+  This catches a lost, stale or partial update of one engine, but not an error that all engines make
+  alike.
+
+`ChecksumHistory` adds two checks for each engine. After the engine has released its memory, the
+load must overwrite every matrix of the language model. And a vision tower must keep its checksums
+for as long as the published tower stays the same.
 """
 
 from __future__ import annotations
@@ -44,7 +50,7 @@ from torchtitan_rl_ft.weights.manifest import (
 )
 
 Checksums = Sequence[Mapping[str, str]]
-"""Parameter -> checksum, for each rank of an engine."""
+"""What an engine reports: for each of its ranks, the checksum of each parameter by name."""
 
 ALTERING_OPTIONS = (
     "--quantiz",
@@ -66,20 +72,30 @@ ALTERING_OPTIONS = (
     "--kt-",
 )
 """Prefixes of the SGLang options that may add, rename or convert parameters, or move them to a
-device with another hash function."""
+device with another hash function. An engine with such an option gets a witness proof."""
 
 _LANGUAGE_MATRIX = re.compile(
     r"(?!.*vis(ion|ual)).*((_proj\w*|embed_tokens)\.weight|\.w(13|2)_weight)"
 )
-"""The language model's matrices. Other tensors may be zero, or absent from the files."""
+"""Matches the names of the language model's matrices, which every load must overwrite. Other
+tensors may rightly stay blank, because they are zero or are not in the published files."""
 
 _TOWER_PREFIXES = ("visual.", "model.visual.", "model.vision_model.", "model.connector.")
+"""The names of the vision tower's tensors start with one of these in the published files."""
 
 
 @dataclass(frozen=True)
 class EngineLayout:
-    """How the engines of a group hold weights. `dtype` is SGLang's --dtype, and `arguments` are the
-    user's. Only engines with equal layouts can be witnesses for each other."""
+    """The settings that determine which checksums the engines of a group report.
+
+    Engines share a witness proof only if their layouts are equal.
+
+    Attributes:
+        dtype: The value of SGLang's `--dtype`.
+        ranks: The number of ranks in one engine.
+        hash: The hash function that the engines apply to each parameter.
+        arguments: The options that the user has given to SGLang.
+    """
 
     dtype: str
     ranks: int
@@ -92,7 +108,11 @@ class EngineLayout:
 
     @property
     def plain(self) -> EngineLayout | None:
-        """The layout without what has no effect on an exact proof, or None if there can be none."""
+        """Return this layout without the user's options, or None if it rules out an exact proof.
+
+        Groups that differ only in harmless options have the same plain layout, so their checksums
+        are predicted once.
+        """
         if self.ranks > 1:
             return None
         if any(word.startswith(ALTERING_OPTIONS) for word in self.arguments):
@@ -101,13 +121,14 @@ class EngineLayout:
 
 
 def plain_layouts(layouts: Iterable[EngineLayout]) -> list[EngineLayout]:
-    """The distinct layouts for which checksums have to be derived."""
+    """Return the distinct plain layouts of `layouts`. Each needs its own predicted checksums."""
     plain = (layout.plain for layout in layouts)
     return list(dict.fromkeys(layout for layout in plain if layout is not None))
 
 
 def can_be_exact(model: Path, layout: EngineLayout) -> bool:
-    """Whether the checksums of engines with `layout` can be derived for the model in `model`."""
+    """Return whether engines with `layout` can get an exact proof for the model in the folder
+    `model`."""
     try:
         config = read_hf_config(model)
     except ModelConfigError:
@@ -116,10 +137,17 @@ def can_be_exact(model: Path, layout: EngineLayout) -> bool:
 
 
 class Proof:
-    """Checks the checksums of the engines that claim to hold one version."""
+    """Checks the checksums of each engine that claims to hold one version of the weights.
+
+    All engines with one layout share one instance, which is how a witness proof compares them.
+
+    Args:
+        model_digest: The digest of the version's weights, from its manifest.
+        exact: The predicted checksum of each parameter, or None for a witness proof.
+        tower: The digest of the version's vision tower. It is empty if the model has no tower.
+    """
 
     def __init__(self, model_digest: str, exact: dict[str, str] | None, tower: str = "") -> None:
-        """`tower` is the digest of the version's vision tower, if it has one."""
         self.model_digest = model_digest
         self.tower = tower
         self.exact = exact
@@ -132,17 +160,28 @@ class Proof:
 
     @property
     def settled(self) -> bool:
-        """Whether the expected checksums are known."""
+        """Whether the expected checksums are known, by prediction or from a witness."""
         return self.exact is not None or self._witness is not None
 
     async def derived(self) -> None:
-        """Wait until `problem` may be called. Raises WeightsInvalid."""
+        """Wait until the predicted checksums are available, so that `problem` may be called.
+
+        Only a `PendingProof` has to wait, or can fail.
+
+        Raises:
+            WeightsInvalid: The checksums could not be predicted.
+        """
 
     def problem(self, shown: Checksums, before: Checksums, digest_before: str | None) -> str | None:
-        """Why the engine may not serve, or None.
+        """Return why an engine may not serve this version, or None if it may.
 
-        `before` is what it reported before the load. `digest_before` is the `model_digest` of the
-        version that it held then, or None if that is unknown.
+        In a witness proof, the first engine that passes becomes the witness for all later ones.
+
+        Args:
+            shown: The checksums that the engine reports now.
+            before: The checksums that it reported before the load.
+            digest_before: The `model_digest` of the version that it held before the load, or None
+                if that is unknown.
         """
         if self.exact is not None:
             expected = _closest_prediction(self.exact, shown[0])
@@ -158,6 +197,13 @@ class Proof:
     def _missed_update(
         self, shown: Checksums, before: Checksums, digest_before: str | None
     ) -> str | None:
+        """Return how an engine has missed the update, judged only by its own earlier checksums.
+
+        If the new weights differ from the previous ones, the checksums of every rank must change.
+        After a partial update, serving loads again and no longer knows the engine's previous
+        version. So this method remembers the partial result, and rejects it if a second load leaves
+        it unchanged.
+        """
         if shown == before == self._partly_updated:
             return "a second load has not changed the rank that kept its old checksums"
         pairs = zip(shown, before, strict=False)
@@ -173,27 +219,36 @@ class Proof:
 
 @dataclass
 class ChecksumHistory:
-    """What one engine has reported, so that a witness proof means something after a release.
+    """The checksums that one engine has reported earlier, for checks that span several versions.
 
-    Released weights come back blank, so any load at all changes their checksums.
+    A colocated engine releases its memory during training, and gets it back without the values. Any
+    load then changes its checksums, even an incomplete one, so a witness proof alone would show
+    little. weights/installer.py updates the fields.
     """
 
     digest: str | None = None
+    """The `model_digest` of the last version for which the engine passed a proof."""
+
     proved: Checksums = ()
-    """The `model_digest` and the checksums of its last proof."""
+    """The checksums with which the engine passed its last proof."""
 
     blank: Checksums = ()
-    """Its checksums when its memory came back, if it has passed no proof since."""
+    """The engine's checksums just after it got its memory back. Passing a proof clears them."""
 
     towers: dict[str, Checksums] = field(default_factory=dict)
-    """Its checksums, by the digest of each tower that it has proved. That depends on the dtype."""
+    """The checksums with which the engine has passed a proof, by the digest of that version's
+    vision tower. One tower has several digests if it is published in several dtypes."""
 
     def problem(self, shown: Checksums, tower: str = "") -> str | None:
-        """Name a matrix that lost its values with the release, and that no load has written, or a
-        parameter of the tower that should not have changed."""
+        """Return why the checksums `shown` contradict the engine's history, or None.
+
+        `tower` is the digest of the version's vision tower. It is empty if the model has no tower.
+        """
         return self._still_blank(shown, tower) or self._changed_tower(shown, tower)
 
     def _still_blank(self, shown: Checksums, tower: str) -> str | None:
+        """Describe a parameter that lost its values when the engine released its memory, and that
+        the load has not overwritten. Return None if there is no such parameter."""
         for rank, (now, blank, old) in enumerate(zip(shown, self.blank, self.proved, strict=False)):
             for name in now:
                 must_be_loaded = _LANGUAGE_MATRIX.fullmatch(name) or (tower and _in_tower(name))
@@ -205,6 +260,8 @@ class ChecksumHistory:
         return None
 
     def _changed_tower(self, shown: Checksums, tower: str) -> str | None:
+        """Describe a parameter of the vision tower whose checksum differs from the last time that
+        this engine held the same tower. Return None if there is no such parameter."""
         for rank, (now, old) in enumerate(zip(shown, self.towers.get(tower, ()), strict=False)):
             for name in filter(_in_tower, old):
                 if now.get(name) != old[name]:
@@ -213,11 +270,15 @@ class ChecksumHistory:
 
 
 def _in_tower(name: str) -> bool:
+    """Return whether `name`, as an engine spells it, is a weight or bias of the vision tower."""
     return name.startswith(TOWER) and name.endswith((".weight", ".bias"))
 
 
 class PendingProof(Proof):
-    """An exact proof whose checksums are derived while engines load the version."""
+    """An exact proof whose checksums are still being predicted.
+
+    Serving hands it out early, so that engines load the version while the host hashes it.
+    """
 
     def __init__(self, model_digest: str) -> None:
         super().__init__(model_digest, {})
@@ -225,6 +286,8 @@ class PendingProof(Proof):
         self._failure = ""
 
     def end(self, exact: dict[str, str] | None, failure: str = "") -> None:
+        """Supply the predicted checksums, or None with the reason in `failure`. This wakes the
+        installs that are waiting in `derived`."""
         self.exact = exact or {}
         self._failure = failure
         self._ended.set()
@@ -240,7 +303,11 @@ def proofs_of(
     layouts: Sequence[EngineLayout],
     derived: Iterable[dict[str, str] | None],
 ) -> dict[EngineLayout, Proof]:
-    """One proof for each distinct layout. `derived` has the checksums of `plain_layouts`."""
+    """Build one proof for each distinct layout, from checksums that are already predicted.
+
+    `derived` has an entry for each layout in `plain_layouts(layouts)`, in that order. An entry is
+    None if the checksums could not be predicted, which gives a witness proof.
+    """
     exact_by_layout = dict(zip(plain_layouts(layouts), derived, strict=True))
     model_digest = manifest.model_digest
     tower_digest = _tower_digest(manifest)
@@ -252,6 +319,7 @@ def proofs_of(
 
 
 def _tower_digest(manifest: Manifest) -> str:
+    """Return a digest of the version's vision tower alone, or an empty string if it has none."""
     tensors = {n: t for n, t in manifest.tensors.items() if n.startswith(_TOWER_PREFIXES)}
     return Manifest(manifest.version, tensors).model_digest if tensors else ""
 
@@ -259,10 +327,15 @@ def _tower_digest(manifest: Manifest) -> str:
 def make_proofs(
     path: Path, layouts: Sequence[EngineLayout]
 ) -> tuple[Manifest, dict[EngineLayout, Proof]]:
-    """Derive the proof for each layout from a policy folder on disk, and verify the folder.
+    """Verify the version in the folder `path`, and return its manifest and a proof for each layout.
 
-    It is verified last: a proof of bytes that were damaged meanwhile would reject every engine
-    that loads the right ones. Reads all weights. Raises WeightsInvalid, OSError.
+    This reads all weights. The folder is verified after the checksums are predicted, because a
+    prediction from bytes that were damaged in between would reject every engine that loads the
+    right ones.
+
+    Raises:
+        WeightsInvalid: The folder is damaged, or was replaced during the call.
+        OSError: The folder cannot be read.
     """
     manifest = read_manifest(path)
     derived = [derive_proof(path, manifest, layout).exact for layout in plain_layouts(layouts)]
@@ -274,8 +347,18 @@ def make_proofs(
 def derive_proof(
     path: Path, manifest: Manifest, layout: EngineLayout, image: memoryview | None = None
 ) -> Proof:
-    """Reads all weights if the proof is exact. `image` is the caller's mapping of the folder's one
-    file, which saves the page faults of a new one. Raises WeightsInvalid, OSError."""
+    """Return an exact proof for the version in `path` if possible, and otherwise a witness proof.
+
+    An exact proof reads all weights, but does not verify them against `manifest`.
+
+    Args:
+        image: The caller's memory mapping of the folder's single weight file, if it has one.
+            Reading through it avoids the page faults of a new mapping.
+
+    Raises:
+        WeightsInvalid: The weight files do not fit `manifest`.
+        OSError: The folder cannot be read.
+    """
     config = json.loads((path / "config.json").read_bytes())
     exact = None
     if known_family(config) and layout.plain is not None:
@@ -291,6 +374,7 @@ def _predict_checksums(
     layout: EngineLayout,
     image: memoryview | None,
 ) -> dict[str, str]:
+    """Return the checksum of each of an engine's parameters, hashing them in several threads."""
     shapes = {name: t.shape for name, t in manifest.tensors.items()}
     parameters = engine_parameters(shapes, config)
     with open_tensors(path, manifest) as tensors, ThreadPoolExecutor(HASH_THREADS) as threads:
@@ -314,6 +398,11 @@ def _parameter_checksum(
     read: Callable[[str], memoryview],
     layout: EngineLayout,
 ) -> str:
+    """Return the checksum of one parameter as an engine holds it: cast, padded and concatenated.
+
+    Raises:
+        CastUnknown: The published tensors cannot be cast to the engine's dtype here.
+    """
     dtype = ENGINE_DTYPES.get(layout.dtype)
     if dtype is None:
         raise CastUnknown(f"dtype {layout.dtype}")
@@ -322,7 +411,7 @@ def _parameter_checksum(
     if layout.on_cpu:
         chunks = list(map(padded_for_cpu, parameter.parts, shapes, chunks))
         shapes = list(map(shape_on_cpu, parameter.parts, shapes))
-    if parameter.zero_rows:
+    if parameter.zero_rows:  # SGLang pads the vocabulary with rows of zeros.
         first = manifest.tensors[parameter.parts[0]]
         row_bytes = memoryview(chunks[0]).nbytes // first.shape[0]
         chunks.append(bytes(parameter.zero_rows * row_bytes))
@@ -330,10 +419,11 @@ def _parameter_checksum(
 
 
 def _closest_prediction(exact: Mapping[str, str], found: Mapping[str, str]) -> Mapping[str, str]:
-    """Return the checksums of the one SGLang release that agrees best with those `found`.
+    """Return the predicted checksums for the SGLang release that agrees best with those `found`.
 
-    `exact` has a checksum per release if serving does not know which one the engines run. An engine
-    must match a single release in all parameters.
+    If serving does not know which release the engines run, each value of `exact` holds one checksum
+    per release. Choosing a release for all parameters at once makes an engine match that one
+    throughout.
     """
     by_release = zip(*(checksum.split(OR) for checksum in exact.values()), strict=True)
     predictions = [dict(zip(exact, checksums, strict=True)) for checksums in by_release]
@@ -341,6 +431,7 @@ def _closest_prediction(exact: Mapping[str, str], found: Mapping[str, str]) -> M
 
 
 def _witness_difference(witness: Checksums, shown: Checksums) -> str | None:
+    """Describe the first rank whose checksums differ from the witness's, or return None."""
     if len(shown) != len(witness):
         return f"this engine reported checksums for {len(shown)} ranks, another for {len(witness)}"
     for rank, (known, found) in enumerate(zip(witness, shown, strict=True)):
@@ -350,6 +441,10 @@ def _witness_difference(witness: Checksums, shown: Checksums) -> str | None:
 
 
 def _difference(expected: Mapping[str, str], found: Mapping[str, str], source: str) -> str | None:
+    """Describe how one rank's checksums differ from the expected ones, or return None.
+
+    `source` is the phrase that precedes the expected checksum in the message.
+    """
     differing = [name for name in expected if found.get(name) != expected[name]]
     if differing:
         name = differing[0]
