@@ -19,7 +19,7 @@ CASES = [
     (hf_models.make_model, "qwen2", "float16"),
     (hf_models.make_model, "qwen3", "float32"),
     (lambda folder, _, **k: make_moe(folder, moe_intermediate_size=48), "qwen3_moe", "float32"),
-    *((make_wrapped, name, "float32") for name in ("glm4", "ministral", "mistral", "phi3")),
+    *((make_wrapped, name, "float32") for name in ("glm4", "ministral3", "mistral", "phi3")),
 ]
 
 

@@ -67,7 +67,10 @@ def _linear_attention(
     self: Any, layer: Any, forward_batch: Any, mixed_qkv: Any, a: Any, b: Any, **_: Any
 ) -> torch.Tensor:
     """A causal convolution, then the gated delta rule (arXiv 2412.06464). Updates both states."""
-    cache = self.req_to_token_pool.mamba2_layer_cache(layer.layer_id)
+    if hasattr(self, "state_layer_cache"):  # SGLang 1.0
+        cache = self.state_layer_cache(layer.layer_id)
+    else:
+        cache = self.req_to_token_pool.mamba2_layer_cache(layer.layer_id)
     recent, states = cache.conv[0], cache.temporal
     slots_R = self.forward_metadata.mamba_cache_indices.long()
     starts = self.forward_metadata.query_start_loc.long()
