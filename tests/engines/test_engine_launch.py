@@ -138,6 +138,14 @@ def test_gpu_engines_of_the_release_keep_their_fingerprint(tmp_path):
     assert made.fingerprint(1) == "ff87a1980a8b49c4"
 
 
+@pytest.mark.parametrize(("model_type", "single"), [("mistral", True), ("gemma3_text", False)])
+def test_a_mistral_with_layer_types_gets_a_single_kv_cache(tmp_path, model_type, single):
+    config = {"model_type": model_type, "layer_types": ["full_attention", "sliding_attention"]}
+    (tmp_path / "model").mkdir()
+    (tmp_path / "model" / "config.json").write_text(json.dumps(config))
+    assert ("--disable-hybrid-swa-memory" in prepared(launcher(tmp_path), 0).nodes[0]) is single
+
+
 def test_gpu_engines_compute_logits_in_float32(tmp_path):
     assert "--enable-fp32-lm-head" in prepared(launcher(tmp_path, on_cpu=False), 0).nodes[0]
 

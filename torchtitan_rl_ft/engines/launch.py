@@ -31,6 +31,7 @@ from torchtitan_rl_ft.engines.out_of_memory import LOWEST, Fraction, Shortage, S
 from torchtitan_rl_ft.host.gpus import expects_gpus
 from torchtitan_rl_ft.host.ports import HOST
 from torchtitan_rl_ft.liveness import clock
+from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 from torchtitan_rl_ft.models.size import read_dimensions
 from torchtitan_rl_ft.planning.engine_buffers import SCORED_TOKENS
 from torchtitan_rl_ft.planning.engine_options import (
@@ -181,7 +182,7 @@ class SGLangCommands:
         wider, variables = widened_context(
             self._rollout, self._fixed(plan.group), model, frozen=frozen
         )
-        shared += wider
+        shared += wider + _cache_arguments(model)
         colocated = self._rollout.placement == "colocated"
         hosts = await hosts_of(places, self._folder, slot, self._rollout.engine_python, colocated)
         gpu_bytes = 0 if self.on_cpu else min(host.gpu_bytes for host in hosts.values())
@@ -349,6 +350,21 @@ class SGLangCommands:
         env.setdefault("HF_HUB_OFFLINE", "1")  # everything that it loads is a folder here
         env.setdefault("GLOO_SOCKET_IFNAME", host.interface if spans_hosts else "lo")
         return env
+
+
+def _cache_arguments(model: Path) -> list[str]:
+    """Return the options that the KV cache of the model in the folder `model` needs.
+
+    SGLang's Mistral ignores sliding windows. Yet release 1.0 plans a separate cache for the layers
+    that `layer_types` gives a window, as in Ministral-8B, and then refuses to start.
+    """
+    try:
+        config = read_hf_config(model)
+    except ModelConfigError:  # SGLang reports it
+        return []
+    if config.get("model_type") == "mistral" and config.get("layer_types"):
+        return ["--disable-hybrid-swa-memory"]
+    return []
 
 
 def _expected_hash(rollout: RolloutSection, on_cpu: bool) -> EngineHash:
