@@ -95,7 +95,8 @@ class Routes:
 
     async def reserve(self, request: web.Request, copy: bool = False) -> web.Response:
         """See `ReserveRequest`."""
-        body, servers = await read_body(request, ReserveRequest), self._service.weight_servers
+        body = await read_body(request, ReserveRequest)
+        servers = self._service.weight_servers
         assert servers is not None
         self._check_publisher(body.attempt)
         reserve = servers.reserve_copy if copy else servers.reserve
@@ -138,14 +139,16 @@ class Routes:
     async def version(self, request: web.Request) -> web.Response:
         """Long poll for a served version above `after`. `awaits_publish` in the answer says why
         the trainer has to publish its current weights."""
-        query, service = read_query(request, VersionQuery), self._service
+        query = read_query(request, VersionQuery)
+        service = self._service
         timeout_s = min(query.timeout_s, MAX_LONG_POLL_S)
         if not await service.admission.opened(min(timeout_s, CLOSED_POLL_S)):
             # A job that has attached gets no samples before its own trainer has published.
             answer = await service.wait_version(query.after, 0.0)
             awaits = self._ownership.awaits_publish if self._ownership is not None else None
             return web.json_response({**answer, "serving": 0, "awaits_publish": awaits})
-        if (awaits := service.versions.awaits_publish) is not None:
+        awaits = service.versions.awaits_publish
+        if awaits is not None:
             answer = await service.wait_version(query.after, min(timeout_s, CLOSED_POLL_S))
             return web.json_response({**answer, "awaits_publish": awaits})
         return web.json_response(await service.wait_version(query.after, timeout_s))

@@ -91,9 +91,9 @@ class Balancer:
 
     def leg_ended(self, attempt: LaneRequest, leg: Leg) -> None:
         work, tokens = attempt.work, len(leg.draft.output_ids)
-        if leg.draft.finish_reason and work.streamed:
-            self._lengths[work.request.group].add(tokens)
         if leg.draft.finish_reason:
+            if work.streamed:
+                self._lengths[work.request.group].add(tokens)
             for engine in attempt.destination.engines:
                 self._backoffs.pop(engine, None)
         self._remove(attempt, 1, len(work.request.input_ids) + tokens)
@@ -142,20 +142,26 @@ class Balancer:
         """How many of its unfinished samples should go to one of so many engines. Images and
         episodes share more than a prompt's tokens, so they are not split."""
         request, missing = work.request, len(work.missing)
-        if work.images or request.affinity or not (work.streamed and self.may_divide(work)):
+        if work.images or request.affinity:
             return missing
-        if not splitting_pays(len(request.input_ids), self._remaining(work, work.tokens / missing)):
+        if not work.streamed or not self.may_divide(work):
+            return missing
+        remaining_tokens = self._remaining(work, work.tokens / missing)
+        if not splitting_pays(len(request.input_ids), remaining_tokens):
             return missing
         return min(missing, part_size(request.n, engines))
 
     def head_start(self, work: RoutedWork) -> int:
         """See `AnswerLengths.head_start`. A single sample adds little load, and needs none."""
         request = work.request
-        return self._lengths[request.group].head_start(work.max_new_tokens) if request.n > 1 else 0
+        if request.n <= 1:
+            return 0
+        return self._lengths[request.group].head_start(work.max_new_tokens)
 
     def rebalance(self, group: str, engines: Sequence[EngineLoad]) -> None:
         """Start the moves that pay among the `engines` of a group."""
-        now_s, by_slot = self._clock(), {engine.slot: engine for engine in engines}
+        now_s = self._clock()
+        by_slot = {engine.slot: engine for engine in engines}
         self._moving = {k: m for k, m in self._moving.items() if now_s - m.asked_s < MOVE_S}
         for (attempt, _), move in self._moving.items():
             if attempt.slot in by_slot and move.target in by_slot:
@@ -173,16 +179,18 @@ class Balancer:
 
     def _movables(self, group: str, slot: int) -> Iterator[Movable[Samples]]:
         """What can leave the engine, oldest first."""
-        queue = 0
+        queue_position = 0
         for attempt in self._attempts[slot]:
-            work, waits = attempt.work, attempt.queued == attempt.samples
-            queue += waits
-            if work.request.group != group or not (attempt.streamed and self.may_divide(work)):
+            work = attempt.work
+            is_queued = attempt.queued == attempt.samples
+            if is_queued:
+                queue_position += 1
+            if work.request.group != group or not attempt.streamed or not self.may_divide(work):
                 continue
-            if not waits:
+            if not is_queued:
                 yield from self._running(attempt)
             elif self._may_withdraw(attempt):
-                yield self._queued(attempt, first=queue == 1)
+                yield self._queued(attempt, first=queue_position == 1)
 
     def _may_withdraw(self, attempt: LaneRequest) -> bool:
         is_pair = len(attempt.destination.engines) > 1  # its tokens say nothing about its prefill
@@ -190,7 +198,9 @@ class Balancer:
 
     def _running(self, attempt: LaneRequest) -> Iterator[Movable[Samples]]:
         work = attempt.work
-        for leg in attempt.legs if work.interruptible else ():
+        if not work.interruptible:
+            return
+        for leg in attempt.legs:
             if leg.request_id and not leg.ended and (attempt, leg) not in self._moving:
                 tokens = len(leg.draft.output_ids)
                 context = len(work.request.input_ids) + tokens
@@ -202,8 +212,8 @@ class Balancer:
         queue and for forked samples, or has the earlier turns of an episode."""
         work, samples = attempt.work, len(attempt.legs)
         tokens = sum(len(leg.draft.output_ids) for leg in attempt.legs)
-        begun = first or attempt.forked or work.request.affinity
-        prefill = len(work.request.input_ids) + tokens if begun else 0
+        loses_prefill = first or attempt.forked or work.request.affinity
+        prefill = len(work.request.input_ids) + tokens if loses_prefill else 0
         load = pass_cost(samples, attempt.context_tokens)
         remaining = self._remaining(work, tokens / samples)
         return Movable((attempt, None), samples, load, prefill, remaining)

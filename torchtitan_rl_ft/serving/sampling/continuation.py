@@ -57,8 +57,12 @@ def cut_at_end(draft: Draft, request: GenerateRequest, stops: Collection[int], n
     """Remove what lies beyond the end of an aborted sample, and return the number of those tokens.
     With speculative decoding, the unchecked step adds several of the `new` tokens."""
     ids, ends = draft.output_ids, _end_tokens(request, stops)
-    stopped = (at + 1 for at in range(len(ids) - new, len(ids)) if ids[at] in ends)
-    return draft.cut(min(next(stopped, len(ids)), request.stop_rules().max_new_tokens))
+    length = len(ids)
+    for position in range(len(ids) - new, len(ids)):
+        if ids[position] in ends:
+            length = position + 1
+            break
+    return draft.cut(min(length, request.stop_rules().max_new_tokens))
 
 
 def _end_tokens(request: GenerateRequest, stops: Collection[int]) -> Collection[int]:
@@ -104,7 +108,8 @@ def request_body(
     if request.partial_interval_tokens:
         needed, _ = stream_limits(request.partial_interval_tokens, interval)
         if needed < interval:
-            interval, sampling = needed, {**sampling, "stream_interval": needed}
+            interval = needed
+            sampling = {**sampling, "stream_interval": needed}
 
     def parameters_of(index: int) -> dict[str, Any]:
         own = dict(sampling)
@@ -125,14 +130,13 @@ def request_body(
     else:
         ids = [_Input(request.input_ids, samples[i].output_ids) for i in missing]
         parameters = [parameters_of(i) for i in missing]
-    return {
-        "input_ids": ids,
-        "sampling_params": parameters,
-        "return_logprob": True,
-        **({"image_data": images} if images else {}),
-        **({"logprob_start_len": request.score_from - 1} if request.score_from else {}),
-        "stream": rules.max_new_tokens - min(lengths) > interval,
-    }
+    body: dict[str, Any] = {"input_ids": ids, "sampling_params": parameters, "return_logprob": True}
+    if images:
+        body["image_data"] = images
+    if request.score_from:
+        body["logprob_start_len"] = request.score_from - 1
+    body["stream"] = rules.max_new_tokens - min(lengths) > interval
+    return body
 
 
 def stop_tokens(model: Path) -> frozenset[int]:
@@ -141,7 +145,10 @@ def stop_tokens(model: Path) -> frozenset[int]:
     stops: set[int] = set()
     for name in ("config.json", "generation_config.json"):
         found = text_config(_read(model / name)).get("eos_token_id")
-        stops.update(found if isinstance(found, list) else [] if found is None else [found])
+        if isinstance(found, list):
+            stops.update(found)
+        elif found is not None:
+            stops.add(found)
     eos = _read(model / "tokenizer_config.json").get("eos_token")
     text = eos.get("content") if isinstance(eos, dict) else eos
     for token in _read(model / "tokenizer.json").get("added_tokens", []):

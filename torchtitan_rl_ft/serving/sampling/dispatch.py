@@ -34,8 +34,9 @@ def choose(
 ) -> Server | None:
     """The engine with room and the least `load`; ties go to the lowest slot. Slots in `avoid` are
     used only if no other serves."""
-    fresh = [e for e in serving if e.slot not in avoid] or serving
-    return next(filter(has_room, sorted(fresh, key=lambda e: (load(e), e.slot))), None)
+    candidates = [e for e in serving if e.slot not in avoid] or serving
+    by_load = sorted(candidates, key=lambda e: (load(e), e.slot))
+    return next(filter(has_room, by_load), None)
 
 
 class Dispatcher:
@@ -59,7 +60,8 @@ class Dispatcher:
         self._lines: dict[tuple[str, Isolation], asyncio.Lock] = defaultdict(asyncio.Lock)
         self._lanes: dict[int | None, Lane] = defaultdict(Lane)  # by unit; None is the gateway
         self._reserved: dict[str, Lane] = {}  # runs empty, for a suspect of that group
-        self._affinity, self._weight = Affinity(), balancer.weight
+        self._affinity = Affinity()
+        self._weight = balancer.weight
         self._waiting_samples: Counter[str] = Counter()
         self._held: dict[str, bool] = {}  # by group: whether its first request waits for an install
         self._rebalancing: set[str] = set()
@@ -74,7 +76,8 @@ class Dispatcher:
     async def admit(self, work: RoutedWork, suspect: SuspectPrompt | None) -> LaneRequest | None:
         """Wait for room for some of its unfinished samples, which is taken until `release`. Returns
         None once the group's engines have generated nothing for the request's timeout."""
-        group, timeout_s, samples = work.request.group, work.request.timeout_s, len(work.missing)
+        group, timeout_s = work.request.group, work.request.timeout_s
+        samples = len(work.missing)
         isolation = suspect.isolation if suspect else Isolation.NONE
         line = group, isolation
         self.waiting[line] += 1
@@ -87,10 +90,10 @@ class Dispatcher:
                     servers, installing = self._look_at_pool(group)
                     if suspect is None:
                         self._held[group] = self._should_hold(work, servers, installing)
-                    if (suspect or not self._held[group]) and (
-                        found := self._place(work, isolation, suspect, servers, installing)
-                    ):
-                        return found
+                    if suspect is not None or not self._held[group]:
+                        attempt = self._place(work, isolation, suspect, servers, installing)
+                        if attempt is not None:
+                            return attempt
                     await self._changes.next(math.inf)
         except TimeoutError:  # it cannot wait any longer for an install
             return self._place(work, isolation, suspect, *self._look_at_pool(group))
@@ -111,12 +114,13 @@ class Dispatcher:
             self._wake()
 
     def end_isolation(self, attempt: LaneRequest) -> None:
-        attempt.isolation, attempt.lane.trial = Isolation.NONE, None
+        attempt.isolation = Isolation.NONE
+        attempt.lane.trial = None
         self._wake()
 
     def refused(self, attempt: LaneRequest) -> None:
-        pause_s = self._lane(attempt.destination).refused(attempt, self._clock())
-        asyncio.get_running_loop().call_later(pause_s + 0.001, self._wake)
+        backoff_s = self._lane(attempt.destination).refused(attempt, self._clock())
+        asyncio.get_running_loop().call_later(backoff_s + 0.001, self._wake)
 
     def release(self, attempt: LaneRequest) -> None:
         attempt.lane.remove(attempt)
@@ -124,7 +128,8 @@ class Dispatcher:
         self._wake()
 
     def _remember(self, attempt: LaneRequest) -> None:
-        if (prefixes := attempt.work.prefixes) and (engines := attempt.destination.engines):
+        prefixes, engines = attempt.work.prefixes, attempt.destination.engines
+        if prefixes and engines:
             self._affinity.remember(prefixes, engines[-1])  # a pair has its decode slot
 
     def _look_at_pool(self, group: str) -> tuple[list[Server], int]:
@@ -171,41 +176,40 @@ class Dispatcher:
     ) -> LaneRequest | None:
         if not servers:
             return None
-        group, prefixes, now_s = work.request.group, work.prefixes, self._clock()
-        avoid, samples = suspect.slots if suspect else (), len(work.missing)
-        new = suspect is None and work.target is None
-        gateway = self._usable_gateway(group, servers, now_s) if new else None
-        if suspect is None and gateway is None and samples > 1:
-            samples = self._balancer.samples_per_engine(work, len(servers) + installing)
-        added = pass_cost(samples, work.context_tokens(samples))
-
-        def has_room(server: Server) -> bool:
-            lane = self._lane(server)
-            if isolation is Isolation.NONE:
-                taken = lane.trial is not None and lane.trial.isolation is Isolation.ALONE
-                taken = taken or lane in self._reserved.values()
-            else:
-                taken = lane.trial is not None
-            return not taken and lane.room(samples, now_s) > 0
-
-        def load(server: Server) -> float:
-            """The new samples count too, so that a slow engine is not chosen for being idle."""
-            return (self._balancer.load(server) + added) * self._weight(server) - added
-
+        group, prefixes = work.request.group, work.prefixes
+        now_s = self._clock()
+        avoid = suspect.slots if suspect else ()
+        samples = len(work.missing)
+        gateway = None
+        if suspect is None and work.target is None:
+            gateway = self._usable_gateway(group, servers, now_s)
         if gateway is not None:
             listed = gateway.listed_of(e for server in servers for e in server.engines)
             if not listed:
                 return None
             return self._book(work, gateway.route(listed, *prefixes[-1:]), None, samples)
+        if suspect is None and samples > 1:
+            samples = self._balancer.samples_per_engine(work, len(servers) + installing)
+        added = pass_cost(samples, work.context_tokens(samples))
+
+        def has_room(server: Server) -> bool:
+            lane = self._lane(server)
+            return self._admits(lane, isolation) and lane.room(samples, now_s) > 0
+
+        def load(server: Server) -> float:
+            """The new samples count too, so that a slow engine is not chosen for being idle."""
+            return (self._balancer.load(server) + added) * self._weight(server) - added
+
         if isolation is Isolation.NONE:
-            if target := next((s for s in servers if s.slot == work.target and has_room(s)), None):
+            target = next((s for s in servers if s.slot == work.target and has_room(s)), None)
+            if target is not None:
                 found = target
             elif prefixes and suspect is None:
                 found = self._affinity.choose(prefixes, servers, has_room, load, added / samples)
             else:
-                found = choose(servers, avoid, has_room, load) or choose(
-                    servers, (), has_room, load
-                )
+                found = choose(servers, avoid, has_room, load)
+                if found is None:
+                    found = choose(servers, (), has_room, load)
         elif any(lane.trial and lane.trial.suspect is suspect for lane in self._lanes.values()):
             found = None  # another request has the same prompt
         elif isolation is Isolation.APART:
@@ -215,6 +219,13 @@ class Dispatcher:
         if found is None:
             return None
         return self._book(work, found, found.slot, samples, suspect, isolation)
+
+    def _admits(self, lane: Lane, isolation: Isolation) -> bool:
+        if isolation is not Isolation.NONE:
+            return lane.trial is None
+        if lane.trial is not None and lane.trial.isolation is Isolation.ALONE:
+            return False
+        return lane not in self._reserved.values()
 
     def _book(
         self,
@@ -227,9 +238,20 @@ class Dispatcher:
     ) -> LaneRequest:
         """Take room on the destination for as many of `samples` as fit."""
         lane, now_s = self._lane(destination), self._clock()
-        n, work.target = lane.room(samples, now_s), None
+        admitted = lane.room(samples, now_s)
+        work.target = None
         attempt = LaneRequest(
-            work, destination, slot, lane, n, suspect, isolation, now_s, now_s, n, lane.queued
+            work=work,
+            destination=destination,
+            slot=slot,
+            lane=lane,
+            samples=admitted,
+            suspect=suspect,
+            isolation=isolation,
+            sent_s=now_s,
+            heard_s=now_s,
+            queued=admitted,
+            queued_ahead=lane.queued,
         )
         lane.add(attempt)
         self._remember(attempt)
@@ -257,8 +279,8 @@ class Dispatcher:
         lane, load = self._lane(server), self._balancer.load(server)
         if lane in self._reserved.values():
             return EngineLoad(server.slot, server.in_flight, load, MAX_WEIGHT, receives=False)
-        receives = not (lane.queued or lane.trial) and lane.room(1, self._clock()) > 0
-        receives = receives and self._balancer.may_receive(server)
+        has_room = not lane.queued and lane.trial is None and lane.room(1, self._clock()) > 0
+        receives = has_room and self._balancer.may_receive(server)
         return EngineLoad(server.slot, server.in_flight, load, self._weight(server), receives)
 
     def _usable_gateway(
@@ -268,8 +290,11 @@ class Dispatcher:
         gateway = self._gateway
         if gateway is None or group != POLICY or gateway.policy.parked or self._reserved:
             return None
-        spared = any(lane.trial or lane.window(now_s) for lane in self._lanes.values())
-        return None if spared or any(self._weight(server) > 1 for server in servers) else gateway
+        if any(lane.trial or lane.window(now_s) for lane in self._lanes.values()):
+            return None
+        if any(self._weight(server) > 1 for server in servers):
+            return None
+        return gateway
 
     def _emptied(
         self, group: str, servers: Sequence[Server], avoid: Collection[int]
@@ -285,4 +310,6 @@ class Dispatcher:
             self._reserved[group] = lane
             self._wake()
         unrouted = any(not a.destination.engines for a in self._lanes[None].attempts)
-        return [] if lane.attempts or server.in_flight or unrouted else [server]
+        if lane.attempts or server.in_flight or unrouted:
+            return []
+        return [server]

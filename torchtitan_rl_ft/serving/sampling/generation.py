@@ -85,7 +85,7 @@ class Responder:
             body = await self._encode(self._generation.result())
         except RequestError as e:
             view = self._view
-            if self._stream is None and (view is None or e.status == 400 or not view.behind):
+            if self._stream is None and not self._has_tokens_to_resume_from(e):
                 raise
             if view is not None:  # the caller can resume from the remaining tokens
                 await self._send_chunks(view)
@@ -96,12 +96,15 @@ class Responder:
         await self._stream.write_eof()
         return self._stream
 
+    def _has_tokens_to_resume_from(self, error: RequestError) -> bool:
+        return self._view is not None and error.status != 400 and self._view.behind
+
     async def _wait(self) -> None:
         """Stream chunks until the task is done. The last caller to disconnect cancels it."""
         generation, task, view = self._generation, self._generation.task, self._view
         generation.callers += 1
-        beat_s, tokens = clock.real(), count_tokens(generation.progress.drafts)
-        began_s = beat_s
+        began_s = beat_s = clock.real()
+        tokens = count_tokens(generation.progress.drafts)
         try:
             if self._packed and tokens > MANY_HELD_TOKENS:
                 await self._send_line(encode({"partial": None}))
@@ -118,7 +121,8 @@ class Responder:
                 if view is not None and view.due and not task.done():
                     await self._send_chunks(view)
                 if self._packed and clock.real() - beat_s >= HEARTBEAT_S:
-                    before, tokens = tokens, count_tokens(generation.progress.drafts)
+                    before = tokens
+                    tokens = count_tokens(generation.progress.drafts)
                     await self._send_line(encode({"partial": [] if tokens > before else None}))
                     beat_s = clock.real()
         finally:

@@ -20,14 +20,16 @@ IMBALANCE = 1.25
 
 RECENT_ANSWERS = 2048
 
-HEAD_START_TOKENS, HEAD_START_FRACTION = 256, 0.03
+HEAD_START_TOKENS = 256
+HEAD_START_FRACTION = 0.03
 
 
 class AnswerLengths:
     """Estimates how long a sample will still run, from the answers that have finished."""
 
     def __init__(self) -> None:
-        self._mean, self._answers = 0.0, 0
+        self._mean = 0.0
+        self._answers = 0
 
     def add(self, tokens: int) -> None:
         self._answers = min(self._answers + 1, RECENT_ANSWERS)
@@ -81,7 +83,8 @@ class Movable(Generic[T]):
         prefill = prefill_cost(self.prefill_tokens) * target.weight
         gain = (source.pass_time() - target.pass_time(self.load)) * passes
         relief = self.load * source.weight * passes
-        return gain > (target.samples + 1) * prefill and prefill <= MAX_PREFILL * relief
+        delay = (target.samples + 1) * prefill
+        return gain > delay and prefill <= MAX_PREFILL * relief
 
 
 def plan_moves(
@@ -92,7 +95,8 @@ def plan_moves(
     The busiest engine gives first, beginning with what is cheapest to prefill. `movables_of` lists
     what can leave a slot.
     """
-    sources, targets = list(engines), [engine for engine in engines if engine.receives]
+    sources = list(engines)
+    targets = [engine for engine in engines if engine.receives]
     untried: dict[int, Iterator[Movable[T]]] = {}
     while sources and targets:
         sources.sort(key=EngineLoad.pass_time)
@@ -105,7 +109,8 @@ def plan_moves(
             if source.slot not in untried:
                 found = sorted(movables_of(source.slot), key=lambda m: m.prefill_tokens)
                 untried[source.slot] = iter(found)
-            if moved := next((m for m in untried[source.slot] if m.gains(source, target)), None):
+            moved = next((m for m in untried[source.slot] if m.gains(source, target)), None)
+            if moved is not None:
                 source.load -= moved.load
                 target.load += moved.load
                 target.samples += moved.samples

@@ -19,7 +19,8 @@ from torchtitan_rl_ft.serving.sampling.progress import CallerView, Progress
 from torchtitan_rl_ft.serving.sampling.sampler import Sampler
 from torchtitan_rl_ft.serving.session.admission import Admission
 
-CACHED_GENERATIONS, CACHED_TOKENS = 256, 2_000_000
+CACHED_GENERATIONS = 256
+CACHED_TOKENS = 2_000_000
 
 
 class GenerateRoute:
@@ -44,7 +45,8 @@ class GenerateRoute:
         admission = self._admission
         if not await admission.opened(request.timeout_s):
             raise RequestError(503, f"serving accepts no requests: {admission.closed}")
-        generation, view = self._join(request), None
+        generation = self._join(request)
+        view = None
         if request.partial_interval_tokens:
             view = CallerView(generation.progress, request, self._sampler.stream_interval_tokens)
         responder = Responder(http_request, generation, view, request.packed)
@@ -62,7 +64,8 @@ class GenerateRoute:
         generation = self._generations.get(request_id)
         if generation is None or not generation.answers(digest, self._version()):
             progress = Progress(request)
-            request = replace(request, held=request.held and progress.drafts)
+            if request.held:
+                request = replace(request, held=progress.drafts)
             task = asyncio.create_task(self._sampler.generate(request, progress))
             generation = self._generations[request_id] = Generation(digest, progress, task)
             task.add_done_callback(lambda _: self._cache(request_id, generation))

@@ -100,7 +100,8 @@ class Router:
         self._balancer = Balancer(clock, self._pace.weight, self._suspects)
         self._dispatcher = Dispatcher(pool, changes, gateway, clock, installing, self._balancer)
         self.idle_time = self._balancer.idle_time
-        self._reported_refusals, self._reported_s = 0, -math.inf
+        self._reported_refusals = 0
+        self._reported_s = -math.inf
         self.refused_requests = 0
         """Refused by an overloaded engine, and sent again."""
         self.drawn_tokens = 0
@@ -129,7 +130,8 @@ class Router:
         speed. For `prefixes`, see affinity.py. Raises RequestRejected, RequestFailed, ImageLost."""
         rules = request.stop_rules()
         # Only a stopper finds a stop string of which two engines have each written a part.
-        continues = can_continue(request.sampling) and bool(stopper or not rules.stop)
+        finds_stop_strings = stopper is not None or not rules.stop
+        continues = can_continue(request.sampling) and finds_stop_strings
         work = RoutedWork(
             request=request,
             progress=progress or Progress(request),
@@ -167,7 +169,8 @@ class Router:
             idle_s = self._clock() - max(work.arrived_s, dispatcher.heard_s[request.group])
             if idle_s >= request.timeout_s:
                 raise work.error(tried=False)
-            if (attempt := await dispatcher.admit(work, suspect)) is None:
+            attempt = await dispatcher.admit(work, suspect)
+            if attempt is None:
                 raise work.error(tried=False)
             try:
                 if await self._may_send(work, attempt):
@@ -196,7 +199,8 @@ class Router:
         """Another request with the same prompt may have changed its isolation during the wait. An
         engine that has died already must not testify against it."""
         suspect = attempt.suspect = self._suspect(work)
-        if attempt.isolation is not (suspect.isolation if suspect else Isolation.NONE):
+        required = suspect.isolation if suspect else Isolation.NONE
+        if attempt.isolation is not required:
             return False
         if attempt.isolation is Isolation.ALONE:
             return await self._pool.alive(attempt.destination.engines) and _undisturbed(attempt)
@@ -208,45 +212,37 @@ class Router:
         stops = self._stops[engine.group.name]
         for i in work.indices:  # held samples may be complete already
             finish_if_complete(work.drafts[i], request, stops)
-        if not (indices := work.missing[: attempt.samples]):
+        indices = work.missing[: attempt.samples]
+        if not indices:
             return
-        scored = request.score_from and len(request.input_ids) - request.score_from
-        legs = attempt.legs = {
-            Leg(work.drafts[i], engine.name, engine.version or 0, scored): i for i in indices
-        }
-        if request.trace:
-            for leg in legs:
-                leg.times = LegTimes(self._clock())
-        stop_of = work.stopper.for_engine if work.stopper else None
-        if images := work.images() if work.images else None:
-            for leg in legs:
-                leg.prompt_tokens = len(request.input_ids)
-        body = request_body(request, work.drafts, indices, self._interval_tokens, stop_of, images)
-        # A scoring request has one token, and `decode_event` would skip its input's log-probs.
-        if not scored and (images or attempt.suspect or attempt.lane.window(self._clock())):
-            body["stream"] = True  # others wait for its first token, or for its upload
-        attempt.streamed = body["stream"]
-        attempt.forked = len(legs) > 1 and isinstance(body["sampling_params"], dict)
-        earlier, error = attempt.suspect.failures if attempt.suspect else 0, None
+        body = self._prepare(work, attempt, indices)
+        legs = attempt.legs
+        earlier_failures = attempt.suspect.failures if attempt.suspect else 0
+        error_type = None
         try:
             await self._ask(work, attempt, body)
             work.fault = f"{engine.name} aborted the request"
         except _Cleared:
-            return self._close_legs(work, attempt)
+            self._close_legs(work, attempt)
+            return
         except _Withdrawn:
             self.moved_samples += len(legs)
-            work.target, work.was_withdrawn = attempt.moves[None].target, True
-            return self._close_legs(work, attempt)
+            work.target = attempt.moves[None].target
+            work.was_withdrawn = True
+            self._close_legs(work, attempt)
+            return
         except (EngineRefused, EngineUnreachable, EngineGone, AnswerInvalid) as e:
             work.fault = f"{engine.name}: {e}" if isinstance(e, EngineRefused) else str(e)
             if isinstance(e, EngineRefused) and e.status in OVERLOAD_STATUSES:
                 self._close_legs(work, attempt)
-                return self._overloaded(work, attempt)
-            error = type(e)
-            self._failed(work, attempt, e, earlier)
+                self._overloaded(work, attempt)
+                return
+            error_type = type(e)
+            self._failed(work, attempt, e, earlier_failures)
         self._close_legs(work, attempt)
         if all(leg.draft.finish_reason for leg in legs):
-            return self._convict_others(work, attempt)
+            self._convict_others(work, attempt)
+            return
         ev.emit(
             self._events,
             ev.Move,
@@ -256,13 +252,38 @@ class Router:
             samples=len(work.missing),
             tokens=work.tokens,
         )
-        if error is None:
-            waited = attempt.queued == attempt.samples and not _undisturbed(attempt)
-            work.aborts += not (waited or any(leg.tokens for leg in legs))
+        if error_type is None:
+            only_waited = attempt.queued == attempt.samples and not _undisturbed(attempt)
+            if not only_waited and not any(leg.tokens for leg in legs):
+                work.aborts += 1
         elif attempt.isolation is Isolation.ALONE:
             survived = await self._pool.alive(engine.engines)
-            if survived and (earlier + 1 >= MAX_FAILURES or error is EngineTimeout):
+            last_try = earlier_failures + 1 >= MAX_FAILURES or error_type is EngineTimeout
+            if survived and last_try:
                 raise work.error(tried=True)
+
+    def _prepare(
+        self, work: RoutedWork, attempt: LaneRequest, indices: list[int]
+    ) -> dict[str, Any]:
+        request, engine = work.request, attempt.destination
+        scored = len(request.input_ids) - request.score_from if request.score_from else 0
+        legs = attempt.legs = {
+            Leg(work.drafts[i], engine.name, engine.version or 0, scored): i for i in indices
+        }
+        if request.trace:
+            for leg in legs:
+                leg.times = LegTimes(self._clock())
+        stop_of = work.stopper.for_engine if work.stopper else None
+        images = work.images() if work.images else None
+        if images:
+            for leg in legs:
+                leg.prompt_tokens = len(request.input_ids)
+        body = request_body(request, work.drafts, indices, self._interval_tokens, stop_of, images)
+        if not scored and (images or attempt.suspect or attempt.lane.window(self._clock())):
+            body["stream"] = True
+        attempt.streamed = body["stream"]
+        attempt.forked = len(legs) > 1 and isinstance(body["sampling_params"], dict)
+        return body
 
     def _convict_others(self, work: RoutedWork, attempt: LaneRequest) -> None:
         """This attempt has shown that neither the prompt nor the weights give NaN."""
@@ -270,7 +291,8 @@ class Router:
         cause = f"its log-probs were not finite for a request that {sound.name} then answered"
         for engines in work.not_finite:
             wrong = [e for e in engines if e not in sound.engines and not e.gone.is_set()]
-            if names := [engine.name for engine in wrong if engine.convict(cause)]:
+            names = [engine.name for engine in wrong if engine.convict(cause)]
+            if names:
                 ev.emit(
                     self._events,
                     ev.Fault,
@@ -295,13 +317,15 @@ class Router:
                 tokens=work.tokens,
                 refusals=self.refused_requests - self._reported_refusals,
             )
-            self._reported_refusals, self._reported_s = self.refused_requests, self._clock()
+            self._reported_refusals = self.refused_requests
+            self._reported_s = self._clock()
 
     def _failed(
-        self, work: RoutedWork, attempt: LaneRequest, error: Exception, earlier: int
+        self, work: RoutedWork, attempt: LaneRequest, error: Exception, earlier_failures: int
     ) -> None:
         """Suspect the engine and the prompt, and discard bad tokens. Raises RequestRejected."""
-        engine, lengths, was_read = attempt.destination, work.lengths, work.prompt_was_read
+        engine = attempt.destination
+        lengths, was_read = work.lengths, work.prompt_was_read
         if isinstance(error, EngineRefused):
             if 400 <= error.status < 500:
                 if not work.tokens:
@@ -316,11 +340,12 @@ class Router:
             work.not_finite.append(engine.engines)
         work.failures += 1
         self._balancer.back_off(engine.engines)
-        if not any(e.incident.fatal is False for e in engine.engines):
+        prompt_is_blameless = any(e.incident.fatal is False for e in engine.engines)
+        if not prompt_is_blameless:
             self._suspects.failed(
                 work.prompt,
                 engine.engines,
-                earlier=earlier,
+                earlier=earlier_failures,
                 isolated=attempt.isolation is not Isolation.NONE,
                 was_read=was_read,
                 lengths=lengths,
@@ -332,8 +357,10 @@ class Router:
         engine, lane, progress = attempt.destination, attempt.lane, work.progress
         heard_s, group = self._dispatcher.heard_s, work.request.group
         measure = self._pace.listen(attempt, len(work.request.input_ids))
-        legs, balancer = list(attempt.legs), self._balancer  # a copy, as a move removes a leg
-        if read_before := work.prompt_was_read:
+        balancer = self._balancer
+        legs = list(attempt.legs)  # a copy, as a move removes a leg
+        read_before = work.prompt_was_read
+        if read_before:
             self._start_rest(work, attempt)
 
         def take(message: dict[str, Any]) -> None:
@@ -367,8 +394,8 @@ class Router:
             """An install pauses the engine, and has its own limit. So has storage."""
             if "image_data" in body and not body["image_data"].was_read:
                 return self._clock()
-            paused = any(e.state is EngineState.INSTALLING for e in engine.engines)
-            return self._clock() if paused else lane.progress_s(attempt)
+            installing = any(e.state is EngineState.INSTALLING for e in engine.engines)
+            return self._clock() if installing else lane.progress_s(attempt)
 
         limit_s = min(self._engine_timeout_s, work.request.timeout_s)
         answer = asyncio.create_task(engine.client.generate(body, take, LONGEST_REQUEST_S))
@@ -397,13 +424,15 @@ class Router:
         self, work: RoutedWork, attempt: LaneRequest, leg: Leg, *, read_before: bool
     ) -> None:
         """The engine has prefilled the leg. `read_before` tells whether another had the prompt."""
-        prompt, first = len(work.request.input_ids), attempt.queued == attempt.samples
-        if earlier := len(leg.draft.output_ids) - leg.tokens:
-            self.reprefilled_tokens += max(0, prompt + earlier - leg.cached_tokens)
-        elif first and read_before:
+        prompt_tokens = len(work.request.input_ids)
+        is_first_leg = attempt.queued == attempt.samples
+        earlier_tokens = len(leg.draft.output_ids) - leg.tokens
+        if earlier_tokens:
+            self.reprefilled_tokens += max(0, prompt_tokens + earlier_tokens - leg.cached_tokens)
+        elif is_first_leg and read_before:
             cached = 0 if attempt.forked else leg.cached_tokens  # a fork finds its own prefill
-            self.reprefilled_tokens += max(0, prompt - cached)
-        if first:
+            self.reprefilled_tokens += max(0, prompt_tokens - cached)
+        if is_first_leg:
             self._start_rest(work, attempt)
         self._dispatcher.started(attempt)
 
@@ -422,7 +451,8 @@ class Router:
         if leg in attempt.moves:
             self._close_leg(work, attempt, leg)
             self.moved_samples += 1
-            self._start(work.split_off([attempt.legs.pop(leg)], attempt.moves[leg].target))
+            index = attempt.legs.pop(leg)
+            self._start(work.split_off([index], attempt.moves[leg].target))
 
     def _clear_if_past(
         self, work: RoutedWork, attempt: LaneRequest, suspect: SuspectPrompt

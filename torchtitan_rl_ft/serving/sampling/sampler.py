@@ -46,8 +46,10 @@ class Sampler:
         self._vocabularies = {g.name: vocabulary_size(launcher.model_path(g)) for g in self._groups}
         self._models = {g.name: launcher.model_path(g) for g in self._groups}
         self._end_ids = {name: stop_tokens(folder) for name, folder in self._models.items()}
-        self._tokenizer, self._loading = functools.cache(load_tokenizer), asyncio.Lock()
-        self._shared, self._vision = shared, functools.cache(vision_of)
+        self._shared = shared
+        self._tokenizer = functools.cache(load_tokenizer)
+        self._tokenizer_lock = asyncio.Lock()
+        self._vision = functools.cache(vision_of)
         self._router = Router(
             pool,
             shared.changes,
@@ -100,7 +102,8 @@ class Sampler:
     ) -> Callable[[], ImageFiles] | None:
         """None without images. Each call of the result takes the folder of the job that owns the
         session then. Raises RequestRejected."""
-        if (low := min(ids, default=0)) >= 0:
+        low = min(ids, default=0)
+        if low >= 0:
             return None
         groups, rollout = chosen(self._groups, group), self._rollout
         try:
@@ -133,7 +136,7 @@ class Sampler:
                 return None
             raise RequestRejected("these sampling options need stop_in_thinking = true")
         try:
-            async with self._loading:
+            async with self._tokenizer_lock:
                 tokenizer = await asyncio.to_thread(self._tokenizer, self._models[group])
         except ModelConfigError as e:
             if request.stop_in_thinking:  # SGLang also reads other kinds of tokenizer files
