@@ -77,9 +77,10 @@ def write_once(path: Path, data: bytes) -> bool:
             os.link(temp, path)  # unlike a rename, this replaces nothing
             return True
         with _locked(_beside(path, "lock")):
-            if is_first := not path.exists():
-                os.rename(temp, path)
-            return is_first
+            if path.exists():
+                return False
+            os.rename(temp, path)
+            return True
     except FileExistsError:
         return False
     finally:
@@ -122,7 +123,8 @@ def atomic_folder(target: Path) -> Generator[Path]:
     """
     target = target.resolve()
     with _turn_to_replace(target):
-        (partial := _beside(target, "partial")).mkdir()
+        partial = _beside(target, "partial")
+        partial.mkdir()
         yield partial
         fsync_tree(partial)
         _swap(partial, target)
@@ -132,11 +134,13 @@ def atomic_folder(target: Path) -> Generator[Path]:
 def replace_folder(source: Path, target: Path) -> None:
     """Like `atomic_folder`, for a folder that is written and durable already. Afterwards `source`
     may hold the former `target`. Raises OSError."""
-    target, new = target.resolve(), patiently(source, source.stat)
+    target = target.resolve()
+    new = patiently(source, source.stat)
 
     def replace() -> None:
         with _turn_to_replace(target):
-            if not (target.exists() and os.path.samestat(target.stat(), new)):  # not a repetition
+            already_swapped = target.exists() and os.path.samestat(target.stat(), new)
+            if not already_swapped:
                 _swap(source, target)
             fsync_dir(target.parent)
 
@@ -145,14 +149,16 @@ def replace_folder(source: Path, target: Path) -> None:
 
 def hidden_by_a_kill(target: Path) -> Path | None:
     """The folder that `finish_replacing` would put back, for readers that may change nothing."""
-    previous = _beside(target := target.resolve(), "previous")
+    target = target.resolve()
+    previous = _beside(target, "previous")
     return previous if previous.exists() and not target.exists() else None
 
 
 def finish_replacing(target: Path) -> None:
     """Put the former `target` back if its replacement was killed between two renames. Raises
     OSError."""
-    if _beside(target := target.resolve(), "previous").exists():
+    target = target.resolve()
+    if _beside(target, "previous").exists():
         with _turn_to_replace(target):
             pass
 
@@ -277,9 +283,12 @@ def lock(
 ) -> bool:
     """Lock an open file until it is closed. False if another process holds it. A `posix` lock is
     not inherited by a fork. Raises OSError, with one of NO_LOCKS on some mounts (Lustre)."""
-    mode = (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | (0 if wait else fcntl.LOCK_NB)
+    mode = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
+    if not wait:
+        mode |= fcntl.LOCK_NB
+    acquire = fcntl.lockf if posix else fcntl.flock
     try:
-        (fcntl.lockf if posix else fcntl.flock)(file, mode)
+        acquire(file, mode)
     except (BlockingIOError, PermissionError):
         if wait:
             raise

@@ -36,7 +36,8 @@ class Layout:
 
 def _split(specs: Specs, limit: int) -> list[Specs]:
     empty = Image({}).nbytes + 8  # a header is padded to 8 bytes
-    parts, size = list[dict[str, Any]](), 0
+    parts: list[dict[str, Any]] = []
+    size = 0
     for name, span in Image(specs).tensors.items():
         entry = {name: {"dtype": span.dtype, "shape": span.shape, "data_offsets": [limit, limit]}}
         needed = span.end - span.start + len(json.dumps(entry))  # never less than in the header

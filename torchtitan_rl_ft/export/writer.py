@@ -77,7 +77,8 @@ def write_export(
     """
     dtype = dtype or weights.dtype
     with export_folder(target, dtype, record) as folder:
-        layout, data = Layout(weights.specs_in(dtype), max_shard_size_gb), iter(weights.data)
+        layout = Layout(weights.specs_in(dtype), max_shard_size_gb)
+        data = iter(weights.data)
         write_side_files(folder, layout, metadata, dtype, max_pixels)
         for name, image in layout.files.items():
             specs = {tensor: weights.specs[tensor] for tensor in image.tensors}
@@ -118,7 +119,8 @@ def adopt_export(folder: Path, target: Path, dtype: str, record: Mapping[str, An
 
     def complete() -> None:
         for name in set(os.listdir(folder)).difference(files):  # of an attempt that has failed
-            if (path := folder / name).is_dir() and not path.is_symlink():
+            path = folder / name
+            if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path)
             else:
                 path.unlink()
@@ -165,8 +167,10 @@ def _write_metadata(folder: Path, source: Path, dtype: str) -> None:
     config = read_hf_config(source)
     copy_metadata(source, folder)
     # transformers 5 reads "dtype"; transformers 4 reads "torch_dtype".
-    for part in filter(None, map(config.get, ("text_config", "vision_config"))):
-        part.update(dict.fromkeys(part.keys() & {"dtype", "torch_dtype"}, dtype))
+    for name in ("text_config", "vision_config"):
+        if part := config.get(name):
+            for key in part.keys() & {"dtype", "torch_dtype"}:
+                part[key] = dtype
     write_json(folder / "config.json", {**config, "dtype": dtype, "torch_dtype": dtype})
     path = folder / "generation_config.json"
     text = text_config(config)
@@ -174,8 +178,12 @@ def _write_metadata(folder: Path, source: Path, dtype: str) -> None:
     generation = read_json(path) if path.exists() else tokens
     # Training ends an answer at any end token, so the trained model may use any of them.
     listed = generation.get("eos_token_id")
-    listed = listed if isinstance(listed, list) else [] if listed is None else [listed]
-    if missing := [token for token in Codec.of(source).end_ids if token not in listed]:
+    if listed is None:
+        listed = []
+    elif not isinstance(listed, list):
+        listed = [listed]
+    missing = [token for token in Codec.of(source).end_ids if token not in listed]
+    if missing:
         generation["eos_token_id"] = [*listed, *missing]
     write_json(path, generation)
 

@@ -107,11 +107,13 @@ class ExportWriter:
 
         model = self._on_all(lambda: patiently(model_folder(job), open_model))
         image = Image(export_specs(model.shapes, self._dtype))
-        files, ranks = self._create(folder, image), len(link.gather(None))
+        files = self._create(folder, image)
+        ranks = len(link.gather(None))
 
         def store() -> None:
             for name, span in image.tensors.items():  # each rank has an equal range of the bytes
-                if span.start * ranks // image.nbytes == link.rank and not files.abandoned():
+                owner = span.start * ranks // image.nbytes
+                if owner == link.rank and not files.abandoned():
                     values = model.tensor(name).to(dtype_of(name, files.dtype))
                     files.store(name, span.start, values.reshape(-1))
             files.raise_if_failed()
@@ -119,7 +121,8 @@ class ExportWriter:
         self._on_all(store)
 
     def _create(self, folder: Path, image: Image) -> _WeightFiles:
-        job, specs = self._job, {name: (t.dtype, t.shape) for name, t in image.tensors.items()}
+        job = self._job
+        specs = {name: (t.dtype, t.shape) for name, t in image.tensors.items()}
         layout = Layout(specs, job.sections.export.max_shard_size_gb)
         files = _WeightFiles(folder, layout, image, self._dtype)
 
@@ -138,7 +141,11 @@ class ExportWriter:
             write()
             fsync_tree(folder)
 
-        self._on_all(lambda: self._link.is_leader and patiently(folder, durably))
+        def write_if_leader() -> None:
+            if self._link.is_leader:
+                patiently(folder, durably)
+
+        self._on_all(write_if_leader)
 
     def _on_all(self, work: Callable[[], T]) -> T:
         """Return `work()` once all ranks have done theirs. If one has failed, all raise."""
@@ -147,8 +154,9 @@ class ExportWriter:
         except (ConfigError, ExportError, ModelConfigError, OSError) as e:
             result, problem = None, str(e) or repr(e)
         preemption.check(self._link)
-        if problem := next(filter(None, self._link.gather(problem)), ""):
-            raise ExportError(problem)
+        problems = [p for p in self._link.gather(problem) if p]
+        if problems:
+            raise ExportError(problems[0])
         return cast("T", result)
 
 
@@ -173,11 +181,17 @@ class _WeightFiles:
         is kept for later, because this rank must still join the others' all-gathers."""
         name = self._layout.file_of[tensor]
         start += self._layout.files[name].tensors[tensor].start - self._image.tensors[tensor].start
-        path, data = self._folder / name, values.view(torch.uint8).numpy().data
+        path = self._folder / name
+        data = values.view(torch.uint8).numpy().data
+
+        def write() -> None:
+            if not self.abandoned():
+                _write_at(path, start, data)
+
         try:
             if not is_finite(values):
                 raise not_finite(tensor, self._dtype_name)
-            patiently(path, lambda: self.abandoned() or _write_at(path, start, data))
+            patiently(path, write)
         except (ExportError, OSError) as e:
             self._error = self._error or e
 
