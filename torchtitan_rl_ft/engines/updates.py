@@ -85,16 +85,19 @@ async def _prove_or_install(engine: Engine, target: Target, shared: Shared) -> N
     if engine.unproved:
         engine.unproved = False
         work = installer.prove(engine.client, numbered, proof)
-        if (problem := await _try_to_serve(engine, target, shared, work)) is None:
+        problem = await _try_to_serve(engine, target, shared, work)
+        if problem is None:
             return
         if isinstance(problem, EngineTimeout):  # an install would time out as well
             raise Retire(f"the adopted engine cannot report its weights: {problem}")
         cause = f"the adopted engine has to install version {numbered.number}: {problem}"
         ev.emit(shared.events, ev.Warn, cause=cause, subject=engine.name)
     while True:
-        digest_before, engine.digest = engine.digest, None
+        digest_before = engine.digest
+        engine.digest = None
         work = _install(installer, engine, numbered, proof, digest_before, shared)
-        if (problem := await _try_to_serve(engine, target, shared, work)) is None:
+        problem = await _try_to_serve(engine, target, shared, work)
+        if problem is None:
             return
         if isinstance(problem, VersionSuperseded):  # the newer one is about to be the target
             await shared.changes.wait_until(
@@ -125,7 +128,7 @@ async def _install(
     engine: Engine,
     numbered: NumberedVersion,
     proof: Proof,
-    before: str | None,
+    digest_before: str | None,
     shared: Shared,
 ) -> Installed:
     if not engine.client.released and _needs_drain(engine, installer, shared):
@@ -134,7 +137,9 @@ async def _install(
         except NotIdle as e:
             raise InstallFailed(str(e)) from e
     try:
-        return await installer.install(engine.client, numbered, proof, before, engine.checksums)
+        return await installer.install(
+            engine.client, numbered, proof, digest_before, engine.checksums
+        )
     except EngineRefused:
         await installer.verify(numbered)  # the engine may have refused a damaged folder
         raise

@@ -83,14 +83,17 @@ class Installer:
         left_s = clock.Deadline(self._timeout_s).left_s
         path = await self._transport.fetch(numbered, left_s())
         fetched = clock.real()
-        has_cache, blank = not engine.released, WEIGHTS in engine.released
+        has_cache = not engine.released
+        weights_were_released = WEIGHTS in engine.released
         history = history or ChecksumHistory()
         await engine.resume_memory((WEIGHTS,), left_s())
         await engine.pause(self._pause_mode, left_s())
         paused = clock.real()
         before = await engine.checksums(left_s()) if proof.kind == "witness" else []
-        if blank:  # compare with the weights that it has released
-            history.blank, before, digest_before = before, history.proved, history.digest
+        if weights_were_released:  # compare with the weights that it has released
+            history.blank = before
+            before = history.proved
+            digest_before = history.digest
         await engine.load(str(path), numbered.number, self.flushes and has_cache, left_s())
         await engine.resume_memory(tuple(engine.released), left_s())
         if self.flushes:
@@ -117,7 +120,8 @@ class Installer:
 
         Raises as `install`, also if the expected checksums are not known yet.
         """
-        start, left_s = clock.real(), clock.Deadline(self._timeout_s).left_s
+        start = clock.real()
+        left_s = clock.Deadline(self._timeout_s).left_s
         await engine.abort_all(left_s())
         # `abort` would wait for requests to end, which a paused engine cannot do.
         await engine.pause("retract", left_s())
@@ -159,10 +163,11 @@ async def _prove(
     except TimeoutError:
         raise TransportFailed(f"version {number} is still being verified") from None
     history = history or ChecksumHistory()
-    if problem := history.problem(shown, proof.tower) or proof.problem(
-        shown, before, digest_before
-    ):
+    problem = history.problem(shown, proof.tower) or proof.problem(shown, before, digest_before)
+    if problem:
         raise InstallFailed(problem)
-    history.digest, history.proved, history.blank = proof.model_digest, shown, ()
+    history.digest = proof.model_digest
+    history.proved = shown
+    history.blank = ()
     if proof.tower:
         history.towers[proof.tower] = shown

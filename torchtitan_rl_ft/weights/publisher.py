@@ -70,7 +70,8 @@ def publish(
         on_writer(partial(writer.begin, assets, image_of(tensors, dtype).header))
         for names in chunks(tensors, buffer_bytes):
             shards = prepare({name: tensors[name] for name in names})
-            if bad := on_writer(partial(writer.add, fill(_gather(shards, names, dtype)))):
+            bad = on_writer(partial(writer.add, fill(_gather(shards, names, dtype))))
+            if bad:
                 raise NonFiniteWeights(f"tensor {bad!r} holds NaN or infinity; not published")
         return on_writer(partial(writer.finish, version))
 

@@ -105,15 +105,21 @@ def _map_chunks(
             total = piece.sum().to("cpu", non_blocking=True) if piece.is_cuda else None
             yield _Place(part.name, start, total), piece
 
+    def merged_shard(name: str) -> torch.Tensor:
+        return local_tensor(merge({name: tensors[name]})[name])
+
     def pieces() -> Iterator[tuple[_Place, torch.Tensor]]:
-        for part in itertools.takewhile(lambda _: not abandoned(), plan.own):
-            yield from cut(part, local_tensor(merge({part.name: tensors[part.name]})[part.name]))
+        for part in plan.own:
+            if abandoned():
+                break
+            yield from cut(part, merged_shard(part.name))
         parts = {part.name: part for part in plan.gathered}
         for name, full in gathered({name: tensors[name] for name in parts}, buffer_bytes, merge):
             yield from cut(parts[name], full)
             on_progress()
 
-    results, writes = list[T](), list[Future[T]]()
+    results: list[T] = []
+    writes: list[Future[T]] = []
 
     def finish_writes() -> None:
         for pending in writes:

@@ -107,14 +107,17 @@ def _run(shape: tuple[int, ...], box: list[Sequence[int]] | None) -> Run | None:
         return None
     if any(not indices for indices in box):
         return 0, 0
-    begin, inner, whole = 0, 1, True
+    begin = 0
+    stride = 1
+    inner_dims_whole = True
     for size, indices in zip(reversed(shape), reversed(box), strict=True):
-        first, n = indices[0], len(indices)
-        if indices[-1] - first != n - 1 or (n > 1 and not whole):
+        first, count = indices[0], len(indices)
+        consecutive = indices[-1] - first == count - 1
+        if not consecutive or (count > 1 and not inner_dims_whole):
             return None
-        begin += first * inner
-        inner *= size
-        whole = whole and n == size
+        begin += first * stride
+        stride *= size
+        inner_dims_whole = inner_dims_whole and count == size
     return begin, begin + math.prod(len(indices) for indices in box)
 
 
@@ -239,11 +242,11 @@ def make_plan(mine: Mapping[str, Placed], surveys: Sequence[ShardSurvey]) -> Sha
                 raise ShardsUnclear(f"ranks disagree on tensor {name}: {specs[name]} and {spec}")
     image = Image(specs)
     order = {name: i for i, name in enumerate(image.tensors)}
-    rivals = _meshes_by_name(sorted(mine), surveys)
+    meshes = _meshes_by_name(sorted(mine), surveys)
     own: list[Part] = []
     gathered: list[Part] = []
     for name in sorted(mine):
-        part = _part(name, mine[name], sorted(rivals[name]), order[name], image)
+        part = _part(name, mine[name], sorted(meshes[name]), order[name], image)
         if mine[name].run is None:
             gathered.append(part)
         elif part.run[0] < part.run[1]:
@@ -281,9 +284,10 @@ def share(run: Run, copies: int, copy: int, turn: int, min_items: int) -> Run:
     """The part of `run` that rank `copy` of `copies` replicas writes. If equal parts would be too
     small, the replica that `turn` selects writes everything."""
     begin, end = run
-    if end - begin < copies * min_items:
+    length = end - begin
+    if length < copies * min_items:
         return run if turn % copies == copy else (begin, begin)
-    return begin + (end - begin) * copy // copies, begin + (end - begin) * (copy + 1) // copies
+    return begin + length * copy // copies, begin + length * (copy + 1) // copies
 
 
 def _range(part: Part, image: Image) -> Range:
@@ -293,7 +297,8 @@ def _range(part: Part, image: Image) -> Range:
 
 def check_cover(image: Image, written: Sequence[int]) -> None:
     """`written` is the number of bytes per rank. Raises ShardsUnclear."""
-    if sum(written) != (needed := image.nbytes - len(image.header)):
+    needed = image.nbytes - len(image.header)
+    if sum(written) != needed:
         raise ShardsUnclear(
             f"this sharding is not supported: the ranks would write {sum(written)} bytes "
             f"instead of {needed}"
@@ -330,7 +335,8 @@ def _agreed(gather: Gather, work: Callable[[], T]) -> T:
         found = work()
     except ShardsUnclear as e:
         problem = str(e)
-    if problems := [p for p in gather(problem) if p]:
+    problems = [p for p in gather(problem) if p]
+    if problems:
         raise ShardsUnclear(problems[0])
     assert found is not None
     return found

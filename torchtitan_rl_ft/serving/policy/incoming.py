@@ -121,7 +121,8 @@ class _IncomingUploads:
 
     @property
     def path(self) -> str:
-        return found.path if (found := self._servers.locate(self._manifest.version)) else ""
+        location = self._servers.locate(self._manifest.version)
+        return location.path if location is not None else ""
 
     async def _in_time(self, work: Awaitable[list[Proof]]) -> list[Proof]:
         limit_s = scaled_s(WORK_LIMIT_S, self._manifest.nbytes)

@@ -47,7 +47,8 @@ class PublishedVersions:
             servers.in_use = self._in_use
         self._groups = [g for g in engine_groups(shared.rollout) if takes_versions(g)]
         self._store = VersionStore(shared.folder.weights)
-        self._numbering, self._moving = asyncio.Lock(), asyncio.Lock()
+        self._numbering = asyncio.Lock()
+        self._moving = asyncio.Lock()
         self._tasks: set[asyncio.Task[NumberedVersion]] = set()
         self._image: Image | None = None  # of the version that was required last
         self._verified_senders: set[str | None] = set()
@@ -65,7 +66,8 @@ class PublishedVersions:
     @property
     def awaits_publish(self) -> str | None:
         """Why the trainer has to repeat its last publish, or None."""
-        if (damaged := self._pool.damaged) not in (None, self._lost):
+        damaged = self._pool.damaged
+        if damaged is not None and damaged != self._lost:
             return f"damaged version {damaged}"
         return f"lost version {self._lost}" if self._lost is not None else None
 
@@ -154,7 +156,9 @@ class PublishedVersions:
             store = await asyncio.to_thread(VersionStore, folder.weights)
             while store.next < self._store.next:  # it may grow meanwhile
                 await asyncio.to_thread(store.raise_to, self._store.next)
-            self._store, self._numbering, self._shared.folder = store, asyncio.Lock(), folder
+            self._store = store
+            self._numbering = asyncio.Lock()
+            self._shared.folder = folder
 
     def continue_above(self, earlier: RunFolder) -> None:
         """Like `move`, after the serving role that worked in `earlier` has died."""
@@ -170,7 +174,8 @@ class PublishedVersions:
         # A separate task, so that a file system that hangs does not block the caller. The task
         # continues after the deadline, and a repeated request finds its result.
         work = self._number_and_verify(request, permit, self._store, self._numbering, answer)
-        self._tasks.add(task := asyncio.create_task(work))
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
         task.add_done_callback(self._on_publish_done)
         await asyncio.wait(
             {task, answer}, timeout=request.deadline_s, return_when=asyncio.FIRST_COMPLETED
@@ -180,7 +185,7 @@ class PublishedVersions:
                 f"step {request.step} is not published after {request.deadline_s:g} s: serving is "
                 f"still waiting for {request.path or 'the weight servers'}"
             )
-        numbered = (task if task.done() else answer).result()
+        numbered = task.result() if task.done() else answer.result()
         servers = None if request.path else self._servers
         if servers is not None and request.wait_relays == "all":
             await servers.wait_for_all(numbered.manifest_digest, deadline.left_s(0))
@@ -196,7 +201,9 @@ class PublishedVersions:
 
     def _on_publish_done(self, task: asyncio.Task[NumberedVersion]) -> None:
         self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
+        if task.cancelled():
+            return
+        if (error := task.exception()) is not None:
             # The sender may have stopped waiting for the answer.
             ev.emit(self._events, ev.Warn, cause=f"not published: {error}")
 
@@ -218,7 +225,7 @@ class PublishedVersions:
                     f"step {step} not published: another job has taken over serving"
                 )
 
-        async def number() -> NumberedVersion:
+        async def assign_number() -> NumberedVersion:
             check_sender()
             known = store.find(request.version)
             numbered = await asyncio.to_thread(store.add, manifest, request.path)
@@ -254,16 +261,19 @@ class PublishedVersions:
                 # A job's first publish opens serving to it, so that version has to be current.
                 if request.verify_later and self._verified_senders == {request.attempt}:
                     await incoming.accept()
-                    answer.set_result(numbered := await number())
+                    numbered = await assign_number()
+                    answer.set_result(numbered)
                     if request.wait_relays == "all" and self._will_be_exact(manifest):
                         pending = [PendingProof(manifest.model_digest) for _ in self._groups]
                         announce(numbered, pending)
-                        await self._derive(incoming, numbered, pending)
+                        await self._complete_proofs(incoming, numbered, pending)
                     else:
-                        announce(numbered, await self._verify_numbered(incoming, numbered))
+                        proofs = await self._verify_numbered(incoming, numbered)
+                        announce(numbered, proofs)
                 else:
                     proofs = await incoming.verify(self._layouts())
-                    announce(numbered := await number(), proofs)
+                    numbered = await assign_number()
+                    announce(numbered, proofs)
             held = {v for e in self._pool.engines for v in (e.version, e.loading) if v is not None}
             await asyncio.to_thread(store.prune, held)
         return numbered
@@ -295,7 +305,7 @@ class PublishedVersions:
             and all(target and target.proof.kind == "exact" for target in targets)
         )
 
-    async def _derive(
+    async def _complete_proofs(
         self, incoming: Incoming, numbered: NumberedVersion, pending: list[PendingProof]
     ) -> None:
         try:
@@ -311,14 +321,17 @@ class PublishedVersions:
         known, target = store.find(version), self._pool.target
         if known is None or target is None or known != target.numbered:
             return None
-        return known if known.number not in (self._shared.damaged, self._lost) else None
+        if known.number in (self._shared.damaged, self._lost):
+            return None
+        return known
 
     def _layouts(self) -> list[EngineLayout]:
         return [self._shared.commands.layout(group) for group in self._groups]
 
     def _check_manifest(self, manifest: Manifest, announced: Version) -> None:
         """Raises PublishRefused."""
-        if (found := manifest.version) != announced:
+        found = manifest.version
+        if found != announced:
             raise PublishRefused(
                 f"the manifest holds step {found.step} ({found.history_id}), "
                 f"not {announced.step} ({announced.history_id})"

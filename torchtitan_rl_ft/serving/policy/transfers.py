@@ -119,7 +119,9 @@ class Transfers:
     def relies_on(self, server: WeightServer) -> bool:
         """Whether it is sending, or has chunks of a wanted version that no other one holds."""
         others = [s for s in self._servers if s is not server and s.responsive]
-        return any(transfer.sender is server for transfer in self.sending.values()) or any(
+        if any(transfer.sender is server for transfer in self.sending.values()):
+            return True
+        return any(
             server.copy_of(m.digest) and not any(s.holds(m.digest) for s in others)
             for m in self._wanted()
         )
@@ -151,19 +153,28 @@ class Transfers:
     async def follow(self, receiver: WeightServer) -> None:
         """Keep one server up to date until cancelled. A transfer that has begun to send is
         finished even if a newer version appears, so a slow node still makes progress."""
-        digest, seconds, bytes_from = "", 0.0, Counter[str]()
+        digest = ""
+        seconds = 0.0
+        bytes_from = Counter[str]()
         prepared = ""  # the id of the copy that is ready to receive; a failure revokes that
         while True:
-            if (transfer := self._next(receiver)) is None:
+            transfer = self._next(receiver)
+            if transfer is None:
                 await self._changes.next(RECHECK_S)
                 continue
-            manifest, began_s = transfer.manifest, clock.real()
+            manifest = transfer.manifest
+            began_s = clock.real()
             if digest != manifest.digest:
-                digest, seconds, bytes_from = manifest.digest, 0.0, Counter[str]()
-            if (own := receiver.copy_of(manifest.digest)) is None or own.id != prepared:
+                digest = manifest.digest
+                seconds = 0.0
+                bytes_from = Counter[str]()
+            own = receiver.copy_of(manifest.digest)
+            if own is None or own.id != prepared:
                 transfer = replace(transfer, chunks=ChunkSet())
-            self.running[receiver], prepared = transfer, ""
-            self._sent[transfer.sender] += bool(transfer.chunks)
+            self.running[receiver] = transfer
+            prepared = ""
+            if transfer.chunks:
+                self._sent[transfer.sender] += 1
             try:
                 copy = await self._receive(receiver, transfer)
                 prepared = copy.id if copy.problem in ("", REGISTERING) else ""
@@ -173,7 +184,8 @@ class Transfers:
                 receiver.record(copy, seconds, bytes_from)
                 await self._finish(receiver, transfer, copy.problem)
                 if copy.complete:
-                    digest, self.local.transfer_s[receiver] = "", seconds
+                    digest = ""
+                    self.local.transfer_s[receiver] = seconds
             except ServerError as e:
                 await self._finish(receiver, transfer, str(e))
             finally:
@@ -199,13 +211,13 @@ class Transfers:
         for manifest in wanted:
             if self.local.is_expected(receiver, manifest.version.step):
                 return None
-            held = own.chunks if (own := receiver.copy_of(manifest.digest)) else ChunkSet()
-            offers = [
-                Transfer(manifest, sender, source.id, missing)
-                for sender in free
-                for source in sender.copies_of(manifest.digest)
-                if (missing := source.chunks - held)
-            ]
+            own = receiver.copy_of(manifest.digest)
+            held = own.chunks if own is not None else ChunkSet()
+            offers: list[Transfer] = []
+            for sender in free:
+                for source in sender.copies_of(manifest.digest):
+                    if missing := source.chunks - held:
+                        offers.append(Transfer(manifest, sender, source.id, missing))
             if offers:
                 return max(offers, key=lambda o: (o.sender not in self._registering, len(o.chunks)))
         return None
@@ -216,8 +228,13 @@ class Transfers:
         partial = receiver.copy_of(transfer.manifest.digest)
         # A version that was in use when this one began to arrive may have left it without room.
         # A buffer that was prepared for an older version, and got nothing, is used for this one.
-        has_weights = any(copy.chunks for copy in receiver.copies.values())
-        drop = receiver.drop_except(self._needed(), keep=2 if partial else int(has_weights))
+        if partial is not None:
+            keep = 2
+        elif any(copy.chunks for copy in receiver.copies.values()):
+            keep = 1
+        else:
+            keep = 0
+        drop = receiver.drop_except(self._needed(), keep=keep)
         if partial is None:
             drop += self.local.abandon(receiver, transfer.manifest.version.step)
         request = Receive(
@@ -239,12 +256,14 @@ class Transfers:
         self._registering.discard(sender)
         if problem == REGISTERING and sender in self._servers:
             self._registering.add(sender)
-        if problem == REGISTERING or not (problem or transfer.chunks):
+        only_prepared = not problem and not transfer.chunks
+        if problem == REGISTERING or only_prepared:
             return  # nothing was sent, and nothing has failed
         previous = self._failures.pop((sender, receiver), Failure())
-        receiver.problem = problem and f"{version} from {sender.name}: {problem}"
         if not problem:
+            receiver.problem = ""
             return
+        receiver.problem = f"{version} from {sender.name}: {problem}"
         if sender in self._servers:
             self._failures[sender, receiver] = previous.repeated()
         ev.emit(

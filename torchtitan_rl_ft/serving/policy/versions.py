@@ -54,8 +54,15 @@ class VersionStore:
         """The number of the next version."""
 
         self._recent = [
-            NumberedVersion(number, Version(step, history_id), *rest)
-            for number, step, history_id, *rest in map(msgspec.structs.astuple, stored.releases)
+            NumberedVersion(
+                number=v.version,
+                version=Version(v.step, v.token),
+                path=v.path,
+                manifest_digest=v.manifest_digest,
+                layout_digest=v.layout_digest,
+                nbytes=v.nbytes,
+            )
+            for v in stored.releases
         ]
 
     def raise_to(self, number: int) -> None:
@@ -76,8 +83,10 @@ class VersionStore:
 
     def add(self, manifest: Manifest, path: str) -> NumberedVersion:
         """Assign the next number, durably. `path` is empty for weights in memory."""
-        image = ("", 0) if path else (manifest.image.layout_digest, manifest.image.nbytes)
-        numbered = NumberedVersion(self.next, manifest.version, path, manifest.digest, *image)
+        numbered = NumberedVersion(self.next, manifest.version, path, manifest.digest)
+        if not path:
+            image = manifest.image
+            numbered = replace(numbered, layout_digest=image.layout_digest, nbytes=image.nbytes)
         self.next += 1
         self._recent.append(numbered)
         self._write()
@@ -85,14 +94,16 @@ class VersionStore:
 
     def forget(self, unwanted: Callable[[NumberedVersion], bool]) -> None:
         """Keep the next serving role from restoring these versions. Their numbers stay used."""
-        if (kept := [v for v in self._recent if not unwanted(v)]) != self._recent:
+        kept = [v for v in self._recent if not unwanted(v)]
+        if kept != self._recent:
             self._recent = kept
             self._write()
 
     def relocate(self, former: Path) -> None:
         """Use this run's copies of the versions that were published in the folder `former`."""
         for i, numbered in enumerate(self._recent):
-            if (path := Path(numbered.path)).parent == former:
+            path = Path(numbered.path)
+            if path.parent == former:
                 self._recent[i] = replace(numbered, path=str(self._folder / path.name))
                 self._write()
 
@@ -105,7 +116,8 @@ class VersionStore:
             return []
         self._recent = [v for v in self._recent if v.number in keep]
         self._write()
-        for path in map(Path, {v.path for v in gone} - {"", *(v.path for v in self._recent)}):
+        unused = {v.path for v in gone if v.path} - {v.path for v in self._recent}
+        for path in map(Path, unused):
             if path.parent == self._folder:
                 # The manifest goes first, so that a half-removed folder counts as incomplete.
                 patiently(path, partial((path / MANIFEST_FILE).unlink, missing_ok=True))

@@ -51,7 +51,8 @@ class WeightServers:
     that publish different bytes as the same version are never mixed."""
 
     def __init__(self, setup: ServerSetup, shared: Shared) -> None:
-        self.setup, self._changes = setup, shared.changes.scope()
+        self.setup = setup
+        self._changes = shared.changes.scope()
         kind = HostServers if setup.plan is None else NodeServers
         self._set = kind(setup, shared, self._changes)
         self.all = self._set.all
@@ -104,8 +105,10 @@ class WeightServers:
 
     def wanted(self) -> list[Manifest]:
         """What the engines' servers should hold, most urgent first."""
-        spreading = (m for m in reversed(self._publishing) if m.digest in self._spreading)
-        return [*spreading, *filter(None, [self.current])]
+        wanted = [m for m in reversed(self._publishing) if m.digest in self._spreading]
+        if self.current is not None:
+            wanted.append(self.current)
+        return wanted
 
     def needed(self) -> set[str]:
         """The digests that must stay in memory."""
@@ -194,9 +197,11 @@ class WeightServers:
     async def commit_copy(self, request: CopyRequest) -> None:
         """A copy that a transfer has replaced is dropped. Raises ServerError."""
         manifest, id = request.manifest, request.upload.id
-        if (server := next((s for s in self.all if s.name == request.upload.server), None)) is None:
+        server = next((s for s in self.all if s.name == request.upload.server), None)
+        if server is None:
             raise ServerError(f"there is no weight server {request.upload.server}")
-        writing, limit_s = self._local.writing.get(server), scaled_s(WORK_LIMIT_S, manifest.nbytes)
+        writing = self._local.writing.get(server)
+        limit_s = scaled_s(WORK_LIMIT_S, manifest.nbytes)
         if writing is None and id not in server.copies:  # perhaps an earlier serving role's
             await server.call(Free([id]), dict, limit_s)
         if writing is None or writing.upload != id:
@@ -251,17 +256,19 @@ class WeightServers:
         self._spreading.add(manifest.digest)
         while True:
             for server in list(self.all):
-                if server.responsive and (copy := server.holds(manifest.digest)):
-                    try:
-                        answer = await _commit(server, copy.id, manifest, [], layouts)
-                    except ServerError:
-                        if server.unavailable:  # another one may have received the version
-                            continue
-                        raise
-                    server.record(answer.copy)
-                    if answer.copy.complete:
-                        return _proofs(manifest, layouts, answer)
-                    self.check_not_lost(manifest, answer.copy.problem)
+                copy = server.holds(manifest.digest) if server.responsive else None
+                if copy is None:
+                    continue
+                try:
+                    answer = await _commit(server, copy.id, manifest, [], layouts)
+                except ServerError:
+                    if server.unavailable:  # another one may have received the version
+                        continue
+                    raise
+                server.record(answer.copy)
+                if answer.copy.complete:
+                    return _proofs(manifest, layouts, answer)
+                self.check_not_lost(manifest, answer.copy.problem)
             self.check_not_lost(manifest)
             await self._changes.next(RECHECK_S)
 
@@ -269,7 +276,10 @@ class WeightServers:
         """The manifest of a version that an earlier serving role left in memory. The caller bounds
         the wait. Raises WeightsLost."""
         while True:
-            copies = {s: c for s in self.all if (c := s.copy_of(numbered.manifest_digest))}
+            copies: dict[WeightServer, Copy] = {}
+            for server in self.all:
+                if copy := server.copy_of(numbered.manifest_digest):
+                    copies[server] = copy
             if not copies and self._set.settled:
                 raise WeightsLost(f"no weight server has {numbered.version}")
             for server, copy in copies.items():
@@ -289,7 +299,9 @@ class WeightServers:
     def is_coming(self, digest: str, server: WeightServer) -> bool:
         """Whether `server` is receiving a version, or will try to."""
         transfer = self._transfers.running.get(server)
-        coming = (*self.wanted(), *([transfer.manifest] if transfer else []))
+        coming = list(self.wanted())
+        if transfer is not None:
+            coming.append(transfer.manifest)
         return any(manifest.digest == digest for manifest in coming)
 
     def holders(self, digest: str) -> list[str]:
@@ -365,7 +377,12 @@ class NodeTransport:
             return Path(copies[0][1].path)
         path = self._servers.setup.memory / LINKS / f"engine-{self._slot}"
         try:
-            await asyncio.gather(*(p.call(link, path, c.path) for s, c in copies for p in s.places))
+            links = (
+                place.call(link, path, copy.path)
+                for server, copy in copies
+                for place in server.places
+            )
+            await asyncio.gather(*links)
         except OSError as e:
             raise TransportFailed(f"cannot create {path}: {e}") from e
         return path
@@ -377,7 +394,8 @@ class NodeTransport:
         for server, copy in await self._wait_for_copies(numbered, deadline_s):
             limit_s = scaled_s(WORK_LIMIT_S, copy.nbytes)
             try:
-                server.record(copy := await server.call(Verify(copy.id), Copy, limit_s))
+                copy = await server.call(Verify(copy.id), Copy, limit_s)
+                server.record(copy)
             except ServerError as e:
                 raise TransportFailed(str(e)) from e
             if not copy.complete:
@@ -387,12 +405,18 @@ class NodeTransport:
     async def _wait_for_copies(
         self, numbered: NumberedVersion, limit_s: float
     ) -> list[tuple[WeightServer, Copy]]:
-        digest, deadline = numbered.manifest_digest, Deadline(limit_s)
+        digest = numbered.manifest_digest
+        deadline = Deadline(limit_s)
         while True:
-            if not (servers := self._servers.of_engine(self._slot)):
+            servers = self._servers.of_engine(self._slot)
+            if not servers:
                 raise TransportFailed("the engine's node was lost")
-            copies = {s: copy for s in servers if (copy := s.holds(digest))}
-            if (server := next((s for s in servers if s not in copies), None)) is None:
+            copies: dict[WeightServer, Copy] = {}
+            for server in servers:
+                if copy := server.holds(digest):
+                    copies[server] = copy
+            server = next((s for s in servers if s not in copies), None)
+            if server is None:
                 return list(copies.items())
             if not self._servers.is_coming(digest, server):
                 raise VersionSuperseded(f"{numbered.version} is superseded")

@@ -49,7 +49,9 @@ class Announcer:
         """The dtype of all engines. None if they have no common one, or if serving is a kept
         session of an earlier release, which takes only the dtype of its first version."""
         deadline_s = SERVING_DEADLINE_S + ANSWER_S
-        status = self._ask(lambda: self._serving.get(STATUS_ROUTE, deadline_s=deadline_s), True)
+        status = self._ask(
+            lambda: self._serving.get(STATUS_ROUTE, deadline_s=deadline_s), optional=True
+        )
         return (status or {}).get("dtype")
 
     def reserve(
@@ -60,9 +62,8 @@ class Announcer:
         nodes, hosts = map(list, zip(*ranks, strict=True))
         deadline_s = scaled_s(SERVING_DEADLINE_S, nbytes)
         kind = ReserveCopy if copy else ReserveRequest
-        return self._call(
-            kind(step, nbytes, nodes, deadline_s, self._job_id, hosts), deadline_s, True
-        )
+        request = kind(step, nbytes, nodes, deadline_s, self._job_id, hosts)
+        return self._call(request, deadline_s, optional=True)
 
     def announce_copy(self, upload: Upload, manifest: Manifest, writer: str) -> None:
         deadline_s = scaled_s(SERVING_DEADLINE_S, manifest.nbytes)

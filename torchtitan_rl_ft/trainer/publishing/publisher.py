@@ -144,7 +144,8 @@ class PolicyPublisher:
         merge = _merging(factors, dtype) if factors else None
         in_memory = self._settings.transport == "nixl"
         fields = self._upload(version, tensors, dtype, merge) if in_memory else None
-        fields = fields or self._write_folder(version, tensors, dtype, merge, on_progress)
+        if fields is None:
+            fields = self._write_folder(version, tensors, dtype, merge, on_progress)
         if factors and self._settings.keeps_adapters:
             ask_slowly(self._link, lambda: self._store_adapter(version, factors), on_progress)
         return fields
@@ -162,7 +163,8 @@ class PolicyPublisher:
         self, version: Version, tensors: Tensors, dtype: torch.dtype | None, merge: Merge | None
     ) -> dict[str, Any] | None:
         nbytes = self._uploader.plan(tensors, dtype).image.nbytes
-        if not (uploads := self._announcer.reserve(version.step, nbytes, self._ranks)):
+        uploads = self._announcer.reserve(version.step, nbytes, self._ranks)
+        if not uploads:
             return None
         manifest, written = self._uploader.write(tensors, version, uploads, dtype, merge)
         return {

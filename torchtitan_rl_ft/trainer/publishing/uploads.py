@@ -52,7 +52,9 @@ class Uploader:
         Returns the manifest and the chunks in each upload. Raises NonFiniteWeights, Preempted and
         RoleUnreachable (try again) on all ranks.
         """
-        plan, image, problem = self.plan(tensors, dtype), None, ""
+        plan = self.plan(tensors, dtype)
+        image = None
+        problem = ""
         try:
             image = self._map(Path(uploads[self._link.rank].file), plan).data
         except OSError as e:

@@ -88,7 +88,8 @@ class Receiver:
     ) -> Received:
         """`memory` must be allocated. When this returns, the sender cannot write into it any more.
         Raises OSError."""
-        self._target, deadline = memory, clock.Deadline(scaled_s(REGISTER_S, memory.nbytes))
+        self._target = memory
+        deadline = clock.Deadline(scaled_s(REGISTER_S, memory.nbytes))
         try:
             while True:
                 received = await self._receive(request, manifest, memory, sender, deadline)
@@ -111,14 +112,16 @@ class Receiver:
             self._register(request, memory, sender, deadline),
         )
         if problem or not pieces:  # the sender has not learned of the window, so that can stay
-            self.counts["failed"] += problem not in ("", REGISTERING)
+            if problem not in ("", REGISTERING):
+                self.counts["failed"] += 1
             return Received(ChunkSet(), problem)
         ranges = [(note, p[min(p)].start, p[max(p)].end) for note, p in pieces.items()]
-        send = self._ask(request, manifest, ranges, self._windows[memory])
+        send = self._send_request(request, manifest, ranges, self._windows[memory])
         sent = asyncio.create_task(self._send(send, sender))
         answered = threading.Event()
         sent.add_done_callback(lambda _: answered.set())
-        pace, began_s = Pace(POLL_S, sleep=answered.wait), clock.real()
+        pace = Pace(POLL_S, sleep=answered.wait)
+        began_s = clock.real()
         try:
             received = await asyncio.to_thread(self._collect, memory, pieces, sent, pace)
         finally:
@@ -145,9 +148,9 @@ class Receiver:
         transfer begin. Returns why that has failed, or ""."""
         if memory not in self._windows:
             both = self._open(memory, deadline), self._wait_for_sender(request, sender, deadline)
-            own, theirs = await asyncio.gather(*both)
-            if own or theirs:
-                return own or theirs
+            own_problem, sender_problem = await asyncio.gather(*both)
+            if own_problem or sender_problem:
+                return own_problem or sender_problem
         # Also after that, because a failed transfer may have ended the sender's registration since.
         return await self._wait_for_sender(request, sender, deadline)
 
@@ -187,10 +190,12 @@ class Receiver:
 
     def _fit_pieces(self, nbytes: int, seconds: float) -> None:
         self._piece_bytes = self._weights.piece_mb << 20
-        if (stalls := seconds / self._weights.stall_timeout_s) >= 1:
-            self._piece_bytes = min(self._piece_bytes, int(nbytes / stalls / PIECES_PER_STALL))
+        timeouts = seconds / self._weights.stall_timeout_s
+        if timeouts >= 1:
+            bytes_per_timeout = nbytes / timeouts
+            self._piece_bytes = min(self._piece_bytes, int(bytes_per_timeout / PIECES_PER_STALL))
 
-    def _ask(
+    def _send_request(
         self,
         request: Receive,
         manifest: Manifest,
@@ -208,8 +213,10 @@ class Receiver:
         self, memory: MappedFile, pieces: dict[str, Piece], sent: asyncio.Task[bool], pace: Pace
     ) -> Received:
         """Poll until the sender answers or stalls, and hash the pieces as their notes arrive."""
-        arrived, damaged, checks = list[int](), Piece(), deque[Future[Piece]]()
-        batch = list[Piece]()
+        arrived: list[int] = []
+        damaged: Piece = {}
+        checks: deque[Future[Piece]] = deque()
+        batch: list[Piece] = []
 
         def damaged_in(chunks: Piece) -> Piece:
             return {i: chunk for i, chunk in chunks.items() if not chunk.matches(memory.data)}
@@ -228,12 +235,15 @@ class Receiver:
             if len(batch) >= min(MAX_BATCH, len(pieces) // (2 * HASH_THREADS)):
                 check_batch()
 
-        problem, stall_s = "", self._weights.stall_timeout_s
-        agent, silence = self._windows[memory].agent, clock.Deadline(stall_s)
+        problem = ""
+        stall_s = self._weights.stall_timeout_s
+        agent = self._windows[memory].agent
+        silence = clock.Deadline(stall_s)
         try:
             while not sent.done():
                 pace.begin()
-                for note in (notes := agent.notes()):
+                notes = agent.notes()
+                for note in notes:
                     check(note.decode())
                     silence.restart()
                 if silence.expired():
@@ -262,14 +272,14 @@ class Receiver:
 
 def cut_pieces(chunks: Mapping[int, Chunk], piece_bytes: int) -> list[Piece]:
     """Group chunks, given in order, into pieces of at most `piece_bytes` or one chunk."""
-    limit = min(
-        piece_bytes, max(1 << 20, sum(c.end - c.start for c in chunks.values()) // MIN_PIECES)
-    )
+    total_bytes = sum(chunk.end - chunk.start for chunk in chunks.values())
+    limit = min(piece_bytes, max(1 << 20, total_bytes // MIN_PIECES))
     pieces: list[Piece] = []
     start = end = -1
     for index, chunk in chunks.items():
         if chunk.start != end or chunk.end - start > limit:
             pieces.append({})
             start = chunk.start
-        pieces[-1][index], end = chunk, chunk.end
+        pieces[-1][index] = chunk
+        end = chunk.end
     return pieces

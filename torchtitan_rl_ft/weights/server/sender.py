@@ -118,15 +118,18 @@ class Sender:
 
         async def ends(task: asyncio.Task[str]) -> bool:
             await asyncio.wait([task], timeout=wait_s)
-            if task.done() and (error := task.result()):
+            if not task.done():
+                return False
+            if error := task.result():
                 raise NixlError(error)
-            return task.done()
+            return True
 
         def forget(task: asyncio.Task[str]) -> None:
             if self._registering.get(memory) is task:
                 del self._registering[memory]
 
-        if (earlier := self._registering.get(memory)) is not None and not await ends(earlier):
+        earlier = self._registering.get(memory)
+        if earlier is not None and not await ends(earlier):
             return False
         work = self._on_lanes(_lanes_for(held), memory.nbytes, register)  # `held` may have grown
         task = self._registering[memory] = asyncio.create_task(work)
@@ -143,7 +146,8 @@ class Sender:
 
     async def send(self, request: Send, memory: MappedFile, held: list[Range]) -> None:
         """Write the pieces, which must lie within `held`. Raises NixlError, Registering."""
-        pieces, ranges = deque(request.pieces), [piece[1:] for piece in request.pieces]
+        pieces = deque(request.pieces)
+        ranges = [(start, end) for _, start, end in request.pieces]
 
         def write(lane: _Lane, on_progress: Callable[[], None]) -> None:
             try:
@@ -155,7 +159,8 @@ class Sender:
                 pieces.clear()  # after a failure, the other lane stops too
 
         if lie_within(ranges, held):
-            async with self._turn_to_write((request.stall_timeout_s or self._stall_timeout_s) / 5):
+            stall_s = request.stall_timeout_s or self._stall_timeout_s
+            async with self._turn_to_write(stall_s / 5):
                 error = await self._run_lanes(_lanes_for(ranges), memory.nbytes, write)
         else:
             error = "the transfer includes bytes that are not held here"
@@ -226,8 +231,10 @@ class Sender:
         on_progress: Callable[[], None],
     ) -> None:
         """Write pieces until none is left. NIXL has no timeout of its own. Raises NixlError."""
-        agent, peer = lane.agent, lane.connect(request.agent)
-        pace, progress_s = Pace(POLL_S), clock.now()
+        agent = lane.agent
+        peer = lane.connect(request.agent)
+        pace = Pace(POLL_S)
+        progress_s = clock.now()
         stall_s = request.stall_timeout_s or self._stall_timeout_s
         handles: deque[Any] = deque()
         try:

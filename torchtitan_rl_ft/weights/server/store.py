@@ -96,7 +96,8 @@ class Buffer:
     @property
     def step(self) -> int:
         """0 for the spare file of an earlier release."""
-        return int(named[1]) if (named := re.match(r"step-(\d+)-", self.id)) else 0
+        named = re.match(r"step-(\d+)-", self.id)
+        return int(named[1]) if named else 0
 
     @property
     def committed(self) -> bool:
@@ -159,8 +160,11 @@ class Store:
             dropped += [b for b in self.buffers if b.committed and not b.manifest]
             fitting = (b for b in dropped if b.committed and b.memory.nbytes == nbytes)
             recycled = next((b for b in fitting if not (b.folder / SHARED_FILE).exists()), None)
-            uploads = [b for b in self._buffers.values() if not b.committed and not manifest]
-            for buffer in {*dropped, *uploads[: 1 - OPEN_UPLOADS]} - {recycled}:
+            abandoned: list[Buffer] = []
+            if manifest is None:
+                uploads = [b for b in self._buffers.values() if not b.committed]
+                abandoned = uploads[: -(OPEN_UPLOADS - 1)]
+            for buffer in {*dropped, *abandoned} - {recycled}:
                 self._delete(buffer)
             folder = self.folder / f"step-{step}-{secrets.token_hex(6)}"
             if recycled is None:
@@ -219,7 +223,8 @@ class Store:
             buffer.manifest = manifest
             (buffer.folder / COMMITTED_FILE).touch()
             count = len(manifest.all_chunks)
-            buffer.chunks |= (added := ChunkSet.of(i for i in chunks if 0 <= i < count))
+            added = ChunkSet.of(i for i in chunks if 0 <= i < count)
+            buffer.chunks |= added
             if verified:
                 buffer.verified |= added
             if buffer.complete and not (buffer.folder / MANIFEST_FILE).exists():
@@ -293,7 +298,8 @@ class Store:
 def _claim(folder: Path, owner: ProcessId) -> int:
     """Create and lock a server's folder, and return the lock. The previous process may still be
     dying, and `remove_leftovers` may remove the folder at any time until it is locked."""
-    user_memory, end_s = folder.parents[1], clock.real() + LOCK_TIMEOUT_S
+    user_memory = folder.parents[1]
+    end_s = clock.real() + LOCK_TIMEOUT_S
     while True:
         with contextlib.suppress(FileNotFoundError):
             user_memory.mkdir(mode=0o700, parents=True, exist_ok=True)
