@@ -1,4 +1,8 @@
-"""The serving role's HTTP routes for versions, status and scaling."""
+"""The serving role's HTTP routes for publishing versions, reporting status and scaling.
+
+Each handler decodes its request and calls `ServingService` (service.py). The handler for sample
+requests is in sampling/route.py.
+"""
 
 from __future__ import annotations
 
@@ -41,12 +45,20 @@ from torchtitan_rl_ft.weights.server.client import ServerError
 from torchtitan_rl_ft.weights.transports.base import WeightsLost
 
 MAX_LONG_POLL_S = 30.0
+"""The longest time that a request for the next version waits, whatever timeout it asks for."""
+
 CLOSED_POLL_S = 1.0
+"""The longest wait for the next version while serving needs the trainer to publish."""
 
 
 class Routes:
-    """`/v1/shutdown` calls `stop` once the engines are gone. Without `ownership`, any job may
-    publish."""
+    """The HTTP handlers of one serving role.
+
+    Args:
+        stop: Ends the role. `/v1/shutdown` calls it once the engines are gone.
+        ownership: Tracks which job owns the session, so that only that job can publish. If it is
+            None, any job can.
+    """
 
     def __init__(
         self,
@@ -61,6 +73,7 @@ class Routes:
         self._parsers = {"manifest": ManifestParser()}
 
     def table(self) -> list[web.RouteDef]:
+        """Return the routes to add to serving's HTTP server."""
         return [
             *(self._in_memory(self._directory) if self._directory is not None else []),
             web.post(PublishRequest.route, self.publish),
@@ -77,6 +90,8 @@ class Routes:
         ]
 
     def _in_memory(self, directory: HolderDirectory) -> list[web.RouteDef]:
+        """Return the routes that exist only if the session has weight servers."""
+
         def post(kind: Any, answer: Callable[[Any], Awaitable[Any]]) -> web.RouteDef:
             async def handle(request: web.Request) -> web.Response:
                 return web.json_response(await answer(await read_body(request, kind)))
@@ -94,7 +109,10 @@ class Routes:
         ]
 
     async def reserve(self, request: web.Request, copy: bool = False) -> web.Response:
-        """See `ReserveRequest`."""
+        """Reserve shared memory for a trainer group to write a version into (see `ReserveRequest`).
+
+        With `copy`, the group is not the publisher, and offers to write a copy for its own node.
+        """
         body = await read_body(request, ReserveRequest)
         servers = self._service.weight_servers
         assert servers is not None
@@ -108,12 +126,15 @@ class Routes:
         return web.json_response(msgspec.to_builtins(uploads))
 
     async def copy(self, request: web.Request) -> web.Response:
-        """See `CopyRequest`."""
+        """Record that a group which is not the publisher has written a version into its own node's
+        weight server (see `CopyRequest`)."""
         body = await read_large_body(request, CopyRequest, self._parsers)
         servers = self._service.weight_servers
         assert servers is not None
         self._check_publisher(body.attempt)
-        try:  # shielded, because each copy must be recorded
+        # The commit continues after a timeout. Otherwise the weight server could hold a copy that
+        # serving has no record of.
+        try:
             await asyncio.wait_for(asyncio.shield(servers.commit_copy(body)), body.deadline_s)
         except (ServerError, TimeoutError) as e:
             why = str(e) or f"{body.upload.server} did not answer within {body.deadline_s:g} s"
@@ -121,7 +142,7 @@ class Routes:
         return web.json_response({})
 
     async def publish(self, request: web.Request) -> web.Response:
-        """See `PublishRequest`."""
+        """Number a trainer's weights, and have engines install them (see `PublishRequest`)."""
         body = await read_large_body(request, PublishRequest, self._parsers)
         self._check_publisher(body.attempt)
         async with with_manifest(body, self._directory) as complete:
@@ -133,17 +154,23 @@ class Routes:
         return web.json_response(msgspec.to_builtins(published))
 
     def _check_publisher(self, job_id: str | None) -> None:
+        """Refuse the request if it names a job, `job_id`, that does not own the session."""
         if self._ownership is not None:
             self._ownership.check_publisher(job_id)
 
     async def version(self, request: web.Request) -> web.Response:
-        """Long poll for a served version above `after`. `awaits_publish` in the answer says why
-        the trainer has to publish its current weights."""
+        """Wait until engines serve a version above `after`, or until the timeout, and answer with
+        the current version.
+
+        If serving needs the trainer to publish its current weights, `awaits_publish` in the answer
+        gives the reason.
+        """
         query = read_query(request, VersionQuery)
         service = self._service
         timeout_s = min(query.timeout_s, MAX_LONG_POLL_S)
         if not await service.admission.opened(min(timeout_s, CLOSED_POLL_S)):
-            # A job that has attached gets no samples before its own trainer has published.
+            # A job that has just attached to the session gets no samples until its own trainer has
+            # published. Until then, report that no engine is serving.
             answer = await service.wait_version(query.after, 0.0)
             awaits = self._ownership.awaits_publish if self._ownership is not None else None
             return web.json_response({**answer, "serving": 0, "awaits_publish": awaits})
@@ -154,7 +181,11 @@ class Routes:
         return web.json_response(await service.wait_version(query.after, timeout_s))
 
     async def weights(self, request: web.Request) -> web.Response:
-        """The `Location` of version (`step`, `token`). 410 if it is gone, 503 if it may return."""
+        """Answer with the `Location` of the version that the query's `step` and `token` name.
+
+        The status is 410 if those weights are gone for good, and 503 if they may become available
+        again.
+        """
         version = read_query(request, Version)
         try:
             location = self._service.versions.locate(version)
@@ -165,12 +196,12 @@ class Routes:
         return web.json_response(msgspec.to_builtins(location))
 
     async def holders(self, request: web.Request) -> web.Response:
-        """The wanted versions, and what each holder has and sends."""
+        """List the wanted versions, and what each weight server holds and sends."""
         assert self._directory is not None
         return web.json_response(self._directory.to_json())
 
     async def status(self, request: web.Request) -> web.Response:
-        """The served version, the state of each engine and weight server, and the session."""
+        """Report the served version, and the state of engines, weight servers and session."""
         owned = self._ownership.status() if self._ownership is not None else {}
         return web.json_response({**self._service.status(), **owned})
 
@@ -180,6 +211,7 @@ class Routes:
         return web.json_response(await self._service.check(body.timeout_s, body.recent_s))
 
     async def usage(self, request: web.Request) -> web.Response:
+        """Report the engines' token counts and idle time since the last call (see `TakeUsage`)."""
         return web.json_response(msgspec.to_builtins(self._service.take_usage()))
 
     async def release(self, request: web.Request) -> web.Response:
@@ -191,11 +223,15 @@ class Routes:
         return web.json_response({"released": released})
 
     async def scale(self, request: web.Request) -> web.Response:
-        """Set the number of policy engines (null keeps it) and retry all parked processes."""
+        """Set the number of policy engines, and retry all processes parked after failures.
+
+        If the request's `engines` is null, the number stays as it is.
+        """
         body = await read_body(request, ScaleRequest)
         return web.json_response(await self._service.scale(body.engines, body.gpus))
 
     async def shutdown(self, request: web.Request) -> web.Response:
+        """Stop all engines and weight servers, and then end the serving role."""
         await self._service.close()
         asyncio.get_running_loop().call_soon(self._stop)
         return web.json_response({})

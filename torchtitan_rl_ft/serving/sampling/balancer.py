@@ -1,12 +1,14 @@
-"""Counts each engine's load, and starts the moves that placement.py chooses.
+"""Tracks each engine's load, and carries out the moves that placement.py chooses.
 
-A *running* sample moves through an abort. Its engine sends the last tokens and frees the cache, and
-the router continues the sample on the target. If the abort is lost, the sample simply stays.
+A *running* sample is moved by aborting it. Its engine sends the last tokens and frees the cache,
+and the router continues the sample on the target. If the abort gets lost, the sample stays where it
+is.
 
-*Queued* samples have no id to abort, so their request is withdrawn by closing its connection. That
-waits for the engine's next token of any request. A prompt that has hung its engine thus stays there
-and is blamed, instead of hanging the next one. A data-parallel engine sends tokens although one of
-its ranks hangs, so a request is withdrawn only once.
+*Queued* samples have no id yet that an abort could name. Their attempt is *withdrawn* instead, by
+closing its connection. This waits until the engine sends a token for any request, which shows that
+it is not hung. A prompt that has hung its engine thus stays there and is blamed, instead of hanging
+the next engine. A data-parallel engine keeps sending tokens while one of its ranks hangs, so each
+part is withdrawn at most once.
 """
 
 from __future__ import annotations
@@ -36,46 +38,71 @@ from torchtitan_rl_ft.serving.sampling.suspects import Suspects
 from torchtitan_rl_ft.serving.sampling.work import RoutedWork
 
 MOVES_AT_ONCE = 64
-"""Limits the work in one turn of the event loop."""
+"""The most moves that one `rebalance` starts, so that it does not block the event loop for long."""
 
 MOVE_S = 5.0
-"""A move that has not happened after this time no longer counts toward the loads."""
+"""A requested move counts toward its target's load for at most this long. If it has not happened by
+then, the samples count for their present engine again."""
 
 FIRST_BACKOFF_S, LONGEST_BACKOFF_S = 5.0, 300.0
-"""An engine is no target of moves for this long after a request has failed there. A failure after
-that wait doubles it, and a sample that finishes there ends and resets it."""
+"""The first and the longest time for which an engine gets no moves after a failed request.
+
+A further failure after the wait doubles the time. A sample that finishes on the engine ends the
+wait and resets the time.
+"""
 
 Samples = tuple[LaneRequest, Leg | None]
-"""One running sample of an attempt, or with None, all its samples, which are queued."""
+"""Identifies what moves: (attempt, leg) is one running sample, and (attempt, None) is all samples
+of an attempt that is still queued."""
 
 
 class _Backoff(NamedTuple):
+    """The length and the end of a period in which no samples are moved to an engine."""
+
     length_s: float
     until_s: float
 
 
 class Balancer:
-    """The router reports each attempt's progress here, and the dispatcher asks for the loads.
-    `weight` is above 1 for a slow engine."""
+    """Keeps the engines' loads even, by splitting requests over engines and by moving samples.
+
+    The router reports the progress of each attempt here. The dispatcher reads the loads to place
+    new work, and calls `rebalance` periodically.
+
+    Args:
+        weight: Returns the factor on an engine's load, which is above 1 for a slow engine.
+    """
 
     def __init__(
         self, clock: Callable[[], float], weight: Callable[[Server], float], suspects: Suspects
     ) -> None:
         self._clock, self.weight, self._suspects = clock, weight, suspects
-        self._attempts: dict[int | None, dict[LaneRequest, None]] = defaultdict(dict)  # by slot
-        self._context_tokens: dict[int | None, int] = defaultdict(int)  # by slot
-        self._lengths: dict[str, AnswerLengths] = defaultdict(AnswerLengths)  # by engine group
+        self._attempts: dict[int | None, dict[LaneRequest, None]] = defaultdict(dict)
+        """The attempts in flight on each slot, oldest first. The inner dict is an ordered set."""
+
+        self._context_tokens: dict[int | None, int] = defaultdict(int)
+        """For each slot, the total number of prompt and output tokens of its samples in flight."""
+
+        self._lengths: dict[str, AnswerLengths] = defaultdict(AnswerLengths)
+        """The estimate of answer lengths for each engine group."""
+
         self._moving: dict[Samples, Move] = {}
-        self._withdrawals: dict[int | None, list[LaneRequest]] = {}  # by slot
+        """The moves that have been requested and have not happened yet."""
+
+        self._withdrawals: dict[int | None, list[LaneRequest]] = {}
+        """For each slot, the queued attempts to withdraw as soon as its engine sends a token."""
+
         self._backoffs: WeakKeyDictionary[Engine, _Backoff] = WeakKeyDictionary()
         self.idle_time = IdleTime(clock)
 
     # Counting ---------------------------------------------------------------------------------
 
     def load(self, server: Server) -> float:
+        """Return the load of the engine's samples in flight, counted in tokens."""
         return pass_cost(server.in_flight, self._context_tokens[server.slot])
 
     def begin(self, attempt: LaneRequest) -> None:
+        """Add the samples of an attempt that is being sent to its engine's load."""
         self._attempts[attempt.slot][attempt] = None
         attempt.in_flight = len(attempt.legs)
         attempt.destination.begin(attempt.in_flight)
@@ -83,13 +110,22 @@ class Balancer:
         self.idle_time.update()
 
     def grew(self, attempt: LaneRequest, tokens: int) -> None:
-        """Count new tokens. They show that the engine works, so queued requests may leave it."""
+        """Add an attempt's new `tokens` to its engine's load.
+
+        The tokens also show that the engine is not hung, so withdraw the queued attempts that were
+        waiting to leave it.
+        """
         self._add_tokens(attempt, tokens)
         for queued in self._withdrawals.pop(attempt.slot, ()):
             if (queued, None) in self._moving and queued.queued == queued.samples:
                 queued.withdraw()
 
     def leg_ended(self, attempt: LaneRequest, leg: Leg) -> None:
+        """Remove a finished or aborted sample from its engine's load.
+
+        A finished sample also updates the estimate of answer lengths, and ends the engine's
+        back-off.
+        """
         work, tokens = attempt.work, len(leg.draft.output_ids)
         if leg.draft.finish_reason:
             if work.streamed:
@@ -100,6 +136,7 @@ class Balancer:
         self._moving.pop((attempt, leg), None)
 
     def end(self, attempt: LaneRequest) -> None:
+        """Remove what is left of an ended attempt from its engine's load, and forget its moves."""
         del self._attempts[attempt.slot][attempt]
         if attempt.in_flight:
             self._remove(attempt, attempt.in_flight, attempt.context_tokens)
@@ -119,28 +156,43 @@ class Balancer:
     # Splitting and moving ---------------------------------------------------------------------
 
     def back_off(self, engines: Sequence[Engine]) -> None:
-        """Keep moves away from engines on which a request has failed. One that fails every request
-        but answers its probes has no load, and would attract healthy samples again and again."""
+        """Stop moving samples to `engines` for a while, because a request has failed there.
+
+        An engine that fails every request but passes its health probes has no load. Without a
+        back-off, it would attract healthy samples again and again.
+        """
         now_s = self._clock()
         for engine in engines:
             last = self._backoffs.get(engine)
-            if last is None or now_s >= last.until_s:  # the failures of one burst count once
+            # Failures during a back-off do not lengthen it, so a burst of failures counts once.
+            if last is None or now_s >= last.until_s:
                 length_s = min(2 * last.length_s, LONGEST_BACKOFF_S) if last else FIRST_BACKOFF_S
                 self._backoffs[engine] = _Backoff(length_s, now_s + length_s)
 
     def may_receive(self, server: Server) -> bool:
-        """False during a back-off. A pair shares its prefill engine with healthy pairs, so it
-        waits only while both of its engines do."""
+        """Return whether samples may be moved to `server`, which is not so during its back-off.
+
+        A prefill/decode pair is excluded only while both of its engines are backing off, because
+        healthy pairs may share its prefill engine.
+        """
         backoffs = map(self._backoffs.get, server.engines)
         return any(backoff is None or self._clock() >= backoff.until_s for backoff in backoffs)
 
     def may_divide(self, work: RoutedWork) -> bool:
-        """Samples are neither split nor moved while they test a suspected prompt or engine."""
+        """Return whether the samples of `work` may be split over engines or moved.
+
+        They may not while their prompt is suspected of making engines fail, or while they are being
+        retried after an engine returned non-finite log-probs.
+        """
         return not work.not_finite and self._suspects.about(work) is None
 
     def samples_per_engine(self, work: RoutedWork, engines: int) -> int:
-        """How many of its unfinished samples should go to one of so many engines. Images and
-        episodes share more than a prompt's tokens, so they are not split."""
+        """Return how many unfinished samples of `work` to send to one engine, out of `engines`.
+
+        The samples are split only if the extra prefills are cheap compared with their decoding.
+        Requests with images and turns of episodes are never split, because their samples share more
+        than the prompt's tokens.
+        """
         request, missing = work.request, len(work.missing)
         if work.images or request.affinity:
             return missing
@@ -152,22 +204,32 @@ class Balancer:
         return min(missing, part_size(request.n, engines))
 
     def head_start(self, work: RoutedWork) -> int:
-        """See `AnswerLengths.head_start`. A single sample adds little load, and needs none."""
+        """Return how many tokens a ready engine must decode before it may take `work` in place of
+        an engine that is still installing (see `AnswerLengths.head_start`).
+
+        A request for a single sample adds little load, so it need not wait.
+        """
         request = work.request
         if request.n <= 1:
             return 0
         return self._lengths[request.group].head_start(work.max_new_tokens)
 
     def rebalance(self, group: str, engines: Sequence[EngineLoad]) -> None:
-        """Start the moves that pay among the `engines` of a group."""
+        """Start the moves that are worth their cost among the `engines` of a group.
+
+        A running sample is aborted now. A queued attempt is withdrawn when its engine next sends a
+        token. In both cases, the router then sends the samples to their target.
+        """
         now_s = self._clock()
         by_slot = {engine.slot: engine for engine in engines}
         self._moving = {k: m for k, m in self._moving.items() if now_s - m.asked_s < MOVE_S}
+        # Count the moves that are under way as done, so that the same imbalance is not fixed twice.
         for (attempt, _), move in self._moving.items():
             if attempt.slot in by_slot and move.target in by_slot:
                 by_slot[attempt.slot].load -= move.load
                 by_slot[move.target].load += move.load
-        # Among equals, the last in an engine's queue has the longest wait.
+        # List the newest attempts first. If moves cost the same, the attempt at the end of the
+        # engine's queue should go, because it would wait the longest.
         planned = plan_moves(engines, lambda slot: list(self._movables(group, slot))[::-1])
         for movable, target in itertools.islice(planned, MOVES_AT_ONCE):
             attempt, leg = movable.what
@@ -178,7 +240,7 @@ class Balancer:
                 in_background(_abort(attempt.destination.engines[-1], leg))
 
     def _movables(self, group: str, slot: int) -> Iterator[Movable[Samples]]:
-        """What can leave the engine, oldest first."""
+        """Yield the samples that could be moved off the engine in `slot`, oldest first."""
         queue_position = 0
         for attempt in self._attempts[slot]:
             work = attempt.work
@@ -193,10 +255,14 @@ class Balancer:
                 yield self._queued(attempt, first=queue_position == 1)
 
     def _may_withdraw(self, attempt: LaneRequest) -> bool:
-        is_pair = len(attempt.destination.engines) > 1  # its tokens say nothing about its prefill
+        """Return whether a queued attempt may be taken out of its engine's queue."""
+        # A pair's tokens come from its decode engine, so they do not show whether its prefill
+        # engine is hung.
+        is_pair = len(attempt.destination.engines) > 1
         return not (is_pair or attempt.work.was_withdrawn or (attempt, None) in self._moving)
 
     def _running(self, attempt: LaneRequest) -> Iterator[Movable[Samples]]:
+        """Yield a candidate for each running sample of `attempt` that can be aborted and moved."""
         work = attempt.work
         if not work.interruptible:
             return
@@ -208,8 +274,12 @@ class Balancer:
                 yield Movable((attempt, leg), 1, pass_cost(1, context), context, remaining)
 
     def _queued(self, attempt: LaneRequest, *, first: bool) -> Movable[Samples]:
-        """Moving costs no prefill, unless the engine may have begun it, as for the `first` in its
-        queue and for forked samples, or has the earlier turns of an episode."""
+        """Return one candidate for all samples of an attempt that is still queued.
+
+        Moving them usually repeats no prefill. It does if the engine may have begun their prefill,
+        which is so for the `first` attempt in its queue and for one with `n > 1` (`forked`). It
+        also does if the engine has cached the earlier turns of their episode.
+        """
         work, samples = attempt.work, len(attempt.legs)
         tokens = sum(len(leg.draft.output_ids) for leg in attempt.legs)
         loses_prefill = first or attempt.forked or work.request.affinity
@@ -223,5 +293,7 @@ class Balancer:
 
 
 async def _abort(engine: Engine, leg: Leg) -> None:
-    with contextlib.suppress(*ENGINE_ERRORS):  # the sample's own stream shows a fault
+    """Ask the engine to abort a running sample, so that the sample can move."""
+    # If the engine has failed, the router learns that from the sample's own stream.
+    with contextlib.suppress(*ENGINE_ERRORS):
         await engine.client.abort(leg.request_id, MOVE_S)

@@ -1,7 +1,8 @@
-"""Resumes a sample on another engine after the first one failed to finish it.
+"""Builds the SGLang requests that start samples, or continue those left unfinished by an engine.
 
-Engines draw token number p of a sequence from (seed, p). The prompt plus the tokens so far, with
-the same seed, therefore yields the same continuation as long as the logits are equal.
+The router uses this for every attempt. Engines draw the token at position p from the pair (seed,
+p). Sending the prompt plus the tokens so far, with the same seed, therefore yields the same
+continuation as long as the logits are equal.
 """
 
 from __future__ import annotations
@@ -29,8 +30,11 @@ STATEFUL_PARAMETERS: Mapping[str, object] = {
     "custom_params": None,
     "watermark": None,
 }
-"""Sampling parameters that depend on the whole output, with the values that turn them off. A second
-engine would treat the tokens so far as prompt, so a sample that uses one restarts instead."""
+"""The sampling parameters that depend on the whole output, each with the value that turns it off.
+
+A second engine would treat the output so far as part of the prompt, and apply them wrongly. A
+sample that uses one of them therefore starts over instead of being continued.
+"""
 
 
 ALWAYS_STOP = ("<|eom_id|>", "<|content_model_end_sampling|>", "<|ifm|im_end|>")
@@ -38,13 +42,16 @@ ALWAYS_STOP = ("<|eom_id|>", "<|content_model_end_sampling|>", "<|ifm|im_end|>")
 
 
 def can_continue(sampling: Mapping[str, object]) -> bool:
-    """Whether these sampling parameters allow resuming a partial sample."""
+    """Return whether these sampling parameters let another engine continue a sample."""
     return all(sampling.get(name) in (None, off) for name, off in STATEFUL_PARAMETERS.items())
 
 
 def finish_if_complete(sample: Sample, request: GenerateRequest, stops: Collection[int]) -> None:
-    """Mark a sample as finished if it needs no more tokens. SGLang checks neither stop tokens nor
-    the length in the step in which it aborts a request."""
+    """Set the sample's finish reason if it ends in a stop token or has reached its length limit.
+
+    SGLang checks neither condition in the step in which it aborts a request, so an aborted sample
+    may in fact be complete.
+    """
     if sample.finish_reason is not None or not sample.output_ids:
         return
     if sample.output_ids[-1] in _end_tokens(request, stops):
@@ -54,8 +61,12 @@ def finish_if_complete(sample: Sample, request: GenerateRequest, stops: Collecti
 
 
 def cut_at_end(draft: Draft, request: GenerateRequest, stops: Collection[int], new: int) -> int:
-    """Remove what lies beyond the end of an aborted sample, and return the number of those tokens.
-    With speculative decoding, the unchecked step adds several of the `new` tokens."""
+    """Truncate an aborted sample after its first stop token or at its length limit, and return the
+    number of tokens removed.
+
+    SGLang checks neither in the step in which it aborts a request. With speculative decoding, that
+    step can add several tokens, so all `new` tokens of the last message are searched.
+    """
     ids, ends = draft.output_ids, _end_tokens(request, stops)
     length = len(ids)
     for position in range(len(ids) - new, len(ids)):
@@ -66,14 +77,18 @@ def cut_at_end(draft: Draft, request: GenerateRequest, stops: Collection[int], n
 
 
 def _end_tokens(request: GenerateRequest, stops: Collection[int]) -> Collection[int]:
+    """Return the model's and the request's stop tokens, or none if it sets `ignore_eos`."""
     if request.sampling.get("ignore_eos"):
         return ()
     return {*stops, *(request.stop_rules().stop_token_ids or ())}
 
 
 class _Input:
-    """A prompt and the tokens that a sample has now. It is no copy, because a body lives as long as
-    its request."""
+    """The `input_ids` of one sample in a request body: the prompt, followed by its output so far.
+
+    It refers to both instead of copying them, because the body stays in memory for as long as its
+    request runs. The JSON encoder calls `tolist`.
+    """
 
     def __init__(self, prompt: list[int], output: Column) -> None:
         self._prompt, self._output, self._done = prompt, output, len(output)
@@ -96,13 +111,18 @@ def request_body(
     stop_of: Callable[[int], Sequence[str]] | None = None,
     images: ImageFiles | None = None,
 ) -> dict[str, Any]:
-    """SGLang's /generate body that completes the samples with the indices `missing`, in that order.
+    """Return the body of SGLang's /generate request that completes the samples `missing`.
 
-    Samples with seeds or earlier tokens go as a batch of single requests, because SGLang gives all
-    samples of a request one seed. Otherwise the prompt is sent once. The response is streamed only
-    if it can be longer than `interval`, the engine's number of tokens per message. `stop_of` gives
-    the stop strings of a sample, in place of the request's. A prompt with `images` is always a
-    batch, whose samples share the pixels.
+    SGLang gives all samples of one request the same seed and input. Samples that have seeds or
+    earlier tokens are therefore sent as a batch of single requests. So are those of a prompt with
+    images, which share one copy of the pixels. Otherwise the prompt is sent once, with `n`.
+
+    Args:
+        samples: All samples of the request, with the tokens that they have so far.
+        missing: The indices of the samples to send, in the order in which to send them.
+        interval: The number of tokens that the engine streams in one message. The response is
+            streamed only if it can be longer than that.
+        stop_of: Returns the stop strings for a sample's index, which replace the request's.
     """
     sampling, rules = request.sampling, request.stop_rules()
     if request.partial_interval_tokens:
@@ -140,8 +160,11 @@ def request_body(
 
 
 def stop_tokens(model: Path) -> frozenset[int]:
-    """The stop tokens of the model in the folder `model`, read as SGLang reads them from its
-    configuration and tokenizer files. Raises OSError, ValueError."""
+    """Return the ids of the tokens at which SGLang stops generating for the model in this folder.
+
+    They are read from the configuration and tokenizer files as SGLang reads them. Raises OSError or
+    ValueError if one of those files cannot be read.
+    """
     stops: set[int] = set()
     for name in ("config.json", "generation_config.json"):
         found = text_config(_read(model / name)).get("eos_token_id")

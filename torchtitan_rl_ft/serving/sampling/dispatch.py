@@ -1,4 +1,8 @@
-"""Keeps requests in line until an engine has room for them, and chooses that engine."""
+"""Queues the parts of requests until an engine has room for them, and chooses that engine.
+
+The router calls `Dispatcher.admit` before each attempt, and `Dispatcher.release` after it. A *lane*
+(lanes.py) tracks the attempts that are in flight on one engine. router.py defines the other terms.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ from torchtitan_rl_ft.serving.sampling.suspects import Isolation, SuspectPrompt
 from torchtitan_rl_ft.serving.sampling.work import RoutedWork
 
 REBALANCE_S = 0.25
-"""How often the loads are compared while samples are in flight."""
+"""How often the engines' loads are compared while samples are in flight, to start moves."""
 
 
 def choose(
@@ -32,17 +36,23 @@ def choose(
     has_room: Callable[[Server], object] = lambda server: True,
     load: Callable[[Server], float] = lambda server: server.in_flight,
 ) -> Server | None:
-    """The engine with room and the least `load`; ties go to the lowest slot. Slots in `avoid` are
-    used only if no other serves."""
+    """Return the engine with the least `load` among those that have room, or None if none has.
+
+    Ties go to the lowest slot. The slots in `avoid` are considered only if `serving` has no others.
+    """
     candidates = [e for e in serving if e.slot not in avoid] or serving
     by_load = sorted(candidates, key=lambda e: (load(e), e.slot))
     return next(filter(has_room, by_load), None)
 
 
 class Dispatcher:
-    """Each engine group has one line per isolation, and a change wakes only the first in each.
+    """Admits the parts of requests to engines, in their order of arrival.
 
-    `installing` tells how many engines of a group are installing a version.
+    Each engine group has one queue for each level of `Isolation`. Only the part at the head of a
+    queue looks for an engine, so a change in the pool does not wake all waiting parts.
+
+    Args:
+        installing: Returns how many engines of a group are installing a version.
     """
 
     def __init__(
@@ -55,34 +65,56 @@ class Dispatcher:
         balancer: Balancer,
     ) -> None:
         self._pool, self._changes, self._gateway, self._clock = pool, changes, gateway, clock
-        self._wake = changes.scope().notify  # leaves the engines' own waiters asleep
+        # `_wake` wakes the waiting parts. It has its own scope of changes, so that it does not also
+        # wake the task of every engine.
+        self._wake = changes.scope().notify
         self._installing, self._balancer = installing, balancer
         self._lines: dict[tuple[str, Isolation], asyncio.Lock] = defaultdict(asyncio.Lock)
-        self._lanes: dict[int | None, Lane] = defaultdict(Lane)  # by unit; None is the gateway
-        self._reserved: dict[str, Lane] = {}  # runs empty, for a suspect of that group
+        self._lanes: dict[int | None, Lane] = defaultdict(Lane)
+        """The lane of each unit (an engine, or prefill and decode engines that work together). The
+        key None stands for the gateway."""
+
+        self._reserved: dict[str, Lane] = {}
+        """For each group, the lane that is being emptied so that a suspect can run alone."""
+
         self._affinity = Affinity()
         self._weight = balancer.weight
         self._waiting_samples: Counter[str] = Counter()
-        self._held: dict[str, bool] = {}  # by group: whether its first request waits for an install
+        self._held: dict[str, bool] = {}
+        """For each group, whether the head of its queue is waiting for an engine that is still
+        installing a version."""
+
         self._rebalancing: set[str] = set()
         self.waiting: Counter[tuple[str, Isolation]] = Counter()
+        """The number of parts in each queue, by engine group and isolation."""
+
         self.heard_s: dict[str, float] = defaultdict(float)
-        """The time of the last token for each group."""
+        """For each engine group, the time at which its last token arrived."""
 
     @property
     def idle(self) -> bool:
+        """Whether no attempt is in flight and no part is waiting."""
         return not (any(lane.attempts for lane in self._lanes.values()) or self.waiting.total())
 
     async def admit(self, work: RoutedWork, suspect: SuspectPrompt | None) -> LaneRequest | None:
-        """Wait for room for some of its unfinished samples, which is taken until `release`. Returns
-        None once the group's engines have generated nothing for the request's timeout."""
+        """Wait until an engine has room for some unfinished samples of `work`, and book that room.
+
+        Args:
+            suspect: The record of the prompt's failures, if any. It decides the isolation.
+
+        Returns:
+            The attempt, which the caller must pass to `release`. The result is None if the group's
+                engines have generated nothing for the request's timeout, and none has room.
+        """
         group, timeout_s = work.request.group, work.request.timeout_s
         samples = len(work.missing)
         isolation = suspect.isolation if suspect else Isolation.NONE
         line = group, isolation
         self.waiting[line] += 1
         self._waiting_samples[group] += samples
-        if self._held.get(group):  # every engine's share has grown
+        # These samples raise each engine's fair share, so the head of the queue may no longer have
+        # to wait for an installing engine.
+        if self._held.get(group):
             self._wake()
         try:
             async with stall_limit(timeout_s, lambda: self.heard_s[group]), self._lines[line]:
@@ -95,7 +127,8 @@ class Dispatcher:
                         if attempt is not None:
                             return attempt
                     await self._changes.next(math.inf)
-        except TimeoutError:  # it cannot wait any longer for an install
+        except TimeoutError:
+            # Time is up, so stop waiting for installing engines and take any that has room.
             return self._place(work, isolation, suspect, *self._look_at_pool(group))
         finally:
             self.waiting[line] -= 1
@@ -106,7 +139,8 @@ class Dispatcher:
                 self._wake()
 
     def started(self, attempt: LaneRequest) -> None:
-        """One of its samples has left the engine's queue."""
+        """Record that one of the attempt's samples has its first token, so it has left the engine's
+        queue. Waiting parts may fit now."""
         attempt.lane.started(attempt)
         if attempt.isolation is Isolation.APART:
             self.end_isolation(attempt)
@@ -114,27 +148,36 @@ class Dispatcher:
             self._wake()
 
     def end_isolation(self, attempt: LaneRequest) -> None:
+        """Treat an isolated attempt as a normal one, so that others may use its engine."""
         attempt.isolation = Isolation.NONE
         attempt.lane.trial = None
         self._wake()
 
     def refused(self, attempt: LaneRequest) -> None:
+        """Back off from the overloaded engine that refused `attempt`, and wake the waiting parts
+        when the back-off ends."""
         backoff_s = self._lane(attempt.destination).refused(attempt, self._clock())
         asyncio.get_running_loop().call_later(backoff_s + 0.001, self._wake)
 
     def release(self, attempt: LaneRequest) -> None:
+        """Free the room that `admit` booked for an attempt that has ended."""
         attempt.lane.remove(attempt)
-        self._remember(attempt)  # again: the engine may have installed a version since
+        # Record the engine again, because it may have installed a new version since the admission.
+        self._remember(attempt)
         self._wake()
 
     def _remember(self, attempt: LaneRequest) -> None:
+        """Record which engine caches the attempt's episodes, so that their next turns go there."""
         prefixes, engines = attempt.work.prefixes, attempt.destination.engines
         if prefixes and engines:
-            self._affinity.remember(prefixes, engines[-1])  # a pair has its decode slot
+            # A prefill/decode pair goes by the slot of its decode engine, which is listed last.
+            self._affinity.remember(prefixes, engines[-1])
 
     def _look_at_pool(self, group: str) -> tuple[list[Server], int]:
-        """Return the group's serving engines and the number of installing ones. The idle time is
-        measured over the policy's engines as they were last seen here."""
+        """Return the group's serving engines, and the number of its engines that are installing.
+
+        For the policy's group, also pass both to `IdleTime`, which does not query the pool itself.
+        """
         servers, installing = self._pool.servers(group), self._installing(group)
         if group == POLICY:
             idle_time = self._balancer.idle_time
@@ -146,11 +189,15 @@ class Dispatcher:
         return self._lanes[engines[0].plan.unit if engines else None]
 
     def _should_hold(self, work: RoutedWork, servers: Sequence[Server], installing: int) -> bool:
-        """Whether to keep the work for engines that are still installing a version.
+        """Return whether `work` should wait for engines that are still installing a version.
 
-        In sync mode, a whole batch arrives when the first engine is ready. Each engine takes its
-        share at once. It takes more only after it has decoded a few tokens (its *head start*),
-        while nothing waits in its queue, and only samples that end soon or can move on later.
+        In sync mode, a whole batch arrives as soon as the first engine is ready, and that engine
+        should not get all of it. Each ready engine takes its fair share at once. It takes more only
+        if all of the following hold:
+
+        * It has already decoded a few tokens, its *head start* (`AnswerLengths.head_start`).
+        * No sample is waiting in its own queue.
+        * The new samples are short, or can be moved to another engine later.
         """
         if work.target is not None or not installing:
             return False
@@ -174,6 +221,12 @@ class Dispatcher:
         servers: Sequence[Server],
         installing: int,
     ) -> LaneRequest | None:
+        """Choose an engine for `work` and book room on it. Return None if none can take it now.
+
+        New work goes through the gateway, if that can be used. Otherwise, work without isolation
+        prefers the target of its move, then the engine that has cached its episode, and then the
+        engine with the least load. A suspected prompt avoids the slots on which it has failed.
+        """
         if not servers:
             return None
         group, prefixes = work.request.group, work.prefixes
@@ -197,7 +250,11 @@ class Dispatcher:
             return self._admits(lane, isolation) and lane.room(samples, now_s) > 0
 
         def load(server: Server) -> float:
-            """The new samples count too, so that a slow engine is not chosen for being idle."""
+            """Return the engine's load for comparison with others, weighted by how slow it is.
+
+            The weight also applies to the new samples. Otherwise a slow engine would be chosen just
+            because it is idle.
+            """
             return (self._balancer.load(server) + added) * self._weight(server) - added
 
         if isolation is Isolation.NONE:
@@ -211,7 +268,8 @@ class Dispatcher:
                 if found is None:
                     found = choose(servers, (), has_room, load)
         elif any(lane.trial and lane.trial.suspect is suspect for lane in self._lanes.values()):
-            found = None  # another request has the same prompt
+            # Another request with this prompt already runs in isolation, so wait for its outcome.
+            found = None
         elif isolation is Isolation.APART:
             found = choose(servers, avoid, has_room)
         else:
@@ -221,6 +279,11 @@ class Dispatcher:
         return self._book(work, found, found.slot, samples, suspect, isolation)
 
     def _admits(self, lane: Lane, isolation: Isolation) -> bool:
+        """Return whether the lane's suspected prompts allow another attempt with this `isolation`.
+
+        A lane runs one isolated attempt (its `trial`) at a time. Normal attempts stay away while a
+        suspect runs there alone, or while the lane is being emptied for one.
+        """
         if isolation is not Isolation.NONE:
             return lane.trial is None
         if lane.trial is not None and lane.trial.isolation is Isolation.ALONE:
@@ -236,7 +299,7 @@ class Dispatcher:
         suspect: SuspectPrompt | None = None,
         isolation: Isolation = Isolation.NONE,
     ) -> LaneRequest:
-        """Take room on the destination for as many of `samples` as fit."""
+        """Book room on `destination` for as many `samples` as fit, and return the attempt."""
         lane, now_s = self._lane(destination), self._clock()
         admitted = lane.room(samples, now_s)
         work.target = None
@@ -264,18 +327,25 @@ class Dispatcher:
             asyncio.get_running_loop().call_later(REBALANCE_S, self._rebalance, group)
 
     def _rebalance(self, group: str) -> None:
+        """Let the balancer move samples among the group's engines, and schedule the next round
+        unless there is no work left."""
         self._rebalancing.remove(group)
         if not self.idle:
             self._rebalance_later(group)
             servers, _ = self._look_at_pool(group)
             self._balancer.rebalance(group, [self._engine_load(server) for server in servers])
             self._balancer.idle_time.update()
-            if self._held.get(group):  # an engine may have its head start now
+            # An engine may have decoded enough tokens by now to take the work that is being held.
+            if self._held.get(group):
                 self._wake()
 
     def _engine_load(self, server: Server) -> EngineLoad:
-        """Nothing moves to an engine with a queue, because it may be full or hung. One that must
-        run empty for a suspect counts as very slow, so that its samples leave."""
+        """Describe an engine's load for the balancer, and say whether samples may move to it.
+
+        An engine with queued samples receives no moves, because it may be full or hung. An engine
+        that is being emptied for a suspected prompt is described as very slow, so that its samples
+        move away.
+        """
         lane, load = self._lane(server), self._balancer.load(server)
         if lane in self._reserved.values():
             return EngineLoad(server.slot, server.in_flight, load, MAX_WEIGHT, receives=False)
@@ -286,7 +356,11 @@ class Dispatcher:
     def _usable_gateway(
         self, group: str, servers: Sequence[Server], now_s: float
     ) -> Gateway | None:
-        """The gateway cannot be told to spare an engine, so it is bypassed while one needs that."""
+        """Return the gateway if new work may go through it now, or else None.
+
+        The gateway cannot be told to avoid an engine. So it is bypassed while any engine is
+        overloaded, slow, or needed to isolate a suspected prompt.
+        """
         gateway = self._gateway
         if gateway is None or group != POLICY or gateway.policy.parked or self._reserved:
             return None
@@ -299,8 +373,12 @@ class Dispatcher:
     def _emptied(
         self, group: str, servers: Sequence[Server], avoid: Collection[int]
     ) -> list[Server]:
-        """Reserve the least busy engine, and return it once it is idle. Lesser suspects go first,
-        and only one engine at a time is kept from the other requests."""
+        """Reserve the least busy engine for a suspected prompt that has to run alone.
+
+        Return a list with that engine once it is idle, and an empty list until then. Prompts that
+        only need to run apart from other suspects go first. A group reserves one engine at a time,
+        so that the others keep serving.
+        """
         on_trial = [server for server in servers if self._lane(server).trial is not None]
         server = choose(on_trial or servers, avoid)
         if server is None or self.waiting[group, Isolation.APART]:
@@ -309,6 +387,7 @@ class Dispatcher:
         if self._reserved.get(group) is not lane:
             self._reserved[group] = lane
             self._wake()
+        # A request through the gateway may be on this engine, until its response names another.
         unrouted = any(not a.destination.engines for a in self._lanes[None].attempts)
         if lane.attempts or server.in_flight or unrouted:
             return []

@@ -1,4 +1,7 @@
-"""A running generate request, and the response to each caller that waits for it."""
+"""Tracks a running generate request, and sends its result to each caller that waits for it.
+
+route.py creates one `Generation` for each distinct request, and one `Responder` for each HTTP call.
+"""
 
 from __future__ import annotations
 
@@ -24,23 +27,35 @@ from torchtitan_rl_ft.samples import (
 from torchtitan_rl_ft.serving.sampling.progress import CallerView, Progress
 
 DISCONNECT_POLL_S, LONGEST_POLL_S = 0.25, 1.0
-"""How often a caller's connection is checked: less often as its request grows old."""
+"""The shortest and the longest interval between checks that a caller is still connected. The
+interval grows with the age of the request."""
 
 DISCONNECTED = 499
+"""The HTTP status for a request whose caller has closed the connection, as in nginx."""
+
 HEARTBEAT_S = 5.0
+"""How often a caller that set `packed` is told that its request is still alive."""
 
 
 class Generation:
-    """The task that generates a request's samples. Callers that repeat the request share it."""
+    """The task that generates one request's samples, shared by all callers that send that request.
+
+    Args:
+        digest: A hash of the request's content, which tells a repeated request from a new one with
+            the same id.
+    """
 
     def __init__(self, digest: int, progress: Progress, task: asyncio.Task[list[Sample]]) -> None:
-        """`digest` identifies the content of the request."""
         self._digest, self.progress, self.task = digest, progress, task
         self.callers = 0
         task.add_done_callback(lambda _: progress.changes.notify())
 
     def answers(self, digest: int, version_number: int) -> bool:
-        """Whether the result is, or will be, valid for that request under the current version."""
+        """Return whether this generation can answer the request whose hash is `digest`.
+
+        It can while it is running. Once it has succeeded, it can if its samples ended on the
+        current version, `version_number`, or come from a frozen model.
+        """
         if digest != self._digest or self.task.cancelling():
             return False
         if not self.task.done():
@@ -50,7 +65,8 @@ class Generation:
         return all(s.max_version in (version_number, FROZEN_VERSION) for s in self.task.result())
 
     def result(self) -> list[Sample]:
-        """The samples of the finished task. Raises RequestError."""
+        """Return the samples of the finished task, or raise its failure as a RequestError with the
+        matching HTTP status."""
         try:
             return self.task.result()
         except RequestRejected as e:
@@ -62,14 +78,15 @@ class Generation:
 
 
 class Responder:
-    """Sends one caller the result of a generation.
+    """Sends the result of a generation to one caller.
 
-    A caller that asked for partial samples has a `view`. Once a chunk is due, its response becomes
-    a stream of JSON lines: `{"partial": [SampleChunk, ...]}` any number of times, then the usual
-    body or `{"error", "status"}`. A request that ends before that gets a plain response.
+    A caller that asked for partial samples has a `view`, which tracks the tokens that it has
+    received. Once a chunk of tokens is due, its response becomes a stream of JSON lines:
+    `{"partial": [SampleChunk, ...]}` any number of times, then the usual body or
+    `{"error", "status"}`. A request that ends before any line is due gets a plain response.
 
-    A packed response also has a line every HEARTBEAT_S: `{"partial": []}` if its samples have
-    grown, and `{"partial": null}` if they wait.
+    If the request is `packed`, the response also has a heartbeat line every HEARTBEAT_S:
+    `{"partial": []}` if the samples have grown since the last one, and `{"partial": null}` if not.
     """
 
     def __init__(
@@ -79,7 +96,11 @@ class Responder:
         self._stream: web.StreamResponse | None = None
 
     async def respond(self) -> web.StreamResponse:
-        """Raises RequestError."""
+        """Wait for the generation to end, and return the response with its samples.
+
+        A failure becomes the last line of the stream if streaming has begun, or if there are tokens
+        to send first. Otherwise it is raised as a RequestError.
+        """
         await self._wait()
         try:
             body = await self._encode(self._generation.result())
@@ -87,7 +108,8 @@ class Responder:
             view = self._view
             if self._stream is None and not self._has_tokens_to_resume_from(e):
                 raise
-            if view is not None:  # the caller can resume from the remaining tokens
+            # Send the remaining tokens before the error, so that the caller can resume from them.
+            if view is not None:
                 await self._send_chunks(view)
             body = encode({"error": str(e), "status": e.status})
         if self._stream is None:
@@ -97,15 +119,22 @@ class Responder:
         return self._stream
 
     def _has_tokens_to_resume_from(self, error: RequestError) -> bool:
+        """Return whether a streaming caller lacks tokens that a retry of its request could use."""
         return self._view is not None and error.status != 400 and self._view.behind
 
     async def _wait(self) -> None:
-        """Stream chunks until the task is done. The last caller to disconnect cancels it."""
+        """Stream chunks and heartbeats until the generation ends.
+
+        Raises RequestError if the caller disconnects. If no other caller is waiting, that also
+        cancels the generation.
+        """
         generation, task, view = self._generation, self._generation.task, self._view
         generation.callers += 1
         began_s = beat_s = clock.real()
         tokens = count_tokens(generation.progress.drafts)
         try:
+            # Rollout sends only a few requests with many partial tokens at a time. Acknowledge this
+            # one at once, so that rollout can send the next.
             if self._packed and tokens > MANY_HELD_TOKENS:
                 await self._send_line(encode({"partial": None}))
             while not task.done():
@@ -128,9 +157,12 @@ class Responder:
         finally:
             generation.callers -= 1
             if not generation.callers:
-                task.cancel()  # no effect on a finished task
+                # Nobody is waiting for the samples any more. Cancelling a finished task does
+                # nothing.
+                task.cancel()
 
     async def _encode(self, samples: list[Sample]) -> bytes:
+        """Encode the final body. A packed body omits the tokens that were already streamed."""
         view = self._view if self._packed else None
         omit = [view.valid_tokens(i) if view else 0 for i in range(len(samples))]
         await turn(count_tokens(samples) - sum(omit))
@@ -141,6 +173,7 @@ class Responder:
         await self._send_line(encode({"partial": view.catch_up()}, packed=self._packed))
 
     async def _send_line(self, body: bytes) -> None:
+        """Write one line of the streamed response. The first line starts the stream."""
         try:
             if self._stream is None:
                 self._stream = web.StreamResponse(headers={"Content-Type": NDJSON})

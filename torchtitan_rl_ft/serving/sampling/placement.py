@@ -1,8 +1,9 @@
-"""Decides where a sample runs: on the engine with the least load, if that pays for its prefill.
+"""Decides which samples move from a busy engine to one with less load.
 
-Load is counted in tokens (planning/sample_costs.py). A forward pass takes longer the more load an
-engine has, so a sample that moves gains a little on each of its remaining tokens, and pays once for
-the prefill of its context. Nothing here has effects; balancer.py applies the decisions.
+Load is counted in tokens (planning/sample_costs.py). The more load an engine has, the longer each
+of its forward passes takes. A sample that moves thus gains a little time on each remaining token,
+but its new engine must first prefill its context. This module only decides; balancer.py carries out
+the moves.
 """
 
 from __future__ import annotations
@@ -16,36 +17,45 @@ from torchtitan_rl_ft.planning.sample_costs import MAX_PREFILL, prefill_cost
 T = TypeVar("T")
 
 IMBALANCE = 1.25
-"""Samples leave an engine only if it has this many times the load of another."""
+"""Samples leave an engine only if its load is more than this many times that of the target."""
 
 RECENT_ANSWERS = 2048
+"""The running mean of answer lengths covers roughly this many of the latest answers."""
 
 HEAD_START_TOKENS = 256
+"""The upper limit of `AnswerLengths.head_start`."""
+
 HEAD_START_FRACTION = 0.03
+"""The fraction of the expected answer length that `AnswerLengths.head_start` returns."""
 
 
 class AnswerLengths:
-    """Estimates how long a sample will still run, from the answers that have finished."""
+    """Estimates a running sample's remaining tokens, from the lengths of finished answers."""
 
     def __init__(self) -> None:
         self._mean = 0.0
         self._answers = 0
 
     def add(self, tokens: int) -> None:
+        """Add the length of a finished answer to the running mean."""
         self._answers = min(self._answers + 1, RECENT_ANSWERS)
         self._mean += (tokens - self._mean) / self._answers
 
     def remaining(self, tokens: float, limit: int) -> float:
-        """The tokens still to come after `tokens`. Lengths have a long tail, so an answer that is
-        already long is expected to grow by another half."""
+        """Estimate the remaining tokens of a sample that has `tokens` and may reach `limit`.
+
+        The sample is expected to reach the mean length. Lengths have a long tail, so it is also
+        expected to grow by at least half of its present length.
+        """
         return min(limit - tokens, max(self._mean - tokens, tokens / 2))
 
     def head_start(self, limit: int) -> int:
-        """The tokens that a ready engine decodes before it takes an installing engine's share.
+        """Return how many tokens a ready engine must decode before it may take work that is being
+        held for engines that are still installing a version.
 
-        Installs usually end close together, and samples that started on the first engine would
-        only move again. The wait is a small part of the mean answer, or of the length `limit`
-        until an answer has finished.
+        Installs usually end close together. Without this wait, samples would start on the first
+        engine only to be moved again. The wait is a small fraction of the mean answer length, or of
+        the length `limit` until an answer has finished.
         """
         expected = min(limit, self._mean) if self._answers else limit
         return min(HEAD_START_TOKENS, int(HEAD_START_FRACTION * expected))
@@ -53,32 +63,43 @@ class AnswerLengths:
 
 @dataclass(eq=False, slots=True)
 class EngineLoad:
+    """The load of one engine, as input to `plan_moves`."""
+
     slot: int
     samples: int
     load: float
     weight: float = 1.0
-    """How many times as long as its peers it takes for the same load."""
+    """How many times as long as its peers this engine takes for the same load."""
+
     receives: bool = True
-    """Whether samples may move to it."""
+    """Whether samples may be moved to this engine."""
 
     def pass_time(self, added: float = 0.0) -> float:
-        """What its load, and the `added` one, add to the time of a forward pass."""
+        """Return the time that the engine's load, plus `added` load, adds to each forward pass."""
         return (self.load + added) * self.weight
 
 
 @dataclass(eq=False, slots=True)
 class Movable(Generic[T]):
-    """A running sample, or the queued samples of one prompt."""
+    """A candidate for a move: one running sample, or all samples of one queued attempt."""
 
     what: T
+    """The caller's handle for these samples, which this module does not read."""
+
     samples: int
     load: float
     prefill_tokens: int
-    """Those that would be prefilled twice."""
+    """The number of tokens that the target would have to prefill a second time."""
+
     remaining_tokens: float
+    """The estimated number of tokens that each of these samples has yet to generate."""
 
     def gains(self, source: EngineLoad, target: EngineLoad) -> bool:
-        """Whether the shorter passes outweigh the prefill, which delays all samples there."""
+        """Return whether moving these samples from `source` to `target` is worth the prefill.
+
+        Their faster forward passes must save more time than the prefill costs all samples on the
+        target. The prefill must also cost at most MAX_PREFILL times the work that the source sheds.
+        """
         passes = max(1, self.remaining_tokens)
         prefill = prefill_cost(self.prefill_tokens) * target.weight
         gain = (source.pass_time() - target.pass_time(self.load)) * passes
@@ -90,17 +111,22 @@ class Movable(Generic[T]):
 def plan_moves(
     engines: Sequence[EngineLoad], movables_of: Callable[[int], Sequence[Movable[T]]]
 ) -> Iterator[tuple[Movable[T], int]]:
-    """Yield what to move, and the slot of its target, and update the loads of `engines`.
+    """Yield the moves that even out the `engines`, each as (samples, slot of the target).
 
-    The busiest engine gives first, beginning with what is cheapest to prefill. `movables_of` lists
-    what can leave a slot.
+    The busiest engine gives up samples first, starting with those that are cheapest to prefill.
+    Each move updates the loads in `engines`, so later moves take it into account.
+
+    Args:
+        movables_of: Returns the candidates that could leave the engine in a given slot.
     """
     sources = list(engines)
     targets = [engine for engine in engines if engine.receives]
     untried: dict[int, Iterator[Movable[T]]] = {}
     while sources and targets:
         sources.sort(key=EngineLoad.pass_time)
-        typical = sources[-1].load / 2  # so that a slow engine is not chosen for being idle
+        # Compare the targets as if each had received half of the highest load. Otherwise a slow
+        # engine would be chosen just because it is idle.
+        typical = sources[-1].load / 2
         target = min(targets, key=lambda engine: engine.pass_time(typical))
         while sources:
             source = sources[-1]

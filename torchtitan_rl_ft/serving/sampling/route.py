@@ -1,4 +1,8 @@
-"""POST /v1/generate."""
+"""Handles `POST /v1/generate`, through which rollout asks serving for samples.
+
+A request starts a `Generation` (generation.py) or joins the one of an equal request. The generation
+runs `Sampler.generate` (sampler.py), which passes the request on to the router (router.py).
+"""
 
 from __future__ import annotations
 
@@ -20,10 +24,20 @@ from torchtitan_rl_ft.serving.sampling.sampler import Sampler
 from torchtitan_rl_ft.serving.session.admission import Admission
 
 CACHED_GENERATIONS = 256
+"""The most finished generations that are kept for callers that repeat their request."""
+
 CACHED_TOKENS = 2_000_000
+"""The most output tokens that the kept generations may have in total."""
 
 
 class GenerateRoute:
+    """Answers sample requests, and caches results so that a repeated one is not generated twice.
+
+    Args:
+        admission: Makes requests wait until the job that owns the session has published weights.
+        version: Returns the number of the version that the engines must serve now.
+    """
+
     def __init__(self, sampler: Sampler, admission: Admission, version: Callable[[], int]) -> None:
         self._sampler, self._admission, self._version = sampler, admission, version
         self._generations: dict[str, Generation] = {}
@@ -33,14 +47,16 @@ class GenerateRoute:
     async def handle(self, http_request: web.Request) -> web.StreamResponse:
         """Answer a `GenerateRequest` with `{"samples": [Sample, ...]}`, in the order of its seeds.
 
-        The status is 400 for an invalid request, 410 for a lost image, 502 if it makes engines
-        fail, and 503 if the engines made no progress. `Responder` describes the streamed form.
+        A repeated request joins the first one while that is running. Afterwards it gets the same
+        samples, as long as their version is still current. When the last caller disconnects, the
+        request is cancelled, in the engine too. `Responder` describes the streamed response.
 
-        A repeated request joins the first one, or gets its samples while their version is current.
-        When the last caller disconnects, the request is cancelled, in the engine too.
+        The status is 400 for an invalid request, 410 for a lost image, 502 if the request makes
+        engines fail, and 503 if the engines made no progress.
         """
         request = await read_body(http_request, GenerateRequest)
         earlier_turns = len(request.input_ids) if request.affinity else 0
+        # Hashing and copying many tokens blocks the event loop, so large requests take turns.
         await turn(count_tokens(request.held) + earlier_turns)
         admission = self._admission
         if not await admission.opened(request.timeout_s):
@@ -50,15 +66,19 @@ class GenerateRoute:
         if request.partial_interval_tokens:
             view = CallerView(generation.progress, request, self._sampler.stream_interval_tokens)
         responder = Responder(http_request, generation, view, request.packed)
-        del request  # its held samples are large, and the generation has a copy
+        # The request's partial samples can be large, and the generation has its own copy.
+        del request
         return await responder.respond()
 
     def forget(self) -> None:
-        """Let no later request share the samples of an earlier one."""
+        """Drop the known generations, so that no later request gets the samples of an earlier one.
+
+        Serving calls this after it has retired an engine that computed wrong log-probs.
+        """
         self._generations.clear()
 
     def _join(self, request: GenerateRequest) -> Generation:
-        """The generation of an equal request, or a new one."""
+        """Return the generation that already answers this request, or start a new one."""
         request_id = request.request_id
         digest = xxhash.xxh3_128_intdigest(json.encode(request, enc_hook=xxhash.xxh3_128_digest))
         generation = self._generations.get(request_id)
@@ -72,8 +92,10 @@ class GenerateRoute:
         return generation
 
     def _cache(self, request_id: str, generation: Generation) -> None:
-        """Keep a finished generation in place of the oldest ones."""
-        if generation.task.cancelled():  # its traceback keeps the drafts until a full collection
+        """Cache a finished generation, and evict the oldest ones if the cache is full."""
+        # A cancelled task's traceback keeps its partial samples alive until a full garbage
+        # collection, so free their tokens now.
+        if generation.task.cancelled():
             for draft in generation.progress.drafts:
                 draft.cut(0)
         tokens = count_tokens(generation.progress.drafts)

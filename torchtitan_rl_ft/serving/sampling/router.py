@@ -1,12 +1,19 @@
-"""Sends the samples of each request to engines, and continues them elsewhere after a move or fault.
+"""Sends a request's samples to engines, and continues them elsewhere after a move or a fault.
+
+sampler.py passes each validated request here. These files share three terms:
+
+* A *part* (`RoutedWork`) is a subset of a request's samples. The first part has all of them.
+* An *attempt* (`LaneRequest`) is one HTTP request that sends samples of a part to one engine.
+* A *leg* (`Leg`) is the work of one attempt on one sample.
 
     request --> part --admit--> attempt on one engine --> finished
                  ^                 |
                  +-----------------+    a fault or an abort: the part tries again
                  +-----------------+    a split or a move: those samples become a new part
 
-Only what a request does alone on a healthy engine counts against it (suspects.py). Overload makes
-it wait (lanes.py, dispatch.py).
+A prompt that was running when an engine failed becomes a *suspect*, and may be retried in isolation
+(suspects.py). The request is blamed only for failures that it causes alone on a healthy engine. If
+the engines are overloaded, it waits (lanes.py, dispatch.py).
 """
 
 from __future__ import annotations
@@ -52,14 +59,21 @@ from torchtitan_rl_ft.serving.sampling.suspects import Isolation, SuspectPrompt,
 from torchtitan_rl_ft.serving.sampling.work import Parts, RoutedWork
 
 MAX_FAILURES = 4
+"""A request fails once its prompt has failed this often, if the last attempt ran alone on an engine
+that is still healthy afterwards."""
+
 MAX_ABORTS = 16
-"""Counts only aborts that kept no token, unless the request only waited during a publish."""
+"""A request fails once engines have aborted one of its parts this often.
+
+An abort does not count if the attempt produced a token, or if it was merely waiting in the engine's
+queue during a weight update.
+"""
 
 OVERLOAD_STATUSES = frozenset({408, 429, 503})
-"""Errors that are caused by the engine's load, not by the request."""
+"""The HTTP statuses that mean that the engine is overloaded, and not that the request is bad."""
 
 OVERLOAD_EVENT_S = 10.0
-"""The least time between two events about overload."""
+"""The minimum time between two events that report overloaded engines."""
 
 
 class EngineGone(Exception):
@@ -67,18 +81,25 @@ class EngineGone(Exception):
 
 
 class _Cleared(Exception):
-    """A suspect was cleared, and leaves its engine to the next one."""
+    """Ends an isolated attempt whose prompt has proved harmless, to free the engine for the next
+    suspected prompt."""
 
 
 class _Withdrawn(Exception):
-    """The attempt was still in its engine's queue, and moves to another engine."""
+    """Ends an attempt that the balancer took out of an engine's queue, to send it to another."""
 
 
 class Router:
-    """Completes the sample requests of the serving role.
+    """Completes sample requests, even if engines fail, abort them or load new weights meanwhile.
 
-    `stops` holds the stop tokens of each engine group's model. `installing` tells how many engines
-    of a group are installing a version.
+    The router runs the attempts and handles their outcomes. `Dispatcher` chooses the engine for
+    each attempt, and `Balancer` decides when samples move to another engine.
+
+    Args:
+        engine_timeout_s: How long an attempt may make no progress before it fails.
+        interval_tokens: The number of tokens that an engine streams in one message.
+        stops: The model's stop tokens, for each engine group.
+        installing: Returns how many engines of a group are installing a version.
     """
 
     def __init__(
@@ -103,17 +124,22 @@ class Router:
         self._reported_refusals = 0
         self._reported_s = -math.inf
         self.refused_requests = 0
-        """Refused by an overloaded engine, and sent again."""
+        """The number of attempts that an overloaded engine refused, and that were sent again."""
+
         self.drawn_tokens = 0
-        """Received from engines."""
+        """The total number of tokens received from engines."""
+
         self.wasted_tokens = 0
-        """Received from engines and thrown away."""
+        """The number of tokens that were received from engines and then discarded."""
+
         self.continued_tokens = 0
-        """Received from an engine that then failed or aborted the sample, and kept."""
+        """The number of tokens that were kept after their engine failed or aborted the sample."""
+
         self.moved_samples = 0
-        """Moved to an engine with less load."""
+        """The number of samples that were moved to an engine with less load."""
+
         self.reprefilled_tokens = 0
-        """Prefilled although an engine had computed them before."""
+        """The number of tokens that were prefilled although an engine had computed them before."""
 
     async def generate(
         self,
@@ -125,11 +151,25 @@ class Router:
         *,
         interruptible: bool = True,
     ) -> list[Sample]:
-        """Return all samples in the order of the seeds. If an engine does not finish a sample,
-        another one resumes it. Unless they are `interruptible`, running samples are not moved for
-        speed. For `prefixes`, see affinity.py. Raises RequestRejected, RequestFailed, ImageLost."""
+        """Generate all samples of `request`, and return them in the order of its seeds.
+
+        If an engine does not finish a sample, another engine continues it.
+
+        Args:
+            progress: Receives the tokens as they arrive.
+            prefixes: Keys that lead an episode to the engine that has cached it (affinity.py).
+            stopper: Finds the request's stop strings in each whole response.
+            images: Returns the files of the prompt's images.
+            interruptible: Whether running samples may be moved to even out the engines' loads.
+
+        Raises:
+            RequestRejected: An engine refused the request as invalid.
+            RequestFailed: The request makes engines fail, or they made no progress in time.
+            ImageLost: The file of an image is missing or damaged.
+        """
         rules = request.stop_rules()
-        # Only a stopper finds a stop string of which two engines have each written a part.
+        # A move can split a stop string between two engines. Neither engine sees the whole string
+        # then, and only a stopper finds it.
         finds_stop_strings = stopper is not None or not rules.stop
         continues = can_continue(request.sampling) and finds_stop_strings
         work = RoutedWork(
@@ -150,7 +190,7 @@ class Router:
             self._start(work)
             await work.parts.join()
         except BaseException as e:
-            # A streaming caller still receives the unsent tokens of a failed request.
+            # Unsent tokens count as wasted, unless a streaming caller gets them with the error.
             if not (request.partial_interval_tokens and isinstance(e, RequestFailed)):
                 self.wasted_tokens += work.progress.unsent_tokens
             raise
@@ -161,6 +201,7 @@ class Router:
         work.parts.start(self._complete(work))
 
     async def _complete(self, work: RoutedWork) -> None:
+        """Run attempts until all samples of the part `work` have finished. Raises as `generate`."""
         request, dispatcher = work.request, self._dispatcher
         while await self._count_missing(work):
             suspect = self._suspect(work)
@@ -178,17 +219,22 @@ class Router:
             finally:
                 dispatcher.release(attempt)
                 self._pace.request_ended(dispatcher.idle)
-        if work.failures:  # the samples that failed have finished
+        # The samples that had failed have now finished, so they are no longer under suspicion.
+        if work.failures:
             self._suspects.clear_samples(work.prompt, work.indices)
 
     async def _count_missing(self, work: RoutedWork) -> int:
+        """Apply the stop strings to the part's samples, and return how many are unfinished."""
         if work.stopper:
             removed = await work.stopper.settle({i: work.drafts[i] for i in work.indices})
             self.wasted_tokens += removed
         return len(work.missing)
 
     def _suspect(self, work: RoutedWork) -> SuspectPrompt | None:
-        """The record of the work's prompt. Raises RequestFailed if the prompt is deadly."""
+        """Return the record of failures of the part's prompt, or None if it is not suspected.
+
+        Raises RequestFailed if the prompt is known to crash or hang engines.
+        """
         suspect = self._suspects.about(work)
         if suspect is not None and suspect.deadly:
             self._suspects.refused(suspect)
@@ -196,8 +242,12 @@ class Router:
         return suspect
 
     async def _may_send(self, work: RoutedWork, attempt: LaneRequest) -> bool:
-        """Another request with the same prompt may have changed its isolation during the wait. An
-        engine that has died already must not testify against it."""
+        """Return whether an attempt that has just been admitted to an engine may still be sent.
+
+        While it waited, another request with the same prompt may have changed the isolation that
+        the prompt needs. An attempt that runs alone also needs an engine that is alive now:
+        otherwise the prompt would be blamed for an earlier death.
+        """
         suspect = attempt.suspect = self._suspect(work)
         required = suspect.isolation if suspect else Isolation.NONE
         if attempt.isolation is not required:
@@ -207,10 +257,15 @@ class Router:
         return True
 
     async def _attempt(self, work: RoutedWork, attempt: LaneRequest) -> None:
-        """Send unfinished samples to one engine. Raises RequestRejected, RequestFailed."""
+        """Send unfinished samples of `work` to one engine, and record the outcome.
+
+        If samples remain unfinished, `_complete` makes another attempt. Raises RequestRejected or
+        RequestFailed if the request must not be tried again.
+        """
         request, engine = work.request, attempt.destination
         stops = self._stops[engine.group.name]
-        for i in work.indices:  # held samples may be complete already
+        # A partial sample that the caller sent for resuming may need no more tokens.
+        for i in work.indices:
             finish_if_complete(work.drafts[i], request, stops)
         indices = work.missing[: attempt.samples]
         if not indices:
@@ -253,10 +308,13 @@ class Router:
             tokens=work.tokens,
         )
         if error_type is None:
+            # The engine aborted the attempt without an error, as it may for a weight update.
             only_waited = attempt.queued == attempt.samples and not _undisturbed(attempt)
             if not only_waited and not any(leg.tokens for leg in legs):
                 work.aborts += 1
         elif attempt.isolation is Isolation.ALONE:
+            # The prompt ran alone. If its engine is still healthy, the request itself is at fault,
+            # and fails after a timeout or after MAX_FAILURES failures.
             survived = await self._pool.alive(engine.engines)
             last_try = earlier_failures + 1 >= MAX_FAILURES or error_type is EngineTimeout
             if survived and last_try:
@@ -265,6 +323,7 @@ class Router:
     def _prepare(
         self, work: RoutedWork, attempt: LaneRequest, indices: list[int]
     ) -> dict[str, Any]:
+        """Create the attempt's legs for the samples `indices`, and return the body to send."""
         request, engine = work.request, attempt.destination
         scored = len(request.input_ids) - request.score_from if request.score_from else 0
         legs = attempt.legs = {
@@ -279,6 +338,10 @@ class Router:
             for leg in legs:
                 leg.prompt_tokens = len(request.input_ids)
         body = request_body(request, work.drafts, indices, self._interval_tokens, stop_of, images)
+        # Other requests wait for this attempt's first token if it uploads images, tests a suspected
+        # prompt, or goes to an overloaded engine. Only a stream shows that token early. A request
+        # that scores its input is not streamed: it generates one token, and the stream's decoder
+        # (`decode_event`) would drop the input's log-probs.
         if not scored and (images or attempt.suspect or attempt.lane.window(self._clock())):
             body["stream"] = True
         attempt.streamed = body["stream"]
@@ -286,7 +349,11 @@ class Router:
         return body
 
     def _convict_others(self, work: RoutedWork, attempt: LaneRequest) -> None:
-        """This attempt has shown that neither the prompt nor the weights give NaN."""
+        """Mark as faulty the engines that gave non-finite log-probs for samples that another engine
+        has now finished.
+
+        The successful `attempt` shows that neither the prompt nor the weights cause the NaN.
+        """
         sound = attempt.destination
         cause = f"its log-probs were not finite for a request that {sound.name} then answered"
         for engines in work.not_finite:
@@ -303,6 +370,8 @@ class Router:
                 )
 
     def _overloaded(self, work: RoutedWork, attempt: LaneRequest) -> None:
+        """Back off from an engine that refused the attempt as overloaded, and report the overload
+        at most once per OVERLOAD_EVENT_S."""
         self._dispatcher.refused(attempt)
         self.refused_requests += 1
         if self._clock() - self._reported_s >= OVERLOAD_EVENT_S:
@@ -323,15 +392,22 @@ class Router:
     def _failed(
         self, work: RoutedWork, attempt: LaneRequest, error: Exception, earlier_failures: int
     ) -> None:
-        """Suspect the engine and the prompt, and discard bad tokens. Raises RequestRejected."""
+        """Handle an attempt that ended with `error`: discard any invalid tokens, and put the engine
+        and the prompt under suspicion.
+
+        Raises RequestRejected if the engine refused the prompt itself as invalid.
+        """
         engine = attempt.destination
         lengths, was_read = work.lengths, work.prompt_was_read
         if isinstance(error, EngineRefused):
             if 400 <= error.status < 500:
                 if not work.tokens:
                     raise RequestRejected(error.message) from error
-                self.wasted_tokens += work.restart()  # only the continuation is invalid
-        # A timeout says nothing about the engine if it was the caller's own, shorter one.
+                # The engine refused to continue partial samples. The prompt alone may be valid, so
+                # start those samples over.
+                self.wasted_tokens += work.restart()
+        # Check the engine's health, unless the error is a timeout under the request's own limit and
+        # that limit is shorter than the engine's.
         elif type(error) is not EngineTimeout or work.request.timeout_s >= self._engine_timeout_s:
             engine.suspect(str(error))
         if isinstance(error, AnswerInvalid):
@@ -340,6 +416,8 @@ class Router:
             work.not_finite.append(engine.engines)
         work.failures += 1
         self._balancer.back_off(engine.engines)
+        # Do not suspect the prompt if its engine ended for a known reason, such as a planned stop.
+        # `fatal` is then False, and it is None while the engine is still running.
         prompt_is_blameless = any(e.incident.fatal is False for e in engine.engines)
         if not prompt_is_blameless:
             self._suspects.failed(
@@ -352,19 +430,25 @@ class Router:
             )
 
     async def _ask(self, work: RoutedWork, attempt: LaneRequest, body: dict[str, Any]) -> None:
-        """Stream the engine's messages into the legs until all have ended, the engine is retired,
-        or nothing advances. Later messages of a retired engine are ignored."""
+        """Send `body` to the attempt's engine, and append the tokens that it returns to the legs.
+
+        Return once all legs have ended. Raise if the engine fails or is retired, if it makes no
+        progress, or if the attempt is withdrawn or cleared. Messages that an engine sends after its
+        retirement are ignored.
+        """
         engine, lane, progress = attempt.destination, attempt.lane, work.progress
         heard_s, group = self._dispatcher.heard_s, work.request.group
         measure = self._pace.listen(attempt, len(work.request.input_ids))
         balancer = self._balancer
-        legs = list(attempt.legs)  # a copy, as a move removes a leg
+        # Messages name a leg by its position. Copy the legs, because a move removes one.
+        legs = list(attempt.legs)
         read_before = work.prompt_was_read
         if read_before:
             self._start_rest(work, attempt)
 
         def take(message: dict[str, Any]) -> None:
-            # A pair's stream outlasts the end of the attempt for a moment.
+            """Append one message of the engine to its leg, and record the progress."""
+            # A prefill/decode pair can still deliver messages just after the attempt has ended.
             if engine.gone.is_set() or attempt.answer is None:
                 raise EngineGone(f"{engine.name} was retired: {engine.reason}")
             index = message.get("index", 0)
@@ -391,7 +475,11 @@ class Router:
                 self._clear_if_past(work, attempt, attempt.suspect)
 
         def advanced_s() -> float:
-            """An install pauses the engine, and has its own limit. So has storage."""
+            """Return when the attempt last made progress, for its time limit.
+
+            Reading image files and installing weights both count as progress, because each has its
+            own time limit.
+            """
             if "image_data" in body and not body["image_data"].was_read:
                 return self._clock()
             installing = any(e.state is EngineState.INSTALLING for e in engine.engines)
@@ -423,29 +511,40 @@ class Router:
     def _first_token(
         self, work: RoutedWork, attempt: LaneRequest, leg: Leg, *, read_before: bool
     ) -> None:
-        """The engine has prefilled the leg. `read_before` tells whether another had the prompt."""
+        """Record that `leg` has produced its first token, so its engine has finished the prefill.
+
+        `read_before` is whether some engine had already prefilled this prompt before the attempt.
+        """
         prompt_tokens = len(work.request.input_ids)
         is_first_leg = attempt.queued == attempt.samples
         earlier_tokens = len(leg.draft.output_ids) - leg.tokens
         if earlier_tokens:
             self.reprefilled_tokens += max(0, prompt_tokens + earlier_tokens - leg.cached_tokens)
         elif is_first_leg and read_before:
-            cached = 0 if attempt.forked else leg.cached_tokens  # a fork finds its own prefill
+            # SGLang prefills a prompt with `n > 1` once, and reports that prefill as a cache hit of
+            # each sample. Those cached tokens were thus computed for this attempt.
+            cached = 0 if attempt.forked else leg.cached_tokens
             self.reprefilled_tokens += max(0, prompt_tokens - cached)
         if is_first_leg:
             self._start_rest(work, attempt)
         self._dispatcher.started(attempt)
 
     def _start_rest(self, work: RoutedWork, attempt: LaneRequest) -> None:
-        """Let the samples that the attempt has left out find other engines. Call this only once an
-        engine has read the prompt, or a deadly prompt would kill several engines at once."""
+        """Start a new part for the unfinished samples that `attempt` does not include, so that
+        other engines can run them.
+
+        Call this only after an engine has prefilled the prompt. Otherwise a prompt that crashes
+        engines would crash several at once.
+        """
         rest = sorted({*work.missing}.difference(attempt.legs.values()))
         if rest and self._balancer.may_divide(work):
             self._start(work.split_off(rest))
 
     def _aborted(self, work: RoutedWork, attempt: LaneRequest, leg: Leg, new: int) -> None:
-        """The engine has aborted a sample, with `new` last tokens. If that was for a move, continue
-        the sample on its target."""
+        """Handle a sample that its engine aborted, with `new` tokens in the last message.
+
+        If the balancer asked for the abort to move the sample, continue it on the target engine.
+        """
         stops = self._stops[attempt.destination.group.name]
         self.wasted_tokens += cut_at_end(leg.draft, work.request, stops, new)
         if leg in attempt.moves:
@@ -457,7 +556,12 @@ class Router:
     def _clear_if_past(
         self, work: RoutedWork, attempt: LaneRequest, suspect: SuspectPrompt
     ) -> None:
-        """A failed engine may have been one message ahead on each sample. Raises _Cleared."""
+        """Stop suspecting the part's samples once they have grown past the point where they failed.
+
+        They must pass it by more than one message per sample, because the failed engine may have
+        generated that many tokens without sending them. Raises _Cleared to end the attempt if
+        another suspected prompt is waiting to run alone.
+        """
         reached, lengths = suspect.reached_tokens, work.lengths
         beyond = [lengths[i] - reached[i] for i in work.missing if i in reached]
         if beyond and sum(beyond) <= self._interval_tokens * attempt.samples:
@@ -471,7 +575,8 @@ class Router:
             self._dispatcher.end_isolation(attempt)
 
     def _close_leg(self, work: RoutedWork, attempt: LaneRequest, leg: Leg) -> None:
-        """Record which engine wrote the leg's tokens, and when."""
+        """Record which engine wrote the leg's tokens and when, and finish the sample if it needs no
+        more tokens."""
         engine = attempt.destination
         leg.credit(source_of(engine.engines))
         finish_if_complete(leg.draft, work.request, self._stops[engine.group.name])
@@ -480,7 +585,11 @@ class Router:
             leg.draft.legs.append(trace)
 
     def _close_legs(self, work: RoutedWork, attempt: LaneRequest) -> None:
-        """Record the attempt. Keep the tokens of unfinished samples if they can be resumed."""
+        """Close all legs of an attempt that has ended.
+
+        Unfinished samples keep their tokens if another engine can continue them. Otherwise they
+        start over.
+        """
         for leg in attempt.legs:
             self._close_leg(work, attempt, leg)
             if leg.draft.finish_reason is None:
@@ -491,7 +600,7 @@ class Router:
 
 
 def _undisturbed(attempt: LaneRequest) -> bool:
-    """Whether its engines have been serving since it was admitted."""
+    """Return whether the attempt's engines have served without interruption since its admission."""
     return all(
         e.state is EngineState.SERVING and e.history.watched_mono_s <= attempt.sent_s
         for e in attempt.destination.engines

@@ -1,4 +1,8 @@
-"""Checks a sample request against the model, seeds it and hands it to the router."""
+"""Validates a sample request against the model, seeds it, and hands it to the router.
+
+This step lies between the HTTP route (route.py) and the choice of engines (router.py). It rejects
+invalid requests before they can crash an engine.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +35,13 @@ MAX_SEED = 2**31 - 1
 
 
 class Sampler:
+    """Generates the samples of requests on a pool of engines. The serving role has one.
+
+    Args:
+        gateway: SGLang's gateway, if the job routes requests through it.
+        randomness: The source of seeds for requests that bring none.
+    """
+
     def __init__(
         self,
         pool: EnginePool,
@@ -64,8 +75,16 @@ class Sampler:
     async def generate(
         self, request: GenerateRequest, progress: Progress | None = None
     ) -> list[Sample]:
-        """`progress` exposes the samples while they grow. Raises RequestRejected, RequestFailed,
-        ImageLost."""
+        """Validate and seed `request`, and return its samples once all of them have finished.
+
+        Args:
+            progress: Receives the tokens as they arrive, so that the caller can stream them.
+
+        Raises:
+            RequestRejected: The request is invalid.
+            RequestFailed: No engine completed the request.
+            ImageLost: The file of one of the prompt's images is missing or damaged.
+        """
         try:
             groups = chosen(self._groups, request.group)
         except GroupUnknown as e:
@@ -81,17 +100,21 @@ class Sampler:
             raise RequestRejected("only groups that serve the policy can resume partial samples")
         for sample in request.held or ():
             _check_tokens("held", sample.output_ids.bounds(), vocabulary)
-        # Colocated engines may have freed their memory for a batch that the trainer then refused.
+        # Colocated engines may have freed their GPU memory for a training step that was then
+        # refused. They need that memory back to generate.
         self.pool.take_memory_back()
-        prefixes = prefixes_of(request)  # from the caller's seeds, which the engines may not get
+        # The seeds identify episodes for cache affinity, so read them before they are replaced.
+        prefixes = prefixes_of(request)
         if not self._rollout.external_urls and not all(self._launcher.seeded(g) for g in groups):
             request = replace(request, seeds=None)
         elif request.seeds is None:
-            # A deterministic engine, as external ones may be, uses one seed for unseeded requests.
+            # A deterministic engine uses the same seed for all unseeded requests, and an external
+            # engine may be deterministic. Random seeds keep the samples from being identical.
             seeds = [self._random.randint(0, MAX_SEED) for _ in range(request.n)]
             request = replace(request, seeds=seeds)
         stopper = await self._stopper(request, groups[0].name)
-        # A GPU may round a prefill differently from decoding, which would spoil a seeded job.
+        # Moving a running sample prefills its tokens again. A GPU may round a prefill differently
+        # from decoding, so a move would make a seeded job irreproducible.
         seeded_gpu = not self._launcher.on_cpu and any(map(self._launcher.seeded, groups))
         return await self._router.generate(
             request, progress, prefixes, stopper, images, interruptible=not seeded_gpu
@@ -100,8 +123,17 @@ class Sampler:
     async def images(
         self, ids: Sequence[int], group: str, score_from: int = 0
     ) -> Callable[[], ImageFiles] | None:
-        """None without images. Each call of the result takes the folder of the job that owns the
-        session then. Raises RequestRejected."""
+        """Validate the images in the prompt `ids`, and return a function that locates their files.
+
+        Negative token ids name images. The function looks up the image folder on each call, because
+        another job may take over the session while the request runs.
+
+        Returns:
+            That function, or None if the prompt has no images.
+
+        Raises:
+            RequestRejected: The image ids are invalid, or the model or its engines take no images.
+        """
         low = min(ids, default=0)
         if low >= 0:
             return None
@@ -111,7 +143,8 @@ class Sampler:
             vision = await asyncio.to_thread(self._vision, self._models[groups[0].name])
         except ModelConfigError as e:
             raise RequestRejected(f"input_ids has an image, but {e}") from e
-        except (ValueError, TypeError) as e:  # TypeError: beyond 64 bits
+        # `find_images` raises TypeError for a token id that does not fit in 64 bits.
+        except (ValueError, TypeError) as e:
             raise RequestRejected(f"input_ids has token {low}, outside the vocabulary: {e}") from e
         if vision is None:
             raise RequestRejected("input_ids has an image, but the model takes none")
@@ -128,7 +161,11 @@ class Sampler:
         return lambda: ImageFiles(self._shared.folder.images, (image.digest for image in images))
 
     async def _stopper(self, request: GenerateRequest, group: str) -> Stopper | None:
-        """None if the engine's own matching is enough. Raises RequestRejected, RequestFailed."""
+        """Return a `Stopper`, which finds the request's stop strings in each whole response.
+
+        Return None if the request has no stop strings, or if their matching is left to the engine.
+        Raises RequestRejected or RequestFailed if a stopper is required but cannot be used.
+        """
         if not request.stop_rules().stop:
             return None
         if not can_continue(request.sampling):
@@ -139,12 +176,14 @@ class Sampler:
             async with self._tokenizer_lock:
                 tokenizer = await asyncio.to_thread(self._tokenizer, self._models[group])
         except ModelConfigError as e:
-            if request.stop_in_thinking:  # SGLang also reads other kinds of tokenizer files
+            # SGLang reads more tokenizer formats than we do, so let it match the stop strings.
+            if request.stop_in_thinking:
                 return None
             raise RequestFailed(f"stop strings need the model's tokenizer: {e}", tried=True) from e
         return Stopper(request, tokenizer, self._end_ids[group])
 
     def status(self) -> dict[str, float]:
+        """Return the router's cumulative counters, for serving's status and usage routes."""
         return {
             "drawn_tokens": self._router.drawn_tokens,
             "wasted_tokens": self._router.wasted_tokens,
@@ -158,7 +197,10 @@ class Sampler:
 
 
 def _check_tokens(field: str, tokens: Sequence[int], vocabulary: int) -> None:
-    """A token outside the vocabulary crashes SGLang's scheduler on a CPU."""
+    """Raise RequestRejected if a token of the request's `field` is outside the vocabulary.
+
+    Such a token would crash SGLang's scheduler on a CPU.
+    """
     low, high = min(tokens, default=0), max(tokens, default=0)
     if low < 0 or high >= vocabulary:
         raise RequestRejected(
