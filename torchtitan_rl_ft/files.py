@@ -1,6 +1,8 @@
-"""File locks, and files and folders that appear whole or not at all, even if the writer dies.
+"""File locks, and atomic writes of files and folders, which appear whole even if the writer dies.
 
-Some volumes have no links, modes or settable times. The links and copies here also work on those.
+Some volumes do not support links, file modes or setting times. The functions here that link or copy
+fall back to what such a volume offers. Calls that are wrapped in `patiently` are repeated while the
+storage fails (storage/pause.py).
 """
 
 from __future__ import annotations
@@ -20,16 +22,21 @@ from torchtitan_rl_ft.storage.listing import glob
 from torchtitan_rl_ft.storage.pause import patiently
 
 NO_LOCKS = (errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK)
+"""The error numbers with which a file system says that it does not support locks."""
 
 _NOT_OFFERED = ("EACCES", "EINVAL", "EMLINK", "ENOSYS", "ENOTSUP", "EOPNOTSUPP", "EPERM", "EXDEV")
-"""How file systems refuse a link, a mode or a time."""
+"""The errors with which a file system refuses to create links, or to set modes or times."""
 
 _AT_FDCWD, _RENAME_EXCHANGE = -100, 2
+"""Linux's constants for `renameat2`, which Python's `os` module does not offer."""
 
 
 @contextlib.contextmanager
 def if_offered() -> Generator[None]:
-    """Leave the block if the file system refuses its link, mode or time."""
+    """Suppress the error of a file system that does not support links, file modes or setting times.
+
+    The rest of the block is skipped, so the code after the block can provide a fallback.
+    """
     try:
         yield
     except OSError as e:
@@ -38,7 +45,7 @@ def if_offered() -> Generator[None]:
 
 
 def read_if_exists(path: Path) -> bytes | None:
-    """Raises OSError for a file that exists and cannot be read."""
+    """Return the file's content, or None if it does not exist. Other errors propagate."""
     try:
         return patiently(path, path.read_bytes)
     except FileNotFoundError:
@@ -46,7 +53,10 @@ def read_if_exists(path: Path) -> bytes | None:
 
 
 def write_atomic(path: Path, data: bytes) -> None:
-    """Replace `path` by `data`: a reader sees the old or the new bytes, also after a crash."""
+    """Replace the content of `path` with `data`, atomically and durably.
+
+    A reader sees either the old or the new bytes, even after a crash.
+    """
     patiently(path, lambda: _write_atomic(path, data))
 
 
@@ -61,21 +71,27 @@ def _write_atomic(path: Path, data: bytes) -> None:
         os.replace(temp, path)
     except BaseException as e:
         Path(temp).unlink(missing_ok=True)
-        if isinstance(e, OSError) and e.filename is None:  # a full disk: name the file
+        # A failed write, as on a full disk, has no file name, so add one for the error message.
+        if isinstance(e, OSError) and e.filename is None:
             e.filename = str(path)
         raise
     fsync_dir(path.parent)
 
 
 def write_once(path: Path, data: bytes) -> bool:
-    """Create `path` with all of `data`, for this user alone. False if it exists. Raises OSError."""
+    """Atomically create `path` with `data`, readable only by this user, unless it already exists.
+
+    Returns True if this call created the file, and False if it existed. Raises OSError.
+    """
     fd, temp = tempfile.mkstemp(dir=path.parent, prefix=".")
     try:
         with os.fdopen(fd, "wb") as f:
             f.write(data)
         with if_offered():
-            os.link(temp, path)  # unlike a rename, this replaces nothing
+            # Unlike a rename, a hard link fails if `path` exists.
+            os.link(temp, path)
             return True
+        # This volume has no hard links, so check and rename under a lock.
         with _locked(_beside(path, "lock")):
             if path.exists():
                 return False
@@ -88,7 +104,11 @@ def write_once(path: Path, data: bytes) -> bool:
 
 
 def write_note(path: Path, text: str) -> None:
-    """Create a symbolic link to `text`, or else a file that holds it. Raises OSError."""
+    """Atomically store a short `text` at `path`, as the target of a symbolic link.
+
+    On a volume without symbolic links, write a file instead. Raises FileExistsError if `path`
+    exists, or another OSError.
+    """
     with if_offered():
         return os.symlink(text, path)
     if not write_once(path, f"{text}\n".encode()):
@@ -96,19 +116,20 @@ def write_note(path: Path, text: str) -> None:
 
 
 def read_note(path: Path) -> str:
-    """The text of `write_note`. Raises OSError."""
+    """Return the text that `write_note` stored at `path`. Raises OSError."""
     with if_offered():
         return os.readlink(path)
     return path.read_text().removesuffix("\n")
 
 
 def fsync_dir(path: Path) -> None:
-    """Make renames inside `path` durable."""
+    """Sync the folder (or file) `path`. For a folder, this makes renames inside it durable."""
     fd = os.open(path, os.O_RDONLY)
     try:
         os.fsync(fd)
     except OSError as e:
-        if e.errno not in (errno.EINVAL, errno.EOPNOTSUPP):  # it has no such call for folders
+        # Some file systems cannot sync a folder, and say so with these errors.
+        if e.errno not in (errno.EINVAL, errno.EOPNOTSUPP):
             raise
     finally:
         os.close(fd)
@@ -116,10 +137,11 @@ def fsync_dir(path: Path) -> None:
 
 @contextlib.contextmanager
 def atomic_folder(target: Path) -> Generator[Path]:
-    """Yield an empty folder that replaces `target` if the block ends without an exception.
+    """Yield an empty folder, which atomically replaces `target` if the block succeeds.
 
-    Writers of one target take turns, and each cleans up after a killed one. A symbolic link is
-    followed. Raises OSError.
+    Writers of the same target take turns under a lock, and each first cleans up after any writer
+    that was killed. If `target` is a symbolic link, the folder that it points to is replaced.
+    Raises OSError.
     """
     target = target.resolve()
     with _turn_to_replace(target):
@@ -132,13 +154,18 @@ def atomic_folder(target: Path) -> Generator[Path]:
 
 
 def replace_folder(source: Path, target: Path) -> None:
-    """Like `atomic_folder`, for a folder that is written and durable already. Afterwards `source`
-    may hold the former `target`. Raises OSError."""
+    """Atomically replace `target` with `source`, a folder that is already written and synced.
+
+    This uses the same lock as `atomic_folder`. Afterwards, the path `source` may hold the former
+    `target`. Raises OSError.
+    """
     target = target.resolve()
     new = patiently(source, source.stat)
 
     def replace() -> None:
         with _turn_to_replace(target):
+            # This function is repeated after a storage failure, and a second swap would undo the
+            # first.
             already_swapped = target.exists() and os.path.samestat(target.stat(), new)
             if not already_swapped:
                 _swap(source, target)
@@ -148,15 +175,22 @@ def replace_folder(source: Path, target: Path) -> None:
 
 
 def hidden_by_a_kill(target: Path) -> Path | None:
-    """The folder that `finish_replacing` would put back, for readers that may change nothing."""
+    """Return the backup of `target` if a writer was killed while replacing it, or else None.
+
+    In that case `target` itself is missing. This lets a reader find the folder without changing
+    anything; `finish_replacing` would move it back.
+    """
     target = target.resolve()
     previous = _beside(target, "previous")
     return previous if previous.exists() and not target.exists() else None
 
 
 def finish_replacing(target: Path) -> None:
-    """Put the former `target` back if its replacement was killed between two renames. Raises
-    OSError."""
+    """Clean up after a writer that was killed while it replaced the folder `target`.
+
+    If the writer had moved the old folder aside but not yet put the new one in place, the old one
+    is restored. Raises OSError.
+    """
     target = target.resolve()
     if _beside(target, "previous").exists():
         with _turn_to_replace(target):
@@ -164,12 +198,19 @@ def finish_replacing(target: Path) -> None:
 
 
 def fsync_tree(folder: Path) -> None:
+    """Sync `folder`, and every file and folder inside it."""
     for path in (*glob(folder, "**/*"), folder):
         fsync_dir(path)
 
 
 @contextlib.contextmanager
 def _turn_to_replace(target: Path) -> Generator[None]:
+    """Hold the lock for replacing `target`, and clean up leftovers before and after the block.
+
+    Two hidden folders may be left beside `target`. "partial" is an unfinished new folder, and is
+    deleted. "previous" is the old folder, which is restored if `target` is missing, and deleted
+    otherwise.
+    """
     partial, previous = _beside(target, "partial"), _beside(target, "previous")
 
     def clean_up() -> None:
@@ -177,7 +218,8 @@ def _turn_to_replace(target: Path) -> Generator[None]:
             previous.rename(target)
         shutil.rmtree(partial, ignore_errors=True)
         if previous.exists():
-            previous.rename(partial)  # a half-removed folder must never be restored
+            # Rename the old folder before deleting it, so that it is never restored half-deleted.
+            previous.rename(partial)
             shutil.rmtree(partial, ignore_errors=True)
 
     target.parent.mkdir(parents=True, exist_ok=True)
@@ -190,6 +232,10 @@ def _turn_to_replace(target: Path) -> Generator[None]:
 
 
 def _swap(new: Path, target: Path) -> None:
+    """Put the folder `new` at `target`, in one step if the file system can exchange two folders.
+
+    Otherwise the old folder is first moved aside, from where `_turn_to_replace` can restore it.
+    """
     if not target.exists():
         new.rename(target)
     elif not _exchange(new, target):
@@ -203,9 +249,12 @@ def _beside(target: Path, suffix: str) -> Path:
 
 @contextlib.contextmanager
 def replacing_folder(target: Path, *, first_wins: bool = False) -> Generator[Path]:
-    """Yield an empty folder that replaces `target` if the block succeeds. Unlike `atomic_folder`
-    it takes no lock, so a frozen replica group cannot block the next one. With `first_wins`, a
-    `target` that exists by then stays. Raises OSError."""
+    """Yield an empty folder, which replaces `target` if the block succeeds.
+
+    Unlike `atomic_folder`, this takes no lock, so a frozen replica group cannot block the next one.
+    In return, an existing `target` is deleted before the new folder takes its place. With
+    `first_wins`, an existing `target` is kept, and the new folder is discarded. Raises OSError.
+    """
 
     def create() -> Path:
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -233,7 +282,7 @@ def replacing_folder(target: Path, *, first_wins: bool = False) -> Generator[Pat
 
 
 def link_or_copy(source: Path, target: Path) -> None:
-    """Hard-link a file, or copy it where that fails. Raises OSError."""
+    """Create `target` as a hard link to `source`, or as a copy if linking fails. Raises OSError."""
     try:
         os.link(source.resolve(), target)
     except OSError:
@@ -241,7 +290,7 @@ def link_or_copy(source: Path, target: Path) -> None:
 
 
 def copy_file(source: Path, target: Path) -> None:
-    """Copy a file, with its mode and times if the file system takes them. Raises OSError."""
+    """Copy a file, with its mode and times if the file system supports them. Raises OSError."""
     shutil.copyfile(source, target)
     _copy_attributes(source, target)
 
@@ -249,8 +298,14 @@ def copy_file(source: Path, target: Path) -> None:
 def copy_tree(
     source: Path, target: Path, *, skip: Container[str] = (), keep_links: bool = False
 ) -> None:
-    """Like `copy_file`, for the content of a folder. `target` may exist. `skip` has names directly
-    in `source`. Raises OSError."""
+    """Copy the content of the folder `source` into `target`, which may already exist.
+
+    Modes and times are copied if the file system supports them. Raises OSError.
+
+    Args:
+        skip: The names to leave out. They apply only directly inside `source`, not in subfolders.
+        keep_links: Whether to copy symbolic links as links, instead of what they point to.
+    """
     target.mkdir(parents=True, exist_ok=True)
     for name in os.listdir(source):
         if name in skip:
@@ -267,12 +322,13 @@ def copy_tree(
 def _copy_attributes(source: Path, target: Path) -> None:
     with if_offered():
         return shutil.copystat(source, target)
-    with if_offered():  # it may have refused only the times
+    # The file system may have refused only the times, so try the mode alone.
+    with if_offered():
         shutil.copymode(source, target)
 
 
 def _exchange(a: Path, b: Path) -> bool:
-    """Swap two folders in one step. False where the file system cannot (NFS)."""
+    """Swap two folders atomically. Return False if that fails, as it does on NFS."""
     rename = getattr(ctypes.CDLL(None), "renameat2", None)
     arguments = (_AT_FDCWD, bytes(a), _AT_FDCWD, bytes(b), _RENAME_EXCHANGE)
     return rename is not None and rename(*arguments) == 0
@@ -281,8 +337,17 @@ def _exchange(a: Path, b: Path) -> bool:
 def lock(
     file: int | IO[Any], *, shared: bool = False, wait: bool = False, posix: bool = False
 ) -> bool:
-    """Lock an open file until it is closed. False if another process holds it. A `posix` lock is
-    not inherited by a fork. Raises OSError, with one of NO_LOCKS on some mounts (Lustre)."""
+    """Lock an open file until it is closed, and return whether the lock was acquired.
+
+    Args:
+        shared: Take a shared lock instead of an exclusive one.
+        wait: Wait for another process's lock, instead of returning False.
+        posix: Use `lockf` instead of `flock`, so that a forked child does not inherit the lock.
+
+    Raises:
+        OSError: Locking failed. On a mount without locks, as Lustre can be, the error number is one
+            of NO_LOCKS.
+    """
     mode = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
     if not wait:
         mode |= fcntl.LOCK_NB
@@ -299,7 +364,7 @@ def lock(
 def lock_if_supported(
     file: int | IO[Any], *, shared: bool = False, wait: bool = False
 ) -> bool | None:
-    """Like `lock`, but None on a file system without locks."""
+    """Return the result of `lock`, or None if the file system does not support locks."""
     try:
         return lock(file, shared=shared, wait=wait)
     except OSError as e:
@@ -309,12 +374,15 @@ def lock_if_supported(
 
 
 def unlock(file: int | IO[Any]) -> None:
-    """Unlike closing the file, this also works if a forked child shares the descriptor."""
+    """Release the lock on `file`.
+
+    Closing the file would not release it while a forked child still shares the descriptor.
+    """
     fcntl.flock(file, fcntl.LOCK_UN)
 
 
 def is_at(fd: int, path: Path) -> bool:
-    """Whether the open file is still the one at `path`."""
+    """Return whether the open file `fd` is still at `path`, and not deleted or replaced."""
     try:
         return os.path.samestat(os.fstat(fd), path.stat())
     except FileNotFoundError:
@@ -323,10 +391,15 @@ def is_at(fd: int, path: Path) -> bool:
 
 @contextlib.contextmanager
 def _locked(path: Path) -> Generator[None]:
+    """Hold an exclusive lock on the file `path` during the block, and delete the file afterwards.
+
+    On a file system without locks, the block runs unprotected.
+    """
     while True:
         with open(path, "a") as file:
             lock_if_supported(file, wait=True)
-            if not is_at(file.fileno(), path):  # the previous holder removed it
+            # The previous holder deleted this file while we waited for it, so lock a new one.
+            if not is_at(file.fileno(), path):
                 continue
             try:
                 yield

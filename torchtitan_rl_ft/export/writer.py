@@ -1,4 +1,9 @@
-"""Write an export: a Hugging Face model folder, and a record of where its weights came from."""
+"""Writes an export: a Hugging Face model folder, plus a record of where its weights came from.
+
+`write_export` writes a whole export from one process, as `torchtitan export` does. During a job,
+the trainer's ranks write the files instead (trainer/publishing/export_writer.py), and rollout
+completes the folder with `adopt_export`. In both cases, an earlier export is replaced atomically.
+"""
 
 from __future__ import annotations
 
@@ -36,27 +41,36 @@ _WRITER = "torchtitan_rl_ft"
 
 
 class ExportError(Exception):
-    """No export was written. An earlier one at the same place is unchanged."""
+    """The export could not be written. An earlier export at the same path is unchanged."""
 
 
 @dataclass(frozen=True)
 class Weights:
+    """The tensors to export: their names, dtypes and shapes (`specs`), and their bytes."""
+
     specs: Specs
     data: Iterable[Any]
-    """The raw bytes of each tensor, in the order of the sorted names."""
+    """The raw bytes of each tensor, in the order of the sorted names. This may be lazy."""
 
     @property
     def dtype(self) -> str:
-        """The dtype of all tensors but the stored buffers, or float32 if they differ."""
+        """The dtype that the weights share, or "float32" if they have several.
+
+        Stored buffers, such as a router's bias, are ignored because they are always float32.
+        """
         stored = {kind for name, (kind, _) in self.specs.items() if not is_stored_buffer(name)}
         return next((name for name, kind in DTYPES.items() if stored == {kind}), "float32")
 
     def specs_in(self, dtype: str) -> Specs:
+        """Return the dtype and shape that each of these tensors has in an export in `dtype`."""
         return export_specs({name: shape for name, (_, shape) in self.specs.items()}, dtype)
 
 
 def export_specs(shapes: Mapping[str, Sequence[int]], dtype: str) -> Specs:
-    """The tensors of an export whose weights have `dtype`."""
+    """Return the safetensors dtype and the shape of each tensor, for an export in `dtype`.
+
+    Stored buffers, such as a router's bias, stay in float32.
+    """
     return {n: ("F32" if is_stored_buffer(n) else DTYPES[dtype], s) for n, s in shapes.items()}
 
 
@@ -70,10 +84,20 @@ def write_export(
     max_pixels: int | None = None,
     max_shard_size_gb: float = 0.0,
 ) -> None:
-    """Write `weights`, with the config and tokenizer of the folder `metadata`, atomically.
+    """Write `weights` as a Hugging Face model folder, which atomically replaces `target`.
 
-    Without a `dtype` the weights keep theirs. `max_pixels` is the job's `image_limit`. Raises
-    ExportError and what `weights.data` raises.
+    Errors from iterating over `weights.data` propagate.
+
+    Args:
+        metadata: The model folder from which to copy the config and the tokenizer.
+        dtype: The dtype to cast the weights to, or None to keep theirs.
+        record: The facts about the weights' origin to store in `export.json`.
+        max_pixels: The job's limit on an image's size (`image_limit`), which is written into the
+            settings of the image processor.
+        max_shard_size_gb: The largest size of a weight file, or 0 for a single file.
+
+    Raises:
+        ExportError: The export could not be written.
     """
     dtype = dtype or weights.dtype
     with export_folder(target, dtype, record) as folder:
@@ -90,7 +114,10 @@ def write_export(
 def write_side_files(
     folder: Path, layout: Layout, metadata: Path, dtype: str, max_pixels: int | None
 ) -> None:
-    """Write everything except the weights and the record. Raises ModelConfigError, OSError."""
+    """Write the export's config, tokenizer, processor settings and weight index into `folder`.
+
+    These are all files except the weights and the record. Raises ModelConfigError or OSError.
+    """
     _write_metadata(folder, metadata, dtype)
     if max_pixels:
         limit_images(folder, metadata, max_pixels)
@@ -100,7 +127,11 @@ def write_side_files(
 
 @contextmanager
 def export_folder(target: Path, dtype: str, record: Mapping[str, Any]) -> Generator[Path]:
-    """Yield an empty folder that then gets its record and replaces `target`. Raises ExportError."""
+    """Yield an empty folder for the caller to fill with an export's files.
+
+    If the block succeeds, the folder gets its record and atomically replaces `target`. Raises
+    ExportError.
+    """
     if dtype not in DTYPES:
         raise ExportError(f"cannot export as {dtype!r}: choose from {', '.join(DTYPES)}")
     try:
@@ -113,12 +144,16 @@ def export_folder(target: Path, dtype: str, record: Mapping[str, Any]) -> Genera
 
 
 def adopt_export(folder: Path, target: Path, dtype: str, record: Mapping[str, Any]) -> None:
-    """Like `export_folder`, for a folder that other processes have filled. The caller removes what
-    is left of it. Failing storage costs no second write. Raises ExportError, OSError."""
+    """Add the record to a `folder` that the trainer's ranks have filled, and move it to `target`.
+
+    If the storage fails, only these last steps are repeated, so the weights are not written again.
+    The caller removes whatever is left at `folder` afterwards. Raises ExportError or OSError.
+    """
     files = sorted(patiently(folder, lambda: os.listdir(folder)))
 
     def complete() -> None:
-        for name in set(os.listdir(folder)).difference(files):  # of an attempt that has failed
+        # Remove the files that an earlier, failed call of this function has added.
+        for name in set(os.listdir(folder)).difference(files):
             path = folder / name
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path)
@@ -126,7 +161,9 @@ def adopt_export(folder: Path, target: Path, dtype: str, record: Mapping[str, An
                 path.unlink()
         _complete(folder, files, target, dtype, record)
         fsync_tree(folder)
-        (folder / RECORD_FILE).stat()  # copying would create anew a folder that was given up
+        # If the export was given up and its folder deleted meanwhile, copying the user's files has
+        # recreated the folder without the record. Fail in that case.
+        (folder / RECORD_FILE).stat()
 
     patiently(folder, complete)
     replace_folder(folder, target)
@@ -135,14 +172,17 @@ def adopt_export(folder: Path, target: Path, dtype: str, record: Mapping[str, An
 def _complete(
     folder: Path, files: list[str], target: Path, dtype: str, record: Mapping[str, Any]
 ) -> None:
+    """Write the record, which lists the export's own `files`, and copy over the files that the user
+    added to the earlier export at `target`."""
     own = {"dtype": dtype, "written_by": _WRITER, "files": files}
     write_json(folder / RECORD_FILE, {**record, **own})
-    check_target(target)  # writing can take minutes
+    # Check the target again, because it may have changed in the minutes that writing took.
+    check_target(target)
     _keep_added_files(target, folder)
 
 
 def read_record(folder: Path) -> dict[str, Any] | None:
-    """The record of the export in `folder`, or None if it holds no export."""
+    """Return the content of `export.json` in `folder`, or None if that holds no export."""
     try:
         record = json.loads(patiently(folder, (folder / RECORD_FILE).read_bytes))
     except (OSError, ValueError):
@@ -151,7 +191,11 @@ def read_record(folder: Path) -> dict[str, Any] | None:
 
 
 def check_target(target: Path) -> None:
-    """Only an empty folder or an earlier export may be replaced. Raises ExportError, OSError."""
+    """Raise ExportError unless an export may replace `target`.
+
+    It may if `target` does not exist, is an empty folder, or is an earlier export, and if it is
+    neither the working directory nor a mount point. Raises OSError if `target` cannot be read.
+    """
     if not target.exists():
         return
     if not target.is_dir() or (os.listdir(target) and read_record(target) is None):
@@ -164,9 +208,10 @@ def check_target(target: Path) -> None:
 
 
 def _write_metadata(folder: Path, source: Path, dtype: str) -> None:
+    """Copy the config and tokenizer from `source`, and set their dtype and end tokens."""
     config = read_hf_config(source)
     copy_metadata(source, folder)
-    # transformers 5 reads "dtype"; transformers 4 reads "torch_dtype".
+    # Set both names of the key: transformers 5 reads "dtype", and transformers 4 "torch_dtype".
     for name in ("text_config", "vision_config"):
         if part := config.get(name):
             for key in part.keys() & {"dtype", "torch_dtype"}:
@@ -176,7 +221,8 @@ def _write_metadata(folder: Path, source: Path, dtype: str) -> None:
     text = text_config(config)
     tokens = {key: text.get(key) for key in ("bos_token_id", "eos_token_id", "pad_token_id")}
     generation = read_json(path) if path.exists() else tokens
-    # Training ends an answer at any end token, so the trained model may use any of them.
+    # Training ends an answer at any of the end tokens, so the trained model may use any of them.
+    # List them all, or generation with the export might not stop.
     listed = generation.get("eos_token_id")
     if listed is None:
         listed = []
@@ -189,7 +235,11 @@ def _write_metadata(folder: Path, source: Path, dtype: str) -> None:
 
 
 def write_weights(path: Path, weights: Weights, dtype: str) -> None:
-    """Stream the file: safetensors' own writer needs all tensors in memory at once."""
+    """Write `weights` to one safetensors file in `dtype`, a tensor at a time.
+
+    The safetensors library is not used, because it needs all tensors in memory at once. Raises
+    ExportError if a tensor is not finite in `dtype`.
+    """
     image = Image(weights.specs_in(dtype))
     with open(path, "wb") as plain, SyncingWriter(plain) as file:
         file.write(image.header)
@@ -202,11 +252,12 @@ def write_weights(path: Path, weights: Weights, dtype: str) -> None:
 
 
 def not_finite(tensor: str, dtype: str) -> ExportError:
+    """Return the error for a tensor that contains NaN or infinity after the cast to `dtype`."""
     return ExportError(f"{tensor} is not finite in {dtype}: export another dtype or step")
 
 
 def _keep_added_files(old: Path, new: Path) -> None:
-    """Carry over what the user added to an earlier export, such as a model card."""
+    """Copy the files that the user added to the export `old`, such as a model card, into `new`."""
     if (record := read_record(old)) is None:
         return
     ours = [*record.get("files", []), *os.listdir(new)]

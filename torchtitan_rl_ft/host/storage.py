@@ -8,8 +8,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-"""The errors of a file system that has no locks."""
-
 NETWORK_TYPES = frozenset(
     {"nfs", "nfs4", "lustre", "gpfs", "ceph", "cifs", "smb3", "beegfs", "wekafs", "fuse.glusterfs"}
 )

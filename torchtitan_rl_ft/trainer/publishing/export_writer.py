@@ -1,8 +1,11 @@
-"""Writes the files of an export, with all ranks of a replica group at once.
+"""Writes the files of an export (a Hugging Face model folder), with all ranks of a group at once.
+
+trainer/step/export.py calls this when the ledger orders an export. Rollout then adds the export's
+record and moves the folder into place (export/writer.py).
 
 Rank 0 creates the files at their full size. Each rank then writes its own bytes into them: its
-shards of the live weights, or with LoRA its share of the merged tensors. The ranks may be on
-several nodes of a network file system, so they use positioned writes, and map no file.
+shards of the current weights, or with LoRA its share of the merged tensors. The ranks may be on
+several nodes of a network file system, so they use `pwrite`, and map no file.
 """
 
 from __future__ import annotations
@@ -45,7 +48,7 @@ T = TypeVar("T")
 
 
 class ExportWriter:
-    """All ranks of the group call `write` together."""
+    """Writes a replica group's weights as an export. All its ranks call `write` together."""
 
     def __init__(
         self, job: Resolved, weights: LiveWeights, lora: Adapter | None, link: GroupLink
@@ -55,8 +58,11 @@ class ExportWriter:
         self._buffer_bytes = job.sections.rollout.publish_buffer_mb * 2**20
 
     def write(self, order: ExportOrder) -> None:
-        """Fill the order's folder durably, with everything but the record. Raises ExportError and
-        Preempted on all ranks."""
+        """Write all files of the export except its record into the order's folder, and sync them.
+
+        With LoRA, the order says whether to write the adapter alone or the merged model. Raises
+        ExportError or Preempted, on all ranks.
+        """
         folder = Path(order.folder)
         with long_work(self._link):
             if self._lora is None:
@@ -67,6 +73,7 @@ class ExportWriter:
                 self._write_merged(folder, self._lora.factors())
 
     def _write_live(self, folder: Path) -> None:
+        """Write the weights of a model without LoRA, each rank from its own shards."""
         tensors, link = self._weights.tensors(), self._link
         try:
             plan = plan_of(tensors, link.rank, link.gather, getattr(torch, self._dtype))
@@ -76,7 +83,11 @@ class ExportWriter:
         trained = getattr(torch, trained_dtype(self._job))
 
         def as_trained(some: Tensors) -> Tensors:
-            """Untrained tensors have the dtype of their file."""
+            """Cast tensors to the training dtype, before they are cast to the export's dtype.
+
+            This affects only tensors that are not trained, which still have the dtype of their
+            file.
+            """
             return {name: t.detach().to(dtype_of(name, trained)) for name, t in some.items()}
 
         def store(part: ShardPlan) -> None:
@@ -85,7 +96,8 @@ class ExportWriter:
             )
             files.raise_if_failed()
 
-        # The ranks meet before each all-gather, whose timeout must not include a slow write.
+        # Write in rounds, with all ranks waiting for each other after each. A rank with a slow disk
+        # then cannot make the others' all-gather time out. Ranks with fewer rounds add empty ones.
         rounds = list(_rounds(plan, tensors, self._buffer_bytes))
         missing = max(link.gather(len(rounds))) - len(rounds)
         rounds += missing * [replace(plan, own=[], gathered=[])]
@@ -98,7 +110,11 @@ class ExportWriter:
         )
 
     def _write_merged(self, folder: Path, factors: Factors) -> None:
-        """The base is read from its files, because the live one may be rounded."""
+        """Merge the LoRA adapter into the base model and write it, each rank some tensors.
+
+        The base weights are read from the model's files, because those in memory may have been
+        rounded.
+        """
         job, link = self._job, self._link
         factors = Factors(factors.lora, {name: t.cpu() for name, t in factors.tensors.items()})
 
@@ -111,7 +127,9 @@ class ExportWriter:
         ranks = len(link.gather(None))
 
         def store() -> None:
-            for name, span in image.tensors.items():  # each rank has an equal range of the bytes
+            # Divide the bytes into one equal range per rank. A tensor belongs to the rank in whose
+            # range it starts.
+            for name, span in image.tensors.items():
                 owner = span.start * ranks // image.nbytes
                 if owner == link.rank and not files.abandoned():
                     values = model.tensor(name).to(dtype_of(name, files.dtype))
@@ -121,6 +139,7 @@ class ExportWriter:
         self._on_all(store)
 
     def _create(self, folder: Path, image: Image) -> _WeightFiles:
+        """Have rank 0 write the config and tokenizer, and create the empty weight files."""
         job = self._job
         specs = {name: (t.dtype, t.shape) for name, t in image.tensors.items()}
         layout = Layout(specs, job.sections.export.max_shard_size_gb)
@@ -134,10 +153,12 @@ class ExportWriter:
         return files
 
     def _on_leader(self, folder: Path, write: Callable[[], None]) -> None:
-        """Have rank 0 write files into `folder`, and sync them."""
+        """Run `write` on rank 0 and sync `folder`, while the other ranks wait."""
 
         def durably() -> None:
-            folder.stat()  # never create it: rollout may have removed it, or it may not be shared
+            # Fail if the folder is missing, instead of letting `write` create it. Rollout may have
+            # given up this export, or the folder may not be shared with this node.
+            folder.stat()
             write()
             fsync_tree(folder)
 
@@ -148,7 +169,10 @@ class ExportWriter:
         self._on_all(write_if_leader)
 
     def _on_all(self, work: Callable[[], T]) -> T:
-        """Return `work()` once all ranks have done theirs. If one has failed, all raise."""
+        """Run `work` on every rank, and return its result once all ranks have finished.
+
+        If it fails on any rank, all ranks raise ExportError.
+        """
         try:
             result, problem = work(), ""
         except (ConfigError, ExportError, ModelConfigError, OSError) as e:
@@ -161,7 +185,11 @@ class ExportWriter:
 
 
 class _WeightFiles:
-    """The safetensors files of an export. `image` places all their tensors in one file."""
+    """Writes tensors into the safetensors files of an export, which may be several.
+
+    Callers give byte offsets in `image`, which lays out all tensors as if in a single file. This
+    class translates them into offsets in the actual files of `layout`.
+    """
 
     def __init__(self, folder: Path, layout: Layout, image: Image, dtype: str) -> None:
         self._folder, self._layout, self._image, self._dtype_name = folder, layout, image, dtype
@@ -169,16 +197,22 @@ class _WeightFiles:
         self._error: Exception | None = None
 
     def create(self) -> None:
-        """The size comes first. An NFS client fills a page beyond the end of a file with zeros, and
-        may later write them over the bytes of another node."""
+        """Create each file at its full size, and write its header.
+
+        The size is set first. An NFS client pads a page beyond the end of a file with zeros, and
+        may later write those zeros over the bytes that another node has written.
+        """
         for name, image in self._layout.files.items():
             with open(self._folder / name, "wb") as file:
                 file.truncate(image.nbytes)
             _write_at(self._folder / name, 0, memoryview(image.header))
 
     def store(self, tensor: str, start: int, values: torch.Tensor) -> None:
-        """Write a part of `tensor`, which is at byte `start` of the image. Thread-safe. An error
-        is kept for later, because this rank must still join the others' all-gathers."""
+        """Write `values`, a part of `tensor` that begins at byte `start` of the image. Thread-safe.
+
+        An error is not raised but kept for `raise_if_failed`, because this rank must still join the
+        other ranks' all-gathers.
+        """
         name = self._layout.file_of[tensor]
         start += self._layout.files[name].tensors[tensor].start - self._image.tensors[tensor].start
         path = self._folder / name
@@ -196,6 +230,7 @@ class _WeightFiles:
             self._error = self._error or e
 
     def abandoned(self) -> bool:
+        """Return whether to stop, because a write has failed or the job is being preempted."""
         return self._error is not None or preemption.noticed()
 
     def raise_if_failed(self) -> None:
@@ -204,8 +239,12 @@ class _WeightFiles:
 
 
 def _write_at(path: Path, offset: int, data: memoryview) -> None:
-    """Durable when it returns, so it can be repeated alone. It opens the file anew, and so fails
-    once rollout has given up this export and removed the file."""
+    """Write `data` at `offset` of an existing file, and sync it.
+
+    Each call is durable on its own, so after a storage failure only that call needs repeating. Each
+    call also opens the file anew, so it fails once rollout has given up this export and deleted the
+    file.
+    """
     fd = os.open(path, os.O_WRONLY)
     try:
         while data.nbytes:
@@ -218,7 +257,11 @@ def _write_at(path: Path, offset: int, data: memoryview) -> None:
 
 
 def _rounds(plan: ShardPlan, tensors: Tensors, buffer_bytes: int) -> Iterator[ShardPlan]:
-    """Divide `plan` so that each part has at most one batch of all-gathers, at its start."""
+    """Divide `plan` into smaller plans, in each of which all all-gathers precede the writes.
+
+    The first has this rank's own shards and needs no all-gather. Each of the others gathers one
+    batch of tensors and then writes it.
+    """
     yield replace(plan, gathered=[])
     parts = {part.name: part for part in plan.gathered}
     for names in chunks({name: tensors[name] for name in parts}, buffer_bytes):
