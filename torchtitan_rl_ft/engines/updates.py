@@ -1,4 +1,9 @@
-"""Updates one engine to the required version, and lets it serve once that is proved."""
+"""Brings one engine to the version that it must serve, and retries or gives up if that fails.
+
+incarnation.py calls `update` whenever the engine is behind its target. This module handles the
+engine's states, retries and events. weights/installer.py makes the calls that load the weights, and
+*proves* by checksum that the engine holds them.
+"""
 
 from __future__ import annotations
 
@@ -22,28 +27,39 @@ from torchtitan_rl_ft.weights.proof import Proof
 from torchtitan_rl_ft.weights.transports.base import NumberedVersion, VersionSuperseded, WeightsLost
 
 INSTALL_TRIES = 2
-"""An engine is replaced after so many failed installs in a row."""
+"""An engine is replaced after this many failed installs in a row."""
 
 INSTALL_RETRY_DELAY_S = 0.2
 
 SUPERSEDED_RECHECK_S = 2.0
-"""How long to wait for the newer target before a superseded version is tried again. This is not a
-failure of the engine: if trainers are faster than a transfer, every target may be superseded."""
+"""How long an engine waits for a newer target before it tries a superseded version again.
+
+A superseded version does not count as a failure of the engine. If the trainers publish faster than
+a transfer takes, every target may be superseded before it arrives.
+"""
 
 DAMAGED_RECHECK_S = 30.0
-"""How often a damaged version is tried again, until another one is published."""
+"""The interval at which an engine retries a damaged version, until another one is published."""
 
 
 class Retire(Exception):
-    """The engine has to be replaced. The message says why."""
+    """The engine has to be replaced, for the reason given in the message."""
 
 
 async def update(engine: Engine, target: Target, shared: Shared) -> None:
-    """Have `engine` serve `target`, or leave it STALE if another target was set meanwhile. If the
-    version is damaged, the engine waits for another one. Raises Retire."""
+    """Make `engine` install and serve `target`.
+
+    The engine may instead be left in the state STALE, and the caller then calls this again. That
+    happens if another target was set meanwhile, or if the version is damaged. In the second case,
+    this first waits a while for another version.
+
+    Raises:
+        Retire: The engine has failed, and has to be replaced.
+    """
     frozen = not engine.plan.takes_versions
     if engine.client.released:
-        # Record this first: if serving dies now, its successor must not wait for the memory.
+        # This colocated engine is about to take its GPU memory back. Record that first, so that if
+        # serving dies now, the next serving process does not treat the memory as still released.
         await asyncio.to_thread(shared.records.put, engine.record(MemoryState.HELD))
     if engine.state is not EngineState.STALE:
         wanted = "its checkpoint" if frozen else f"version {target.numbered.number}"
@@ -61,12 +77,18 @@ async def update(engine: Engine, target: Target, shared: Shared) -> None:
 
 
 def _is_outdated(engine: Engine, target: Target, shared: Shared) -> bool:
-    """Whether to stop trying: there is another target, or trainers are waiting for the memory."""
+    """Return whether the engine should stop trying to install `target`.
+
+    It should if another target has replaced this one, or if the trainers want its GPU memory.
+    """
     return shared.target_for(engine.plan) is not target or shared.memory_lent
 
 
 def _report_damage(engine: Engine, target: Target, shared: Shared, error: WeightsInvalid) -> None:
-    """Emits one event per engine and version, although the engine keeps retrying."""
+    """Mark the target version as damaged, so that the trainer is asked to publish it again.
+
+    The engine keeps retrying, but only its first failure with each version emits an event.
+    """
     number = target.numbered.number
     if engine.damage_reports.first(number):
         lost = isinstance(error, WeightsLost)
@@ -77,10 +99,17 @@ def _report_damage(engine: Engine, target: Target, shared: Shared, error: Weight
 
 
 async def _prove_or_install(engine: Engine, target: Target, shared: Shared) -> None:
-    """Raises Retire, WeightsInvalid."""
+    """Install `target` on the engine, and retry after a failure.
+
+    An engine that was adopted from an earlier serving process may already hold the version, so its
+    checksums are tried first. Raises Retire if the engine has to be replaced, and WeightsInvalid if
+    the version is damaged.
+    """
     numbered, installer = target.numbered, shared.installer(engine.slot)
     proof = target.proof
     if not engine.same_layout:
+        # The exact checksums assume a dtype or sharding that this external engine does not have.
+        # Use the weaker "witness" proof, which needs none.
         proof = Proof(proof.model_digest, None, proof.tower)
     if engine.unproved:
         engine.unproved = False
@@ -88,7 +117,8 @@ async def _prove_or_install(engine: Engine, target: Target, shared: Shared) -> N
         problem = await _try_to_serve(engine, target, shared, work)
         if problem is None:
             return
-        if isinstance(problem, EngineTimeout):  # an install would time out as well
+        # If the engine does not even report its checksums in time, an install would time out too.
+        if isinstance(problem, EngineTimeout):
             raise Retire(f"the adopted engine cannot report its weights: {problem}")
         cause = f"the adopted engine has to install version {numbered.number}: {problem}"
         ev.emit(shared.events, ev.Warn, cause=cause, subject=engine.name)
@@ -99,7 +129,8 @@ async def _prove_or_install(engine: Engine, target: Target, shared: Shared) -> N
         problem = await _try_to_serve(engine, target, shared, work)
         if problem is None:
             return
-        if isinstance(problem, VersionSuperseded):  # the newer one is about to be the target
+        # A newer version is about to become the target, so wait for that instead of retrying.
+        if isinstance(problem, VersionSuperseded):
             await shared.changes.wait_until(
                 lambda: _is_outdated(engine, target, shared), SUPERSEDED_RECHECK_S
             )
@@ -114,12 +145,13 @@ async def _prove_or_install(engine: Engine, target: Target, shared: Shared) -> N
             subject=engine.name,
             attempt=engine.install_failures,
         )
-        # Failures are counted across versions. Otherwise a hanging engine would never be replaced
-        # when versions arrive faster than the timeout. After a timeout there is no second try.
+        # Failures are counted across versions. Otherwise a failing engine would never be replaced
+        # if each new version reset the count. An engine that timed out gets no second try.
         if engine.install_failures >= INSTALL_TRIES or isinstance(problem, EngineTimeout):
             raise Retire(reason)
         if shared.target_for(engine.plan) is not target:
-            return  # superseded meanwhile
+            # The target has changed meanwhile, and the caller will install the new one.
+            return
         await asyncio.sleep(INSTALL_RETRY_DELAY_S)
 
 
@@ -131,8 +163,10 @@ async def _install(
     digest_before: str | None,
     shared: Shared,
 ) -> Installed:
+    """Try once to install `numbered`. Drain the engine first if suspending it is not enough."""
     if not engine.client.released and _needs_drain(engine, installer, shared):
-        try:  # its requests continue from their tokens after the install
+        # Draining aborts the engine's requests. The router continues them from their tokens.
+        try:
             await drain_and_flush(engine, shared.rollout.install_timeout_s / 2)
         except NotIdle as e:
             raise InstallFailed(str(e)) from e
@@ -141,20 +175,29 @@ async def _install(
             engine.client, numbered, proof, digest_before, engine.checksums
         )
     except EngineRefused:
-        await installer.verify(numbered)  # the engine may have refused a damaged folder
+        # The engine may have refused because the files are damaged. If so, this raises an error
+        # that blames the version instead.
+        await installer.verify(numbered)
         raise
 
 
 def _needs_drain(engine: Engine, installer: Installer, shared: Shared) -> bool:
-    """Whether a pause is not enough. SGLang's pipeline loop ignores it. It also leaves requests
-    between prefill and decode, and the cache cannot be flushed while they are there."""
+    """Return whether the engine's requests must be aborted before it loads weights.
+
+    Normally it is enough to suspend generation, but there are two exceptions. SGLang's
+    pipeline-parallel loop ignores the suspension. And prefill and decode engines keep the requests
+    that are in transit between them, which prevents a flush of the cache.
+    """
     if has_pipeline(engine_arguments(shared.rollout, engine.group)):
         return True
     return engine.group.role in ("prefill", "decode") and installer.flushes
 
 
 async def _prove_checkpoint(engine: Engine, target: Target, shared: Shared) -> None:
-    """Check that an engine of a frozen group holds its own checkpoint. Raises Retire."""
+    """Check by checksum that an engine of a frozen group holds its checkpoint, and let it serve.
+
+    Such an engine takes no published versions. Raises Retire if the check fails.
+    """
     engine.unproved = False
     async with exclusive(engine, shared.rollout.install_timeout_s):
         engine.move(EngineState.INSTALLING, "shows what it has loaded")
@@ -171,8 +214,15 @@ async def _prove_checkpoint(engine: Engine, target: Target, shared: Shared) -> N
 async def _try_to_serve(
     engine: Engine, target: Target, shared: Shared, work: Coroutine[Any, Any, Installed]
 ) -> Exception | None:
-    """Run `work` and return its error, or None if the engine now serves `target`. Raises Retire,
-    WeightsInvalid."""
+    """Run `work`, which installs or checks the weights, and let the engine serve if that succeeds.
+
+    Returns:
+        None if the engine now serves `target`, or else the error that `work` raised.
+
+    Raises:
+        Retire: A health probe blocked the engine for too long.
+        WeightsInvalid: The version is damaged.
+    """
     number = target.numbered.number
     with contextlib.closing(work):
         async with exclusive(engine, shared.rollout.install_timeout_s):
@@ -191,7 +241,10 @@ async def _try_to_serve(
 
 @contextlib.asynccontextmanager
 async def exclusive(engine: Engine, limit_s: float) -> AsyncIterator[None]:
-    """Keep health probes out of the block. Raises Retire if a running probe takes too long."""
+    """Hold the engine's lock during the block, so that no health probe runs at the same time.
+
+    Raises Retire if a probe that is already running does not end within `limit_s`.
+    """
     try:
         async with asyncio.timeout(limit_s):
             await engine.lock.acquire()
@@ -204,9 +257,11 @@ async def exclusive(engine: Engine, limit_s: float) -> AsyncIterator[None]:
 
 
 def _mark_serving(engine: Engine, target: Target, took: Installed, shared: Shared) -> None:
+    """Record that the engine holds `target`, emit the install event, and let it take requests."""
     numbered = target.numbered
     if shared.damaged == numbered.number:
-        shared.damaged = None  # repaired in place
+        # The version has been repaired since it was found damaged, so it needs no new publish.
+        shared.damaged = None
     engine.version, engine.digest = numbered.number, target.proof.model_digest
     engine.install_failures = 0
     ev.emit(

@@ -1,4 +1,8 @@
-"""Installs a version on one engine, and resumes the engine only after its checksums match."""
+"""Installs a version on one engine, and resumes the engine only after its checksums match.
+
+This module makes the calls to SGLang for a single try. engines/updates.py decides when to install
+and whether to retry, and proof.py decides whether the checksums are right.
+"""
 
 from __future__ import annotations
 
@@ -20,13 +24,14 @@ WEIGHTS = "weights"
 
 
 class InstallFailed(Exception):
-    """The engine does not hold the version. It is paused and must not serve."""
+    """The engine does not hold the version. Its generation is suspended, and it must not serve."""
 
 
 class WeightTarget(Protocol):
-    """The engine calls that an install needs. `released` is the memory that it has freed."""
+    """The calls to an engine that an install needs. `EngineClient` implements them."""
 
     released: set[str]
+    """SGLang's tags for the GPU memory that the engine has freed for a colocated trainer."""
 
     async def resume_memory(self, kinds: Iterable[str], timeout_s: float) -> None: ...
 
@@ -49,7 +54,8 @@ class WeightTarget(Protocol):
 
 @dataclass(frozen=True)
 class Installed:
-    """How long the parts of an install took."""
+    """The seconds that an install spent on loading, on checking the checksums, and in total with
+    generation suspended."""
 
     load_s: float
     prove_s: float
@@ -57,12 +63,18 @@ class Installed:
 
 
 class Installer:
-    """`pause_mode` is SGLang's: retract, in_place or abort. Each method has `timeout_s` in all."""
+    """Loads versions into an engine and checks them, with the files that `transport` provides.
+
+    Args:
+        pause_mode: How SGLang suspends generation: "retract", "in_place" or "abort".
+        timeout_s: The time limit for each call of a method as a whole, not for each of its steps.
+    """
 
     def __init__(self, transport: WeightTransport, pause_mode: str, timeout_s: float) -> None:
         self._transport, self._pause_mode, self._timeout_s = transport, pause_mode, timeout_s
-        # The prefix cache belongs to the old weights. In place, running requests keep their
-        # cache, so it cannot be flushed; such engines run without one (engines/launch.py).
+        # The prefix cache was computed with the old weights, so an install must flush it. With
+        # "in_place", running requests keep their cache, so it cannot be flushed. Such engines run
+        # without a prefix cache (engines/launch.py).
         self.flushes = pause_mode != "in_place"
 
     async def install(
@@ -73,12 +85,20 @@ class Installer:
         digest_before: str | None,
         history: ChecksumHistory | None = None,
     ) -> Installed:
-        """Pause, load, prove, resume. An engine that has freed its memory first takes back that of
-        the weights, and the rest after the load.
+        """Suspend the engine, load `numbered`, check the engine's checksums, and resume it.
 
-        Raises InstallFailed, WeightsInvalid (the version is damaged, not the engine), and the
-        errors of the engine and the transport. If the engine was paused by then, it stays paused
-        and its weights are unknown.
+        An engine that has freed its GPU memory takes back the memory for its weights first, and the
+        rest after the load. Errors of the engine and the transport propagate. If an error occurs
+        after the suspension, the engine stays suspended, and its weights are unknown.
+
+        Args:
+            digest_before: The `model_digest` of the version that the engine holds, or None if that
+                is unknown. It tells whether the load must change the checksums.
+            history: The checksums that this engine has reported before. It is updated in place.
+
+        Raises:
+            InstallFailed: The engine does not hold the version after the load.
+            WeightsInvalid: The version's files are damaged, and the engine is not at fault.
         """
         left_s = clock.Deadline(self._timeout_s).left_s
         path = await self._transport.fetch(numbered, left_s())
@@ -90,7 +110,9 @@ class Installer:
         await engine.pause(self._pause_mode, left_s())
         paused = clock.real()
         before = await engine.checksums(left_s()) if proof.kind == "witness" else []
-        if weights_were_released:  # compare with the weights that it has released
+        # Released weights come back blank, so any load would change their checksums. Compare with
+        # the checksums from before the release instead.
+        if weights_were_released:
             history.blank = before
             before = history.proved
             digest_before = history.digest
@@ -102,28 +124,31 @@ class Installer:
         try:
             await _prove(engine, numbered.number, proof, before, digest_before, left_s, history)
         except InstallFailed:
-            await self._transport.verify(numbered, left_s())  # raises if the bytes are to blame
+            # If the files are damaged, this raises an error that blames them instead of the engine.
+            await self._transport.verify(numbered, left_s())
             raise
         proved = clock.real()
         await engine.resume(left_s())
         return Installed(loaded - paused, proved - loaded, clock.real() - fetched)
 
     async def verify(self, numbered: NumberedVersion) -> None:
-        """Raises WeightsInvalid or TransportFailed if the version's bytes are damaged."""
+        """Hash the version's files. Raise WeightsInvalid or TransportFailed on damage."""
         await self._transport.verify(numbered, self._timeout_s)
 
     async def prove(
         self, engine: WeightTarget, numbered: NumberedVersion, proof: Proof
     ) -> Installed:
-        """Check that an adopted engine already holds `numbered`, and resume it. Its previous owner
-        may have died during an update; that owner's requests are aborted.
+        """Check that an engine of an earlier serving process holds `numbered`, and resume it.
 
-        Raises as `install`, also if the expected checksums are not known yet.
+        That process may have died during an install, and its requests are aborted. This raises the
+        same errors as `install`. It also raises InstallFailed if the expected checksums are not
+        known yet.
         """
         start = clock.real()
         left_s = clock.Deadline(self._timeout_s).left_s
         await engine.abort_all(left_s())
-        # `abort` would wait for requests to end, which a paused engine cannot do.
+        # The engine may already be suspended. The mode "abort" would then hang, because it waits
+        # for requests to end.
         await engine.pause("retract", left_s())
         paused = clock.real()
         if not proof.settled:
@@ -136,8 +161,11 @@ class Installer:
         return Installed(0.0, proved - paused, clock.real() - start)
 
     async def prove_own(self, engine: WeightTarget, proof: Proof) -> None:
-        """Check that an engine still holds the checkpoint that it was started from. It takes back
-        any memory that it has freed, and is not paused. Raises as `install`."""
+        """Check that an engine still holds the checkpoint that it was started from.
+
+        The engine takes back any GPU memory that it has freed, and is not suspended. This raises
+        the same errors as `install`.
+        """
         left_s = clock.Deadline(self._timeout_s).left_s
         await engine.resume_memory(tuple(engine.released), left_s())
         await _prove(engine, None, proof, [], None, left_s)
@@ -152,7 +180,15 @@ async def _prove(
     left_s: Callable[[], float],
     history: ChecksumHistory | None = None,
 ) -> None:
-    """Raises InstallFailed, and for a pending proof WeightsInvalid or TransportFailed."""
+    """Raise InstallFailed unless the engine reports version `number` and passes `proof`.
+
+    If the version is still being verified, wait for the expected checksums. Raise WeightsInvalid if
+    that verification fails, and TransportFailed if it does not end in time.
+
+    Args:
+        before: The engine's checksums before the load.
+        left_s: Returns the seconds that are left of the time limit.
+    """
     held = await engine.held_version(left_s())
     if held != number:
         raise InstallFailed(f"the engine reports version {held}, not {number}")

@@ -1,7 +1,7 @@
-"""Writes a policy to disk as a Hugging Face directory, tensor by tensor.
+"""Writes a version to disk as a Hugging Face model folder, for the `disk` weight transport.
 
-Tensors are gathered, written and dropped in batches, so no rank ever holds the full model beside
-its shards.
+trainer/publishing/publisher.py calls `publish` on all ranks of a replica group. Tensors are
+gathered, written and dropped in batches, so no rank ever holds the full model beside its shards.
 """
 
 from __future__ import annotations
@@ -35,14 +35,18 @@ from torchtitan_rl_ft.weights.shards import DTYPES, dtype_of
 
 
 class NonFiniteWeights(Exception):
-    """A parameter is NaN or infinite; nothing was published."""
+    """A parameter contains NaN or infinity, so nothing was published."""
 
 
 Merge = Callable[[dict[str, torch.Tensor]], dict[str, torch.Tensor]]
-"""Maps some of the tensors to the values that are published. Needs no communication."""
+"""A function that maps some named tensors to the values to publish, for example by merging a LoRA
+adapter into them. It must not communicate with other ranks."""
 
 OnWriter = Callable[[Callable[[], Any]], Any]
-"""Called by all ranks: runs a function on the writer, and returns its result or raises on all."""
+"""A function that all ranks call together, to run its argument only on the rank that writes files.
+
+Every rank gets the result. If the argument raises, every rank raises.
+"""
 
 
 def publish(
@@ -57,13 +61,24 @@ def publish(
     prepare: Merge = dict,
     fill: Callable[[dict[str, torch.Tensor]], dict[str, torch.Tensor]] = dict,
 ) -> str:
-    """Replace `target` by the HF-named `tensors` (plain or DTensor). Collective over their mesh.
+    """Write `tensors` into a folder that then replaces `target`, and return its manifest's digest.
 
-    At most `buffer_bytes` of gathered tensors exist at a time, or one tensor if that is larger.
-    Only `on_writer` touches the file system, and no rank starts an all-gather before the previous
-    batch is written. Returns the manifest's digest. Raises NonFiniteWeights on all ranks, and
-    OSError through `on_writer`. `prepare` maps each batch of shards to the values that are written.
-    `fill` completes each batch (weights/scattered.py).
+    All ranks of the tensors' mesh must call this together. No rank starts an all-gather before the
+    previous batch is written, so a slow disk cannot time out a collective.
+
+    Args:
+        tensors: Plain tensors or DTensors, by their Hugging Face names.
+        assets: The model folder from which to copy the config and tokenizer files.
+        on_writer: Runs every file operation, on one rank.
+        buffer_bytes: The most bytes of gathered tensors that exist at a time. A larger tensor is
+            gathered alone.
+        dtype: The dtype to cast to. By default, each tensor keeps its own.
+        prepare: Maps each batch of shards to the values to write, before they are gathered.
+        fill: Adds the values of tensors that only other ranks hold to each batch (scattered.py).
+
+    Raises:
+        NonFiniteWeights: A tensor contains NaN or infinity. All ranks raise this.
+        OSError: A file operation failed. `on_writer` passes the failure on to the other ranks.
     """
     with ExitStack() as stack:
         writer = _FolderWriter(target, stack)
@@ -77,15 +92,21 @@ def publish(
 
 
 class _FolderWriter:
-    """Streams a safetensors file: the header follows from the shapes, the data comes later. If an
-    exception unwinds `stack` before `finish`, what was written is removed."""
+    """Writes a version's folder, and streams the tensors into its safetensors file batch by batch.
+
+    The header can be written first, because it depends only on names, dtypes and shapes. If an
+    exception unwinds `stack` before `finish`, everything that was written is removed.
+    """
 
     def __init__(self, target: Path, stack: ExitStack) -> None:
         self._target, self._stack = target, stack
-        self._size = 0  # of the file's durable part
+        self._size = 0
+        """The number of bytes that have been written and synced. A retried write starts there."""
+
         self._entries: dict[str, TensorEntry] = {}
 
     def begin(self, assets: Path, header: bytes) -> None:
+        """Create a temporary folder with the model's other files and the weight file's header."""
         self._folder = self._stack.enter_context(replacing_folder(self._target))
         patiently(self._target, lambda: copy_assets(assets, self._folder))
         self._append([header])
@@ -103,7 +124,10 @@ class _FolderWriter:
         self._size = patiently(self._target, write)
 
     def add(self, batch: Mapping[str, torch.Tensor]) -> str | None:
-        """Append a batch durably, or return the name of a tensor that is not finite."""
+        """Hash the batch's tensors and append them durably to the file.
+
+        Return None on success. If a tensor is not finite, write nothing and return its name.
+        """
         hashing, pieces = {}, []
         with ThreadPoolExecutor(HASH_THREADS, thread_name_prefix="hash") as threads:
             for name, tensor in batch.items():
@@ -118,6 +142,7 @@ class _FolderWriter:
         return None
 
     def finish(self, version: Version) -> str:
+        """Write the manifest, move the folder to its target, and return the manifest's digest."""
         digest = write_manifest(self._folder, Manifest(version, self._entries))
         self._stack.close()
         return digest
@@ -126,7 +151,10 @@ class _FolderWriter:
 def gathered(
     tensors: Mapping[str, torch.Tensor], buffer_bytes: int, merge: Merge = dict
 ) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yield full tensors, sorted by name on all ranks."""
+    """Gather the tensors in batches of `buffer_bytes`, and yield each full tensor with its name.
+
+    This is a collective. The names are sorted, so all ranks gather in the same order.
+    """
     for names in chunks(tensors, buffer_bytes):
         yield from _gather(merge({name: tensors[name] for name in names}), names).items()
 
@@ -134,22 +162,31 @@ def gathered(
 def _gather(
     tensors: Mapping[str, torch.Tensor], names: list[str], dtype: torch.dtype | None = None
 ) -> dict[str, torch.Tensor]:
-    """Each rank casts its shards first. They are requested together, so that their all-gathers
-    overlap."""
+    """Cast this rank's shards of the tensors `names`, and all-gather them into full tensors.
+
+    All tensors of the batch are requested before any is used, so that their all-gathers overlap.
+    """
     shards = {n: tensors[n].detach().to(dtype_of(n, dtype or tensors[n].dtype)) for n in names}
     return {name: t.full_tensor() if isinstance(t, DTensor) else t for name, t in shards.items()}
 
 
 def is_finite(values: torch.Tensor) -> bool:
-    """A finite sum settles it with one read from the device. The extremes tell whether another sum
-    has merely overflowed. isfinite costs ten times as much."""
+    """Return whether `values` contains neither NaN nor infinity.
+
+    If the sum is finite, so is every value, and that takes one read from the device. Otherwise the
+    sum may merely have overflowed, so the minimum and the maximum decide. `torch.isfinite` would
+    cost ten times as much.
+    """
     if math.isfinite(values.sum().item()):
         return True
     return all(math.isfinite(x.item()) for x in torch.aminmax(values))
 
 
 def chunks(tensors: Mapping[str, torch.Tensor], buffer_bytes: int) -> Iterator[list[str]]:
-    """Yield the sorted names in batches that fit the buffer or hold a single tensor."""
+    """Yield the tensors' names in sorted order, in batches of at most `buffer_bytes`.
+
+    A tensor that is larger than that gets a batch of its own.
+    """
     names: list[str] = []
     size = 0
     for name in sorted(tensors):
@@ -164,7 +201,7 @@ def chunks(tensors: Mapping[str, torch.Tensor], buffer_bytes: int) -> Iterator[l
 
 
 def image_of(tensors: dict[str, torch.Tensor], dtype: torch.dtype | None) -> Image:
-    """The layout of the file that `publish` writes."""
+    """Return the byte layout of the safetensors file that `publish` writes for these tensors."""
     return Image(
         {n: (DTYPES[dtype_of(n, dtype or t.dtype)], list(t.shape)) for n, t in tensors.items()}
     )

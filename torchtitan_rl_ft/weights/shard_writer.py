@@ -1,5 +1,9 @@
-"""Casts a rank's shards, checks them for NaN and infinity, copies them into an image, and hashes
-them. The cast and the check run on the shards' device, a chunk at a time."""
+"""Writes a rank's shards into a version's safetensors file (its *image*), as a `ShardPlan` says.
+
+`write_shards` writes into shared memory for a publish, and `store_shards` serves exports to disk.
+Both cut the shards into chunks and cast each chunk on its own device. Threads on the host then
+write the chunks. For a publish, each chunk is also hashed, and checked for NaN and infinity.
+"""
 
 from __future__ import annotations
 
@@ -26,18 +30,21 @@ _TORCH_DTYPES = {name: dtype for dtype, name in DTYPES.items()}
 
 @dataclass
 class Written:
-    """The chunks that a rank wrote, and the tensors that contain NaN or infinity."""
+    """The result of `write_shards`: the chunks that this rank wrote, with their checksums, and the
+    names of the tensors that contain NaN or infinity."""
 
     chunks: list[Chunk]
     non_finite: list[str]
 
 
 class _Place(NamedTuple):
-    """Where a chunk goes. `total` is the sum of its values, if a GPU has computed that."""
+    """The tensor that a chunk belongs to, and the chunk's byte offset in the image."""
 
     tensor: str
     start: int
     total: torch.Tensor | None
+    """The sum of the chunk's values, if a GPU has computed it. A finite sum saves the host from
+    checking the values for NaN and infinity."""
 
 
 def write_shards(
@@ -49,12 +56,19 @@ def write_shards(
     on_progress: Callable[[], None] = lambda: None,
     abandoned: Callable[[], bool] = lambda: False,
 ) -> Written:
-    """Write this rank's parts into `image`, several chunks at a time.
+    """Write this rank's parts of `tensors` into `image`, several chunks at a time.
 
-    Collective over the tensors' meshes: without an image, the rank only joins the all-gathers. At
-    most `buffer_bytes` of gathered tensors exist at a time, or one tensor if that is larger. A
-    GPU fills half as much pinned memory per synchronization, while threads write the half before.
-    Chunks are left out once the version is `abandoned`.
+    All ranks of the tensors' meshes must call this together, because some tensors are gathered.
+
+    Args:
+        image: The mapped file. If it is None, this rank writes nothing, but joins the all-gathers.
+        buffer_bytes: The most bytes of gathered tensors that exist at a time, unless one tensor is
+            larger. A GPU copies half as many bytes into pinned memory per synchronization, while
+            threads write the previous half.
+        merge: Maps tensors to the values to write, for example by merging a LoRA adapter.
+        on_progress: Is called after each written chunk and each gathered tensor.
+        abandoned: Returns True if the version is no longer wanted. The remaining chunks are then
+            skipped.
     """
     write = None if image is None else functools.partial(_write_chunk, image)
     written = Written([], [])
@@ -75,8 +89,11 @@ def store_shards(
     merge: Merge,
     abandoned: Callable[[], bool],
 ) -> None:
-    """Like `write_shards`, for an image that is not in memory. Threads call `store` with each
-    chunk's tensor name, its offset in the image, and its values on the host."""
+    """Pass this rank's parts of `tensors` to `store`, chunk by chunk, for writing to disk.
+
+    Several threads call `store`, each time with the tensor's name, the chunk's byte offset in the
+    image, and its values on the host. The other arguments are those of `write_shards`.
+    """
 
     def write(place: _Place, values: torch.Tensor) -> None:
         store(place.tensor, place.start, values)
@@ -93,9 +110,13 @@ def _map_chunks(
     on_progress: Callable[[], None],
     abandoned: Callable[[], bool],
 ) -> list[T]:
-    """Returns the result of `write` for each chunk."""
+    """Call `write` in threads for each chunk of this rank's parts, and return the results.
+
+    If `write` is None, only join the all-gathers.
+    """
 
     def cut(part: Part, source: torch.Tensor) -> Iterator[tuple[_Place, torch.Tensor]]:
+        """Yield the chunks of `part`, taken from `source` and cast to the image's dtype."""
         values = source.reshape(-1)[part.local : part.local + part.run[1] - part.run[0]]
         if write is None or not values.numel() or abandoned():
             return
@@ -109,6 +130,7 @@ def _map_chunks(
         return local_tensor(merge({name: tensors[name]})[name])
 
     def pieces() -> Iterator[tuple[_Place, torch.Tensor]]:
+        """Yield the chunks of this rank's own shards, and then those of the gathered tensors."""
         for part in plan.own:
             if abandoned():
                 break
@@ -138,8 +160,10 @@ def _map_chunks(
 
 
 def _write_chunk(image: memoryview, place: _Place, values: torch.Tensor) -> tuple[Chunk, bool]:
-    """Also returns whether all values are finite. One thread does all the work on a chunk, while it
-    is in that core's cache."""
+    """Copy one chunk into `image`, and return its checksum record and whether it is finite.
+
+    One thread copies, hashes and checks the chunk, so that it stays in that core's cache.
+    """
     end = place.start + values.nbytes
     _copy(values, image[place.start : end])
     known_finite = place.total is not None and math.isfinite(place.total)
@@ -147,5 +171,8 @@ def _write_chunk(image: memoryview, place: _Place, values: torch.Tensor) -> tupl
 
 
 def _copy(values: torch.Tensor, target: memoryview) -> None:
-    """torch would start a team of threads in each of ours."""
+    """Copy the bytes of `values` into `target`.
+
+    This uses NumPy, because torch would start its own pool of threads in each writing thread.
+    """
     np.copyto(np.frombuffer(target, np.uint8), values.view(torch.uint8).numpy())

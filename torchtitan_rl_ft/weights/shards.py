@@ -1,9 +1,14 @@
-"""Which bytes of a version's image each rank of a replica group writes.
+"""Plans which bytes of a version's safetensors file (its *image*) each trainer rank writes.
 
-A rank holds a shard of each tensor (plain or DTensor). A shard that is a run of consecutive
-elements is written in place. A replicated shard is split among the ranks that hold it. Any other
-tensor (sharded by columns) is gathered, and each of its ranks writes an equal part. So the group
-writes every byte exactly once, and the work is balanced. The ranks exchange a `ShardSurvey` once.
+Each rank holds a shard of each tensor (plain or DTensor). There are three cases:
+
+* A shard that is a *run* of consecutive elements is written directly, without communication.
+* If several ranks hold the same run, they divide it among themselves.
+* Any other tensor, such as one sharded by columns, is gathered. Each of its ranks then writes an
+  equal part.
+
+The group thus writes every byte exactly once, and the work is balanced. `plan_of` makes the plan
+from one exchange of `ShardSurvey`s, and shard_writer.py carries it out.
 """
 
 from __future__ import annotations
@@ -36,23 +41,27 @@ DTYPES = {
     torch.bfloat16: "BF16",
     torch.float64: "F64",
 }
-"""As safetensors names them."""
+"""The dtypes that can be published, each with its name in the safetensors format."""
 
 MIN_PART_BYTES = 1 << 18
-"""A replicated shard is split among its ranks only if each part has at least this size."""
+"""Ranks that hold the same shard divide it only if each of them gets at least this many bytes."""
 
 T = TypeVar("T")
 
 Run = tuple[int, int]
-"""Elements [begin, end) of a tensor in row-major order."""
+"""The consecutive elements [begin, end) of a tensor, counted in row-major order."""
 
 
 class ShardsUnclear(Exception):
-    """The shards of a group's ranks do not add up to exactly one model."""
+    """The ranks' shards cannot be written as one model: they disagree, overlap, leave a gap, or
+    have an unsupported dtype."""
 
 
 def dtype_of(name: str, dtype: torch.dtype) -> torch.dtype:
-    """The dtype of a tensor in a version or an export whose weights have `dtype`."""
+    """Return the dtype of the tensor `name` in a version or export whose weights use `dtype`.
+
+    Stored buffers, such as a router's bias, always stay in float32 to keep their values exact.
+    """
     return torch.float32 if is_stored_buffer(name) else dtype
 
 
@@ -63,8 +72,11 @@ def dtype_of(name: str, dtype: torch.dtype) -> torch.dtype:
 def runs(
     shape: tuple[int, ...], mesh_shape: tuple[int, ...], placements: tuple[Placement, ...]
 ) -> tuple[Run, ...] | None:
-    """The run of elements that each rank of a mesh holds, in mesh order. None on all ranks if
-    some shard is not a run or its placement is unknown: the tensor is then gathered."""
+    """Return the run of a tensor's elements that each rank of a device mesh holds, in mesh order.
+
+    Return None if some rank's shard is not one run, or if a placement is not supported. The tensor
+    must then be gathered. All ranks get the same result.
+    """
     found = []
     for coordinate in itertools.product(*map(range, mesh_shape)):
         run = _run(shape, _box(shape, mesh_shape, coordinate, placements))
@@ -82,7 +94,10 @@ def _box(
     coordinate: tuple[int, ...],
     placements: tuple[Placement, ...],
 ) -> list[Sequence[int]] | None:
-    """The indices that one rank holds, by dimension of the tensor."""
+    """Return the indices that the rank at `coordinate` holds along each dimension of the tensor.
+
+    Return None if a placement is neither a shard nor a replica.
+    """
     box: list[Sequence[int]] = [range(size) for size in shape]
     for at, ranks, placement in zip(coordinate, mesh_shape, placements, strict=True):
         match placement:
@@ -103,6 +118,7 @@ def _box(
 
 
 def _run(shape: tuple[int, ...], box: list[Sequence[int]] | None) -> Run | None:
+    """Return the elements that `box` selects as one run, or None if they are not consecutive."""
     if box is None:
         return None
     if any(not indices for indices in box):
@@ -122,25 +138,35 @@ def _run(shape: tuple[int, ...], box: list[Sequence[int]] | None) -> Run | None:
 
 
 def _replicas(mesh_shape: tuple[int, ...], placements: tuple[Placement, ...]) -> int:
+    """Return how many ranks of the mesh hold each shard."""
     return math.prod(n for n, p in zip(mesh_shape, placements, strict=True) if p.is_replicate())
 
 
 @dataclass(frozen=True)
 class Placed:
-    """A tensor as one rank holds it. `run` is the elements of its shard, or None if the tensor
-    is gathered. `replicas` ranks of the mesh hold this shard, and this rank is number `replica` of
-    them. `ranks` is the mesh; for a plain tensor it is this rank alone."""
+    """Describes which part of one tensor a rank holds."""
 
     dtype: str
     shape: tuple[int, ...]
     run: Run | None
+    """The elements in this rank's shard, or None if the tensor has to be gathered."""
+
     replica: int
+    """This rank's index among the ranks that hold the same elements."""
+
     replicas: int
+    """The number of ranks in the mesh that hold the same elements. For a tensor that is gathered,
+    that is all of them."""
+
     ranks: tuple[int, ...]
+    """The ranks of the tensor's device mesh, or only this rank for a plain tensor."""
 
 
 def placed(tensor: torch.Tensor, rank: int, cast_to: torch.dtype | None = None) -> Placed:
-    """Raises ShardsUnclear."""
+    """Describe the part of `tensor` that `rank` holds, in the dtype `cast_to` if one is given.
+
+    Raises ShardsUnclear if the tensor's dtype cannot be published.
+    """
     if tensor.dtype not in DTYPES:
         raise ShardsUnclear(f"weights of type {tensor.dtype} cannot be published")
     dtype, shape = DTYPES[cast_to or tensor.dtype], tuple(tensor.shape)
@@ -159,7 +185,10 @@ def placed_on(
     placements: tuple[Placement, ...],
     rank: int,
 ) -> Placed:
-    """`ranks` lists the mesh in mesh order."""
+    """Describe the part of a DTensor that `rank` holds, given its mesh and its placements.
+
+    `ranks` lists the ranks of the mesh in row-major order.
+    """
     place = ranks.index(rank)
     found = runs(shape, mesh_shape, placements)
     if found is None:
@@ -173,6 +202,7 @@ def placed_on(
 
 
 def _coordinate(place: int, mesh_shape: tuple[int, ...]) -> list[int]:
+    """Convert a row-major position in the mesh into one index for each mesh dimension."""
     coordinate = []
     for size in reversed(mesh_shape):
         place, at = divmod(place, size)
@@ -185,13 +215,19 @@ def _coordinate(place: int, mesh_shape: tuple[int, ...]) -> list[int]:
 
 @dataclass(frozen=True)
 class ShardSurvey:
-    """What a rank reports to the others: a `digest` of its names, dtypes and shapes, the `specs`
-    themselves if the digests differ, and for each sorted name the index into `meshes`."""
+    """What a rank tells the others about its tensors, so that they can divide the writing."""
 
     digest: str
+    """A hash of the names, dtypes and shapes of this rank's tensors."""
+
     meshes: tuple[tuple[int, ...], ...]
+    """The distinct device meshes of this rank's tensors, each as a tuple of ranks."""
+
     on: tuple[int, ...]
+    """For each tensor, in the order of the sorted names, the index of its mesh in `meshes`."""
+
     specs: dict[str, tuple[str, tuple[int, ...]]] | None = None
+    """Each tensor's dtype and shape, by name. They are sent only if the ranks' digests differ."""
 
     @classmethod
     def of(cls, tensors: Mapping[str, Placed]) -> ShardSurvey:
@@ -209,24 +245,33 @@ def specs_of(tensors: Mapping[str, Placed]) -> dict[str, tuple[str, tuple[int, .
 
 @dataclass(frozen=True)
 class Part:
-    """The elements `run` of a tensor, which this rank writes at byte `start` of the image. They
-    begin at element `local` of its shard, or of the full tensor if that is gathered."""
+    """The piece of one tensor that this rank writes."""
 
     name: str
     run: Run
+    """The elements to write, counted within the full tensor."""
+
     local: int
+    """Where `run` begins in this rank's shard, or in the full tensor if that is gathered."""
+
     start: int
+    """The byte offset in the image at which the first element is written."""
 
 
 @dataclass(frozen=True)
 class ShardPlan:
-    """What one rank writes. `gathered` has a part, which may be empty, for every tensor that has
-    to be gathered."""
+    """Everything that one rank writes into the image."""
 
     image: Image
     own: list[Part]
+    """The parts that this rank writes directly from its own shards."""
+
     gathered: list[Part]
+    """One part for each tensor that has to be gathered. A part may be empty, because this rank must
+    join the all-gather even if it writes nothing."""
+
     ranges: list[Range]
+    """The byte ranges of the image that all these parts cover."""
 
     @property
     def nbytes(self) -> int:
@@ -234,7 +279,10 @@ class ShardPlan:
 
 
 def make_plan(mine: Mapping[str, Placed], surveys: Sequence[ShardSurvey]) -> ShardPlan:
-    """`surveys` has one entry per rank of the group. Raises ShardsUnclear."""
+    """Return this rank's plan, from its own tensors (`mine`) and the survey of every rank.
+
+    Raises ShardsUnclear if the ranks disagree on the dtype or the shape of a tensor.
+    """
     specs = specs_of(mine)
     for survey in surveys:
         for name, spec in (survey.specs or {}).items():
@@ -258,7 +306,7 @@ def make_plan(mine: Mapping[str, Placed], surveys: Sequence[ShardSurvey]) -> Sha
 def _meshes_by_name(
     mine: Sequence[str], surveys: Sequence[ShardSurvey]
 ) -> dict[str, set[tuple[int, ...]]]:
-    """For each tensor of this rank, the meshes that hold a full copy of it."""
+    """Return, for each of this rank's tensors, all device meshes that hold a full copy of it."""
     found: dict[str, set[tuple[int, ...]]] = {name: set() for name in mine}
     for survey in surveys:
         names = mine if survey.specs is None else sorted(survey.specs)
@@ -271,6 +319,11 @@ def _meshes_by_name(
 def _part(
     name: str, tensor: Placed, meshes: list[tuple[int, ...]], turn: int, image: Image
 ) -> Part:
+    """Return the part of a tensor that this rank writes.
+
+    The rank divides its elements with all ranks that hold the same ones, in any of the `meshes`.
+    `turn` is the tensor's position in the file, by which small tensors rotate among those ranks.
+    """
     item = ITEM_BYTES[tensor.dtype]
     held = tensor.run if tensor.run is not None else (0, math.prod(tensor.shape))
     copies = len(meshes) * tensor.replicas
@@ -281,8 +334,11 @@ def _part(
 
 
 def share(run: Run, copies: int, copy: int, turn: int, min_items: int) -> Run:
-    """The part of `run` that rank `copy` of `copies` replicas writes. If equal parts would be too
-    small, the replica that `turn` selects writes everything."""
+    """Divide `run` equally among `copies` ranks, and return the part of rank number `copy`.
+
+    If the parts would have fewer than `min_items` elements, rank `turn % copies` gets the whole
+    run, and the others get an empty one.
+    """
     begin, end = run
     length = end - begin
     if length < copies * min_items:
@@ -296,7 +352,10 @@ def _range(part: Part, image: Image) -> Range:
 
 
 def check_cover(image: Image, written: Sequence[int]) -> None:
-    """`written` is the number of bytes per rank. Raises ShardsUnclear."""
+    """Raise ShardsUnclear unless the ranks' bytes add up to exactly the size of all tensors.
+
+    `written` has the number of bytes that each rank would write.
+    """
     needed = image.nbytes - len(image.header)
     if sum(written) != needed:
         raise ShardsUnclear(
@@ -306,14 +365,17 @@ def check_cover(image: Image, written: Sequence[int]) -> None:
 
 
 Gather = Callable[[Any], list[Any]]
-"""Every rank's value, by rank, on all ranks (GroupLink.gather)."""
+"""A collective that returns the list of all ranks' values on each rank (`GroupLink.gather`)."""
 
 
 def plan_of(
     tensors: Mapping[str, torch.Tensor], rank: int, gather: Gather, dtype: torch.dtype | None = None
 ) -> ShardPlan:
-    """The plan for an image in `dtype`, by default that of the tensors. Collective over the group.
-    Raises ShardsUnclear, on all ranks or none."""
+    """Agree with the other ranks on who writes which bytes, and return the plan of `rank`.
+
+    All ranks of the group must call this together. The image has the given `dtype`, or by default
+    that of the tensors. Raises ShardsUnclear, either on all ranks or on none.
+    """
 
     def place() -> dict[str, Placed]:
         return {n: placed(t, rank, dtype_of(n, dtype or t.dtype)) for n, t in tensors.items()}
@@ -343,5 +405,5 @@ def _agreed(gather: Gather, work: Callable[[], T]) -> T:
 
 
 def local_tensor(tensor: torch.Tensor) -> torch.Tensor:
-    """This rank's shard, not a copy."""
+    """Return this rank's shard of a DTensor, or a whole plain tensor, without copying it."""
     return (tensor._local_tensor if isinstance(tensor, DTensor) else tensor).detach()

@@ -1,4 +1,8 @@
-"""The weights that a publish names, on disk or in the weight servers, until they are verified."""
+"""Reads and verifies the weights that a publish request names.
+
+They are either in a folder on disk, or in the shared memory of weight servers. `Incoming` hides
+that difference from published.py.
+"""
 
 from __future__ import annotations
 
@@ -20,41 +24,57 @@ from torchtitan_rl_ft.weights.transports.base import WeightsLost
 
 
 class PublishRefused(RouteRefusal):
-    """The weights are not the announced ones, or belong to another model. Nothing has changed."""
+    """Serving rejects a publish and changes nothing, for example because the weights are not the
+    announced ones or belong to another model."""
 
 
 class PublishLate(RouteRefusal):
-    """The weights have no number yet. The sender should publish them again."""
+    """Serving could not number the weights in time. The sender should publish them again."""
 
     status = 503
 
 
 class Incoming(Protocol):
-    """The methods are called in this order, and raise PublishRefused and PublishLate."""
+    """The weights of one publish request, until they are verified.
 
-    async def manifest(self) -> Manifest: ...
+    Call the methods in the order in which they are listed. Each may raise PublishRefused or
+    PublishLate.
+    """
+
+    async def manifest(self) -> Manifest:
+        """Return the manifest, which lists the tensors and their checksums."""
+        ...
 
     async def accept(self) -> None:
-        """Optional: make sure, without reading them, that the weights outlive their sender."""
+        """Make sure that the weights survive the death of their sender, without reading them.
+
+        This call is needed only if the sender gets its answer before `verify`.
+        """
         ...
 
     async def verify(self, layouts: Sequence[EngineLayout]) -> list[Proof]:
-        """Read all weights, and return a proof for each layout."""
+        """Check all weights against the manifest, and return the proof that the engines of each of
+        the `layouts` must pass."""
         ...
 
     @property
     def path(self) -> str:
-        """A folder with the weights, which may be another node's."""
+        """The path of a folder that holds the weights. The folder may be on another node."""
         ...
 
 
 async def prove_folder(path: Path, layouts: Sequence[EngineLayout]) -> tuple[Manifest, list[Proof]]:
-    """Equal layouts share a proof. Reads all weights. Raises WeightsInvalid, OSError."""
+    """Verify all weights in the folder `path`, and return its manifest and a proof per layout.
+
+    Equal layouts get the same proof object. Raises WeightsInvalid or OSError.
+    """
     manifest, proofs = await read_in_thread(make_proofs, path, layouts)
     return manifest, [proofs[layout] for layout in layouts]
 
 
 class IncomingFolder:
+    """The `Incoming` weights of a publish that names a folder on disk."""
+
     def __init__(self, request: PublishRequest) -> None:
         self.folder = Path(request.path)
         self.path = str(self.folder)
@@ -65,7 +85,7 @@ class IncomingFolder:
             return self._same(await read_in_thread(read_manifest, self.folder))
 
     async def accept(self) -> None:
-        """A folder with a manifest is complete."""
+        """Do nothing, because a folder with a manifest no longer depends on its sender."""
 
     async def verify(self, layouts: Sequence[EngineLayout]) -> list[Proof]:
         with self._refusing():
@@ -74,6 +94,8 @@ class IncomingFolder:
         return proofs
 
     def _same(self, manifest: Manifest) -> Manifest:
+        """Return `manifest` if it is the one that was announced or read before. Otherwise the
+        folder has been replaced, so raise PublishRefused."""
         if self._digest not in ("", manifest.digest):
             raise PublishRefused(f"{self.folder} has a different manifest from {self._digest}")
         self._digest = manifest.digest
@@ -81,6 +103,7 @@ class IncomingFolder:
 
     @contextlib.contextmanager
     def _refusing(self) -> Iterator[None]:
+        """Turn an error in reading the folder into PublishRefused."""
         try:
             yield
         except (WeightsInvalid, OSError, ValueError) as e:
@@ -89,7 +112,11 @@ class IncomingFolder:
 
 @contextlib.contextmanager
 def incoming_uploads(request: PublishRequest, servers: WeightServers | None) -> Iterator[Incoming]:
-    """The weight servers keep the uploads for the duration of the block. Raises PublishRefused."""
+    """Yield the `Incoming` weights that trainer ranks have written into weight servers.
+
+    The servers keep them for the duration of the block. Raises PublishRefused if there are no
+    weight servers, or if the request has no manifest.
+    """
     if servers is None:
         raise PublishRefused(
             f"step {request.step} not published: this serving has no weight servers "
@@ -102,6 +129,8 @@ def incoming_uploads(request: PublishRequest, servers: WeightServers | None) -> 
 
 
 class _IncomingUploads:
+    """The `Incoming` weights of a publish through shared memory."""
+
     def __init__(self, request: PublishRequest, manifest: Manifest, servers: WeightServers) -> None:
         self._request, self._manifest, self._servers = request, manifest, servers
         self._accepted = False
@@ -125,6 +154,7 @@ class _IncomingUploads:
         return location.path if location is not None else ""
 
     async def _in_time(self, work: Awaitable[list[Proof]]) -> list[Proof]:
+        """Await a weight server's `work`. Raise PublishLate if it fails or takes too long."""
         limit_s = scaled_s(WORK_LIMIT_S, self._manifest.nbytes)
         try:
             return await asyncio.wait_for(work, limit_s)

@@ -1,4 +1,12 @@
-"""Gives published weights a number, and makes them the version that engines must serve."""
+"""Gives published weights a version number, and makes them the version that engines must serve.
+
+`POST /v1/publish` (serving/routes.py) calls `PublishedVersions.publish`. That verifies the weights
+(incoming.py), numbers them (versions.py), and sets them as the engines' target. Each engine then
+installs the target on its own (engines/updates.py).
+
+A *proof* (weights/proof.py) is the check of an engine's parameter checksums that it must pass
+before it serves a version.
+"""
 
 from __future__ import annotations
 
@@ -34,11 +42,15 @@ from torchtitan_rl_ft.weights.server.client import ServerError
 from torchtitan_rl_ft.weights.transports.base import NumberedVersion, WeightsLost
 
 Permit = Callable[[], None]
-"""Raises if the sender of a publish no longer owns the session."""
+"""A check that raises if the job that sent a publish no longer owns the serving session."""
 
 
 class PublishedVersions:
-    """Lives in one event loop. Raises VersionsCorrupt."""
+    """Decides which version the engines must serve, across publishes and restarts of serving.
+
+    Use it from one event loop only. The constructor raises VersionsCorrupt if the run's
+    `versions.json` cannot be read.
+    """
 
     def __init__(self, shared: Shared, pool: EnginePool, servers: WeightServers | None) -> None:
         self._shared, self._pool, self._events = shared, pool, shared.events
@@ -50,12 +62,19 @@ class PublishedVersions:
         self._numbering = asyncio.Lock()
         self._moving = asyncio.Lock()
         self._tasks: set[asyncio.Task[NumberedVersion]] = set()
-        self._image: Image | None = None  # of the version that was required last
+        self._image: Image | None = None
+        """The tensor layout of the last version that became the engines' target."""
+
         self._verified_senders: set[str | None] = set()
-        """The job whose publish was verified last, if there is one."""
+        """The id of the job whose publish became the target last. The set is empty before the first
+        publish and after a failed verification. It is a set because None is a valid id."""
 
         self._restoring: NumberedVersion | None = None
+        """An earlier serving process's newest version, until the engines have a target."""
+
         self._lost: int | None = None
+        """The number of the version that could not be restored or verified, if there is one. The
+        next publish resets it."""
 
     @property
     def current(self) -> NumberedVersion | None:
@@ -65,7 +84,7 @@ class PublishedVersions:
 
     @property
     def awaits_publish(self) -> str | None:
-        """Why the trainer has to repeat its last publish, or None."""
+        """The reason why the trainer must publish its weights again, or None if it need not."""
         damaged = self._pool.damaged
         if damaged is not None and damaged != self._lost:
             return f"damaged version {damaged}"
@@ -73,13 +92,16 @@ class PublishedVersions:
 
     @property
     def dtype(self) -> str | None:
-        """The dtype of all engines that take versions, if they are known to have the same."""
+        """The dtype that all engines of the policy share, or None if none is known."""
         external = bool(self._shared.rollout.external_urls)
         return common_dtype((layout.dtype for layout in self._layouts()), external=external)
 
     def locate(self, version: Version) -> Location | None:
-        """Where these weights are. None while no weight server holds the newest ones; raises
-        WeightsLost for older ones that are gone."""
+        """Return where the weights of `version` can be read, on disk or in a weight server.
+
+        Return None if it is the newest version and no weight server holds it at the moment. Raise
+        WeightsLost if any other version cannot be found.
+        """
         numbered = self._store.find(version)
         if numbered is not None and numbered.path:
             return Location(numbered.path)
@@ -89,19 +111,28 @@ class PublishedVersions:
         return found
 
     def _in_use(self) -> list[str]:
+        """Return the manifest digests of the current version and of those being loaded."""
         versions = [self.current, *(self._store.of(e.loading) for e in self._pool.engines)]
         return [numbered.manifest_digest for numbered in versions if numbered is not None]
 
     # Continuing after an earlier serving role or job ----------------------------------------
 
     async def open(self) -> None:
-        """Restore the newest version if it is on disk. One in memory waits for `restore`."""
+        """Find the newest version of an earlier serving process, and restore it if it is on disk.
+
+        A version in shared memory needs running weight servers, so serving calls `restore` for it
+        after it has started them.
+        """
         self._restoring = self._store.newest
         if self._restoring is not None and self._restoring.path:
             await self.restore()
 
     async def restore(self) -> None:
-        """Require the newest version of an earlier serving role again."""
+        """Verify the newest version of an earlier serving process, and make it the target again.
+
+        If that fails, emit a warning. For a version in shared memory, also ask the trainer to
+        publish it again. A publish that completes meanwhile takes precedence.
+        """
         if (numbered := self._restoring) is None:
             return
         limit_s = self._shared.rollout.engine_start_timeout_s
@@ -126,6 +157,10 @@ class PublishedVersions:
     async def _reread(
         self, numbered: NumberedVersion
     ) -> AsyncIterator[tuple[Manifest, list[Proof]]]:
+        """Verify an earlier process's version, and yield its manifest and each group's proof.
+
+        The weight servers keep the version for the duration of the block.
+        """
         if numbered.path:
             manifest, proofs = await prove_folder(Path(numbered.path), self._layouts())
             if manifest.digest != numbered.manifest_digest:
@@ -139,7 +174,10 @@ class PublishedVersions:
                 yield manifest, await self._servers.prove(manifest, self._layouts())
 
     async def number_above(self, held: int) -> None:
-        """Never assign a number that an adopted engine holds, even if `versions.json` was lost."""
+        """Keep new version numbers above `held`, the highest that an adopted engine has.
+
+        This keeps the numbers unique even if `versions.json` was lost.
+        """
         if held >= self._store.next:
             cause = (
                 f"an adopted engine holds the unknown version {held}; numbering continues above it"
@@ -148,31 +186,49 @@ class PublishedVersions:
             await asyncio.to_thread(self._store.raise_to, held + 1)
 
     async def move(self, folder: RunFolder) -> None:
-        """Continue in another job's run folder, with numbers above those of both. A publish of the
-        previous job that is still being read is not awaited and gets no number."""
+        """Switch to the run folder of another job that takes over the session.
+
+        New version numbers are above those of both run folders. This does not wait for a publish of
+        the previous job that is still being read; that publish is refused when it needs a number.
+        """
         async with self._moving:
             if folder.path == self._shared.folder.path:
                 return
             store = await asyncio.to_thread(VersionStore, folder.weights)
-            while store.next < self._store.next:  # it may grow meanwhile
+            # The previous job may get another number while the file is written, so check again.
+            while store.next < self._store.next:
                 await asyncio.to_thread(store.raise_to, self._store.next)
             self._store = store
             self._numbering = asyncio.Lock()
             self._shared.folder = folder
 
     def continue_above(self, earlier: RunFolder) -> None:
-        """Like `move`, after the serving role that worked in `earlier` has died."""
+        """Make new version numbers greater than those of the run folder `earlier`.
+
+        This takes the place of `move` if the serving process that worked in `earlier` has died.
+        """
         if earlier.path != self._shared.folder.path:
             self._store.raise_to(VersionStore(earlier.weights).next)
 
     # Publishing -----------------------------------------------------------------------------
 
     async def publish(self, request: PublishRequest, permit: Permit) -> Published:
-        """See `PublishRequest`. Raises PublishRefused, PublishLate, and what `permit` raises."""
+        """Number the request's weights, make them the engines' target, and return the number.
+
+        `PublishRequest` describes the options that decide how long this waits.
+
+        Args:
+            permit: Raises if the sender no longer owns the session. Its exception propagates.
+
+        Raises:
+            PublishRefused: The weights are invalid, or are not the ones that the request names.
+            PublishLate: The weights got no number in time. The sender should repeat the request.
+        """
         deadline = Deadline(request.deadline_s)
         answer: asyncio.Future[NumberedVersion] = asyncio.get_running_loop().create_future()
-        # A separate task, so that a file system that hangs does not block the caller. The task
-        # continues after the deadline, and a repeated request finds its result.
+        # The work runs in its own task, so that a hanging file system cannot keep the sender from
+        # getting an answer. The task continues after the deadline, and a repeated request finds its
+        # result.
         work = self._number_and_verify(request, permit, self._store, self._numbering, answer)
         task = asyncio.create_task(work)
         self._tasks.add(task)
@@ -204,7 +260,7 @@ class PublishedVersions:
         if task.cancelled():
             return
         if (error := task.exception()) is not None:
-            # The sender may have stopped waiting for the answer.
+            # Report the error as an event, because the sender may have stopped waiting for it.
             ev.emit(self._events, ev.Warn, cause=f"not published: {error}")
 
     async def _number_and_verify(
@@ -215,12 +271,27 @@ class PublishedVersions:
         lock: asyncio.Lock,
         answer: asyncio.Future[NumberedVersion],
     ) -> NumberedVersion:
-        """Sets `answer` only if the sender need not wait for the verification. The lock keeps
-        versions in order: the next one gets no number until this one is verified."""
+        """Verify and number the request's weights, and make them the engines' target.
+
+        There are three possible orders:
+
+        1. A job's first publish, or one without `verify_later`, is verified and then numbered.
+        2. A later publish is numbered first, so that the trainer can continue. It becomes the
+           target once it is verified.
+        3. If generation is waiting for such a publish and all proofs are exact, it becomes the
+           target before it is verified. Engines load it meanwhile, but serve it only afterwards.
+
+        Args:
+            store: The version numbers of the run folder in which the request arrived.
+            lock: Keeps versions in order. The next one gets no number until this one is verified.
+            answer: Gets the numbered version before its verification, in orders 2 and 3.
+        """
 
         def check_sender() -> None:
             permit()
-            if store is not self._store:  # its numbers are no longer unique
+            # Serving has moved to another run folder, so the old store's numbers could collide with
+            # new ones.
+            if store is not self._store:
                 raise PublishRefused(
                     f"step {step} not published: another job has taken over serving"
                 )
@@ -258,7 +329,8 @@ class PublishedVersions:
             with self._incoming(request) as incoming:
                 manifest = await incoming.manifest()
                 self._check_manifest(manifest, request.version)
-                # A job's first publish opens serving to it, so that version has to be current.
+                # Serving accepts a job's sample requests as soon as its first publish returns. That
+                # version must be the target by then, so it cannot be verified later.
                 if request.verify_later and self._verified_senders == {request.attempt}:
                     await incoming.accept()
                     numbered = await assign_number()
@@ -279,24 +351,38 @@ class PublishedVersions:
         return numbered
 
     def _incoming(self, request: PublishRequest) -> AbstractContextManager[Incoming]:
-        """Raises PublishRefused."""
+        """Return a context manager for the request's weights, in a folder or in weight servers.
+
+        Entering it raises PublishRefused if the request names no weights that serving can read.
+        """
         if request.path:
             return contextlib.nullcontext(IncomingFolder(request))
         return incoming_uploads(request, self._servers)
 
     async def _verify_numbered(self, incoming: Incoming, numbered: NumberedVersion) -> list[Proof]:
-        """The sender has its answer, so after a failure it is asked to publish again."""
+        """Verify a version whose sender already has its number, and return the proofs.
+
+        The sender cannot be given an error any more. So a failure marks the version as lost, which
+        asks the trainer to publish it again.
+        """
         try:
             return await incoming.verify(self._layouts())
         except (PublishRefused, PublishLate):
-            if numbered.number >= self._shared.version:  # else another job has published since
+            # If another job has published a newer version since, this one is no longer needed.
+            if numbered.number >= self._shared.version:
                 self._lost = numbered.number
-                self._verified_senders = set()  # if it fails again, the sender gets the error
+                # Verify the next publish before answering it, so that a second failure reaches the
+                # sender as an error.
+                self._verified_senders = set()
                 self._shared.changes.notify()
             raise
 
     def _will_be_exact(self, manifest: Manifest) -> bool:
-        """Whether every engine gets an exact proof. No other would notice damaged bytes."""
+        """Return whether every engine will be checked against checksums derived from this version.
+
+        Only then may engines load it before it is verified. The other kind of proof compares
+        engines with each other, and would miss damaged bytes that all of them have loaded.
+        """
         targets = (self._shared.targets.get(group.name) for group in self._groups)
         return (
             self._image is not None
@@ -308,6 +394,10 @@ class PublishedVersions:
     async def _complete_proofs(
         self, incoming: Incoming, numbered: NumberedVersion, pending: list[PendingProof]
     ) -> None:
+        """Verify a version that engines are already loading, and fill in their `pending` proofs.
+
+        If the verification fails, so do the proofs, and no engine serves the version.
+        """
         try:
             proofs = await self._verify_numbered(incoming, numbered)
         except (PublishRefused, PublishLate) as e:
@@ -318,6 +408,7 @@ class PublishedVersions:
             proof.end(derived.exact)
 
     def _already_current(self, version: Version, store: VersionStore) -> NumberedVersion | None:
+        """Return the engines' target if it is already `version` and is intact, or else None."""
         known, target = store.find(version), self._pool.target
         if known is None or target is None or known != target.numbered:
             return None
@@ -326,10 +417,12 @@ class PublishedVersions:
         return known
 
     def _layouts(self) -> list[EngineLayout]:
+        """Return the dtype and sharding of the engines in each group that serves the policy."""
         return [self._shared.commands.layout(group) for group in self._groups]
 
     def _check_manifest(self, manifest: Manifest, announced: Version) -> None:
-        """Raises PublishRefused."""
+        """Raise PublishRefused unless the manifest is that of the `announced` version, and has the
+        same tensors as earlier versions."""
         found = manifest.version
         if found != announced:
             raise PublishRefused(
@@ -339,8 +432,10 @@ class PublishedVersions:
         self._check_shapes(manifest)
 
     def _check_shapes(self, manifest: Manifest) -> None:
-        """Every version must have the tensors of the first one, in any dtype: engines cast what
-        they load. Raises PublishRefused."""
+        """Raise PublishRefused if tensor names or shapes differ from those of the last version.
+
+        Their dtypes may differ, because engines cast what they load.
+        """
         if self._image is None or manifest.image.layout_digest == self._image.layout_digest:
             return
         shapes, known = _specs(manifest.image), _specs(self._image)
@@ -354,13 +449,16 @@ class PublishedVersions:
     def _require(
         self, numbered: NumberedVersion, manifest: Manifest, proofs: Sequence[Proof]
     ) -> None:
+        """Make `numbered` the version that engines must serve, with one proof per group."""
         self._restoring = self._lost = None
         self._image = manifest.image
         if self._servers is not None:
             self._servers.current = None if numbered.path else manifest
         target = self._pool.target
         if target is not None and target.numbered.version == numbered.version:
-            for proof in proofs:  # the same weights in another dtype change no engine's checksums
+            # The same weights were published again, perhaps in another dtype. Keep the old digest,
+            # because a new one would make the proof expect the engines' checksums to change.
+            for proof in proofs:
                 proof.model_digest = target.proof.model_digest
         pairs = zip(self._groups, proofs, strict=True)
         self._pool.require({group.name: Target(numbered, proof) for group, proof in pairs})

@@ -1,14 +1,20 @@
-"""Spreads the wanted versions over the weight servers, once per node.
+"""Schedules the transfers that copy each version between weight servers, at most once to each node.
 
-A server sends to one receiver at a time, and every receiver becomes a sender, so N servers have a
-version after about log2(N) transfer times. A version whose shards were written on several nodes is
-assembled the same way: a receiver asks one server after the other for the chunks that it lacks.
+This code runs in the serving role. The bytes move directly between the servers
+(weights/server/sender.py and receiver.py).
 
-Allocating and registering a new buffer can take minutes, and must not hold up other nodes. So a
-receiver first prepares its buffer, while its sender stays free, and prefers senders that are ready.
+A server sends to one receiver at a time, and every receiver then becomes a sender. N servers thus
+have a version after about log2(N) transfer times. A version whose shards were written on several
+nodes is assembled in the same way: a receiver asks one server after another for the chunks that it
+lacks.
 
-Only nodes with engines receive, unless one of them cannot reach those that hold the version. All
-servers then do, and so offer it a detour. A node whose own group writes it receives nothing.
+Allocating a new buffer and registering it with NIXL can take minutes, and must not hold up other
+nodes. So a receiver first prepares its buffer without occupying a sender, and it prefers senders
+whose own buffers are registered.
+
+Normally only nodes with engines receive a version. If such a node cannot reach any server that
+holds the version, all servers receive it, which offers that node a *detour*. A node receives
+nothing if its own replica group writes the version (local_copies.py).
 """
 
 from __future__ import annotations
@@ -34,41 +40,55 @@ from torchtitan_rl_ft.weights.server.client import ServerError
 from torchtitan_rl_ft.weights.server.messages import MISMATCH, REGISTERING, Copy, Receive, Verify
 
 RECHECK_S = 0.25
-"""How often waiters look for what only time changes: a backoff that ends, a server that freezes."""
+"""How often waiting tasks poll for changes that send no notification, such as the end of a backoff
+or a server that stops answering."""
 
 FIRST_BACKOFF_S, MAX_BACKOFF_S = 0.5, 30.0
+"""The first and the longest wait before two servers retry a transfer that has failed."""
+
 ANSWER_S = 30.0
-"""What a receiver may need beyond `weights.fetch_timeout_s` and the registration, to allocate
-memory and to answer. It is scaled by the size of the version."""
+"""The time that a receiver gets to allocate memory and to answer, on top of
+`weights.fetch_timeout_s` and the time for registering. `scaled_s` adds time for the version's
+size."""
 
 
 @dataclass(frozen=True)
 class Transfer:
+    """One request to a receiver, to get `chunks` from the buffer `source_id` of `sender`."""
+
     manifest: Manifest
     sender: WeightServer
     source_id: str
     chunks: ChunkSet
-    """Empty while the receiver only prepares its buffer."""
+    """The chunks to send. An empty set means that the receiver only prepares its buffer."""
 
 
 @dataclass(frozen=True)
 class Failure:
-    """The last `count` transfers between two servers failed, the latest `at_s`."""
+    """The consecutive failures of transfers from one server to another: their `count`, and the time
+    `at_s` of the latest."""
 
     at_s: float = 0.0
     count: int = 0
 
     @property
     def active(self) -> bool:
+        """Whether the backoff, which doubles with each failure, is still running."""
         return clock.now() < self.at_s + doubled(FIRST_BACKOFF_S, self.count - 1, MAX_BACKOFF_S)
 
     def repeated(self) -> Failure:
+        """Return this record with one more failure, which has happened now."""
         return Failure(clock.now(), self.count + 1)
 
 
 class Transfers:
-    """`servers` may change. `wanted` returns what the engines' servers should hold, most urgent
-    first. `needed` returns the digests that must stay in memory."""
+    """Decides which weight server sends which chunks to which other, and starts those transfers.
+
+    Args:
+        servers: All weight servers. The caller may add and remove entries at any time.
+        wanted: Returns the versions that servers with engines should hold, most urgent first.
+        needed: Returns the manifest digests of the versions that must stay in memory.
+    """
 
     def __init__(
         self,
@@ -83,22 +103,24 @@ class Transfers:
         self._changes, self._wanted, self._needed = changes, wanted, needed
         self.local = LocalCopies()
         self.running: dict[WeightServer, Transfer] = {}
-        """By receiver."""
+        """The transfer that each receiver is working on."""
 
         self._failures: dict[tuple[WeightServer, WeightServer], Failure] = {}
-        """By sender and receiver."""
+        """The consecutive failed transfers of each pair (sender, receiver)."""
 
         self._sent = Counter[WeightServer]()
         self._registering: set[WeightServer] = set()
-        """The senders that were registering a buffer when they were last asked."""
+        """The senders that were still registering a buffer with NIXL when they were last asked."""
 
     @property
     def sending(self) -> dict[WeightServer, Transfer]:
-        """Those of `running` that occupy their sender."""
+        """The running transfers that occupy a sender, by receiver. A transfer that only prepares
+        the receiver's buffer is left out."""
         return {receiver: t for receiver, t in self.running.items() if t.chunks}
 
     def describe(self, sender: WeightServer) -> dict[str, Any]:
-        """How many transfers a server has begun, whom it sends to, and whom it has just failed."""
+        """Describe a server's sending for `GET /v1/holders`: how many transfers it has begun, to
+        whom it is sending, and to whom it has recently failed to send."""
         sends_to = (r.name for r, transfer in self.sending.items() if transfer.sender is sender)
         return {
             "used": self._sent[sender],
@@ -111,13 +133,17 @@ class Transfers:
         return failure is not None and failure.active
 
     def forget(self, server: WeightServer) -> None:
-        """Call this when a server has been removed."""
+        """Drop all records about a server that has been removed."""
         self._failures = {pair: f for pair, f in self._failures.items() if server not in pair}
         del self._sent[server]
         self._registering.discard(server)
 
     def relies_on(self, server: WeightServer) -> bool:
-        """Whether it is sending, or has chunks of a wanted version that no other one holds."""
+        """Return whether transfers still need `server`, so that it must not be stopped yet.
+
+        It is needed while it sends, and while it has chunks of a wanted version of which no other
+        responsive server has a complete copy.
+        """
         others = [s for s in self._servers if s is not server and s.responsive]
         if any(transfer.sender is server for transfer in self.sending.values()):
             return True
@@ -127,11 +153,16 @@ class Transfers:
         )
 
     def needs_detour(self) -> bool:
+        """Return whether a node with engines can get a version only through another node."""
         return any(map(self._is_cut_off, self._wanted()))
 
     def _is_cut_off(self, manifest: Manifest) -> bool:
-        """Whether engines lack chunks that only servers hold which have failed to send to their
-        node, although both sides have answered serving since."""
+        """Return whether a node with engines lacks chunks that only unreachable servers hold.
+
+        A sender counts as unreachable from that node if their last transfer failed, although both
+        servers have answered serving since. That points to the link between them, not to a dead
+        server.
+        """
         blocked: dict[WeightServer, set[WeightServer]] = {}
         for (sender, receiver), failure in self._failures.items():
             if receiver.has_engines and min(sender.answered_s, receiver.answered_s) > failure.at_s:
@@ -142,21 +173,28 @@ class Transfers:
         )
 
     def _should_hold(self, server: WeightServer, manifest: Manifest) -> bool:
+        """Return whether `server` should get a complete copy of this version."""
         if server.has_engines or self._is_cut_off(manifest):
             return True
         if any(s.has_engines and s.responsive for s in self._servers):
             return False
-        # A version is verified on a complete copy, so one is assembled even without engines.
+        # No responsive server has engines, but verifying the version needs a complete copy.
+        # Assemble one on the first server that has part of it.
         writers = (s for s in self._servers if s.responsive and s.copy_of(manifest.digest))
         return next(writers, None) is server
 
     async def follow(self, receiver: WeightServer) -> None:
-        """Keep one server up to date until cancelled. A transfer that has begun to send is
-        finished even if a newer version appears, so a slow node still makes progress."""
+        """Keep transferring the wanted versions to `receiver`, until cancelled.
+
+        Each server has one such task. A transfer that has begun to send is finished even if a newer
+        version appears, so a slow node still makes progress.
+        """
         digest = ""
         seconds = 0.0
         bytes_from = Counter[str]()
-        prepared = ""  # the id of the copy that is ready to receive; a failure revokes that
+        # This is the id of the receiver's buffer that is allocated and registered, and so ready to
+        # receive. After a failed transfer, the buffer has to be prepared again.
+        prepared = ""
         while True:
             transfer = self._next(receiver)
             if transfer is None:
@@ -170,6 +208,7 @@ class Transfers:
                 bytes_from = Counter[str]()
             own = receiver.copy_of(manifest.digest)
             if own is None or own.id != prepared:
+                # The buffer is not ready, so only prepare it now, and leave the sender free.
                 transfer = replace(transfer, chunks=ChunkSet())
             self.running[receiver] = transfer
             prepared = ""
@@ -193,8 +232,12 @@ class Transfers:
                 receiver.changes.notify()
 
     def _next(self, receiver: WeightServer) -> Transfer | None:
-        """The free sender with the most chunks that `receiver` lacks. A frozen receiver does not
-        keep its sender busy."""
+        """Choose the next transfer to `receiver`, or return None if there is none to start now.
+
+        Among the free senders, prefer those that are not registering a buffer, and then the one
+        with the most chunks that `receiver` lacks. A sender whose present receiver has stopped
+        answering counts as free.
+        """
         lacking = (m for m in self._wanted() if not receiver.holds(m.digest))
         wanted = [m for m in lacking if self._should_hold(receiver, m)]
         if receiver.client is None or not wanted:
@@ -209,6 +252,8 @@ class Transfers:
             and not self._backing_off(s, receiver)
         ]
         for manifest in wanted:
+            # A replica group on the receiver's node is about to write this version, so wait for
+            # that.
             if self.local.is_expected(receiver, manifest.version.step):
                 return None
             own = receiver.copy_of(manifest.digest)
@@ -223,16 +268,23 @@ class Transfers:
         return None
 
     async def _receive(self, receiver: WeightServer, transfer: Transfer) -> Copy:
-        """Raises ServerError."""
+        """Ask `receiver` to carry out `transfer`, and return the state of its copy afterwards.
+
+        The request also names the buffers that the receiver may free or reuse. Raises ServerError.
+        """
         assert transfer.sender.client is not None
         partial = receiver.copy_of(transfer.manifest.digest)
-        # A version that was in use when this one began to arrive may have left it without room.
-        # A buffer that was prepared for an older version, and got nothing, is used for this one.
+        # `keep` is the number of buffers that the receiver retains even if their versions are no
+        # longer needed, because allocating their memory again would be slow.
         if partial is not None:
+            # This version already has a buffer, but its memory could not be allocated if older
+            # versions were still in use. Free unneeded buffers beyond two to make room.
             keep = 2
         elif any(copy.chunks for copy in receiver.copies.values()):
             keep = 1
         else:
+            # No buffer holds any chunk, so keep none that is not needed. An empty buffer that was
+            # prepared for an older version is then reused for this one.
             keep = 0
         drop = receiver.drop_except(self._needed(), keep=keep)
         if partial is None:
@@ -252,13 +304,18 @@ class Transfers:
         return await receiver.call(request, Copy, self._weights.fetch_timeout_s + more_s)
 
     async def _finish(self, receiver: WeightServer, transfer: Transfer, problem: str) -> None:
+        """Record the outcome of a transfer. `problem` is empty if it succeeded.
+
+        A failure starts a backoff for this pair of servers, and emits a warning.
+        """
         sender, version = transfer.sender, transfer.manifest.version
         self._registering.discard(sender)
         if problem == REGISTERING and sender in self._servers:
             self._registering.add(sender)
         only_prepared = not problem and not transfer.chunks
+        # Nothing was sent and nothing has failed, so the record of failures stays as it is.
         if problem == REGISTERING or only_prepared:
-            return  # nothing was sent, and nothing has failed
+            return
         previous = self._failures.pop((sender, receiver), Failure())
         if not problem:
             receiver.problem = ""
@@ -276,11 +333,13 @@ class Transfers:
         )
         if MISMATCH in problem:
             limit_s = scaled_s(ANSWER_S, transfer.manifest.nbytes)
-            with contextlib.suppress(ServerError):  # the sender's own copy may be the damaged one
+            # The damage may be in the sender's own copy, so have the sender verify that.
+            with contextlib.suppress(ServerError):
                 sender.record(await sender.call(Verify(transfer.source_id), Copy, limit_s))
 
 
 def chunks_on(servers: Iterable[WeightServer], manifest: Manifest) -> ChunkSet:
+    """Return the chunks of this version that at least one of the `servers` holds."""
     found = ChunkSet()
     for server in servers:
         for copy in server.copies_of(manifest.digest):

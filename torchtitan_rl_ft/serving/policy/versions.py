@@ -1,4 +1,7 @@
-"""The numbers of published versions. They only grow, and are stored in the run folder."""
+"""Assigns numbers to published versions, and stores them in the run's `versions.json`.
+
+Numbers only grow, also across restarts, so a number never names two different sets of weights.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +20,18 @@ from torchtitan_rl_ft.weights.manifest import MANIFEST_FILE, Manifest
 from torchtitan_rl_ft.weights.transports.base import NumberedVersion
 
 KEPT_VERSIONS = 2
+"""The number of newest versions that `VersionStore.prune` always keeps."""
+
 VERSIONS_FILE = "versions.json"
 
 
 class VersionsCorrupt(Exception):
-    """`versions.json` cannot be read. Continuing could assign a number twice."""
+    """`versions.json` is unreadable. Serving must stop, or it could reuse a version number."""
 
 
 class _StoredVersion(msgspec.Struct):
+    """One version in `versions.json`. `version` is its number, and `token` is its history id."""
+
     version: int
     step: int
     token: str
@@ -35,12 +42,18 @@ class _StoredVersion(msgspec.Struct):
 
 
 class _Stored(msgspec.Struct):
+    """The content of `versions.json`: the next version number, and the recent versions."""
+
     next: int
     releases: list[_StoredVersion]
 
 
 class VersionStore:
-    """The recent versions of a run, newest last. Raises VersionsCorrupt."""
+    """The recent versions of a run and the next free number. Every change is written durably.
+
+    The methods that write can block on storage. The constructor raises VersionsCorrupt if the file
+    in `folder` cannot be parsed.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder, self._path = folder, folder / VERSIONS_FILE
@@ -51,7 +64,7 @@ class VersionStore:
         except msgspec.DecodeError as e:
             raise VersionsCorrupt(f"{self._path} cannot be read ({e}); restore or remove it") from e
         self.next = stored.next
-        """The number of the next version."""
+        """The number that the next published version gets."""
 
         self._recent = [
             NumberedVersion(
@@ -66,7 +79,7 @@ class VersionStore:
         ]
 
     def raise_to(self, number: int) -> None:
-        """Assign no number below `number`. Durable when this returns."""
+        """Make sure that no future version gets a number below `number`, even after a crash."""
         self.next = max(self.next, number)
         self._write()
 
@@ -75,14 +88,18 @@ class VersionStore:
         return self._recent[-1] if self._recent else None
 
     def find(self, version: Version) -> NumberedVersion | None:
-        """The latest publish of `version`."""
+        """Return the latest publish of `version`, or None if it is not among the recent ones."""
         return next((v for v in reversed(self._recent) if v.version == version), None)
 
     def of(self, number: int | None) -> NumberedVersion | None:
+        """Return the recent version that has this number, or None."""
         return next((v for v in self._recent if v.number == number), None)
 
     def add(self, manifest: Manifest, path: str) -> NumberedVersion:
-        """Assign the next number, durably. `path` is empty for weights in memory."""
+        """Give the version that `manifest` describes the next number, and record it durably.
+
+        `path` is the folder of its weights, or empty if they are in the weight servers' memory.
+        """
         numbered = NumberedVersion(self.next, manifest.version, path, manifest.digest)
         if not path:
             image = manifest.image
@@ -93,14 +110,21 @@ class VersionStore:
         return numbered
 
     def forget(self, unwanted: Callable[[NumberedVersion], bool]) -> None:
-        """Keep the next serving role from restoring these versions. Their numbers stay used."""
+        """Remove the `unwanted` versions from the record, so that serving does not restore them.
+
+        A rollback does this for the steps that it undoes. The versions' numbers are not used again.
+        """
         kept = [v for v in self._recent if not unwanted(v)]
         if kept != self._recent:
             self._recent = kept
             self._write()
 
     def relocate(self, former: Path) -> None:
-        """Use this run's copies of the versions that were published in the folder `former`."""
+        """Update the recorded paths after the run folder was moved or copied.
+
+        Each version that was in the weights folder `former` is now looked for in this store's
+        folder.
+        """
         for i, numbered in enumerate(self._recent):
             path = Path(numbered.path)
             if path.parent == former:
@@ -108,8 +132,11 @@ class VersionStore:
                 self._write()
 
     def prune(self, needed: Iterable[int]) -> list[NumberedVersion]:
-        """Forget the versions that are neither among the newest nor `needed`, and remove their
-        folders. A folder outside the run's own weights folder is left alone."""
+        """Forget old versions, delete their folders, and return the versions that were forgotten.
+
+        The newest KEPT_VERSIONS stay, and so do those whose numbers are in `needed`. A folder
+        outside the run's own weights folder is never deleted.
+        """
         keep = {v.number for v in self._recent[-KEPT_VERSIONS:]} | set(needed)
         gone = [v for v in self._recent if v.number not in keep]
         if not gone:
@@ -119,7 +146,7 @@ class VersionStore:
         unused = {v.path for v in gone if v.path} - {v.path for v in self._recent}
         for path in map(Path, unused):
             if path.parent == self._folder:
-                # The manifest goes first, so that a half-removed folder counts as incomplete.
+                # Delete the manifest first, so that a half-deleted folder is seen to be incomplete.
                 patiently(path, partial((path / MANIFEST_FILE).unlink, missing_ok=True))
                 shutil.rmtree(path, ignore_errors=True)
         return gone

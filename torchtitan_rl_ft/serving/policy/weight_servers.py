@@ -1,4 +1,13 @@
-"""The weight servers of a session: where trainers write a version and engines find it."""
+"""Coordinates a session's weight servers, into which trainers write versions for engines to load.
+
+    reserve   opens an *upload*, a file in shared memory, on each node of the publishing group
+    commit    turns the written uploads into *copies*, each with some or all chunks of the version
+    prove     verifies a complete copy, and derives the checksums that engines must report
+    fetch     waits until an engine's own server has a complete copy (`NodeTransport`)
+
+This code runs in the serving role; weights/server/ is the servers' own code. transfers.py copies
+the chunks between servers, and server_sets.py decides which servers exist.
+"""
 
 from __future__ import annotations
 
@@ -42,13 +51,20 @@ from torchtitan_rl_ft.weights.transports.base import (
 from torchtitan_rl_ft.weights.transports.disk import DiskTransport
 
 WORK_LIMIT_S = 600.0
-"""For a request that reads a whole version, before it is scaled by the version's size. Pings detect
-a frozen server much earlier."""
+"""The base time limit for a request that makes a weight server read a whole version.
+
+`scaled_s` adds time for the version's size. The limit can be generous, because pings detect a
+frozen server much earlier.
+"""
 
 
 class WeightServers:
-    """Lives in one event loop. Copies are identified by the digest of their manifest, so two groups
-    that publish different bytes as the same version are never mixed."""
+    """All weight servers of a session, and the versions that they should hold.
+
+    Copies are identified by the digest of their manifest, not by their step. So if two groups
+    publish different bytes as the same version, their chunks are never mixed. Use this class from
+    one event loop only.
+    """
 
     def __init__(self, setup: ServerSetup, shared: Shared) -> None:
         self.setup = setup
@@ -57,19 +73,24 @@ class WeightServers:
         self._set = kind(setup, shared, self._changes)
         self.all = self._set.all
         self.current: Manifest | None = None
-        """The version that engines must serve, unless that is on disk."""
+        """The manifest of the version that engines must serve, or None if that is not in memory."""
 
         self.in_use: Callable[[], Iterable[str]] = tuple
-        """Returns further digests that must stay in memory."""
+        """Returns the manifest digests of versions that engines use, which must stay in memory."""
 
         self.recent: deque[Version] = deque(maxlen=16)
-        """The versions of the latest publishes."""
+        """The latest published versions. The holder API uses them to tell a superseded version from
+        an unknown one."""
 
         self._http = shared.http
         self._publishing: list[Manifest] = []
         self._kept: list[Manifest] = []
         self._spreading: set[str] = set()
+        """The digests of the versions that are being published and may already be transferred."""
+
         self._verifying: set[str] = set()
+        """The digests of the versions whose verification new uploads have to wait for."""
+
         self._transfers = Transfers(
             self.all, setup.weights, shared, self._changes, self.wanted, self.needed
         )
@@ -78,48 +99,65 @@ class WeightServers:
     # Processes ------------------------------------------------------------------------------
 
     def adopt(self, kept: Iterable[Place]) -> list[Place]:
-        """Before `run`: take over the places of an earlier serving role's servers, and with them
-        their memory. Returns the other places."""
+        """Take over the weight servers' places (their allocations on cluster nodes) from an earlier
+        serving process, and with them the versions in their memory.
+
+        Call this before `run`. Returns the places in `kept` that belong to no weight server.
+        """
         return self._set.adopt(kept)
 
     async def run(self) -> None:
-        """Keep the servers running and up to date until cancelled. Raises SidecarFailed."""
+        """Keep the servers running and supplied with the wanted versions, until cancelled.
+
+        Raises SidecarFailed if the servers cannot be kept running.
+        """
         await self._set.run(self._transfers)
 
     def of_engine(self, slot: int) -> list[WeightServer]:
+        """Return the weight server of each host on which the engine in `slot` runs."""
         return self._set.of_engine(slot)
 
     def client(self, url: str) -> ServerClient:
         return ServerClient(self._http, url, self.setup.secret)
 
     def retry_parked(self) -> None:
+        """Restart at once the servers that were parked after repeated failures."""
         for server in self.all:
             server.policy.retry_now()
 
     def remove_memory(self) -> None:
-        """Call this after `run` has ended for good. Another node's memory goes with its place."""
+        """Delete the session's shared memory on this host, once `run` has ended for good.
+
+        The memory on other nodes is freed when their servers' places are released.
+        """
         shutil.rmtree(self.setup.memory, ignore_errors=True)
         remove_leftovers(self.setup.memory.parent)
 
     # Publishing -----------------------------------------------------------------------------
 
     def wanted(self) -> list[Manifest]:
-        """What the engines' servers should hold, most urgent first."""
+        """Return the versions that servers with engines should hold, most urgent first.
+
+        Versions that are being published come first, from the newest on, and then the current one.
+        """
         wanted = [m for m in reversed(self._publishing) if m.digest in self._spreading]
         if self.current is not None:
             wanted.append(self.current)
         return wanted
 
     def needed(self) -> set[str]:
-        """The digests that must stay in memory."""
+        """Return the manifest digests of all versions that no server may drop from memory now."""
         moving = (transfer.manifest for transfer in self._transfers.sending.values())
         manifests = (*self.wanted(), *self._kept, *self._publishing, *moving)
         return {*self.in_use(), *(manifest.digest for manifest in manifests)}
 
     @contextlib.contextmanager
     def publishing(self, manifest: Manifest) -> Iterator[None]:
-        """Keep a version that is not current yet. Its transfers begin once its uploads are
-        committed. Before that, a node could be sent what it already has."""
+        """Keep a version in memory during the block, while it is published but not yet current.
+
+        Its transfers do not begin here, but only once its uploads are committed. Before that, a
+        node could be sent chunks that its own ranks have already written.
+        """
         self._publishing.append(manifest)
         self.recent.append(manifest.version)
         try:
@@ -133,7 +171,10 @@ class WeightServers:
 
     @contextlib.contextmanager
     def keeping(self, manifest: Manifest) -> Iterator[None]:
-        """Keep the copies of a version whose publish has not begun."""
+        """Keep a version's copies in memory during the block, although its publish has not begun.
+
+        The holder API needs this while it collects a version from the user's processes.
+        """
         self._kept.append(manifest)
         try:
             yield
@@ -141,12 +182,19 @@ class WeightServers:
             self._kept.remove(manifest)
 
     def hold_back_uploads(self, manifest: Manifest) -> None:
-        """Have `reserve` wait until `publishing` ends. The current version is needed until then, so
-        a trainer that is faster than the proof would need memory for a third one."""
+        """Make `reserve` wait until the `publishing` block of this version ends.
+
+        Until this version is verified, both it and the current one must stay in memory. A trainer
+        that began to write the next version meanwhile would need memory for a third.
+        """
         self._verifying.add(manifest.digest)
 
     async def reserve(self, request: ReserveRequest) -> list[Upload]:
-        """Open one upload on each rank's node. The caller bounds the wait. Raises ServerError."""
+        """Open an upload on the weight server of each rank's node, and return one entry per rank.
+
+        Ranks on the same server share an upload. This can wait indefinitely, so the caller must set
+        a timeout. Raises ServerError.
+        """
 
         async def reserve_on(server: WeightServer) -> Upload:
             id, file = await server.call_across_restarts(
@@ -166,17 +214,23 @@ class WeightServers:
         return [uploads[distinct.index(server)] for server in servers]
 
     def _reservation(self, server: WeightServer, request: ReserveRequest) -> Reserve:
+        """Build the request for an upload, which also names the buffers that `server` may free."""
         drop = server.drop_except(self.needed()) + self._local.abandon(server)
         return Reserve(request.step, request.nbytes, drop)
 
     async def reserve_copy(self, request: ReserveRequest) -> list[Upload]:
-        """Like `reserve`, for a group that does not publish. Empty unless all its ranks are on one
-        node, whose engines would otherwise need a transfer."""
+        """Open an upload in which a group other than the publisher writes its node's copy.
+
+        This saves the node a transfer. Return one entry per rank, or an empty list to decline. The
+        offer is accepted only if all ranks are on one node, and that node has engines and would
+        otherwise need a transfer.
+        """
         local, step, hosts = self._local, request.step, set(request.hosts)
         server = next((s for s in self.all if hosts == {s.node} and s.has_engines), None)
         if server is None:
             return []
-        # The publisher goes first, because it may be on the same node.
+        # Wait for the publisher's reservation first. If the publisher is on this node too, no copy
+        # is needed.
         await self._changes.wait_until(lambda: local.step == step or not self._verifying, math.inf)
         await self._changes.wait_until(lambda: local.step == step, SKEW_S)
         local.offered[server] = step
@@ -195,14 +249,20 @@ class WeightServers:
         return [Upload(server.name, writing.upload, file)] * len(request.nodes)
 
     async def commit_copy(self, request: CopyRequest) -> None:
-        """A copy that a transfer has replaced is dropped. Raises ServerError."""
+        """Commit the upload that a group has written after `reserve_copy`, as its node's copy.
+
+        If a transfer has replaced the upload meanwhile, the upload is discarded. Raises
+        ServerError.
+        """
         manifest, id = request.manifest, request.upload.id
         server = next((s for s in self.all if s.name == request.upload.server), None)
         if server is None:
             raise ServerError(f"there is no weight server {request.upload.server}")
         writing = self._local.writing.get(server)
         limit_s = scaled_s(WORK_LIMIT_S, manifest.nbytes)
-        if writing is None and id not in server.copies:  # perhaps an earlier serving role's
+        # This process does not know the upload, which an earlier serving process may have opened.
+        # Free its memory.
+        if writing is None and id not in server.copies:
             await server.call(Free([id]), dict, limit_s)
         if writing is None or writing.upload != id:
             return
@@ -216,11 +276,14 @@ class WeightServers:
     async def commit(
         self, request: PublishRequest, manifest: Manifest, layouts: Sequence[EngineLayout]
     ) -> list[Proof]:
-        """Commit a publish's uploads and derive the proof for each layout. Call it inside
-        `publishing`. Raises ServerError, WeightsLost."""
+        """Tell the servers which chunks the publishing ranks wrote, and return a proof per layout.
+
+        Call this inside `publishing`. It returns once some server has a complete copy, which may
+        first need transfers between servers. Raises ServerError or WeightsLost.
+        """
         servers = {server.name: server for server in self.all}
-        # A single server derives the proofs in the same request. With several, transfers should
-        # run meanwhile.
+        # A single server derives the proofs within the commit request. With several servers, that
+        # is left to a later request, so that transfers can run in the meantime.
         at_once = layouts if len(self.all) == 1 else []
         self._local.publish_written(request.step)
         writers = {upload.server for upload, _ in request.uploads}
@@ -240,7 +303,7 @@ class WeightServers:
                     server.record(answers[-1].copy, bytes_from=written)
             return answers[-1]
 
-        # No failure ends the other commits, because each copy must be recorded.
+        # Let all commits finish even if one fails, so that serving records every copy that exists.
         commits = (commit_on(servers[name]) for name in sorted(writers))
         for answer in await asyncio.gather(*commits, return_exceptions=True):
             if isinstance(answer, BaseException):
@@ -251,8 +314,11 @@ class WeightServers:
         return await self.prove(manifest, layouts)
 
     async def prove(self, manifest: Manifest, layouts: Sequence[EngineLayout]) -> list[Proof]:
-        """Derive the proofs on the first server with a complete copy, which also verifies what its
-        node's ranks wrote. The caller bounds the wait. Raises ServerError, WeightsLost."""
+        """Wait for a server with a complete copy, and have it derive a proof for each layout.
+
+        That server also verifies the chunks that its own node's ranks wrote. This can wait
+        indefinitely, so the caller must set a timeout. Raises ServerError or WeightsLost.
+        """
         self._spreading.add(manifest.digest)
         while True:
             for server in list(self.all):
@@ -262,7 +328,8 @@ class WeightServers:
                 try:
                     answer = await _commit(server, copy.id, manifest, [], layouts)
                 except ServerError:
-                    if server.unavailable:  # another one may have received the version
+                    # This server will not come back, but another may have received the version.
+                    if server.unavailable:
                         continue
                     raise
                 server.record(answer.copy)
@@ -273,8 +340,11 @@ class WeightServers:
             await self._changes.next(RECHECK_S)
 
     async def inherited(self, numbered: NumberedVersion) -> Manifest:
-        """The manifest of a version that an earlier serving role left in memory. The caller bounds
-        the wait. Raises WeightsLost."""
+        """Fetch the manifest of a version that an earlier serving process left in memory.
+
+        This waits for servers that are restarting, so the caller must set a timeout. Raises
+        WeightsLost if no server has the version.
+        """
         while True:
             copies: dict[WeightServer, Copy] = {}
             for server in self.all:
@@ -290,14 +360,17 @@ class WeightServers:
     # Who holds what -------------------------------------------------------------------------
 
     def check_not_lost(self, manifest: Manifest, why: str = "") -> None:
-        """Raises WeightsLost if some chunk is on no server."""
+        """Raise WeightsLost, with the message `why` if given, if no server has one of the chunks.
+
+        Nothing is raised while a server is restarting, because it may bring the chunk back.
+        """
         if any(server.holds(manifest.digest) for server in self.all) or not self._set.settled:
             return
         if manifest.all_chunks - chunks_on(self.all, manifest):
             raise WeightsLost(why or f"no weight server has {manifest.version}")
 
     def is_coming(self, digest: str, server: WeightServer) -> bool:
-        """Whether `server` is receiving a version, or will try to."""
+        """Return whether `server` is receiving the version with this digest, or will try to."""
         transfer = self._transfers.running.get(server)
         coming = list(self.wanted())
         if transfer is not None:
@@ -305,10 +378,14 @@ class WeightServers:
         return any(manifest.digest == digest for manifest in coming)
 
     def holders(self, digest: str) -> list[str]:
+        """Return the names of the servers that have a complete copy of this version."""
         return [server.name for server in self.all if server.holds(digest)]
 
     def locate(self, version: Version) -> Location | None:
-        """A complete copy, if possible on a server that answers."""
+        """Return the location of a complete copy of `version`, or None if there is none.
+
+        Servers that answer their pings are preferred.
+        """
         for server in sorted(self.all, key=lambda server: not server.responsive):
             for copy in reversed(server.copies.values()):
                 if copy.complete and copy.version == version and server.client is not None:
@@ -317,7 +394,11 @@ class WeightServers:
         return None
 
     async def wait_for_all(self, digest: str, deadline_s: float) -> None:
-        """Until the engines' servers hold a version, except those that are down or failing."""
+        """Wait until every server with engines holds the version, for at most `deadline_s` seconds.
+
+        Do not wait for a server that is unresponsive, whose last transfer has failed, or that no
+        longer tries to get this version.
+        """
 
         def done(server: WeightServer) -> bool:
             failing = server.problem and server not in self._transfers.running
@@ -329,7 +410,7 @@ class WeightServers:
             await self._changes.next(RECHECK_S)
 
     def directory(self) -> dict[str, Any]:
-        """The weight servers' part of `GET /v1/holders`."""
+        """Describe the wanted versions and each weight server, for `GET /v1/holders`."""
         wanted = [
             {
                 **manifest.version.to_json(),
@@ -350,6 +431,11 @@ async def _commit(
     chunks: list[int],
     layouts: Sequence[EngineLayout],
 ) -> Committed:
+    """Tell `server` that its buffer `id` holds `chunks`, and repeat that if the server restarts.
+
+    If the copy is then complete, the answer has the checksums that engines must report for the
+    `layouts`. With no `chunks`, the server also verifies the copy.
+    """
     plain = [(x.dtype, x.ranks, x.hash.__name__) for x in plain_layouts(layouts)]
     commit = Commit(id, manifest, chunks, plain, verify_once=True)
     limit_s = scaled_s(WORK_LIMIT_S, manifest.nbytes)
@@ -357,19 +443,29 @@ async def _commit(
 
 
 def _proofs(manifest: Manifest, layouts: Sequence[EngineLayout], answer: Committed) -> list[Proof]:
-    """One per entry of `layouts`. Equal layouts share a proof, so their engines must agree."""
+    """Return a proof for each entry of `layouts`, from the checksums in a server's `answer`.
+
+    Equal layouts share one proof object, which makes their engines agree with each other.
+    """
     proofs = proofs_of(manifest, layouts, answer.checksums)
     return [proofs[layout] for layout in layouts]
 
 
 class NodeTransport:
-    """The `WeightTransport` of the engine in a slot. Versions on disk are loaded from there."""
+    """Provides versions to the engine in one slot, from the weight server on its node.
+
+    This implements `WeightTransport`. A version that was published on disk is loaded from there.
+    """
 
     def __init__(self, servers: WeightServers, slot: int) -> None:
         self._servers, self._slot = servers, slot
 
     async def fetch(self, numbered: NumberedVersion, deadline_s: float) -> Path:
-        """An engine takes one path for all of its nodes, so on several it gets a link."""
+        """Wait until the version has reached the engine's nodes, and return the folder to load.
+
+        An engine that spans several nodes takes one path for all of them, but each node's copy has
+        its own path. Such an engine gets a symbolic link that has the same name on each node.
+        """
         if numbered.path:
             return await DiskTransport().fetch(numbered, deadline_s)
         copies = await self._wait_for_copies(numbered, deadline_s)
@@ -388,7 +484,11 @@ class NodeTransport:
         return path
 
     async def verify(self, numbered: NumberedVersion, deadline_s: float) -> None:
-        """Damaged chunks are fetched again from another server, if there is one."""
+        """Hash the copies on the engine's nodes again, and raise if one of them is damaged.
+
+        The error is TransportFailed if the damaged chunks can be fetched again from another server,
+        and WeightsLost if no server has them.
+        """
         if numbered.path:
             return await DiskTransport().verify(numbered, deadline_s)
         for server, copy in await self._wait_for_copies(numbered, deadline_s):
@@ -405,6 +505,11 @@ class NodeTransport:
     async def _wait_for_copies(
         self, numbered: NumberedVersion, limit_s: float
     ) -> list[tuple[WeightServer, Copy]]:
+        """Wait until each of the engine's servers has a complete copy, and return those pairs.
+
+        Raises VersionSuperseded if the version is no longer being transferred, WeightsLost if no
+        server has it, and TransportFailed if it does not arrive within `limit_s`.
+        """
         digest = numbered.manifest_digest
         deadline = Deadline(limit_s)
         while True:
@@ -421,7 +526,8 @@ class NodeTransport:
             if not self._servers.is_coming(digest, server):
                 raise VersionSuperseded(f"{numbered.version} is superseded")
             self._check_not_lost(numbered)
-            if server.node and server.policy.parked:  # no other server can stand in
+            # On a cluster, an engine can use only its own node's server, so waiting is pointless.
+            if server.node and server.policy.parked:
                 raise TransportFailed(server.parked_reason)
             if deadline.expired():
                 why = server.problem or ("it is still arriving" if server.client else "it is down")
@@ -431,6 +537,7 @@ class NodeTransport:
             await server.changes.next(RECHECK_S)
 
     def _check_not_lost(self, numbered: NumberedVersion, why: str = "") -> None:
+        """Raise WeightsLost if `numbered` is current and one of its chunks is on no server."""
         current = self._servers.current
         if current is not None and current.digest == numbered.manifest_digest:
             self._servers.check_not_lost(current, why)

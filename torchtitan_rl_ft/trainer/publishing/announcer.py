@@ -1,4 +1,8 @@
-"""A replica group's requests to serving. Rank 0 sends them, and every rank gets the answer."""
+"""Sends a replica group's publishing requests to serving.
+
+`PolicyPublisher` (publisher.py) uses this to reserve memory for a version, and to announce the
+version once it is written. Rank 0 sends each request, and every rank gets the answer.
+"""
 
 from __future__ import annotations
 
@@ -32,13 +36,21 @@ from torchtitan_rl_ft.weights.messages import (
 )
 
 SERVING_DEADLINE_S = 55.0
+"""The time that serving gets for a request. `scaled_s` adds time for the version's size."""
+
 ANSWER_S = 5.0
-"""Serving gives up so much earlier than the trainer, so that its answer can say why."""
+"""The trainer waits this much longer than serving's deadline, so that serving can still answer with
+the reason for a delay."""
 
 
 class Announcer:
-    """All methods raise RoleUnreachable and Preempted on all ranks, and RoleRefused. `nbytes` is
-    the size of the version, with which the deadlines grow."""
+    """A replica group's client for publishing to serving. All ranks call each method together.
+
+    Every method raises RoleUnreachable on all ranks if serving does not answer or asks for a retry,
+    and Preempted on all ranks if the job is being preempted. Any other refusal raises RoleRefused
+    on rank 0. Where a method takes `nbytes`, that is the size of the version, which lengthens the
+    deadline.
+    """
 
     def __init__(self, serving: RoleClient, link: GroupLink) -> None:
         self._serving, self._link = serving, link
@@ -46,8 +58,11 @@ class Announcer:
         self._job_id = owner.attempt if owner is not None else None
 
     def engine_dtype(self) -> str | None:
-        """The dtype of all engines. None if they have no common one, or if serving is a kept
-        session of an earlier release, which takes only the dtype of its first version."""
+        """Ask serving for the dtype of its engines, so that the trainer can cast the weights to it.
+
+        Return None if the engines have no common dtype. Also return None if serving was started by
+        an earlier release, which accepts only the dtype of its first version.
+        """
         deadline_s = SERVING_DEADLINE_S + ANSWER_S
         status = self._ask(
             lambda: self._serving.get(STATUS_ROUTE, deadline_s=deadline_s), optional=True
@@ -57,8 +72,17 @@ class Announcer:
     def reserve(
         self, step: int, nbytes: int, ranks: Sequence[tuple[int, str]], *, copy: bool = False
     ) -> list[Upload] | None:
-        """`ranks` has each rank's entries of `ReserveRequest.nodes` and `hosts`. None if serving
-        does not have the route: it is a kept session of an earlier release."""
+        """Ask serving for shared memory for the weights of `step`, and return one upload per rank.
+
+        Args:
+            ranks: For each rank, its weight server's index and its host name (`nodes` and `hosts`
+                in `ReserveRequest`).
+            copy: Whether this group only offers a copy for its own node, while another publishes.
+
+        Returns:
+            The uploads. The list is empty if serving declines a copy. The result is None if serving
+                was started by an earlier release, which lacks the route.
+        """
         nodes, hosts = map(list, zip(*ranks, strict=True))
         deadline_s = scaled_s(SERVING_DEADLINE_S, nbytes)
         kind = ReserveCopy if copy else ReserveRequest
@@ -66,11 +90,15 @@ class Announcer:
         return self._call(request, deadline_s, optional=True)
 
     def announce_copy(self, upload: Upload, manifest: Manifest, writer: str) -> None:
+        """Tell serving that `upload` holds a copy of a version that another group publishes."""
         deadline_s = scaled_s(SERVING_DEADLINE_S, manifest.nbytes)
         self._call(CopyRequest(upload, manifest, writer, deadline_s, self._job_id), deadline_s)
 
     def announce(self, version: Version, nbytes: int, **weights: Any) -> int:
-        """`weights` are fields of `PublishRequest`. Returns the version's number."""
+        """Tell serving that `version` is written, and return the number that it gets.
+
+        `weights` are the fields of `PublishRequest` that say where the weights are.
+        """
         request = PublishRequest(
             step=version.step,
             token=version.history_id,
@@ -85,6 +113,11 @@ class Announcer:
         return self._ask(lambda: call(self._serving, request, deadline_s + ANSWER_S), optional)
 
     def _ask(self, send: Callable[[], Any], optional: bool) -> Any:
+        """Run `send` on rank 0, and return its answer on all ranks.
+
+        If the route is `optional` and serving does not have it, return None.
+        """
+
         def send_once() -> tuple[Any, str | None]:
             try:
                 return send(), None
@@ -98,7 +131,8 @@ class Announcer:
                 raise
 
         def after_poll() -> None:
-            heartbeat.report_progress()  # the request has its own deadline
+            # The request has its own deadline, so waiting for it must not count as a hang.
+            heartbeat.report_progress()
             preemption.check(self._link)
 
         answer, problem = ask_slowly(self._link, send_once, after_poll, time.monotonic)

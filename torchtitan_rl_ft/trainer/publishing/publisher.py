@@ -1,8 +1,9 @@
-"""Publishes the live parameters as a policy version, through shared memory or the disk.
+"""Publishes the trainer's weights as a version for the engines, in shared memory or on disk.
 
-The group that holds the ledger's publish duty writes the version. If it dies or freezes halfway,
-the ledger gives the duty to another group, which writes it again. On a cluster, the other groups
-write copies for the engines on their own nodes.
+After a step is committed, the ledger gives one replica group the duty to publish, and
+trainer/step/publish.py calls this module. If that group dies or freezes halfway, the ledger gives
+the duty to another, which writes the version again. On a cluster, the other groups write copies for
+the engines on their own nodes.
 """
 
 from __future__ import annotations
@@ -43,35 +44,59 @@ Tensors = dict[str, torch.Tensor]
 
 
 class LiveWeights:
-    """The parameters of the model and then its untrained tensors, by their Hugging Face names."""
+    """Gives access to the current weights of the model being trained, by their Hugging Face names.
+
+    They include the tensors that are published but never trained, such as a vision tower. `adapter`
+    is TorchTitan's converter of state dicts, not a LoRA adapter.
+    """
 
     def __init__(self, model_parts: list[torch.nn.Module], adapter: BaseStateDictAdapter) -> None:
         self._model, self._adapter = ModelWrapper(model_parts), adapter
         self._carried = carried_tensors(adapter.hf_assets_path) if adapter.hf_assets_path else {}
 
     def tensors(self) -> dict[str, torch.Tensor]:
-        """Plain tensors or DTensors. They are copies only where the adapter makes one."""
+        """Return the weights as plain tensors or DTensors, without any LoRA adapter.
+
+        They share memory with the model's parameters, except where the conversion makes a copy.
+        """
         return self._adapter.to_hf(without_adapter(self._model.state_dict())) | self._carried
 
 
 @dataclass(frozen=True)
 class PublishSettings:
-    """An unresolved `transport` of "auto" means "disk". With `sync` the next batch must come from
-    the new version, so a publish waits for all weight servers. `trained` is the dtype of the
-    unrounded weights. Without it, they keep their dtype, whatever the engines' is."""
+    """The settings of a `PolicyPublisher`, which stay the same for the whole job."""
 
     transport: Literal["auto", "disk", "nixl"]
+    """The weight transport: "nixl" for shared memory. An unresolved "auto" means "disk"."""
+
     assets: Path
+    """The model folder whose config and tokenizer files go into a version on disk."""
+
     buffer_bytes: int
     replica_id: int
     sync: bool
+    """Whether the next batch must come from the new version. A publish then waits until all weight
+    servers have it."""
+
     trained: str | None = None
+    """The dtype of the weights in training. Versions use the engines' dtype instead if that is
+    smaller. If this is None, the weights are never cast."""
+
     keeps_adapters: bool = False
     """Whether each version's LoRA adapter is also stored in the run folder."""
 
 
 class PolicyPublisher:
-    """All ranks of the group call `publish` together."""
+    """Writes a replica group's weights as a version, and announces that version to serving.
+
+    All ranks of the group must call `publish` and `copy` together.
+
+    Args:
+        after_write: A check that runs after the weights are written and before serving is told. If
+            it raises, it must do so on all ranks, and the version is not announced.
+        lora: The LoRA adapter, if any. It is merged into the weights piece by piece as they are
+            written.
+    """
 
     def __init__(
         self,
@@ -83,8 +108,6 @@ class PolicyPublisher:
         after_write: Callable[[], object],
         lora: Adapter | None = None,
     ) -> None:
-        """`after_write` raises on all ranks to keep what was written from serving. `lora` is merged
-        into the weights, one buffer at a time."""
         self._after_write, self._lora = after_write, lora
         self._settings, self._weights, self._link, self._run = settings, weights, link, run
         self._announcer = Announcer(serving, link)
@@ -93,12 +116,20 @@ class PolicyPublisher:
         self._nbytes: dict[torch.dtype | None, int] = {}
         self.engine_dtype = functools.cache(self._announcer.engine_dtype)
         self._unannounced: dict[Version, dict[str, Any]] = {}
+        """The announcement of a written folder that serving has not confirmed, for a retry."""
 
     def publish(self, version: Version, on_progress: Callable[[], None] = lambda: None) -> int:
-        """Returns the number that serving gave to this version. Serving then verifies it, and the
-        engines load it, while the caller continues. The parameters are not read after this.
+        """Write the current weights as `version`, and return the number that serving gave it.
 
-        Raises NonFiniteWeights, ShardsUnclear, OSError, RoleUnreachable (try again), RoleRefused.
+        The parameters are not read after this returns, so training can continue while serving
+        verifies the version and the engines load it.
+
+        Raises:
+            NonFiniteWeights: A tensor contains NaN or infinity.
+            ShardsUnclear: The model's sharding cannot be written into shared memory.
+            OSError: The version's folder cannot be written.
+            RoleUnreachable: Serving or a weight server is not available. The caller may try again.
+            RoleRefused: Serving rejected the version.
         """
         fields = self._unannounced.pop(version, None) or self._write(version, on_progress)
         self._unannounced.clear()
@@ -106,17 +137,23 @@ class PolicyPublisher:
         try:
             return self._announcer.announce(version, **fields)
         except RoleUnreachable:
-            if "path" in fields:  # serving may still be reading the folder, so do not replace it
+            # Serving may still be reading the folder, so a retry must announce it again instead of
+            # rewriting it.
+            if "path" in fields:
                 self._unannounced[version] = fields
             raise
 
     def copy(self, version: Version) -> None:
-        """Write a version that another group publishes, if that saves this node a transfer. Raises
-        as `publish`."""
+        """Write a version that another group publishes into this node's weight server.
+
+        That saves the node's engines a transfer. Nothing is written if serving declines the offer.
+        This raises the same errors as `publish`.
+        """
         if self._settings.transport != "nixl":
             return
         dtype = self._dtype()
-        if dtype not in self._nbytes:  # later offers that are declined do not touch the tensors
+        # Cache the size, so that later offers which serving declines need not read the tensors.
+        if dtype not in self._nbytes:
             self._nbytes[dtype] = self._uploader.plan(self._weights.tensors(), dtype).image.nbytes
         nbytes = self._nbytes[dtype]
         if uploads := self._announcer.reserve(version.step, nbytes, self._ranks, copy=True):
@@ -128,17 +165,27 @@ class PolicyPublisher:
 
     @functools.cached_property
     def _ranks(self) -> list[tuple[int, str]]:
-        """Collective. On one host, rank r of group g uses weight server g + r."""
+        """Each rank's weight server index and host name. The first access is a collective.
+
+        The index matters only on a single host, where rank r of group g uses weight server g + r.
+        """
         own = self._settings.replica_id + self._link.rank, socket.gethostname()
         return self._link.gather(own)
 
     def _dtype(self) -> torch.dtype | None:
-        """Of all versions. Untrained tensors need the cast too: they have their file's dtype."""
+        """Return the dtype in which versions are published, or None to leave each tensor as it is.
+
+        A dtype is returned even if it is the training dtype, because tensors that are not trained
+        still have the dtype of their file, and need the cast.
+        """
         trained = self._settings.trained
         return getattr(torch, narrowed(trained, self.engine_dtype())) if trained else None
 
     def _write(self, version: Version, on_progress: Callable[[], None]) -> dict[str, Any]:
-        """Returns the arguments of `Announcer.announce`."""
+        """Write the version, and return the keyword arguments for `Announcer.announce`.
+
+        It goes to disk if that is the transport, or if serving offers no shared memory.
+        """
         dtype, tensors = self._dtype(), self._weights.tensors()
         factors = self._lora.factors() if self._lora is not None else None
         merge = _merging(factors, dtype) if factors else None
@@ -151,17 +198,21 @@ class PolicyPublisher:
         return fields
 
     def _store_adapter(self, version: Version, factors: Factors) -> None:
+        """Store the version's LoRA adapter in the run folder, for users to read."""
         try:
             patiently(
                 self._run.adapters,
                 lambda: store_published(self._run, version, factors.in_peft_format()),
             )
-        except OSError as e:  # the job does not need it
+        # The job itself never reads this copy, so training continues without it.
+        except OSError as e:
             logger.warning("the adapter of step %d was not stored: %s", version.step, e)
 
     def _upload(
         self, version: Version, tensors: Tensors, dtype: torch.dtype | None, merge: Merge | None
     ) -> dict[str, Any] | None:
+        """Write the version into the weight servers' shared memory, and return the arguments for
+        `Announcer.announce`. Return None if serving offers no such memory."""
         nbytes = self._uploader.plan(tensors, dtype).image.nbytes
         uploads = self._announcer.reserve(version.step, nbytes, self._ranks)
         if not uploads:
@@ -183,12 +234,16 @@ class PolicyPublisher:
         merge: Merge | None,
         on_progress: Callable[[], None],
     ) -> dict[str, Any]:
+        """Write the version to disk, and return the arguments for `Announcer.announce`."""
+
         def on_writer(call: Callable[[], Any]) -> Any:
             preemption.check(self._link)
             return ask_slowly(self._link, call, on_progress)
 
         name = f"step-{version.step}-{version.history_id[:8]}"
-        if epoch := os.environ.get(EPOCH_ENV):  # a node that comes back replaces no newer folder
+        # On a cluster, each start of a trainer has its own id (its epoch). With that in the name, a
+        # trainer that returns from a lost node cannot overwrite its replacement's folder.
+        if epoch := os.environ.get(EPOCH_ENV):
             name += f"-{epoch[:8]}"
         target = self._run.weights / name
         group = Scattered(tensors, self._link.gather)
@@ -207,8 +262,10 @@ class PolicyPublisher:
         return {"nbytes": nbytes, "path": str(target), "manifest_digest": digest}
 
     def close(self) -> None:
+        """Unmap the weight servers' shared memory from this process."""
         self._uploader.close()
 
 
 def _merging(factors: Factors, dtype: torch.dtype | None) -> Merge:
+    """Return a function that merges the LoRA `factors` into weights served in `dtype`."""
     return functools.partial(factors.merge, served=dtype)

@@ -1,4 +1,9 @@
-"""Writes a rank's shards straight into the shared memory of its node's weight server."""
+"""Writes each rank's shards directly into the shared memory of its node's weight server.
+
+`PolicyPublisher` (publisher.py) calls this after serving has reserved an *upload*, a file in that
+memory, for each rank. weights/shards.py plans who writes which bytes, and weights/shard_writer.py
+writes them.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +26,7 @@ from torchtitan_rl_ft.weights.shards import ShardPlan, ShardsUnclear, plan_of
 
 
 class Uploader:
-    """All ranks of a group call each method together."""
+    """Writes one rank's shards into weight servers. All ranks call each method together."""
 
     def __init__(self, link: GroupLink, buffer_bytes: int) -> None:
         self._link, self._buffer_bytes = link, buffer_bytes
@@ -31,7 +36,11 @@ class Uploader:
     def plan(
         self, tensors: Mapping[str, torch.Tensor], dtype: torch.dtype | None = None
     ) -> ShardPlan:
-        """Raises ShardsUnclear on all ranks."""
+        """Return the plan of which bytes this rank writes, for a version in `dtype`.
+
+        The plan is made once for each dtype. Raises ShardsUnclear on all ranks if the sharding is
+        not supported.
+        """
         if dtype not in self._plans:
             try:
                 self._plans[dtype] = plan_of(tensors, self._link.rank, self._link.gather, dtype)
@@ -47,10 +56,17 @@ class Uploader:
         dtype: torch.dtype | None = None,
         merge: Merge | None = None,
     ) -> tuple[Manifest, list[tuple[Upload, list[int]]]]:
-        """Write into `uploads`, one per rank. When this returns, no rank writes any more.
+        """Write this rank's shards into its entry of `uploads`, which has one entry per rank.
 
-        Returns the manifest and the chunks in each upload. Raises NonFiniteWeights, Preempted and
-        RoleUnreachable (try again) on all ranks.
+        When this returns, all ranks have finished writing. Each error is raised on all ranks.
+
+        Returns:
+            The version's manifest, and each upload with the indices of the chunks that it holds.
+
+        Raises:
+            NonFiniteWeights: A tensor contains NaN or infinity.
+            Preempted: The job is being preempted.
+            RoleUnreachable: A rank cannot write to its weight server. The caller may try again.
         """
         plan = self.plan(tensors, dtype)
         image = None
@@ -81,7 +97,11 @@ class Uploader:
         return describe_uploads(version, plan.image, uploads, [w.chunks for w in by_rank])
 
     def _map(self, path: Path, plan: ShardPlan) -> MappedFile:
-        """The server recycles its files, so mappings are kept: their page tables are filled."""
+        """Map the upload file at `path`, with memory allocated for this rank's bytes.
+
+        The weight server reuses its files for later versions. So earlier mappings are kept and
+        reused, which saves filling their page tables again.
+        """
         self._mapped = [memory for memory in self._mapped if not memory.removed]
         stat = path.stat()
         for memory in self._mapped:

@@ -1,4 +1,13 @@
-"""The receiving side of a transfer: offers a window to a sender and verifies what arrives."""
+"""The receiving side of a transfer between weight servers, which verifies each chunk that arrives.
+
+Serving asks for a transfer with a `Receive` request (serving/policy/transfers.py). The receiver
+then takes these steps:
+
+1. It opens a *window* (window.py), a mapping of its buffer that it can revoke. Both sides register
+   their memory with NIXL.
+2. It groups the wanted chunks into *pieces*, and asks the sender (sender.py) to write them.
+3. NIXL delivers a *note* for each piece that is complete, and the receiver hashes that piece.
+"""
 
 from __future__ import annotations
 
@@ -34,37 +43,53 @@ from torchtitan_rl_ft.weights.server.window import Window
 POLL_S = 0.001
 
 MIN_PIECES = 16
-"""A transfer has at least so many pieces if its chunks allow, so that hashing overlaps it."""
+"""A transfer is cut into at least this many pieces if it is large enough, so that the first pieces
+are hashed while later ones are still arriving."""
 
 PIECES_PER_STALL = 16
-"""Only a complete piece shows progress, and several share the link. So after a slow or stalled
-transfer, pieces shrink until this many would arrive within `weights.stall_timeout_s`."""
+"""After a slow or stalled transfer, pieces shrink until this many would arrive within
+`weights.stall_timeout_s`.
+
+Only a complete piece shows progress, and several pieces share the link at a time. With large
+pieces, a slow link would look like a stalled one.
+"""
 
 MAX_BATCH = 16
-"""The most pieces in one task of a hashing thread. A large version has 22,000 pieces, and a task
-for each would take 0.3 s."""
+"""The most pieces that one task of a hashing thread checks.
+
+A large version has 22,000 pieces, and creating a task for each would take 0.3 s.
+"""
 
 Piece = dict[int, Chunk]
-"""Adjacent chunks, by index, that are sent in one write."""
+"""Adjacent chunks that the sender transfers in one write, keyed by their index in the manifest."""
 
 
 @dataclass(frozen=True)
 class Received:
-    """The indices of the chunks that arrived intact, and why the others did not."""
+    """The result of a transfer: the indices of the chunks that arrived intact, and the `problem`
+    that kept the others from arriving, or ""."""
 
     chunks: ChunkSet
     problem: str
 
 
 class Receiver:
-    """Receives one transfer at a time. Lives in one event loop."""
+    """Receives chunks from other weight servers, one transfer at a time.
+
+    Use it from one event loop only. `nixl` is this server's NIXL version, which the sender compares
+    with its own.
+    """
 
     def __init__(self, make_agent: Callable[[], Agent], weights: WeightsSection, nixl: str) -> None:
         self._make_agent, self._weights, self._nixl = make_agent, weights, nixl
         self._piece_bytes = weights.piece_mb << 20
         self._windows: dict[MappedFile, Window] = {}
-        self._target: MappedFile | None = None  # of the running transfer
+        self._target: MappedFile | None = None
+        """The buffer that the running transfer writes into, if there is such a transfer."""
+
         self._opening: clock.Deadline | None = None
+        """The deadline for the window that is being opened and registered, if there is one."""
+
         self._hashers = ThreadPoolExecutor(HASH_THREADS, thread_name_prefix="hash")
         self.counts = {"done": 0, "failed": 0, "abandoned": 0}
 
@@ -73,12 +98,19 @@ class Receiver:
         return bool(self._windows)
 
     def check_progress(self) -> None:
-        """Raises TimeoutError if a registration hangs. Only a new process helps then."""
+        """Raise TimeoutError if the registration of a buffer with NIXL has hung.
+
+        The server's ping handler calls this. The failed ping makes serving restart the process,
+        which is the only way to end such a call.
+        """
         if self._opening is not None and self._opening.expired():
             raise TimeoutError(f"NIXL has not registered a buffer in {self._opening.limit_s:g} s")
 
     async def release_removed(self) -> None:
-        """Revoke the windows of deleted buffers. Raises OSError."""
+        """Revoke the windows of buffers that have been deleted, so that their pages can be freed.
+
+        The window of the running transfer is left for a later call. Raises OSError.
+        """
         removed = [m for m in list(self._windows) if m.removed and m is not self._target]
         for window in [self._windows.pop(memory) for memory in removed]:
             await asyncio.to_thread(window.revoke)
@@ -86,8 +118,11 @@ class Receiver:
     async def receive(
         self, request: Receive, manifest: Manifest, memory: MappedFile, sender: ServerClient
     ) -> Received:
-        """`memory` must be allocated. When this returns, the sender cannot write into it any more.
-        Raises OSError."""
+        """Have `sender` write the request's chunks into `memory`, and return the intact ones.
+
+        `memory` must already be allocated. When this returns, the sender no longer writes into it.
+        A failed transfer is reported in the result, and only a local failure raises OSError.
+        """
         self._target = memory
         deadline = clock.Deadline(scaled_s(REGISTER_S, memory.nbytes))
         try:
@@ -106,12 +141,13 @@ class Receiver:
         sender: ServerClient,
         deadline: clock.Deadline,
     ) -> Received:
-        """`deadline` is that of the registrations."""
+        """Try the transfer once. `deadline` limits only the registration of both buffers."""
         pieces, problem = await asyncio.gather(
             asyncio.to_thread(self._cut, manifest, request.wanted),
             self._register(request, memory, sender, deadline),
         )
-        if problem or not pieces:  # the sender has not learned of the window, so that can stay
+        # The sender has not been told the window's address, so the window need not be revoked.
+        if problem or not pieces:
             if problem not in ("", REGISTERING):
                 self.counts["failed"] += 1
             return Received(ChunkSet(), problem)
@@ -131,8 +167,11 @@ class Receiver:
         return received
 
     async def _send(self, send: Send | Push, sender: ServerClient) -> bool:
-        """False if the sender has begun another registration, and writes nothing. Raises
-        ServerError."""
+        """Ask the sender to write the pieces, and return True once it has written them all.
+
+        Return False if it refuses because it has begun another registration; it has then written
+        nothing. Raises ServerError for any other failure.
+        """
         try:
             await sender.call(send, dict, self._weights.fetch_timeout_s)
         except ServerError as e:
@@ -144,17 +183,21 @@ class Receiver:
     async def _register(
         self, request: Receive, memory: MappedFile, sender: ServerClient, deadline: clock.Deadline
     ) -> str:
-        """Have both sides register their buffers, at the same time and before the limits of the
-        transfer begin. Returns why that has failed, or ""."""
+        """Have both sides register their buffers with NIXL. Return the reason for a failure, or "".
+
+        The two registrations run at the same time, and before the transfer's time limits start.
+        """
         if memory not in self._windows:
             both = self._open(memory, deadline), self._wait_for_sender(request, sender, deadline)
             own_problem, sender_problem = await asyncio.gather(*both)
             if own_problem or sender_problem:
                 return own_problem or sender_problem
-        # Also after that, because a failed transfer may have ended the sender's registration since.
+        # Ask the sender even if it has just answered. While our window was being opened, a failed
+        # transfer to another node may have cost the sender its registration.
         return await self._wait_for_sender(request, sender, deadline)
 
     async def _open(self, memory: MappedFile, deadline: clock.Deadline) -> str:
+        """Open and register a window on `memory`. Return the reason for a failure, or ""."""
         self._opening = deadline
         try:
             self._windows[memory] = await asyncio.to_thread(Window, memory, self._make_agent)
@@ -167,7 +210,12 @@ class Receiver:
     async def _wait_for_sender(
         self, request: Receive, sender: ServerClient, deadline: clock.Deadline
     ) -> str:
-        """Each request is short, so a frozen sender is noticed as soon as in a transfer."""
+        """Have the sender register its buffer, and wait for that. Return the reason for a failure,
+        or "".
+
+        This polls with short requests, so a frozen sender is noticed as quickly as during a
+        transfer. A request that is not `patient` gets REGISTERING instead of a second poll.
+        """
         stall_s = self._weights.stall_timeout_s
         register = Register(request.sender_id, wait_s=stall_s / 5)
         try:
@@ -177,18 +225,25 @@ class Receiver:
                 if deadline.expired():
                     return f"the sender has not registered its buffer in {deadline.limit_s:g} s"
         except ServerError as e:
-            # An earlier release lacks the route. If the buffer is what it lacks, `Send` says so.
+            # A 404 can mean that the sender is an earlier release without this route, so go on. If
+            # it means that the sender's buffer is gone, the `Send` request will report that.
             return "" if e.status == HTTPStatus.NOT_FOUND else str(e)
         return ""
 
     def _cut(self, manifest: Manifest, indices: ChunkSet) -> dict[str, Piece]:
-        """The pieces of a transfer, by the note that announces each."""
+        """Group the chunks `indices` into pieces, keyed by the note that announces each."""
         chunks = manifest.chunks
         pieces = cut_pieces({index: chunks[index] for index in indices}, self._piece_bytes)
-        transfer = secrets.token_hex(4)  # a note of the previous transfer may still arrive
+        # A random prefix keeps a late note of the previous transfer from matching a piece of this
+        # one.
+        transfer = secrets.token_hex(4)
         return {f"{transfer}-{n}": piece for n, piece in enumerate(pieces)}
 
     def _fit_pieces(self, nbytes: int, seconds: float) -> None:
+        """Set the piece size for the next transfer, after one that delivered `nbytes` in `seconds`.
+
+        The size is the configured one, unless the transfer was slow (see PIECES_PER_STALL).
+        """
         self._piece_bytes = self._weights.piece_mb << 20
         timeouts = seconds / self._weights.stall_timeout_s
         if timeouts >= 1:
@@ -202,6 +257,11 @@ class Receiver:
         pieces: list[tuple[str, int, int]],
         window: Window,
     ) -> Send | Push:
+        """Build the request that makes the sender write `pieces` into `window`.
+
+        Another weight server gets a `Send`. A user's own holder, which has no buffer id, gets a
+        `Push`.
+        """
         target = window.metadata, window.address
         if request.sender_id:
             return Send(request.sender_id, manifest.digest, pieces, *target, self._nixl)
@@ -212,7 +272,11 @@ class Receiver:
     def _collect(
         self, memory: MappedFile, pieces: dict[str, Piece], sent: asyncio.Task[bool], pace: Pace
     ) -> Received:
-        """Poll until the sender answers or stalls, and hash the pieces as their notes arrive."""
+        """Poll NIXL until the sender answers or stalls, and hash each piece when its note arrives.
+
+        This runs in a thread, and `sent` is the pending request to the sender. If that fails or
+        stalls, the window is revoked, and the intact chunks that have arrived so far are returned.
+        """
         arrived: list[int] = []
         damaged: Piece = {}
         checks: deque[Future[Piece]] = deque()
@@ -222,15 +286,20 @@ class Receiver:
             return {i: chunk for i, chunk in chunks.items() if not chunk.matches(memory.data)}
 
         def check_batch() -> None:
+            """Hand the batched pieces to a hashing thread."""
             chunks = {i: chunk for piece in batch for i, chunk in piece.items()}
             batch.clear()
             arrived.extend(chunks)
             checks.append(self._hashers.submit(damaged_in, chunks))
-            while checks and checks[0].done():  # thousands would keep the garbage collector busy
+            # Collect finished results now, as thousands of futures would slow garbage collection.
+            while checks and checks[0].done():
                 damaged.update(checks.popleft().result())
 
         def check(note: str) -> None:
-            """Batches shrink towards the end, so that no thread is left hashing alone."""
+            """Add the piece that `note` announces to the batch, and hash the batch once it is full.
+
+            Batches shrink toward the end of the transfer, so that all threads finish together.
+            """
             batch.append(pieces.pop(note, {}))
             if len(batch) >= min(MAX_BATCH, len(pieces) // (2 * HASH_THREADS)):
                 check_batch()
@@ -252,11 +321,13 @@ class Receiver:
                     pace.wait()
             if not sent.result():
                 return Received(ChunkSet(), REGISTERING)
-            for late in list(pieces):  # written, although their notes are not here yet
+            # The sender has confirmed all writes, so check the pieces whose notes are late too.
+            for late in list(pieces):
                 check(late)
         except (NixlError, ServerError) as e:
             problem = str(e)
-            # `sent` holds `e`, whose traceback holds this frame. That cycle would keep `memory`.
+            # `sent` refers to `e`, whose traceback refers to this frame, which refers to `sent`.
+            # Break that cycle, or it would keep `memory` mapped.
             e.__traceback__ = None
         if problem:
             self._windows.pop(memory).revoke()
@@ -271,7 +342,11 @@ class Receiver:
 
 
 def cut_pieces(chunks: Mapping[int, Chunk], piece_bytes: int) -> list[Piece]:
-    """Group chunks, given in order, into pieces of at most `piece_bytes` or one chunk."""
+    """Group adjacent `chunks`, given in file order, into pieces of at most `piece_bytes`.
+
+    A chunk that is larger than that forms a piece of its own. A small transfer gets smaller pieces,
+    down to 1 MiB, so that it has MIN_PIECES of them.
+    """
     total_bytes = sum(chunk.end - chunk.start for chunk in chunks.values())
     limit = min(piece_bytes, max(1 << 20, total_bytes // MIN_PIECES))
     pieces: list[Piece] = []

@@ -1,14 +1,18 @@
-"""The buffers of one weight server. Each is a policy folder in shared memory.
+"""Manages a weight server's buffers, each a model folder in shared memory for one version.
 
-A buffer starts as an upload that belongs to one writer, under an id that is never used again. It
-becomes a copy of a version when the writer commits it. Two rules keep writers from corrupting what
-is served:
+A buffer starts as an *upload* that belongs to one writer, under an id that is never used again. It
+becomes a *copy* of a version when the writer commits it. A copy that is no longer needed is
+*recycled*: its allocated memory is reused for a new buffer. The server's routes (app.py) call this
+module.
 
-* Every writer gets a buffer of its own, also if two of them write the same version.
-* Only a committed buffer is recycled. An abandoned upload is deleted, so a frozen writer that
-  resumes writes into a file that nobody can open.
+Two rules keep writers from corrupting the weights that engines load:
 
-The holder API cannot tell its writers apart. They share an upload, which is never recycled.
+* Every writer gets a buffer of its own, even if two of them write the same version.
+* Only a committed buffer is recycled. An abandoned upload is deleted instead, so a frozen writer
+  that resumes writes into a file that nobody can open.
+
+The holder API (compat/holders/) cannot tell its writers apart. They share one upload, which is
+never recycled.
 """
 
 from __future__ import annotations
@@ -55,39 +59,54 @@ from torchtitan_rl_ft.weights.server.messages import MISMATCH, Copy
 logger = logging.getLogger(__name__)
 
 OPEN_UPLOADS = 2
-"""A group that takes over a publish does not abandon the upload of one that is merely slow."""
+"""The most uploads that are open at once. Opening another one deletes the oldest.
+
+With two, a group can take over a publish without destroying the upload of a group that is merely
+slow.
+"""
 
 LOCK_TIMEOUT_S = 5.0
+"""How long a new server process waits for the previous one to release the folder's lock."""
 
 SHARED_FILE = ".shared"
-"""Marks the folder of a shared upload, also for the next process."""
+"""This file marks the folder of an upload with several writers, which must never be recycled.
+
+It is a file so that the mark survives a restart of the server.
+"""
 
 COMMITTED_FILE = ".committed"
-"""Marks the folder of a copy. The next process does not know which chunks an incomplete one holds,
-but learns from this that nobody writes into it, so that it can be recycled."""
+"""This file marks the folder of a buffer that has been committed.
+
+After a restart, the server no longer knows which chunks an incomplete copy holds. The mark tells it
+that nobody is writing into that buffer, so it can be recycled.
+"""
 
 
 class UnknownBuffer(RouteRefusal):
-    """The buffer was abandoned or recycled, or it holds other weights."""
+    """A request names a buffer that was abandoned or recycled, or that holds other weights."""
 
     status = 404
 
 
 @dataclass(eq=False)
 class Buffer:
-    """`manifest` is None for an upload. `chunks` are the indices of the chunks that it holds."""
+    """One folder in shared memory, with its weight file mapped as `memory`."""
 
     folder: Path
     memory: MappedFile
     manifest: Manifest | None = None
+    """The manifest of the version that the buffer holds, or None while it is an upload."""
+
     chunks: ChunkSet = field(default_factory=ChunkSet)
+    """The indices of the manifest's chunks that the buffer holds."""
+
     verified: ChunkSet = field(default_factory=ChunkSet)
-    """Those of `chunks` that this process has hashed."""
+    """The subset of `chunks` whose bytes this process has checked against their checksums."""
 
     transfer_s: float = 0.0
     bytes_from: Counter[str] = field(default_factory=Counter)
     no_memory: str = ""
-    """The error, if the last transfer into this buffer found no room."""
+    """The error message, if the last transfer could not allocate this buffer's memory."""
 
     @property
     def id(self) -> str:
@@ -95,13 +114,14 @@ class Buffer:
 
     @property
     def step(self) -> int:
-        """0 for the spare file of an earlier release."""
+        """The training step in the buffer's id, or 0 for the spare buffer that an earlier release
+        left behind, whose id has no step."""
         named = re.match(r"step-(\d+)-", self.id)
         return int(named[1]) if named else 0
 
     @property
     def committed(self) -> bool:
-        """Whether this process or an earlier one has made it a copy."""
+        """Whether this server process or an earlier one has committed the buffer."""
         return self.manifest is not None or (self.folder / COMMITTED_FILE).exists()
 
     @property
@@ -109,10 +129,11 @@ class Buffer:
         return self.manifest is not None and not self.manifest.all_chunks - self.chunks
 
     def ranges(self) -> list[Range]:
-        """The bytes of its chunks."""
+        """Return the byte ranges of the weight file that the buffer's chunks cover."""
         return self.manifest.ranges_of(self.chunks) if self.manifest else []
 
     def describe(self, problem: str = "") -> Copy:
+        """Return the message that tells serving what this copy holds."""
         assert self.manifest is not None
         version, digest, path = self.manifest.version, self.manifest.digest, str(self.folder)
         chunks = self.chunks
@@ -121,21 +142,29 @@ class Buffer:
 
 
 class Store:
-    """Thread-safe. All methods raise OSError."""
+    """All buffers of one weight server. It is thread-safe, and any method may raise OSError."""
 
     def __init__(self, folder: Path, model: Path, owner: ProcessId) -> None:
-        """Lock `folder` and take over the buffers that an earlier process left in it."""
+        """Lock `folder`, and take over the buffers that an earlier server process left in it.
+
+        Args:
+            model: The model folder whose config and tokenizer files each buffer gets.
+            owner: The process whose life keeps `folder` from being removed as a leftover.
+        """
         self.folder, self._model = folder, model
-        self._buffers: dict[str, Buffer] = {}  # oldest first
+        self._buffers: dict[str, Buffer] = {}
+        """The buffers by id, oldest first."""
+
         self._mutex = threading.RLock()
         self._lock_fd = _claim(folder, owner)
-        for segment in folder.glob("ucx_shm_posix_*"):  # see agent.load
+        # A killed server can leave UCX's shared-memory segments behind (see `agent.load`).
+        for segment in folder.glob("ucx_shm_posix_*"):
             segment.unlink()
         for path in sorted(folder.glob("*/"), key=lambda p: p.stat().st_mtime_ns):
             self._restore(path)
 
     def __getitem__(self, id: str) -> Buffer:
-        """Raises UnknownBuffer."""
+        """Return the buffer with this id, or raise UnknownBuffer."""
         if (buffer := self._buffers.get(id)) is None:
             raise UnknownBuffer(f"{self.folder.name} has abandoned or recycled buffer {id}")
         return buffer
@@ -145,16 +174,21 @@ class Store:
         return list(self._buffers.values())
 
     def check_folder(self) -> None:
-        """Raises FileNotFoundError if the folder was removed, as systemd's RemoveIPC does."""
+        """Raise FileNotFoundError if the server's folder was deleted from outside, for example by
+        systemd's RemoveIPC."""
         if os.fstat(self._lock_fd).st_nlink == 0:
             raise FileNotFoundError(f"{self.folder} was removed")
 
     def reserve(
         self, step: int, nbytes: int, drop: Iterable[str] = (), manifest: Manifest | None = None
     ) -> Buffer:
-        """Open an upload, or with `manifest` an empty copy. It recycles one of the copies in
-        `drop`, whose pages are already allocated and mapped, and deletes the others. The
-        incomplete copies of an earlier process are dropped too."""
+        """Open a buffer for `step`: an upload, or with `manifest` an empty copy to receive into.
+
+        The buffers in `drop` are given up, and so are incomplete copies that an earlier process
+        left. If one of them can be recycled, the new buffer gets its pages, which are already
+        allocated and mapped. The others are deleted. Opening an upload also deletes the oldest
+        uploads beyond OPEN_UPLOADS.
+        """
         with self._mutex:
             dropped = [self._buffers[id] for id in set(drop) if id in self._buffers]
             dropped += [b for b in self.buffers if b.committed and not b.manifest]
@@ -178,7 +212,7 @@ class Store:
             return buffer
 
     def reserve_shared(self, step: int, image: Image) -> Buffer:
-        """Open an upload for any number of writers, with its memory and header in place."""
+        """Open an upload for any number of writers, already allocated and with its header."""
         buffer = self.reserve(step, image.nbytes)
         try:
             (buffer.folder / SHARED_FILE).touch()
@@ -190,13 +224,18 @@ class Store:
         return buffer
 
     def free(self, ids: Iterable[str]) -> None:
+        """Delete the buffers with these ids. Unknown ids are ignored."""
         with self._mutex:
             for id in self._buffers.keys() & ids:
                 self._delete(self._buffers[id])
 
     def allocate(self, copy: Buffer) -> None:
-        """Allocate all memory of a copy that is to be received, or set its `no_memory`. If there is
-        no room, the uploads up to its step are abandoned: another group has published instead."""
+        """Allocate all memory of a copy that is about to be received.
+
+        If memory is short, delete the uploads for this step and earlier ones, and try again. They
+        are obsolete, because another group has published this step. If that does not help, set
+        `copy.no_memory` instead of raising.
+        """
         try:
             copy.memory.allocate([(0, copy.memory.nbytes)])
             copy.no_memory = ""
@@ -214,8 +253,14 @@ class Store:
     def commit(
         self, id: str, manifest: Manifest, chunks: Iterable[int], verified: bool = False
     ) -> Buffer:
-        """Record that a buffer holds `chunks`, and write the manifest once it holds all of them.
-        Raises UnknownBuffer."""
+        """Record that the buffer `id` holds `chunks` of the version that `manifest` describes.
+
+        Once it holds all chunks, write the safetensors header and the manifest file, which makes
+        the folder loadable. `verified` says that this process has already hashed the chunks.
+
+        Raises:
+            UnknownBuffer: The buffer is gone, or was reserved for other weights.
+        """
         with self._mutex:
             buffer, image = self[id], manifest.image
             if buffer.memory.nbytes != image.nbytes or buffer.manifest not in (None, manifest):
@@ -233,15 +278,21 @@ class Store:
             return buffer
 
     def abandon_before(self, id: str) -> None:
-        """Delete the uploads that were opened before buffer `id`: their writers were replaced."""
+        """Delete the uploads that are older than the buffer `id`, which was just committed.
+
+        Their writers have been replaced by the writer of that buffer.
+        """
         with self._mutex:
             for buffer in self.buffers[: self.buffers.index(self[id])]:
                 if buffer.manifest is None:
                     self._delete(buffer)
 
     def verify(self, buffer: Buffer, again: bool = True) -> str:
-        """Hash a copy and forget the chunks that differ. Returns the damage, or "". Chunks that
-        were verified before are left out, unless `again`."""
+        """Hash a copy's chunks, and mark those that differ from the manifest as missing.
+
+        Chunks that were verified before are skipped, unless `again` is true. Returns a message that
+        names the first damaged tensor, or "" if there is none.
+        """
         due = list(buffer.chunks if again else buffer.chunks - buffer.verified)
         if buffer.manifest is None or not due:
             return ""
@@ -278,7 +329,11 @@ class Store:
         buffer.memory.free()
 
     def _restore(self, folder: Path) -> None:
-        """A folder without a manifest stays an upload: its writer may still commit it."""
+        """Take over a buffer that an earlier server process left, or delete it if it is unusable.
+
+        A complete copy is verified again. A folder without a manifest is kept as an upload, because
+        its writer may still commit it.
+        """
         try:
             buffer = Buffer(folder, MappedFile(folder / WEIGHTS_FILE))
             if (folder / MANIFEST_FILE).exists():
@@ -296,8 +351,11 @@ class Store:
 
 
 def _claim(folder: Path, owner: ProcessId) -> int:
-    """Create and lock a server's folder, and return the lock. The previous process may still be
-    dying, and `remove_leftovers` may remove the folder at any time until it is locked."""
+    """Create and lock a weight server's folder, and return the file descriptor that holds the lock.
+
+    This retries for LOCK_TIMEOUT_S. The previous server process may still be exiting, and another
+    process's `remove_leftovers` may delete the folder at any time until it is locked.
+    """
     user_memory = folder.parents[1]
     end_s = clock.real() + LOCK_TIMEOUT_S
     while True:
