@@ -124,7 +124,8 @@ class Ledger:
             gone: Returns whether a member's process has ended.
         """
         self.journal = journal
-        self._events, self._mono_s = events, mono_s
+        self._events = events
+        self._mono_s = mono_s
         self._last_step = last_step
         self._checkpoints = CheckpointRegister(
             journal,
@@ -135,12 +136,13 @@ class Ledger:
         )
         self._checkpoints.begin_after_newest()
         self._save_interval_s = save_interval_s or math.inf
-        self._saved_s = 0.0  # the job's age when a save last began or ended
+        self._last_save_s = 0.0  # the job's age when a save last began or ended
         self._max_numeric_refusals = max_numeric_refusals
         self._at_numeric_limit: Literal["drop", "stop"] = at_numeric_limit
         self._max_drops_in_a_row = max_drops_in_a_row
-        self._drops: dict[int, int] = {}  # of batches, by step
-        self._publishes, self._copies = publishes, copies
+        self._dropped_batches: dict[int, int] = {}  # of batches, by step
+        self._publishes = publishes
+        self._copies = copies
         self._members = Members(journal.members(), ttl_s=live_ttl_s, mono_s=mono_s, gone=gone)
         self._metrics = StepMetrics(metrics_path, journal, of_run, evaluations)
         self._metrics.flush()
@@ -148,8 +150,10 @@ class Ledger:
         self.errors = GroupErrors(metrics_path.parent, events)
         self.replicas = Replicas(self._members, self.errors, events, self._duties.release)
         self._refusals = Refusals()
-        self._answered: dict[str, tuple[str, RefusedAction]] = {}  # uuid -> (attempt, action)
-        self._last_begin: dict[str, str] = {}
+        self._refusal_answers: dict[
+            str, tuple[str, RefusedAction]
+        ] = {}  # uuid -> (attempt, action)
+        self._last_begin_answer: dict[str, str] = {}
         self._joiners = Joiners(self._members)
         self._pace = GroupPace(events)
         self._attendance = Attendance(self._members, join_timeout_s)
@@ -161,9 +165,9 @@ class Ledger:
         self._late_shares = LateShares(
             self._members, min_groups, join_timeout_s, self._attendance.allow
         )
-        self._committed: tuple[Version, float] | None = None  # the newest commit and its time
+        self._last_commit: tuple[Version, float] | None = None  # the newest commit and its time
         self._on_published: Callable[[int, float], None] = lambda version, push_s: None
-        self._awaited: tuple[str, Version] | None = None
+        self._last_publish_request: tuple[str, Version] | None = None
         self._progress = -progress.count()  # see `next`
         self._told_progress: dict[str, int] = {}  # by uuid
         self._wakeup = asyncio.Event()
@@ -229,8 +233,9 @@ class Ledger:
                 await self.changed(timeout_s)
 
         await wait_up_to(wait(), timeout_s)
-        requeued = self._outcome is None or self._outcome.kind == REQUEUE
-        return (requeued and self._exits.asked) or ""
+        if self._outcome is not None and self._outcome.kind != REQUEUE:
+            return ""
+        return self._exits.asked or ""
 
     def give_up(self, reason: str) -> None:
         """A group has abandoned its step after that notice, so wait for no other group."""
@@ -243,15 +248,15 @@ class Ledger:
         groups: dict[int, set[str]] = {}
         for view in self._members.views():
             # A member one step behind has voted for the tip, and its report is in flight.
-            holds = view.state is not None and view.state.step >= self.journal.tip.step - 1
+            holds_tip = view.state is not None and view.state.step >= self.journal.tip.step - 1
             group = self._members.replica_of(view.uuid)
-            if view.alive and (group == replica_id or holds):
+            if view.alive and (group == replica_id or holds_tip):
                 groups.setdefault(group, set()).add(view.uuid)
-        own = groups.pop(replica_id, set())
-        new = any(self._exits.leaves(uuid) is None for uuid in own)
-        if not self._exits.ask_leave(own, groups, reason):
+        leaving = groups.pop(replica_id, set())
+        first_request = any(self._exits.leaves(uuid) is None for uuid in leaving)
+        if not self._exits.ask_leave(leaving, groups, reason):
             return False
-        if new:
+        if first_request:
             step = self.journal.tip.step
             ev.emit(self._events, ev.Stop, cause=reason, step=step, replica_id=replica_id)
         return True
@@ -297,9 +302,9 @@ class Ledger:
         journal says that an earlier job published the tip.
         """
         tip = self.journal.tip
-        if self._awaited == (by, tip):
+        if self._last_publish_request == (by, tip):
             return
-        self._awaited = by, tip
+        self._last_publish_request = by, tip
         self._duties.reopen(PUBLISH, tip)
 
     async def changed(self, timeout_s: float) -> None:
@@ -342,24 +347,24 @@ class Ledger:
     def attach(self, member: Member) -> AttachAnswer:
         """Register a new trainer and tell it what to load."""
         self._checkpoints.add_unreported()
-        self.journal.forget_members(stale := self._members.forget_stale(member))
-        for by_uuid in (self._answered, self._last_begin, self._told_progress):
+        stale = self._members.forget_stale(member)
+        self.journal.forget_members(stale)
+        for by_uuid in (self._refusal_answers, self._last_begin_answer, self._told_progress):
             for uuid in stale:
                 by_uuid.pop(uuid, None)
         self.journal.add_member(member)
         self._members.holds(member, INITIAL, "starting")
         answer = protocol.decide_attach(self.view(), member.uuid)
         self.replicas.attaches(member.uuid)
-        awaited = answer.checkpoint is not None or self.replicas.is_reloading(member.uuid)
-        self._members.set_busy(member.uuid, awaited)
+        is_restoring = answer.checkpoint is not None or self.replicas.is_reloading(member.uuid)
+        self._members.set_busy(member.uuid, is_restoring)
         has_donor = bool(protocol.members_ahead(self.view(), member.uuid, 0))
         heals = has_donor and not self.journal.tip.fresh
         self._joiners.attach(member.uuid, heals=heals)
         if has_donor:
             return dataclasses.replace(answer, heals=heals)
-        unlisted = self._checkpoints.skipped_after(
-            answer.checkpoint.step if answer.checkpoint else 0
-        )
+        start_step = answer.checkpoint.step if answer.checkpoint else 0
+        unlisted = self._checkpoints.skipped_after(start_step)
         return dataclasses.replace(answer, skipped=(*answer.skipped, *unlisted))
 
     def unusable(self, member: Member, path: str, reason: str) -> None:
@@ -369,46 +374,69 @@ class Ledger:
 
     def next_now(self, step: int, uuid: str, history_id: str = "") -> NextResponse | None:
         """The answer to `next`, or None if the member must keep waiting."""
-        if self._members.set_busy(uuid, False):
-            self._notify()
-        self._exits.ends_step(uuid)
-        if Version(step, history_id) == self.journal.tip:  # a rollback may have freed its batch
-            self._members.advances(uuid, self.journal.tip)
-        self._joiners.asks(uuid)
-        self.replicas.waits(uuid, Version(step, history_id))
-        self._attendance.waits(uuid)
+        held = Version(step, history_id)
+        self._record_waiting(uuid, held)
         self.try_exit()
         if (stop := self._stop_for(uuid)) is not None:
             self._attendance.leaves(uuid)
             return stop
-        if self._assign_lost_save(uuid, Version(step, history_id)):
-            return Offer((SAVE,))
-        if question := self.scoring.offer(uuid, Version(step, history_id)):
-            return Offer((), question=question)
-        if order := self.exports.offer(uuid, Version(step, history_id)):
-            return Offer((), export=order)
+        if (offer := self._offer_before_batch(uuid, held)) is not None:
+            return offer
         view = self.view(lazy=True)
         batch = protocol.decide_next(view, step)
         if batch is not None and not self.scoring.reviewer.holds(batch.batch_id):
-            if not self._late_shares.admits(uuid, batch.batch_id):
-                self._attendance.leaves(uuid)
-                return None
-            if self._any_at_work():
-                return None  # a quorum now would leave that group behind
-            if self._attendance.release():
-                self._notify()
-            self._exits.begins_step(uuid)
-            heal = bool(history_id) and protocol.must_heal(view, Version(step, history_id))
-            planned = self.journal.step_of(batch.batch_id)
-            assert planned is not None
-            return NextBatch(planned, batch.batch_id, batch.digest, heal)
-        wanted = step == 0 and view.tip.step not in (0, self._last_step)
+            return self._hand_out_batch(view, uuid, held, batch)
+        return self._offer_without_batch(view, uuid, step)
+
+    def _record_waiting(self, uuid: str, held: Version) -> None:
+        was_busy = self._members.set_busy(uuid, False)
+        if was_busy:
+            self._notify()
+        self._exits.ends_step(uuid)
+        if held == self.journal.tip:  # a rollback may have freed its batch
+            self._members.advances(uuid, self.journal.tip)
+        self._joiners.asks(uuid)
+        self.replicas.waits(uuid, held)
+        self._attendance.waits(uuid)
+
+    def _offer_before_batch(self, uuid: str, held: Version) -> Offer | None:
+        if self._assign_lost_save(uuid, held):
+            return Offer((SAVE,))
+        if question := self.scoring.offer(uuid, held):
+            return Offer((), question=question)
+        if order := self.exports.offer(uuid, held):
+            return Offer((), export=order)
+        return None
+
+    def _hand_out_batch(
+        self, view: LedgerView, uuid: str, held: Version, batch: BatchRef
+    ) -> NextBatch | None:
+        if not self._late_shares.admits(uuid, batch.batch_id):
+            self._attendance.leaves(uuid)
+            return None
+        if self._any_at_work():
+            return None  # a quorum now would leave that group behind
+        others_wait = self._attendance.release()
+        if others_wait:
+            self._notify()
+        self._exits.begins_step(uuid)
+        heal = bool(held.history_id) and protocol.must_heal(view, held)
+        planned_step = self.journal.step_of(batch.batch_id)
+        assert planned_step is not None
+        return NextBatch(planned_step, batch.batch_id, batch.digest, heal)
+
+    def _offer_without_batch(self, view: LedgerView, uuid: str, step: int) -> Offer | None:
+        needs_state = step == 0 and view.tip.step not in (0, self._last_step)
         # A group that scores or exports offers no state.
-        wanted &= not (self.scoring.is_asking or self.exports.is_asking)
-        if wanted and (donor := self._joiners.choose_donor(uuid, view.tip)) is not None:
-            self._members.set_busy(uuid, True)
-            return Offer((), donor=donor)
-        return Offer((PUBLISH,)) if self._offer_publish(view, step, uuid) else None
+        donors_have_work = self.scoring.is_asking or self.exports.is_asking
+        if needs_state and not donors_have_work:
+            donor = self._joiners.choose_donor(uuid, view.tip)
+            if donor is not None:
+                self._members.set_busy(uuid, True)
+                return Offer((), donor=donor)
+        if self._offer_publish(view, step, uuid):
+            return Offer((PUBLISH,))
+        return None
 
     def _stop_for(self, uuid: str) -> Stop | None:
         if self._outcome is not None:
@@ -419,8 +447,10 @@ class Ledger:
     def _assign_lost_save(self, uuid: str, held: Version) -> bool:
         """Have this member save the tip if the newest checkpoint died with its writer. That happens
         only between steps, when all groups can wait for it."""
-        holds_tip = held == self.journal.tip and uuid in self._members
-        if not holds_tip or (lost := self._duties.lost_save(uuid)) is None:
+        if held != self.journal.tip or uuid not in self._members:
+            return False
+        lost = self._duties.lost_save(uuid)
+        if lost is None:
             return False
         if self._any_at_work() or not self._exits.idle(self._members.living()):
             return False
@@ -439,17 +469,20 @@ class Ledger:
     ) -> NextResponse:
         """Long poll for work after `step`. Returns an empty Offer after `timeout_s`, or after half
         of it to report progress, so that the caller is still listening."""
-        end = self._mono_s() + timeout_s
+        end_s = self._mono_s() + timeout_s
         while (answer := self.next_now(step, uuid, history_id)) is None:
-            if (left := end - self._mono_s()) <= 0:
+            left_s = end_s - self._mono_s()
+            if left_s <= 0:
                 return Offer(())
             if self._any_at_work():
                 self.note_progress()
-            made = self._progress + progress.count()  # the latter counts checks of checkpoints
-            if left <= timeout_s / 2 and made > self._told_progress.get(uuid, 0):
-                self._told_progress[uuid] = made
+            total_progress = (
+                self._progress + progress.count()
+            )  # the latter counts checks of checkpoints
+            if left_s <= timeout_s / 2 and total_progress > self._told_progress.get(uuid, 0):
+                self._told_progress[uuid] = total_progress
                 return Offer((), progressed=True)
-            await self.changed(min(left, RECHECK_S))
+            await self.changed(min(left_s, RECHECK_S))
         return answer
 
     def _offer_publish(self, view: LedgerView, step: int, uuid: str) -> bool:
@@ -463,7 +496,8 @@ class Ledger:
         # A holder that waits has failed to publish, and the cause may be its node. Others go first.
         failed = duty is not None and duty.holder == uuid
         if failed and any(m.state == tip for m in view.others(uuid)):
-            return not self._duties.expire(PUBLISH, tip) and offered
+            just_expired = self._duties.expire(PUBLISH, tip)
+            return offered and not just_expired
         return offered
 
     def quorum_formed(self, member: Member, key: str, replica_ids: Sequence[int]) -> bool:
@@ -518,9 +552,9 @@ class Ledger:
         """Emit an event for an answer other than GO, unless it repeats the previous answer."""
         text = f"{answer.decision}: {answer.reason}"
         if answer.decision is Decision.GO:
-            self._last_begin.pop(member.uuid, None)
-        elif self._last_begin.get(member.uuid) != text:
-            self._last_begin[member.uuid] = text
+            self._last_begin_answer.pop(member.uuid, None)
+        elif self._last_begin_answer.get(member.uuid) != text:
+            self._last_begin_answer[member.uuid] = text
             ev.emit(
                 self._events,
                 ev.Begin,
@@ -556,7 +590,7 @@ class Ledger:
         status, reason = protocol.decide_commit(self.view(), record)
         if status == "committed":
             self.journal.commit(record, reporter=member.uuid, metrics=metrics)
-            self._committed = state, self._mono_s()
+            self._last_commit = state, self._mono_s()
             self._exits.step_committed()
             self._late_shares.committed(record.participants, metrics)
         elif status == "confirmed":
@@ -570,16 +604,22 @@ class Ledger:
         self._metrics.flush()
         if status == "committed":
             self._exit_if_due()
-        continues = self._outcome is None or self._outcome.kind != REQUEUE
-        save_due = self._exits.elapsed_s() - self._saved_s >= self._save_interval_s
-        save_due &= state.step != self._last_step  # that one has its own rules
-        if self._publishes and continues:
-            if self.duty(member, PUBLISH, state)[0]:
-                return CommitAnswer(status, reason, (PUBLISH,), save_due)
-            if self._copies and state == self.journal.tip:
-                self._members.set_busy(member.uuid, True)
-                return CommitAnswer(status, reason, (COPY,), save_due)
-        return CommitAnswer(status, reason, (), save_due)
+        requeued = self._outcome is not None and self._outcome.kind == REQUEUE
+        since_save_s = self._exits.elapsed_s() - self._last_save_s
+        save_due = since_save_s >= self._save_interval_s and state.step != self._last_step
+        duties: tuple[str, ...] = ()
+        if self._publishes and not requeued:
+            duties = self._duties_after_commit(member, state)
+        return CommitAnswer(status, reason, duties, save_due)
+
+    def _duties_after_commit(self, member: Member, state: Version) -> tuple[str, ...]:
+        granted, _ = self.duty(member, PUBLISH, state)
+        if granted:
+            return (PUBLISH,)
+        if self._copies and state == self.journal.tip:
+            self._members.set_busy(member.uuid, True)
+            return (COPY,)
+        return ()
 
     def duty(self, member: Member, kind: str, state: Version) -> tuple[bool, str]:
         """Lease a duty to the member if it is free. Returns (granted, reason)."""
@@ -588,7 +628,7 @@ class Ledger:
         if granted:
             self._duties.grant(kind, state, member.uuid)
             if kind == SAVE:
-                self._saved_s = self._exits.elapsed_s()
+                self._last_save_s = self._exits.elapsed_s()
         return granted, reason
 
     def duty_done(
@@ -602,13 +642,15 @@ class Ledger:
         if kind == PUBLISH:
             version = msgspec.convert(result, PublishResult).version
             self.journal.add_published(version, state)
-            if self._committed is not None and self._committed[0] == state:
-                self._on_published(version, self._mono_s() - self._committed[1])
+            if self._last_commit is not None:
+                committed_state, committed_s = self._last_commit
+                if committed_state == state:
+                    self._on_published(version, self._mono_s() - committed_s)
         elif kind == SAVE:
             path = msgspec.convert(result, SaveResult).path
             checkpoint = CheckpointRef(state.step, state.history_id, path)
             self.journal.add_checkpoint(checkpoint, saved_by=member.replica_id)
-            self._saved_s = self._exits.elapsed_s()
+            self._last_save_s = self._exits.elapsed_s()
             removable = self._checkpoints.removable(self._duties.leased(SAVE) - {state})
             self._checkpoints.free_covered(removable)
         else:
@@ -639,11 +681,12 @@ class Ledger:
             return "retry" if self._outcome.kind == REQUEUE else "stop"
         if head is None or head.batch_id != batch_id:
             return "retry"  # other groups committed the batch; `begin` sorts this one out
-        answered = self._answered.get(member.uuid)
-        if answered is not None and answered[0] == attempt:
-            return answered[1]
+        if member.uuid in self._refusal_answers:
+            last_attempt, last_action = self._refusal_answers[member.uuid]
+            if last_attempt == attempt:
+                return last_action
         step = self.journal.tip.step + 1
-        drops = self._drops.get(step, 0)
+        drops = self._dropped_batches.get(step, 0)
         self._refusals, action, reason = protocol.decide_refused(
             self._refusals,
             batch_id=batch_id,
@@ -653,17 +696,16 @@ class Ledger:
             limit=self._max_numeric_refusals,
             at_limit="stop" if drops == self._max_drops_in_a_row else self._at_numeric_limit,
         )
-        self._answered[member.uuid] = (attempt, action)
+        self._refusal_answers[member.uuid] = (attempt, action)
         if action == "drop":
             self.journal.drop_batch(batch_id, f"{reason}: {cause}")
-            self._drops = {step: drops + 1}
+            self._dropped_batches = {step: drops + 1}
             ev.emit(self._events, ev.Warn, cause=f"{reason}, and is dropped", step=step)
         elif action == "stop":
-            cause += (
-                f". The {drops} batches before it were dropped too, so suspect the weights"
-                if drops
-                else ". To skip it, resume with --recovery.drop_non_finite_batches"
-            )
+            if drops:
+                cause += f". The {drops} batches before it were dropped too, so suspect the weights"
+            else:
+                cause += ". To skip it, resume with --recovery.drop_non_finite_batches"
             ev.emit(self._events, ev.Fault, cause=f"{reason}: {cause}", subject=f"batch {batch_id}")
             self.set_outcome("failed", f"{reason}: {cause}")
         return action
@@ -674,19 +716,23 @@ class Ledger:
         return self._members.dead_groups()
 
     def status(self) -> dict[str, Any]:
-        tip, head, published = self.journal.tip, self.journal.head(), self.journal.published()
+        tip = self.journal.tip
+        head = self.journal.head()
+        published = None
+        if (newest := self.journal.published()) is not None:
+            number, state = newest
+            published = {"version": number, "step": state.step}
+        outcome = None
+        if self._outcome is not None:
+            outcome = {"outcome": self._outcome.kind, "reason": self._outcome.reason}
         return {
             "tip": tip.to_json(),
             "head": None if head is None else dataclasses.asdict(head),
             "sealed_ahead": self.journal.sealed_ahead,
-            "published": None
-            if published is None
-            else {"version": published[0], "step": published[1].step},
+            "published": published,
             "freed_through": self.journal.freed_through,
             "rewinds": self.journal.rewinds,
             "counts": self.journal.counts(),
             "members": self._members.status(),
-            "outcome": None
-            if self._outcome is None
-            else {"outcome": self._outcome.kind, "reason": self._outcome.reason},
+            "outcome": outcome,
         }
