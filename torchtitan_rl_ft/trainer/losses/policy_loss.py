@@ -109,7 +109,8 @@ class PolicyLoss(RecordingLoss):
     def __init__(self, config: Config, *, compile_config: CompileConfig | None = None) -> None:
         if config.kind not in OBJECTIVES:
             raise ValueError(f"loss {config.kind!r} is not one of {', '.join(OBJECTIVES)}")
-        self.config, self.objective = config, OBJECTIVES[config.kind]
+        self.config = config
+        self.objective = OBJECTIVES[config.kind]
         if config.function:
             self.objective = self.objective._replace(token_loss=load_loss(config.function))
         self.fn = self._token_losses  # type: ignore[assignment]  # typed for one loss tensor
@@ -156,20 +157,24 @@ class PolicyLoss(RecordingLoss):
 
     def reset(self) -> None:
         """Drop the accumulated sums and the recorded log-probs."""
-        self._stats, self._logprobs = None, []
+        self._stats = None
+        self._logprobs = []
 
-    def old_logprobs(self, logprob: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+    def old_logprobs(self, trainer_logprobs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
         """The log-probs in the ratio's denominator, given the present ones."""
-        old = labels[..., OLD_LOGPROB if self.config.decoupled else BEHAVIOUR_LOGPROB]
-        return torch.where((labels[..., WEIGHT] > 0) & ~old.isnan(), old, logprob.detach())
+        channel = OLD_LOGPROB if self.config.decoupled else BEHAVIOUR_LOGPROB
+        stored = labels[..., channel]
+        is_known = (labels[..., WEIGHT] > 0) & ~stored.isnan()
+        return torch.where(is_known, stored, trainer_logprobs.detach())
 
     def _without_rounding(self, log_ratio: torch.Tensor) -> torch.Tensor:
         if not self.config.on_policy:
             return log_ratio
-        return log_ratio - torch.where(log_ratio.abs() < ROUNDING, log_ratio.detach(), 0.0)
+        rounding_error = torch.where(log_ratio.abs() < ROUNDING, log_ratio.detach(), 0.0)
+        return log_ratio - rounding_error
 
     def _log_ratio_to_teacher(
-        self, pred: torch.Tensor, logprob: torch.Tensor, labels: torch.Tensor
+        self, logits_BAV: torch.Tensor, trainer_logprobs: torch.Tensor, labels_BAC: torch.Tensor
     ) -> torch.Tensor:
         """log pi - log teacher at temperature 1, without a gradient; 0 where untrained.
 
@@ -180,78 +185,118 @@ class PolicyLoss(RecordingLoss):
         from the log-ratio of the two tempered distributions by a constant for each position, which
         adds nothing to the expected gradient.
         """
-        own: Any = logprob.detach()
+        untempered_logprobs: Any = trainer_logprobs.detach()
         if self.config.temperature != 1.0:
-            own = compute_logprobs(pred.detach(), labels[..., TARGET].long())
-        return torch.where(labels[..., WEIGHT] > 0, own - labels[..., REFERENCE_LOGPROB], 0.0)
+            untempered_logprobs = compute_logprobs(
+                logits_BAV.detach(), labels_BAC[..., TARGET].long()
+            )
+        trained = labels_BAC[..., WEIGHT] > 0
+        teacher_logprobs = labels_BAC[..., REFERENCE_LOGPROB]
+        return torch.where(trained, untempered_logprobs - teacher_logprobs, 0.0)
 
-    def _kl_to_reference(self, gap: torch.Tensor, moved: torch.Tensor) -> torch.Tensor:
+    def _kl_to_reference(
+        self, reference_log_ratio: torch.Tensor, drift_since_sampling: torch.Tensor
+    ) -> torch.Tensor:
         """k3, given log ref - log pi and log pi - log engine.
 
         Its gradient grows with ref / pi. In a fresh sample, a token with a large ratio is
         correspondingly rare, but not one whose probability has fallen since. The scale limits the
         ratio to what it was at sampling, or to MAX_KL_RATIO if that is more.
         """
-        gap = gap.clamp(-MAX_LOG_RATIO, MAX_LOG_RATIO)
-        scale = torch.maximum(self._without_rounding(moved).exp(), MAX_KL_RATIO / gap.exp())
-        return scale.detach().clamp(max=1.0) * (gap.exp() - gap - 1)
+        log_ratio = reference_log_ratio.clamp(-MAX_LOG_RATIO, MAX_LOG_RATIO)
+        scale_to_sampling = self._without_rounding(drift_since_sampling).exp()
+        scale_to_limit = MAX_KL_RATIO / log_ratio.exp()
+        scale = torch.maximum(scale_to_sampling, scale_to_limit).detach().clamp(max=1.0)
+        k3 = log_ratio.exp() - log_ratio - 1
+        return scale * k3
 
     def _token_losses(
-        self, pred: torch.Tensor, labels: torch.Tensor
+        self, logits_BAV: torch.Tensor, labels_BAC: torch.Tensor
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        c = self.config
-        logits, targets = tempered(pred, c.temperature), labels[..., TARGET].long()
-        weight, advantage = labels[..., WEIGHT], labels[..., ADVANTAGE]
-        if c.entropy_coef > 0:
-            logprob, entropy = logprobs_and_entropy(logits, targets)
+        config = self.config
+        tempered_BAV = tempered(logits_BAV, config.temperature)
+        target_ids = labels_BAC[..., TARGET].long()
+        loss_weights = labels_BAC[..., WEIGHT]
+        advantages = labels_BAC[..., ADVANTAGE]
+
+        if config.entropy_coef > 0:
+            trainer_logprobs, entropy = logprobs_and_entropy(tempered_BAV, target_ids)
         else:
-            logprob, entropy = compute_logprobs(logits, targets, return_entropy=True)
-        trained, kl = weight > 0, torch.zeros_like(logprob)
-        if c.teacher_coef > 0:
-            kl = self._log_ratio_to_teacher(pred, logprob, labels)
-            taught = -c.teacher_coef / c.temperature * kl
-            advantage = taught if c.teacher_only else advantage + taught
+            trainer_logprobs, entropy = compute_logprobs(
+                tempered_BAV, target_ids, return_entropy=True
+            )
+        trained = loss_weights > 0
+        kl = torch.zeros_like(trainer_logprobs)
+
+        if config.teacher_coef > 0:
+            kl = self._log_ratio_to_teacher(logits_BAV, trainer_logprobs, labels_BAC)
+            teacher_advantages = -config.teacher_coef / config.temperature * kl
+            if config.teacher_only:
+                advantages = teacher_advantages
+            else:
+                advantages = advantages + teacher_advantages
+
         # Tokens without weight keep a finite value, so that 0 * loss stays 0.
-        behaviour = torch.where(trained, labels[..., BEHAVIOUR_LOGPROB], logprob.detach())
-        old = self.old_logprobs(logprob, labels)
+        inference_logprobs = torch.where(
+            trained, labels_BAC[..., BEHAVIOUR_LOGPROB], trainer_logprobs.detach()
+        )
+        old_logprobs = self.old_logprobs(trainer_logprobs, labels_BAC)
         if self.objective.sequence_level:
             # The sample's value with the token's gradient (arXiv 2507.18071, eq. 14). The trained
             # tokens of a sample have equal weights, so their sum has the gradient of the mean.
-            log_ratio = labels[..., SAMPLE_LOG_RATIO] + (logprob - logprob.detach())
+            sample_log_ratio = labels_BAC[..., SAMPLE_LOG_RATIO]
+            log_ratio = sample_log_ratio + (trainer_logprobs - trainer_logprobs.detach())
         else:
-            log_ratio = logprob - old
-        to_engine = (old if c.decoupled else logprob) - behaviour
-        if not c.decoupled:
+            log_ratio = trainer_logprobs - old_logprobs
+        if config.decoupled:
+            inference_log_ratio = old_logprobs - inference_logprobs
+        else:
+            inference_log_ratio = trainer_logprobs - inference_logprobs
             log_ratio = self._without_rounding(log_ratio)
-        unbounded = log_ratio.clamp(-MAX_LOG_RATIO, MAX_LOG_RATIO).exp()
-        ratio = unbounded.clamp(max=c.ratio_cap)
-        clipped = unbounded.clamp(1 - c.clip_ratio_low, 1 + c.clip_ratio_high)
-        tokens = TokenInputs(logprob, advantage, ratio, clipped, behaviour)
-        token_loss, masked = self.objective.token_loss(tokens), torch.zeros_like(trained)
-        if c.trust_region > 0:
-            masked = advantage.sign() * (logprob.exp() - behaviour.exp()) > c.trust_region
-            token_loss = token_loss * ~masked
-        if c.decoupled:
-            token_loss = token_loss * self._without_rounding(to_engine).exp().clamp(max=c.ratio_cap)
-        if c.entropy_coef > 0:
-            token_loss = token_loss - c.entropy_coef * entropy
-        if c.kl_coef > 0:
-            gap = torch.where(trained, labels[..., REFERENCE_LOGPROB] - logprob, 0.0)
-            kl = self._kl_to_reference(gap, logprob - behaviour)
-            token_loss = token_loss + c.kl_coef * kl
-        loss = (token_loss * weight).sum()
+        ratio = log_ratio.clamp(-MAX_LOG_RATIO, MAX_LOG_RATIO).exp()
+        capped_ratio = ratio.clamp(max=config.ratio_cap)
+        clipped_ratio = ratio.clamp(1 - config.clip_ratio_low, 1 + config.clip_ratio_high)
+
+        token_losses = self.objective.token_loss(
+            TokenInputs(
+                logprob=trainer_logprobs,
+                advantage=advantages,
+                ratio=capped_ratio,
+                clipped_ratio=clipped_ratio,
+                engine_logprob=inference_logprobs,
+            )
+        )
+        outside_trust_region = torch.zeros_like(trained)
+        if config.trust_region > 0:
+            direction = advantages.sign()
+            probability_change = trainer_logprobs.exp() - inference_logprobs.exp()
+            outside_trust_region = direction * probability_change > config.trust_region
+            token_losses = token_losses * ~outside_trust_region
+        if config.decoupled:
+            importance_weights = self._without_rounding(inference_log_ratio).exp()
+            token_losses = token_losses * importance_weights.clamp(max=config.ratio_cap)
+
+        if config.entropy_coef > 0:
+            token_losses = token_losses - config.entropy_coef * entropy
+        if config.kl_coef > 0:
+            reference_logprobs = labels_BAC[..., REFERENCE_LOGPROB]
+            reference_log_ratio = torch.where(trained, reference_logprobs - trainer_logprobs, 0.0)
+            kl = self._kl_to_reference(reference_log_ratio, trainer_logprobs - inference_logprobs)
+            token_losses = token_losses + config.kl_coef * kl
+        loss = (token_losses * loss_weights).sum()
+
         with torch.no_grad():
-            per_token = torch.stack(
+            token_stats = torch.stack(
                 [
-                    torch.ones_like(ratio),
-                    to_engine.abs(),
-                    ratio,
-                    (unbounded != clipped).to(ratio.dtype),
+                    torch.ones_like(capped_ratio),
+                    inference_log_ratio.abs(),
+                    capped_ratio,
+                    (ratio != clipped_ratio).to(capped_ratio.dtype),
                     kl,
                     entropy,
-                    masked.to(ratio.dtype),
+                    outside_trust_region.to(capped_ratio.dtype),
                 ]
             )
-            stats = torch.where(trained, per_token, 0.0).double().sum(dim=(1, 2))
-            logprobs = torch.where(trained, logprob, 0.0)
-        return loss, stats, logprobs
+            stats = torch.where(trained, token_stats, 0.0).double().sum(dim=(1, 2))
+            trained_logprobs = torch.where(trained, trainer_logprobs, 0.0)
+        return loss, stats, trained_logprobs
