@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
+from torchtitan_rl_ft.journal import stored_run
 from torchtitan_rl_ft.journal.batch_files import BatchFiles
 from torchtitan_rl_ft.journal.discarding import POSITION
 from torchtitan_rl_ft.journal.errors import JournalCorrupt
@@ -29,23 +31,22 @@ class Reach:
 
     @property
     def sealed(self) -> int:
-        return self._number("SELECT max(step) FROM plan")
+        return self._number(stored_run.LAST_SEALED_STEP)
 
     @property
     def freed_through(self) -> int:
-        return self._number("SELECT max(value + 0) FROM meta WHERE key = 'freed_through'")
+        return self._number(stored_run.FREED_THROUGH)
 
     @property
     def unsealed_groups(self) -> int:
-        return self._number("SELECT count(*) FROM groups WHERE state IN ('pending', 'accepted')")
+        return self._number(stored_run.UNSEALED_GROUPS)
 
     def checkpoints(self) -> list[CheckpointRef]:
         rows = self.rows("SELECT step, token, path FROM checkpoints")
         return [CheckpointRef(*row) for row in rows]
 
     def history_id(self, step: int) -> str | None:
-        query = "SELECT max(token) FROM commits WHERE superseded_by IS NULL AND step = ?"
-        return self.rows(query, step)[0][0] if step else GENESIS
+        return self._value(stored_run.HISTORY_ID_OF_STEP, step) if step else GENESIS
 
     def has_position(self, step: int) -> bool:
         """Whether the journal knows which prompts follow `step`."""
@@ -66,8 +67,7 @@ class Reach:
         return [path for path in paths if path.exists()]
 
     def batch_damage(self, step: int) -> str | None:
-        query = "SELECT id, digest, payload FROM plan JOIN batches ON id = batch_id WHERE step = ?"
-        ((batch_id, digest, inline),) = self.rows(query, step)
+        ((batch_id, digest, inline),) = self.rows(stored_run.BATCH_OF_STEP, step)
         try:
             if inline is None:
                 BatchFiles(self.rows.batch_folder).verified(BatchRef(batch_id, digest))
@@ -78,4 +78,8 @@ class Reach:
         return None
 
     def _number(self, query: str) -> int:
-        return self.rows(query)[0][0] or 0
+        return self._value(query) or 0
+
+    def _value(self, query: str, *values: Any) -> Any:
+        rows = self.rows(query, *values)
+        return rows[0][0] if rows else None

@@ -15,6 +15,13 @@ from typing import Any, NamedTuple
 
 FILE_NAME = "journal.sqlite"
 
+# `reach.py` runs these queries too. Each gives at most one row, in every released format.
+UNSEALED_GROUPS = "SELECT count(*) FROM groups WHERE state IN ('pending', 'accepted')"
+FREED_THROUGH = "SELECT value + 0 FROM meta WHERE key = 'freed_through'"
+LAST_SEALED_STEP = "SELECT max(step) FROM plan"
+BATCH_OF_STEP = "SELECT id, digest, payload FROM plan JOIN batches ON id = batch_id WHERE step = ?"
+HISTORY_ID_OF_STEP = "SELECT token FROM commits WHERE superseded_by IS NULL AND step = ?"
+
 
 class StoredBatch(NamedTuple):
     id: int
@@ -46,25 +53,22 @@ class StoredRun:
         return bool(self._row("SELECT 1 FROM groups LIMIT 1"))
 
     def unsealed_groups(self) -> int:
-        query = "SELECT count(*) FROM groups WHERE state IN ('pending', 'accepted')"
-        return self._value(query) or 0
+        return self._value(UNSEALED_GROUPS) or 0
 
     def needs_checkpoint(self) -> bool:
         """Whether batches are freed, so that the run cannot be replayed from the initial model."""
-        return bool(self._value("SELECT value + 0 FROM meta WHERE key = 'freed_through'"))
+        return bool(self._value(FREED_THROUGH))
 
     def last_sealed_step(self) -> int:
-        return self._value("SELECT max(step) FROM plan") or 0
+        return self._value(LAST_SEALED_STEP) or 0
 
     def batch(self, step: int) -> StoredBatch | None:
-        query = "SELECT id, digest, payload FROM plan JOIN batches ON id = batch_id WHERE step = ?"
-        row = self._row(query, step)
+        row = self._row(BATCH_OF_STEP, step)
         return StoredBatch(*row) if row else None
 
     def history_id(self, step: int) -> str | None:
         """Identifies the weights after `step`. None if that step is not committed."""
-        query = "SELECT token FROM commits WHERE superseded_by IS NULL AND step = ?"
-        return self._value(query, step)
+        return self._value(HISTORY_ID_OF_STEP, step)
 
     def cursor(self) -> str | None:
         """The position of the prompt source, as JSON."""
