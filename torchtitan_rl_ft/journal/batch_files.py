@@ -31,7 +31,8 @@ class BatchFiles:
     """Any thread may call the methods."""
 
     def __init__(self, folder: Path, durable: bool = True) -> None:
-        self.folder, self._durable = folder, durable
+        self.folder = folder
+        self._durable = durable
         self._intact: deque[tuple[Path, int, int]] = deque(maxlen=16)
 
     def path(self, ref: BatchRef) -> Path:
@@ -40,7 +41,8 @@ class BatchFiles:
 
     def write(self, batch_id: int, chunks: Iterable[bytes | memoryview]) -> BatchRef:
         """Raises JournalWriteError."""
-        temp, sha256 = self.folder / f"{batch_id}-{secrets.token_hex(4)}.tmp", hashlib.sha256()
+        temp = self.folder / f"{batch_id}-{secrets.token_hex(4)}.tmp"
+        sha256 = hashlib.sha256()
         try:
             with open(temp, "wb") as file:
                 synced = 0
@@ -54,7 +56,8 @@ class BatchFiles:
                     file.flush()
                     os.fsync(file)
             ref = BatchRef(batch_id, sha256.hexdigest())
-            self._intact.append(_identity(temp.replace(self.path(ref))))
+            path = temp.replace(self.path(ref))
+            self._intact.append(_identity(path))
             if self._durable:
                 fsync_dir(self.folder)
         except OSError as e:
@@ -69,7 +72,8 @@ class BatchFiles:
     def verified(self, ref: BatchRef) -> Path:
         """The batch's file. It is hashed, unless that was done recently. Raises JournalCorrupt."""
         with self._reading(ref) as path:
-            if (identity := _identity(path)) not in self._intact:
+            identity = _identity(path)
+            if identity not in self._intact:
                 with open(path, "rb") as file:
                     self._compare(ref, hashlib.file_digest(file, "sha256").hexdigest())
                 self._intact.append(identity)

@@ -73,8 +73,8 @@ class LedgerClient:
         end = clock.real() + deadline_s  # also in a pause: the other ranks wait in a collective
         why = "no batch was sealed"
         while (left := end - clock.real()) > 0:
-            uuid, poll_s = self.member.uuid, min(left, POLL_S)
-            query = _encode(m.NextQuery(step, poll_s, uuid, token, self.writes_exports))
+            poll_s = min(left, POLL_S)
+            query = _encode(m.NextQuery(step, poll_s, self.member.uuid, token, self.writes_exports))
             try:
                 body = self._rpc.get(
                     "/v1/ledger/next", deadline_s=min(left, POLL_S + GRACE_S), **query
@@ -236,7 +236,8 @@ class LiveBeats:
     """Sends the ledger a heartbeat every `interval_s` from a background thread."""
 
     def __init__(self, client: LedgerClient, interval_s: float = m.HEARTBEAT_S) -> None:
-        self._client, self._interval_s = client, interval_s
+        self._client = client
+        self._interval_s = interval_s
         self._current: tuple[Version, str] | None = None
         self.recalled = threading.Event()
         """Each attempt has its own, so that a late answer cannot end the next one."""

@@ -16,7 +16,11 @@ from torchtitan_rl_ft.version import Version
 LEASE_S = 60.0
 OFFER_AGAIN_S = 5.0  # the shortest time between two offers of a duty to one member
 
-DutyKey = tuple[str, Version, int]  # kind, version, era (see `_key`)
+
+class DutyKey(NamedTuple):
+    kind: str
+    version: Version
+    era: int  # see `_key`
 
 
 class DutyLease(NamedTuple):
@@ -30,9 +34,11 @@ class Duties:
     def __init__(
         self, journal: Journal, members: Members, *, lease_s: float, mono_s: Callable[[], float]
     ) -> None:
-        self._journal, self._members = journal, members
+        self._journal = journal
+        self._members = members
         self._granted: set[tuple[str, DutyKey]] = set()  # for the latest version
-        self._lease_s, self._mono_s = lease_s, mono_s
+        self._lease_s = lease_s
+        self._mono_s = mono_s
         self._opened_mono_s = mono_s()
         self._leases: dict[DutyKey, DutyLease] = {}
         self._offered: dict[tuple[str, Version], float] = {}
@@ -52,13 +58,15 @@ class Duties:
 
     def grant(self, kind: str, version: Version, uuid: str) -> None:
         key = self._key(kind, version)
-        known = self._journal.duty(*key)
+        row = self._journal.duty(*key)
+        holder = None if row is None else row[0]
         if kind == SAVE:
             self._last_save = version
-        if known is None or known[0] != uuid:
+        if holder != uuid:
             self._journal.grant_duty(*key, uuid)
         if (uuid, key) not in self._granted:  # nobody waits for a duty that keeps failing
-            self._granted = {(uuid, key), *(g for g in self._granted if g[1][1] == version)}
+            self._granted = {(u, k) for u, k in self._granted if k.version == version}
+            self._granted.add((uuid, key))
             self._members.set_busy(uuid, True)
         now = self._mono_s()
         self._leases = {k: v for k, v in self._leases.items() if v.until_mono_s > now}
@@ -71,13 +79,16 @@ class Duties:
 
     def reopen(self, kind: str, version: Version) -> None:
         """Make a finished duty due again."""
-        if (duty := self.view(kind, version)) is not None and duty.done:
+        duty = self.view(kind, version)
+        if duty is not None and duty.done:
             self._journal.reopen_duty(*self._key(kind, version))
 
     def expire(self, kind: str, version: Version) -> bool:
         """End the lease now, so that no heartbeat renews it. False if that was done before."""
-        key, ended = self._key(kind, version), DutyLease("", float("-inf"))
-        before, self._leases[key] = self._leases.get(key), ended
+        key = self._key(kind, version)
+        ended = DutyLease("", float("-inf"))
+        before = self._leases.get(key)
+        self._leases[key] = ended
         return before != ended
 
     def release(self, uuid: str) -> None:
@@ -107,22 +118,27 @@ class Duties:
     def lost_save(self, asker: str) -> Version | None:
         """The version of the newest save, if its writer has died without reporting it."""
         version = self._last_save
-        duty = version and self._journal.on_chain(version) and self.view(SAVE, version)
-        if not duty or duty.done:
+        duty = None
+        if version is not None and self._journal.on_chain(version):
+            duty = self.view(SAVE, version)
+        if duty is None or duty.done:
             self._last_save = None  # every poll asks
             return None
-        return None if duty.holder_alive or duty.holder == asker else version
+        if duty.holder_alive or duty.holder == asker:
+            return None
+        return version
 
     def leased(self, kind: str) -> set[Version]:
         """The versions for which a duty of this kind is leased."""
-        return {state for held, state, _ in self._leases if held == kind}
+        return {key.version for key in self._leases if key.kind == kind}
 
     def holders(self, kind: str) -> set[str]:
         """The members that have an unfinished duty of this kind."""
-        return {lease.holder for (held, *_), lease in self._leases.items() if held == kind}
+        return {lease.holder for key, lease in self._leases.items() if key.kind == kind}
 
     def _key(self, kind: str, version: Version) -> DutyKey:
         """A version must be published again after a rewind, because serving has a later policy by
         then. So the key of a publish includes the number of rewinds, and that of a save does not.
         """
-        return kind, version, self._journal.rewinds if kind == PUBLISH else 0
+        era = self._journal.rewinds if kind == PUBLISH else 0
+        return DutyKey(kind, version, era)

@@ -28,7 +28,7 @@ class Unfinished(Enum):
 
 
 @dataclass
-class _Asked:
+class _Request:
     order: ExportOrder
     version: Version
     writer: str = ""  # a uuid
@@ -42,69 +42,74 @@ class ExportDuty:
     def __init__(
         self, members: Members, any_at_work: Callable[[], bool], wake_members: Callable[[], None]
     ) -> None:
-        self._members, self._any_at_work, self._wake_members = members, any_at_work, wake_members
-        self._asked: _Asked | None = None
+        self._members = members
+        self._any_at_work = any_at_work
+        self._wake_members = wake_members
+        self._request: _Request | None = None
         self._changes = Changes()
         self._writers: set[str] = set()  # the uuids of the members that take orders
-        self._has_others = False
+        self._has_own_trainer = False
 
     def introduce(self, uuid: str, *, writes: bool) -> None:
         """Note whether a member that asks for work writes exports."""
         if writes:
             self._writers.add(uuid)
         elif uuid in self._members:
-            self._has_others = True
+            self._has_own_trainer = True
 
     @property
     def is_asking(self) -> bool:
-        return self._asked is not None
+        return self._request is not None
 
     async def ask(
         self, order: ExportOrder, version: Version, patience_s: float
     ) -> ExportResult | Unfinished:
         """Wait until a group that holds `version` has carried out `order`, however long it writes.
         `patience_s` limits the time in which no group is at work. Ask for one export at a time."""
-        asked = self._asked = _Asked(order, version)
+        request = _Request(order, version)
+        self._request = request
         self._wake_members()
         clock = self._members.clock
         idle_since_s = clock()
         try:
-            while asked.end is None:
-                if self._has_others and not self._writers:
+            while request.end is None:
+                if self._has_own_trainer and not self._writers:
                     return Unfinished.OWN_TRAINER
-                if asked.writer and not self._members.alive(asked.writer):
+                if request.writer and not self._members.alive(request.writer):
                     return Unfinished.WRITER_LOST
-                if asked.writer or self._any_at_work():
+                if request.writer or self._any_at_work():
                     idle_since_s = clock()
                 if clock() - idle_since_s > patience_s:
                     return Unfinished.NOT_TAKEN
                 await self._changes.next(RECHECK_S)
-            return asked.end
+            return request.end
         finally:
-            if self._asked is asked:  # a cancelled call may end after the next has begun
-                self._asked = None
+            if self._request is request:  # a cancelled call may end after the next has begun
+                self._request = None
 
     def offer(self, uuid: str, held: Version) -> ExportOrder | None:
         """The order for a member that asks for work. None is given while another group is at work,
         which may be reading this one's state."""
-        if (asked := self._asked) is None:
+        request = self._request
+        if request is None:
             return None
-        if asked.writer == uuid:
-            self._end(asked, Unfinished.GIVEN_BACK)
-        if asked.writer or held != asked.version or self._any_at_work():
+        if request.writer == uuid:
+            self._end(request, Unfinished.GIVEN_BACK)
+        if request.writer or held != request.version or self._any_at_work():
             return None
         if uuid not in self._writers or not self._members.alive(uuid):
             return None
-        asked.writer = uuid
+        request.writer = uuid
         self._members.set_busy(uuid, True)
-        return asked.order
+        return request.order
 
     def finish(self, order: ExportOrder, result: ExportResult) -> None:
         """Take a writer's report. That of an earlier order is ignored."""
-        if (asked := self._asked) is not None and asked.order == order:
-            self._end(asked, result)
+        request = self._request
+        if request is not None and request.order == order:
+            self._end(request, result)
 
-    def _end(self, asked: _Asked, end: ExportResult | Unfinished) -> None:
-        if asked.end is None:
-            asked.end = end
+    def _end(self, request: _Request, end: ExportResult | Unfinished) -> None:
+        if request.end is None:
+            request.end = end
             self._changes.notify()

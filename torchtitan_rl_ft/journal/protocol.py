@@ -236,8 +236,8 @@ def _go(view: LedgerView, step: int, reason: str, effects: tuple[Effect, ...] = 
 
 def _off_chain(view: LedgerView, uuid: str, version: Version) -> BeginAnswer:
     what = f"{version} is not in the ledger's history"
-    if donor := donors(view, uuid):
-        return BeginAnswer(Decision.HEAL, f"{what}: heal from {donor[0].uuid}")
+    if candidates := donors(view, uuid):
+        return BeginAnswer(Decision.HEAL, f"{what}: heal from {candidates[0].uuid}")
     if not view.known_history and not any(m.state == view.tip for m in view.others(uuid)):
         return _stop(
             "failed",
@@ -249,11 +249,11 @@ def _off_chain(view: LedgerView, uuid: str, version: Version) -> BeginAnswer:
 
 def _fresh_and_alone(view: LedgerView) -> BeginAnswer:
     """Rewind to the initial weights only if no checkpoint can be loaded."""
-    verdict = _restore(view, "no live trainer holds this history")
-    if verdict.decision is Decision.RESTORE and verdict.checkpoint is None:
+    answer = _restore(view, "no live trainer holds this history")
+    if answer.decision is Decision.RESTORE and answer.checkpoint is None:
         why = "no live trainer holds this history and no checkpoint is complete: replaying the run"
         return _go(view, 1, why, (Rewind(0),))
-    return verdict
+    return answer
 
 
 def _behind_and_alone(view: LedgerView, version: Version) -> BeginAnswer:
@@ -308,7 +308,9 @@ def why_not_restorable(view: LedgerView, version: Version) -> str:
     """Empty if a trainer can continue from a memory snapshot of `version`."""
     if not view.on_chain(version):
         return "it is not in the ledger's history"
-    return "the batches after it are freed" if version.step < view.freed_through else ""
+    if version.step < view.freed_through:
+        return "the batches after it are freed"
+    return ""
 
 
 # committed ----------------------------------------------------------------------------------

@@ -57,7 +57,12 @@ class _Finding:
     @classmethod
     def of(cls, reports: Sequence[CompareRequest], evidence: str) -> _Finding:
         tensor = differing(r.checksums for r in reports)[0]
-        return cls(reports[0].step, tensor, f"{_describe(reports)}; {evidence}", _rank(reports))
+        return cls(
+            reports[0].step,
+            tensor,
+            f"{_describe(reports)}; {evidence}",
+            _first_differing_rank(reports),
+        )
 
 
 class Replicas:
@@ -69,16 +74,19 @@ class Replicas:
         on_drop: Callable[[str], None],
     ) -> None:
         """`on_drop` is called with the uuid of each member that gives up its state."""
-        self._members, self._clock, self._events = members, members.clock, events
-        self._errors, self._on_drop = errors, on_drop
+        self._members = members
+        self._clock = members.clock
+        self._events = events
+        self._errors = errors
+        self._on_drop = on_drop
         self._rounds: dict[tuple[Version, bool], _Round] = {}
         self._idle_with: dict[str, Version] = {}  # the members that are in no attempt
         self._dropped: dict[str, Ruling] = {}  # until the member asks for a batch
-        self._last_wrong: dict[int, int] = {}  # the step, by group
+        self._last_error_step: dict[int, int] = {}  # the step, by group
         self._dispute: _Dispute | None = None
         self._careful_until = 0
         self._rounding_differs = False
-        self._rehearsals_hold = True  # not so for an optimizer that couples its parameters
+        self._trusts_rehearsals = True  # not so for an optimizer that couples its parameters
 
     def attaches(self, uuid: str) -> None:
         for by_uuid in (self._idle_with, self._dropped):
@@ -110,17 +118,19 @@ class Replicas:
     def compare(self, report: CompareRequest, *, committed: bool) -> Ruling | None:
         """The ruling on one group's checksums, or None while those of a peer are awaited.
         `committed`: the version is on the chain already."""
-        uuid, key = report.member.uuid, (report.version, report.at_exit)
+        uuid = report.member.uuid
+        key = (report.version, report.at_exit)
         round_ = self._rounds.setdefault(key, _Round(self._clock() + report.patience_s))
         if len(self._rounds) > KEPT_ROUNDS:
             del self._rounds[next(iter(self._rounds))]
         round_.reports[uuid] = report
         if not round_.rulings:
-            if (report.at_exit or not committed) and self._awaits_peer(round_, report):
+            may_wait = report.at_exit or not committed
+            if may_wait and self._awaits_peer(round_, report):
                 return None
-            round_.rulings = self._judge(list(round_.reports.values()))
+            round_.rulings = self._rule_on_all(list(round_.reports.values()))
         elif uuid not in round_.rulings:
-            round_.rulings[uuid] = self._judge_late(round_, report)
+            round_.rulings[uuid] = self._rule_on_latecomer(round_, report)
         return round_.rulings[uuid]
 
     def close_dispute(self) -> None:
@@ -132,38 +142,43 @@ class Replicas:
     def _awaits_peer(self, round_: _Round, report: CompareRequest) -> bool:
         if len(round_.reports) >= report.participants or self._clock() >= round_.until_s:
             return False
-        return any(
-            self._idle_with.get(uuid, report.version) == report.version
-            and self._members.responsive(uuid)
-            for uuid in self._members.living() - round_.reports.keys() - self._dropped.keys()
-        )
+        unreported = self._members.living() - round_.reports.keys() - self._dropped.keys()
+        for uuid in unreported:
+            may_hold_version = self._idle_with.get(uuid, report.version) == report.version
+            if may_hold_version and self._members.responsive(uuid):
+                return True
+        return False
 
-    def _judge(self, reports: list[CompareRequest]) -> dict[str, Ruling]:
-        step, names = reports[0].step, differing(r.checksums for r in reports)
-        if not names and all(r.rehearsed and r.doubted for r in reports):
-            self._rehearsals_hold &= len(reports) == 1
-            if self._rehearsals_hold:
+    def _rule_on_all(self, reports: list[CompareRequest]) -> dict[str, Ruling]:
+        step = reports[0].step
+        tensors = differing(r.checksums for r in reports)
+        if not tensors and all(r.rehearsed and r.doubted for r in reports):
+            if len(reports) > 1:
+                self._trusts_rehearsals = False
+            if self._trusts_rehearsals:
                 cause = f"two computations of the update of step {step} differ"
                 member = reports[0].member
                 return {member.uuid: self._blame(member, _Finding(step, "update", cause))}
-        if not names or self._is_rounding(reports, names):
-            return {r.member.uuid: self._keep() for r in reports} | self._check_replay(reports)
+        if not tensors or self._is_rounding(reports, tensors):
+            kept = {r.member.uuid: self._keep() for r in reports}
+            return kept | self._settle_dispute(reports)
         self._careful_until = step + CAREFUL_STEPS
-        if not (right := _right_ones(reports, names)):
-            return self._replay(reports)
-        clean = all(r.parent and r.parent == right[0].parent for r in reports)
+        trusted = _trusted_reports(reports, tensors)
+        if not trusted:
+            return self._rewind_all(reports)
+        same_parent = all(r.parent and r.parent == trusted[0].parent for r in reports)
         rulings = {}
         for r in reports:
-            if r not in right:
-                rulings[r.member.uuid] = self._convict(r, right)
-            elif clean:
+            if r not in trusted:
+                rulings[r.member.uuid] = self._blame_dissenter(r, trusted)
+            elif same_parent:
                 rulings[r.member.uuid] = self._keep()
             else:
                 cause = f"step {step} may hold gradients of another group's wrong weights"
                 rulings[r.member.uuid] = self._drop(r.member, cause)
         return rulings
 
-    def _judge_late(self, round_: _Round, report: CompareRequest) -> Ruling:
+    def _rule_on_latecomer(self, round_: _Round, report: CompareRequest) -> Ruling:
         """The others have acted on their ruling already."""
         kept = [round_.reports[u] for u, ruling in round_.rulings.items() if not ruling.drop]
         if not kept:
@@ -171,21 +186,21 @@ class Replicas:
         if self._rounding_differs or not differing([kept[0].checksums, report.checksums]):
             return self._keep()
         if len(kept) > 1:
-            return self._convict(report, kept)
+            return self._blame_dissenter(report, kept)
         cause = f"{_describe([*kept, report])}, but one was too late to keep it from committing"
         ev.emit(self._events, ev.Warn, cause=cause, step=report.step)
         return self._keep()  # their next common step finds it again
 
-    def _is_rounding(self, reports: Sequence[CompareRequest], names: Sequence[str]) -> bool:
+    def _is_rounding(self, reports: Sequence[CompareRequest], tensors: Sequence[str]) -> bool:
         """Unlike hardware may round differently. That shows in many tensors, or in each replay."""
         platforms = sorted({r.platform for r in reports})
-        systematic = len(names) > TENSORS_PER_PARAMETER or self._dispute is not None
-        explained = len({r.doubted for r in reports}) == 1 and not any(
-            differing(r.checksums for r in reports if r.platform == platform)
-            for platform in platforms
-        )
+        systematic = len(tensors) > TENSORS_PER_PARAMETER or self._dispute is not None
+        same_doubts = len({r.doubted for r in reports}) == 1
+        explained = same_doubts and all(_agree_on(platform, reports) for platform in platforms)
         if not self._rounding_differs and systematic and explained:
-            self._rounding_differs, self._dispute, self._careful_until = True, None, 0
+            self._rounding_differs = True
+            self._dispute = None
+            self._careful_until = 0
             cause = (
                 f"{_describe(reports)}. They run on unlike hardware ({'; '.join(platforms)}), "
                 "which may round differently, so this job no longer compares them with each other"
@@ -193,8 +208,9 @@ class Replicas:
             ev.emit(self._events, ev.Warn, cause=cause, step=reports[0].step)
         return self._rounding_differs
 
-    def _replay(self, reports: Sequence[CompareRequest]) -> dict[str, Ruling]:
-        step, cause = reports[0].step, _describe(reports)
+    def _rewind_all(self, reports: Sequence[CompareRequest]) -> dict[str, Ruling]:
+        step = reports[0].step
+        cause = _describe(reports)
         since_s = self._clock() if self._dispute is None else self._dispute.since_s
         self._dispute = _Dispute(step, reports, since_s)
         hopeless = self._errors.one_erred(cause)
@@ -211,42 +227,49 @@ class Replicas:
             ev.emit(self._events, ev.Warn, cause=warning, step=step)
         return {r.member.uuid: self._drop(r.member, cause, leave=hopeless) for r in reports}
 
-    def _check_replay(self, reports: Sequence[CompareRequest]) -> dict[str, Ruling]:
+    def _settle_dispute(self, reports: Sequence[CompareRequest]) -> dict[str, Ruling]:
         """If a verified replay has reproduced one group's bits, the others were wrong. Returns the
         rulings on those that must leave for it."""
-        dispute, replayed, rulings = self._dispute, reports[0], {}
-        if dispute is None or replayed.step < dispute.step:
+        dispute = self._dispute
+        repeated = reports[0]
+        if dispute is None or repeated.step < dispute.step:
             return {}
-        wrong = [r.member for r in dispute.reports if differing([r.checksums, replayed.checksums])]
-        if (len(reports) > 1 or replayed.rehearsed) and len(wrong) < len(dispute.reports):
+        wrong = [r.member for r in dispute.reports if differing([r.checksums, repeated.checksums])]
+        verified = len(reports) > 1 or repeated.rehearsed
+        one_was_right = len(wrong) < len(dispute.reports)
+        rulings = {}
+        if verified and one_was_right:
             finding = _Finding.of(dispute.reports, "the replay gave another group's result")
             for member in wrong:
-                if self._count(member, finding) and any(r.member == member for r in reports):
+                too_many_errors = self._count_error(member, finding)
+                if too_many_errors and any(r.member == member for r in reports):
                     rulings[member.uuid] = self._blame(member, finding)
                 else:
                     self._emit(ev.Verdict.TRANSIENT, [member], finding)
         self.close_dispute()
         return rulings
 
-    def _convict(self, wrong: CompareRequest, right: Sequence[CompareRequest]) -> Ruling:
+    def _blame_dissenter(self, wrong: CompareRequest, trusted: Sequence[CompareRequest]) -> Ruling:
         evidence = "failed its own check of the update" if wrong.doubted else "is outvoted"
-        return self._blame(wrong.member, _Finding.of([*right, wrong], f"this one {evidence}"))
+        return self._blame(wrong.member, _Finding.of([*trusted, wrong], f"this one {evidence}"))
 
     def _blame(self, member: Member, finding: _Finding) -> Ruling:
         """A fault that recurs within a step, or in the replay of a difference, is persistent."""
-        last = self._last_wrong.get(member.replica_id)
-        again = self._dispute is not None or (last is not None and abs(finding.step - last) <= 1)
-        persistent = self._count(member, finding) or again
+        last_step = self._last_error_step.get(member.replica_id)
+        erred_just_before = last_step is not None and abs(finding.step - last_step) <= 1
+        recurs = self._dispute is not None or erred_just_before
+        too_many_errors = self._count_error(member, finding)
+        persistent = too_many_errors or recurs
         verdict = ev.Verdict.PERSISTENT if persistent else ev.Verdict.TRANSIENT
         self._emit(verdict, [member], finding)
         if persistent:  # its replacement starts with a clean record
-            del self._last_wrong[member.replica_id]
+            del self._last_error_step[member.replica_id]
             self._errors.settle(_name(member))
         return self._drop(member, finding.cause, leave=persistent)
 
-    def _count(self, member: Member, finding: _Finding) -> bool:
+    def _count_error(self, member: Member, finding: _Finding) -> bool:
         """Returns whether this error is one too many."""
-        self._last_wrong[member.replica_id] = finding.step
+        self._last_error_step[member.replica_id] = finding.step
         return self._errors.erred(ErrorRequest(member, finding.step, finding.cause))
 
     def _emit(self, verdict: ev.Verdict, members: Sequence[Member], finding: _Finding) -> None:
@@ -274,7 +297,8 @@ class Replicas:
     def _drop(self, member: Member, cause: str, *, leave: bool = False) -> Ruling:
         self._members.holds(member, INITIAL, "attach")
         self._members.set_busy(member.uuid, not leave)
-        self._dropped[member.uuid] = ruling = Ruling(True, leave, cause, self._careful_until)
+        ruling = Ruling(drop=True, leave=leave, cause=cause, careful_until=self._careful_until)
+        self._dropped[member.uuid] = ruling
         self._on_drop(member.uuid)
         return ruling
 
@@ -288,12 +312,19 @@ def differing(checksums: Iterable[Mapping[str, int]]) -> list[str]:
     return [name for name in shared if any(other[name] != first[name] for other in others)]
 
 
-def _right_ones(reports: Sequence[CompareRequest], names: Sequence[str]) -> list[CompareRequest]:
+def _agree_on(platform: str, reports: Sequence[CompareRequest]) -> bool:
+    return not differing(r.checksums for r in reports if r.platform == platform)
+
+
+def _trusted_reports(
+    reports: Sequence[CompareRequest], tensors: Sequence[str]
+) -> list[CompareRequest]:
     """The majority, or else the only camp without doubt about its own update, or else nobody."""
     camps = defaultdict(list)
     for report in reports:
-        camps[tuple(report.checksums[name] for name in names)].append(report)
-    if len(largest := max(camps.values(), key=len)) * 2 > len(reports):
+        camps[tuple(report.checksums[name] for name in tensors)].append(report)
+    largest = max(camps.values(), key=len)
+    if len(largest) * 2 > len(reports):
         return largest
     sure = [camp for camp in camps.values() if not any(r.doubted for r in camp)]
     return sure[0] if len(sure) == 1 else []
@@ -302,11 +333,12 @@ def _right_ones(reports: Sequence[CompareRequest], names: Sequence[str]) -> list
 def _describe(reports: Sequence[CompareRequest]) -> str:
     first, *more = differing(r.checksums for r in reports)
     tensors = f"{first} and {len(more)} more tensor(s)" if more else first
-    where = "" if (rank := _rank(reports)) is None else f" on rank {rank}"
+    rank = _first_differing_rank(reports)
+    where = "" if rank is None else f" on rank {rank}"
     return f"replica groups differ in {tensors}{where} after step {reports[0].step}"
 
 
-def _rank(reports: Sequence[CompareRequest]) -> int | None:
+def _first_differing_rank(reports: Sequence[CompareRequest]) -> int | None:
     """The first rank whose shards differ. None unless all groups have hashed the same tensors."""
     if any(r.checksums.keys() != reports[0].checksums.keys() for r in reports):
         return None

@@ -60,9 +60,11 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
             quorum_id=r.quorum_id,
             keeps_gradients=r.keeps_gradients,
         )
-        batch = (answer.batch.batch_id, answer.batch.digest) if answer.batch else (None, None)
+        batch_id = digest = None
+        if answer.batch is not None:
+            batch_id, digest = answer.batch.batch_id, answer.batch.digest
         return m.BeginResponse(
-            answer.decision, answer.reason, *batch, answer.checkpoint, answer.outcome
+            answer.decision, answer.reason, batch_id, digest, answer.checkpoint, answer.outcome
         )
 
     def duty(r: m.DutyRequest) -> m.DutyResponse:

@@ -141,7 +141,8 @@ class Journal(History, Partials, TurnTable, EngineRecords):
         self.owner = db.take_over()
         super().__init__(db, events, wall_s)
         self.uuid = self._meta("uuid") or self._create_uuid()
-        self._files, self.sweeper = files, Sweeper(db, files)
+        self._files = files
+        self.sweeper = Sweeper(db, files)
         self._freed_batch = int(self._meta("freed_batch") or 0)  # the highest freed id
         self._tidy_files()
 
@@ -153,10 +154,12 @@ class Journal(History, Partials, TurnTable, EngineRecords):
             self._freed_batch,
         )
         needed = {self._files.path(BatchRef(*row[:2])) for row in rows}
-        first = self._freed_batch + 1 if self._db.has_readers() else 0
-        self._files.remove(lambda batch_id, path: batch_id >= first and path not in needed)
-        for batch_id, digest, inline in rows:
-            if not inline:
+        first_removable = self._freed_batch + 1 if self._db.has_readers() else 0
+        self._files.remove(
+            lambda batch_id, path: batch_id >= first_removable and path not in needed
+        )
+        for batch_id, digest, payload_bytes in rows:
+            if not payload_bytes:
                 continue
             (row,) = self._db.all("SELECT payload FROM batches WHERE id = ?", batch_id)
             if self._files.write(batch_id, row).digest != digest:
@@ -305,7 +308,7 @@ class Journal(History, Partials, TurnTable, EngineRecords):
             for group_id in group_ids:
                 _require(db, group_id, "pending", "accepted", "dropped")
             make_pending(db, group_ids, self._wall_s())
-            self._untell_drops(db, [])
+            self._unreport_drops(db, [])
 
     def _drop(self, db: sqlite3.Connection, group_id: int, reason: str, **data: Any) -> None:
         _require(db, group_id, "pending", "accepted")
@@ -329,7 +332,8 @@ class Journal(History, Partials, TurnTable, EngineRecords):
     def write_batch(self, batch: StreamedBatch, imported_id: int | None = None) -> WrittenBatch:
         """Write the file of the next batch, for `seal` or `import_batch`. This is their slow part;
         it can run in a thread, and holds no lock while it writes."""
-        batch_id, drops = imported_id, Counter[str]()
+        batch_id = imported_id
+        drops = Counter[str]()
         if batch_id is None:
             with self._mutex:
                 batch_id = self.next_batch_id()
@@ -396,10 +400,11 @@ class Journal(History, Partials, TurnTable, EngineRecords):
             return drop_kinds.by_kind(first)
         return Counter(told)
 
-    def _untell_drops(self, db: sqlite3.Connection, batch_ids: Sequence[int]) -> None:
+    def _unreport_drops(self, db: sqlite3.Connection, batch_ids: Sequence[int]) -> None:
         """Forget what these batches have counted, and the drops that were taken back."""
         told = self._dropped_told()
-        for meta in (self.batch_info(batch_id)[0] for batch_id in batch_ids):
+        for batch_id in batch_ids:
+            meta, _, _ = self.batch_info(batch_id)
             told -= Counter({k: meta.get(drop_kinds.PREFIX + k, 0) for k in drop_kinds.KINDS})
         told &= drop_kinds.by_kind(self._dropped())
         db.execute("INSERT OR REPLACE INTO meta VALUES ('dropped_told', ?)", (json.dumps(told),))
@@ -434,7 +439,9 @@ class Journal(History, Partials, TurnTable, EngineRecords):
     def _insert_batch(
         self, db: sqlite3.Connection, batch: WrittenBatch, now_wall_s: float
     ) -> SealedInfo:
-        batch_id, digest, step = batch.ref.batch_id, batch.ref.digest, len(self._plan) + 1
+        batch_id = batch.ref.batch_id
+        digest = batch.ref.digest
+        step = len(self._plan) + 1
         if batch_id < self.next_batch_id():
             raise JournalStateError(f"batch {batch_id} is out of order: its id is not the highest")
         db.execute(
@@ -472,7 +479,7 @@ class Journal(History, Partials, TurnTable, EngineRecords):
                 raise JournalStateError(f"batch {batch_id} is not waiting to be trained")
             now = self._wall_s()
             with self._db.write() as db:
-                self._untell_drops(db, [batch_id])
+                self._unreport_drops(db, [batch_id])
                 db.execute(
                     "UPDATE batches SET state = 'dropped', reason = ? WHERE id = ?",
                     (reason, batch_id),
@@ -488,8 +495,9 @@ class Journal(History, Partials, TurnTable, EngineRecords):
                 db.execute("UPDATE plan SET step = -step WHERE step < 0")
                 ids = [g for (g,) in groups]
                 drop_kinds.count(db, reason, len(ids))
-                for group_id in sorted(ids) if reissue else ():
-                    _issue_again(db, group_id, now)
+                if reissue:
+                    for group_id in sorted(ids):
+                        _issue_again(db, group_id, now)
                 self._outbox.put(
                     db,
                     ev.Drop,
@@ -514,9 +522,12 @@ class Journal(History, Partials, TurnTable, EngineRecords):
         prompts again. `step` can then precede `freed_through`, if it is 0 or `keeps_position`.
         """
         with self._change():
-            freed, rewinds = step < self._freed_through, step < self.tip.step
-            lost = freed and not (stopped and (step == 0 or self.keeps_position(step)))
-            if not 0 <= step <= len(self._plan) or lost:
+            freed = step < self._freed_through
+            rewinds = step < self.tip.step
+            reachable = True
+            if freed:
+                reachable = stopped and (step == 0 or self.keeps_position(step))
+            if not 0 <= step <= len(self._plan) or not reachable:
                 raise JournalStateError(f"cannot go back from step {self.tip.step} to {step}")
             now = self._wall_s()
             with self._db.write() as db:
@@ -533,17 +544,19 @@ class Journal(History, Partials, TurnTable, EngineRecords):
                     groups = Position.after(db, last).restore(db, now)
                     db.execute("DELETE FROM members")
                 else:
-                    make_pending(db, groups := later_groups(db, last), now)
+                    groups = later_groups(db, last)
+                    make_pending(db, groups, now)
                 if freed:
                     db.execute("UPDATE meta SET value = ? WHERE key = 'freed_through'", (step,))
-                self._untell_drops(db, batches)
+                self._unreport_drops(db, batches)
                 db.execute("DELETE FROM checkpoints WHERE step > ?", (step,))
                 for kind in (DRAWN, POSITION):
                     keep_marks(db, kind, last=last)
                 self._outbox.put(db, ev.Discard, cause=reason, step=step, batches=len(batches))
             self._chain.reload(min(step, self.tip.step))
             self._plan.reload(step)
-            self._rewinds += rewinds
+            if rewinds:
+                self._rewinds += 1
             self._freed_through = min(step, self._freed_through)
             self._checkpoints = self._load_checkpoints()
             if stopped:  # or else a trainer may still ask for one
@@ -590,7 +603,8 @@ class Journal(History, Partials, TurnTable, EngineRecords):
                     (step, freed_batch),
                 )
                 keep_marks(db, DRAWN, first=self._batch_id(step))
-            self._freed_through, self._freed_batch = step, freed_batch
+            self._freed_through = step
+            self._freed_batch = freed_batch
             self.sweeper.start(freed_batch, batch_id(RECENT_STEPS))
         return freed
 

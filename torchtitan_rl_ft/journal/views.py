@@ -20,12 +20,15 @@ def prefix_views(batch: SealedBatch, samples: np.ndarray, shards: int) -> list[n
     prefix counts once. With long answers that is too coarse, and the samples are dealt by length
     instead, if that leaves the busiest shard fewer tokens to compute.
     """
-    tokens, offsets = batch.arrays["tokens"], batch.arrays["sample_offsets"].tolist()
+    tokens = batch.arrays["tokens"]
+    offsets = batch.arrays["sample_offsets"].tolist()
 
     def new_tokens(view: np.ndarray) -> np.ndarray:
         """For each sample, the tokens that it does not share with the one before it."""
         rows = [tokens[offsets[i] : offsets[i + 1]] for i in view.tolist()]
-        return batch.lengths()[view] - [0, *map(common_prefix, rows, rows[1:])][: len(rows)]
+        shared = [0] * len(rows)
+        shared[1:] = map(common_prefix, rows, rows[1:])
+        return batch.lengths()[view] - shared
 
     def busiest(views: list[np.ndarray]) -> int:
         return max(int(new_tokens(view).sum()) for view in views)
@@ -37,12 +40,14 @@ def prefix_views(batch: SealedBatch, samples: np.ndarray, shards: int) -> list[n
     if shards == 1:
         return [order]
     costs = new_tokens(order)
-    middles, mean = np.cumsum(costs) - costs / 2, costs.sum() / shards
+    middles = np.cumsum(costs) - costs / 2
+    mean = costs.sum() / shards
     runs = np.split(order, np.searchsorted(middles, np.arange(1, shards) * mean))
     if busiest(runs) <= UNEVEN * mean:
         return runs
     owners = assignment(batch.lengths()[order], shards)
-    return min(runs, [order[owners == shard] for shard in range(shards)], key=busiest)
+    by_length = [order[owners == shard] for shard in range(shards)]
+    return min(runs, by_length, key=busiest)
 
 
 def common_prefix(a: np.ndarray, b: np.ndarray) -> int:
