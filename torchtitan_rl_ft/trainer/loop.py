@@ -30,6 +30,7 @@ from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import Any
 
+from torchtitan_rl_ft.journal.client import Ready
 from torchtitan_rl_ft.journal.messages import Donor, ExportOrder
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.specimens import Question
@@ -137,26 +138,7 @@ class Loop:
     def _attempt_until_committed(self) -> None:
         download = lru_cache(maxsize=1)(self.ledger.batch)  # once for all attempts
         while True:
-            preemption.check(self.ledger.link)  # while the state is still on its device
-            self.model.forget_images()
-            self.phases.enter("waiting_for_batch")
-            self.turns.release()
-            with self.recovery.group.offering_state():
-                ready = self.ledger.wait_for_batch(
-                    self._publish_while_waiting, self._save_while_waiting
-                )
-            if isinstance(ready, Donor):
-                self.recovery.heal_while_idle(ready)
-                continue
-            if isinstance(ready, Question):
-                self._take_state()
-                self.state_check.verify()
-                self.witness.answer(ready)
-                continue
-            if isinstance(ready, ExportOrder):
-                self._take_state()
-                self.exporter.export(ready)
-                continue
+            ready = self._wait_for_batch()
             self.state_check.compare()  # if the ledger was down after the last update
             quorum = self.recovery.form_quorum(force_heal=ready.heal)
             self.turns.take()  # in a real quorum this has happened already, before healing
@@ -186,6 +168,28 @@ class Loop:
                 self.guards.on_refusal(work.step, work.quorum, result.comparison)
             else:  # a suspected engine is no fault of the trainers
                 self.recovery.handle_refusal(work, result)
+
+    def _wait_for_batch(self) -> Ready:
+        while True:
+            preemption.check(self.ledger.link)  # while the state is still on its device
+            self.model.forget_images()
+            self.phases.enter("waiting_for_batch")
+            self.turns.release()
+            with self.recovery.group.offering_state():
+                answer = self.ledger.wait_for_batch(
+                    self._publish_while_waiting, self._save_while_waiting
+                )
+            if isinstance(answer, Donor):
+                self.recovery.heal_while_idle(answer)
+            elif isinstance(answer, Question):
+                self._take_state()
+                self.state_check.verify()
+                self.witness.answer(answer)
+            elif isinstance(answer, ExportOrder):
+                self._take_state()
+                self.exporter.export(answer)
+            else:
+                return answer
 
     def _abstain(self, batch: SealedBatch | None, quorum: Quorum) -> None:
         """Keep the peers from waiting for this group. Nobody trains a batch that is freed."""

@@ -34,7 +34,8 @@ class MicroBatcher:
         capacity = self._capacity(batch, int(inputs.max(initial=0)))
         most_answers = capacity if self.fill else math.inf
         layouts = [[plan_rows(batch, view, capacity, most_answers) for view in views]]
-        if len(views) > 1 and max(map(len, layouts[0])) > 1:
+        needs_several_rows = max(map(len, layouts[0])) > 1
+        if len(views) > 1 and needs_several_rows:
             layouts.append([_first_fit(batch, view, inputs, capacity) for view in views])
 
         def size(row: list[Branch]) -> int:
@@ -47,7 +48,8 @@ class MicroBatcher:
 
         plans = min(layouts, key=lockstep_tokens)
         plan = sorted(plans[rank], key=size, reverse=True)
-        plan += [[]] * (max(1, *map(len, plans)) - len(plan))
+        n_micro_batches = max(1, *map(len, plans))
+        plan += [[]] * (n_micro_batches - len(plan))
         return (pack(batch, row, self.row_length(size(row))) for row in plan)
 
     def row_length(self, tokens: int) -> int:
@@ -56,12 +58,13 @@ class MicroBatcher:
         return round_up(max(tokens, least), self.multiple)
 
     def limited(self, tokens: int) -> int:
-        return min(tokens, self.limit or tokens)
+        return min(tokens, self.limit) if self.limit else tokens
 
     def half_of(self, row: MicroBatch) -> int:
         """The `limit` that halves `row`, or 0 if it cannot be divided."""
         if self.fixed:
-            return self.limited(self.rows * self.seq_len) // self.seq_len // 2 * self.seq_len
+            samples_per_row = self.limited(self.rows * self.seq_len) // self.seq_len
+            return samples_per_row // 2 * self.seq_len
         return row.n_tokens // 2 if len(row.samples) > 1 else 0
 
     def _capacity(self, batch: SealedBatch, longest: int) -> int:
@@ -71,16 +74,21 @@ class MicroBatcher:
                 f"batch {batch.batch_id} holds a sample of {longest + 1} tokens; training.seq_len "
                 f"{self.seq_len} allows at most {self.seq_len + 1}"
             )
-        room = self.seq_len if self.fill or self.fixed else min(self.seq_len, round_up(longest, 8))
-        return self.limited(max(self.seq_len, self.rows * room))
+        if self.fill or self.fixed:
+            tokens_per_sample = self.seq_len
+        else:
+            tokens_per_sample = min(self.seq_len, round_up(longest, 8))
+        return self.limited(max(self.seq_len, self.rows * tokens_per_sample))
 
 
 def _first_fit(batch: SealedBatch, view: np.ndarray, inputs: np.ndarray, capacity: int) -> Plan:
     """Put each sample, longest first, into the first row with room. Such rows are fuller than rows
     filled in order, but share fewer prefixes."""
-    sizes, used = inputs[view], np.zeros(len(view), np.int64)
+    sizes = inputs[view]
+    used = np.zeros(len(view), np.int64)
     row_of = np.empty_like(used)
     for i in np.argsort(-sizes, kind="stable"):
-        row_of[i] = np.argmax((used + sizes[i] <= capacity) | (used == 0))
+        has_room = (used + sizes[i] <= capacity) | (used == 0)
+        row_of[i] = np.argmax(has_room)
         used[row_of[i]] += sizes[i]
     return [row for i in np.unique(row_of) for row in plan_rows(batch, view[row_of == i], capacity)]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 
 import torch
@@ -36,7 +36,9 @@ def sum_gradients(
 
     The small ones go first, so that a group that was lost earlier spoils no gradient.
     """
-    small = [g for g in gradients if g.nbytes < IN_PLACE_BYTES] or [gradients[0].new_zeros(1)]
+    small = [g for g in gradients if g.nbytes < IN_PLACE_BYTES]
+    if not small:
+        small = [gradients[0].new_zeros(1)]
     replaced = sum_over_groups(small, all_reduce, failed)
     pending: deque[Callable[[], None]] = deque()
     for bucket in _buckets([g for g in gradients if g.nbytes >= IN_PLACE_BYTES]):
@@ -78,13 +80,23 @@ def sum_over_groups(
     only a few are in flight at once; the order is the same in all groups. SUM, not AVG: the loss
     weights already divide by the global batch, so the number of groups does not matter.
     """
-    flats = ((torch.cat([g.reshape(-1) for g in bucket]), bucket) for bucket in _buckets(gradients))
-    sums = ((flat, bucket, all_reduce(flat)) for flat, bucket in flats)
-    pending, replaced = deque(islice(sums, BUCKETS_IN_FLIGHT)), False
-    while pending and _copy_back(*pending.popleft(), failed):
+    sums = _start_on_copies(gradients, all_reduce)
+    pending = deque(islice(sums, BUCKETS_IN_FLIGHT))
+    replaced = False
+    while pending:
+        if not _copy_back(*pending.popleft(), failed):
+            break
         replaced = True
         pending.extend(islice(sums, 1))
     return replaced
+
+
+def _start_on_copies(
+    gradients: list[torch.Tensor], all_reduce: Callable[[torch.Tensor], Callable[[], None]]
+) -> Iterator[tuple[torch.Tensor, list[torch.Tensor], Callable[[], None]]]:
+    for bucket in _buckets(gradients):
+        flat = torch.cat([g.reshape(-1) for g in bucket])
+        yield flat, bucket, all_reduce(flat)
 
 
 def _copy_back(

@@ -56,7 +56,8 @@ def replica_name(replica_id: int) -> str:
 
 def _member_prefix(replica_id: int) -> str:
     """On a cluster it includes the epoch. torchft reads the replica id from its last digits."""
-    name, epoch = replica_name(replica_id), os.environ.get(EPOCH_ENV)
+    name = replica_name(replica_id)
+    epoch = os.environ.get(EPOCH_ENV)
     return f"{name}:{epoch}:{replica_id}" if epoch else name
 
 
@@ -207,8 +208,8 @@ class ReplicaGroup(TorchFTManager):
         self.hooks = hooks
         if not self.enabled:
             return
-        c = self.config
-        timeout = timedelta(seconds=c.manager_timeout_s)
+        config = self.config
+        timeout = timedelta(seconds=config.manager_timeout_s)
         host = loopback.advertised_host()
         rank = int(os.environ.get("RANK", "0"))
 
@@ -219,19 +220,19 @@ class ReplicaGroup(TorchFTManager):
             return {"user": {STATE_KEY: state.state_dict()}}  # as torchft nests it
 
         self._heal_barrier = HealBarrier(
-            self._process_group, device, c.process_group_timeout_ms / 1000, progress.advance
+            self._process_group, device, config.process_group_timeout_ms / 1000, progress.advance
         )
         self._transport = StateTransport(
             host,
             secret,
             timeout,
-            advertised=c.heal_address,
-            port=c.heal_port,
-            port_offset=c.replica_id * c.ranks_per_group + rank,
+            advertised=config.heal_address,
+            port=config.heal_port,
+            port_offset=config.replica_id * config.ranks_per_group + rank,
             own_state=own_state,
             on_progress=self._heal_barrier.report_progress,
             # By then the other groups have stopped waiting for this one.
-            stall_s=2 * c.process_group_timeout_ms / 1000,
+            stall_s=2 * config.process_group_timeout_ms / 1000,
         )
         self.idle_heal = IdleHeal(self._transport, state, timeout)
         with loopback.manager_server():
@@ -260,22 +261,25 @@ class ReplicaGroup(TorchFTManager):
 
     def _build_manager(self, host: str, timeout: timedelta) -> Manager:
         """TORCHFT_* variables override these limits; a supervised job has none set."""
-        c = self.config
+        config = self.config
+        quorum_retries = 0
+        if config.quorum_retries:
+            quorum_retries = (config.quorum_retries + 1) * QUORUM_STRETCH - 1
         return Manager(
             while_waiting=self._while_waiting,
             check_donor=self._check_donor,
             pg=self._process_group,
-            min_replica_size=c.min_replica_size,
+            min_replica_size=config.min_replica_size,
             load_state_dict=None,
             state_dict=None,
             use_async_quorum=False,
             # Replica ids sort as strings.
-            replica_id=_member_prefix(c.replica_id),
+            replica_id=_member_prefix(config.replica_id),
             timeout=timeout,
-            quorum_timeout=timedelta(seconds=c.quorum_timeout_s * QUORUM_STRETCH),
-            connect_timeout=timedelta(seconds=c.connect_timeout_s),
-            heartbeat_interval=timedelta(milliseconds=c.heartbeat_interval_ms),
-            quorum_retries=c.quorum_retries and (c.quorum_retries + 1) * QUORUM_STRETCH - 1,
+            quorum_timeout=timedelta(seconds=config.quorum_timeout_s * QUORUM_STRETCH),
+            connect_timeout=timedelta(seconds=config.connect_timeout_s),
+            heartbeat_interval=timedelta(milliseconds=config.heartbeat_interval_ms),
+            quorum_retries=quorum_retries,
             hostname=host,
             checkpoint_transport=self._transport,
             # All groups load the same initial weights from file.
@@ -314,14 +318,16 @@ class ReplicaGroup(TorchFTManager):
         if preemption.noticed():  # the save waits for no peer
             return ["the job"]
         client = self._client
-        if client is None or (latest := client.latest) is None:
+        latest = None if client is None else client.latest
+        if latest is None:
             return []
         members = _replica_ids(latest.replica_ids)
         return [f"trainer-{i}" for i in self._lost.among(members, self.replica_id, waited_s)]
 
     def _check_donor(self) -> None:
         """A donor whose host is lost closes no connection. Raises HealFailed."""
-        if self._client is None or (latest := self._client.latest) is None or not latest.heal:
+        latest = None if self._client is None else self._client.latest
+        if latest is None or not latest.heal:
             return
         donor = latest.replica_ids[latest.recover_src_replica_rank]
         # Not `_lost`, which has just asked the ledger.
@@ -372,7 +378,9 @@ class ReplicaGroup(TorchFTManager):
         must_heal = bool(latest.heal)
         healed = must_heal and self._manager.errored() is None
         heal = self._last_heal(started_s) if healed else None
-        if latest.max_world_size < latest.replica_world_size and healed == must_heal:
+        any_member_heals = latest.max_world_size < latest.replica_world_size
+        holds_state = healed or not must_heal
+        if any_member_heals and holds_state:
             self._wait_for_joiners()
         return Quorum(
             participants=self._manager.num_participants(),
@@ -402,12 +410,13 @@ class ReplicaGroup(TorchFTManager):
         except (RuntimeError, TimeoutError) as e:
             if self._client.latest is not None:  # the quorum formed, and something else failed
                 raise
-            c, waited_s = self.config, time.monotonic() - started_s
+            config = self.config
+            waited_s = time.monotonic() - started_s
             raise NoQuorum(
-                f"no quorum within fault_tolerance.quorum_timeout_s = {c.quorum_timeout_s}, "
-                f"quorum_retries = {c.quorum_retries} (after {waited_s:.1f} s: {e}): check that "
-                f"the lighthouse ({os.environ.get(LIGHTHOUSE_ENV)}), every rank of this group and "
-                f"at least min_replica_size = {c.min_replica_size} group(s) are running"
+                f"no quorum within fault_tolerance.quorum_timeout_s = {config.quorum_timeout_s}, "
+                f"quorum_retries = {config.quorum_retries} (after {waited_s:.1f} s: {e}): check "
+                f"that the lighthouse ({os.environ.get(LIGHTHOUSE_ENV)}), every rank of this group "
+                f"and at least min_replica_size = {config.min_replica_size} group(s) are running"
             ) from e
 
     def _last_heal(self, started_s: float) -> Heal:

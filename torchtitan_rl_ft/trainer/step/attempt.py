@@ -131,6 +131,12 @@ class Result:
         return self.kind is Refusal.NOT_FINITE
 
 
+@dataclass(frozen=True)
+class _RefusedAttempt:
+    work: Work
+    kept: Computed | None
+
+
 @dataclass(kw_only=True)
 class Attempt:
     model: Model
@@ -156,10 +162,10 @@ class Attempt:
     is_recalled: Callable[[], bool]
     """Whether to give up the pass (journal/late_shares.py). Collective over the group."""
 
-    _gave_up: bool = False
+    _recalled: bool = False
     _norms: torch.Tensor | None = None  # of the summed gradients, from `all_reduce` until `check`
     _unsummed: Computed | None = None  # of this attempt, if its sum failed before any result
-    _refused: tuple[Work, Computed | None] | None = None  # the previous attempt (shares.py)
+    _refused: _RefusedAttempt | None = None  # the previous attempt (shares.py)
 
     def plan(
         self, version: Version, batch: SealedBatch, digest: str, quorum: Quorum, nonce: int
@@ -167,17 +173,22 @@ class Attempt:
         self.guards.rerun.begin((version, batch.batch_id, digest), quorum)
         table = self.guards.table_shape(quorum)
         claim = StepClaim(version, digest, batch.n_samples, self._n_logprobs(batch), table)
-        config = self.loss.config
-        per_token = config.kl_coef or config.teacher_coef or config.entropy_coef
-        skips = self.skip_zero_gradient and not (per_token or config.function or config.record)
-        skipped = without_gradient(batch) if skips else NO_SAMPLES
+        skipped = without_gradient(batch) if self._may_skip_samples() else NO_SAMPLES
         if self._refused is not None:
-            before = self._refused[0].claim
+            previous = self._refused.work
+            same_inputs = (previous.claim.version, previous.claim.digest) == (version, digest)
             # Beside a newcomer, kept gradients save no time, and the sum could time out on it.
-            grown = not set(quorum.members) <= set(self._refused[0].quorum.members)
-            if (before.version, before.digest) != (version, digest) or quorum.must_heal or grown:
+            has_newcomer = not set(quorum.members) <= set(previous.quorum.members)
+            if not same_inputs or quorum.must_heal or has_newcomer:
                 self._refused = None
         return Work(claim, batch, quorum, nonce, skipped)
+
+    def _may_skip_samples(self) -> bool:
+        config = self.loss.config
+        has_term_without_advantage = config.kl_coef or config.teacher_coef or config.entropy_coef
+        if has_term_without_advantage or config.function or config.record:
+            return False
+        return self.skip_zero_gradient
 
     def run(self, work: Work) -> Result:
         """Train a batch of one update. After a commit, the parameters hold its gradients."""
@@ -190,7 +201,8 @@ class Attempt:
     def forward_backward(self, work: Work) -> Local:
         """Compute the gradients of this rank's samples."""
         self.phases.enter("forward_backward")
-        reruns, self._gave_up = {}, False
+        reruns = {}
+        self._recalled = False
         for rank in self.reruns(work):
             shares = self._shares(work, rank)
             _, loss, _ = self._compute(work, shares)
@@ -199,9 +211,9 @@ class Attempt:
             self.model.discard()
             self.model.seed_step(work.update.index)
         shares = self._shares(work, work.rank)
-        samples, loss, logprobs = self._compute(work, shares, self._gives_up)
+        samples, loss, logprobs = self._compute(work, shares, self._check_recall)
         if not work.update.last:
-            self._gives_up()
+            self._check_recall()
         # The coverage proof needs an owner for the skipped samples too.
         shard = work.rank * self.dp.degree + self.dp.rank
         skipped = work.skipped[shard :: work.quorum.participants * self.dp.degree]
@@ -226,13 +238,15 @@ class Attempt:
         self._norms = norms_of(gradients)
         own = self._fingerprint(local.loss, local.shares, self._norms)
         self.phases.enter("reduce")
-        summed, stats = True, self.loss.take_stats()
+        overwritten = True
+        stats = self.loss.take_stats()
         if work.quorum.participants > 1:
             with self.group.around_sum(work.quorum, work.update.last):
-                summed = sum_gradients(gradients, self.group.all_reduce, self.group.errored)
+                overwritten = sum_gradients(gradients, self.group.all_reduce, self.group.errored)
             self._norms = norms_of(gradients)
         self._unsummed = None
-        if not summed and own.finite and len(local.shares) == 1 and not self._gave_up:
+        has_one_whole_share = len(local.shares) == 1 and not self._recalled
+        if not overwritten and own.finite and has_one_whole_share:
             self._unsummed = Computed(local.shares[0], local.loss, local.logprobs, stats, [])
         vector = coverage.fill(
             work.claim,
@@ -246,7 +260,7 @@ class Attempt:
             logprobs=local.logprobs,
             row=self.table_row(work, own, local.reruns),
         )
-        if self._gave_up:
+        if self._recalled:
             vector = coverage.abstain(len(vector), leader=self.dp.is_leader)
         return self.sum_over_ranks(vector)
 
@@ -271,8 +285,9 @@ class Attempt:
         self.phases.enter("commit")
         # A collective inside the group: a rank whose all-reduce has failed must join it too.
         failed = self.group.errored() is not None
-        norm = self._clip(None if clip and not failed else math.inf)
-        if self._gave_up:
+        max_norm = None if clip and not failed else math.inf
+        norm = self._clip(max_norm)
+        if self._recalled:
             return Result(cause=RECALLED, kind=Refusal.RECALL)
         if not self.link.all_agree(not failed):  # all ranks judge, or none
             return Result()
@@ -309,10 +324,11 @@ class Attempt:
 
     def _keep(self, work: Work) -> None:
         """Remember a refused attempt before its gradients are dropped. Collective in the group."""
-        kept = self._unsummed if self.link.all_agree(self._unsummed is not None) else None
-        if kept is not None:
-            kept = replace(kept, gradients=[p.grad for p in self.parameters])
-        self._refused = work, kept
+        kept = None
+        if self.link.all_agree(self._unsummed is not None):
+            assert self._unsummed is not None
+            kept = replace(self._unsummed, gradients=[p.grad for p in self.parameters])
+        self._refused = _RefusedAttempt(work, kept)
 
     def abstain(self, batch: SealedBatch, quorum: Quorum) -> None:
         """Join the collectives with zeros, so that the other groups refuse the step at once
@@ -345,14 +361,16 @@ class Attempt:
                 row = update.routes.added_to(row)
             with self.loss.watching() as chunks:
                 loss = self.model.forward_backward(row)
-            return [loss, torch.cat(chunks) if logprobs is None else self.loss.take_logprobs()]
+            if logprobs is None:
+                return [loss, torch.cat(chunks)]
+            return [loss, self.loss.take_logprobs()]
 
         rows = self.batcher.split(batch, views, self.dp.rank)
-        for row, (loss, computed) in self.run_rows(rows, train, stop):
+        for row, (loss, row_logprobs) in self.run_rows(rows, train, stop):
             total += float(loss)
-            self.engine_gaps.record(row, computed)
+            self.engine_gaps.record(row, row_logprobs)
             if logprobs is not None:
-                row.scatter(batch, computed, logprobs)
+                row.scatter(batch, row_logprobs, logprobs)
         return total, logprobs
 
     def run_rows(
@@ -369,13 +387,16 @@ class Attempt:
         queued: deque[tuple[MicroBatch, Download]] = deque()
 
         def finish(leave: int) -> Iterator[tuple[MicroBatch, list[torch.Tensor]]]:
-            while queued and (len(queued) > leave or queued[0][1].ready()):
-                row, download = queued.popleft()
+            while queued:
+                row, download = queued[0]
+                if len(queued) <= leave and not download.ready():
+                    break
+                queued.popleft()
                 yield row, download.result()
             self.phases.enter("forward_backward")  # reports progress
 
-        for done, row in enumerate(rows):
-            if done and stop():
+        for index, row in enumerate(rows):
+            if index > 0 and stop():
                 break
             preemption.check(self.link)
             queued.append((row, Download(*compute(row))))
@@ -398,9 +419,9 @@ class Attempt:
         error = self.group.errored()
         return "" if error is None else f"{type(error).__name__}: {error}"
 
-    def _gives_up(self) -> bool:
-        self._gave_up = self._gave_up or self.is_recalled()
-        return self._gave_up
+    def _check_recall(self) -> bool:
+        self._recalled = self._recalled or self.is_recalled()
+        return self._recalled
 
     def _compute(
         self, work: Work, shares: list[Views], stop: Callable[[], bool] = lambda: False
@@ -416,17 +437,20 @@ class Attempt:
         self, work: Work, shares: list[Views], stop: Callable[[], bool]
     ) -> tuple[np.ndarray, float, np.ndarray | None]:
         first, *others = shares
-        loss, logprobs = self._reuse(first) or self.accumulate(work.batch, first, work.update, stop)
+        computed = self._reuse(first)
+        if computed is None:
+            computed = self.accumulate(work.batch, first, work.update, stop)
+        loss, logprobs = computed
         for share in others:
             if stop():
                 break
-            aside = []
+            set_aside = []
             if self.one_of_two:
-                aside = local_gradients(self.parameters)
+                set_aside = local_gradients(self.parameters)
                 self.model.discard()
             self.model.seed_step(work.update.index)
             more_loss, more_logprobs = self.accumulate(work.batch, share, work.update, stop)
-            for gradient, earlier in zip(local_gradients(self.parameters), aside, strict=False):
+            for gradient, earlier in zip(local_gradients(self.parameters), set_aside, strict=False):
                 gradient.add_(earlier)
             loss += more_loss
             if logprobs is not None:
@@ -452,8 +476,9 @@ class Attempt:
 
     def _reuse(self, share: Views) -> tuple[float, np.ndarray | None] | None:
         """Stands in for `accumulate` if the refused attempt has computed this share."""
-        kept, self._refused = self._refused and self._refused[1], None
-        if not kept or not kept.covers(share):
+        kept = None if self._refused is None else self._refused.kept
+        self._refused = None
+        if kept is None or not kept.covers(share):
             return None
         for parameter, gradient in zip(self.parameters, kept.gradients, strict=True):
             parameter.grad = gradient
@@ -467,12 +492,15 @@ class Attempt:
         def even(groups: int) -> list[Views]:
             return even_shares(work.claim.samples, groups, self.dp.degree, work.views)
 
-        members, groups = work.quorum.members, work.quorum.participants
-        before = self._refused[0].quorum.members if self._refused is not None else []
-        if before and set(members) < set(before):
-            shares = dict(zip(before, even(len(before)), strict=True))
+        members = work.quorum.members
+        groups = work.quorum.participants
+        previous_members = [] if self._refused is None else self._refused.work.quorum.members
+        if set(members) < set(previous_members):
+            shares = dict(zip(previous_members, even(len(previous_members)), strict=True))
             return survivor_shares(shares, members, rank, work.views)
-        return even(2) if groups == 1 and self.one_of_two else [even(groups)[rank]]
+        if groups == 1 and self.one_of_two:
+            return even(2)
+        return [even(groups)[rank]]
 
     def _n_logprobs(self, batch: SealedBatch) -> int:
         return batch.n_tokens if self.loss.config.record else 0

@@ -14,7 +14,8 @@ from torchtitan_rl_ft.trainer.step.coverage import StepTotals
 
 def commit_record(work: Work, outcome: StepTotals) -> CommitRecord:
     """Every group that commits the step computes the same record."""
-    parent, digest = work.claim.version.history_id, work.claim.digest
+    parent = work.claim.version.history_id
+    digest = work.claim.digest
     return CommitRecord(
         step=work.step,
         batch_id=work.batch.batch_id,

@@ -106,7 +106,8 @@ def fill(
     if logprobs is not None:
         all_logprobs[:] = logprobs
     if row is not None:
-        table[row[0]] = row[1]
+        index, values = row
+        table[index] = values
     return torch.from_numpy(vector)
 
 
@@ -122,9 +123,11 @@ def check(total: torch.Tensor, claim: StepClaim, participants: int) -> StepTotal
     sample of it exactly once, and no other."""
     vector = total.cpu().numpy().copy()
     require_same_claim(vector, claim, participants)
-    samples, logprobs, table = _sections(vector, claim)
-    counts = samples % OWNER
-    if len(wrong := np.flatnonzero(counts != np.bincount(claim.samples, minlength=len(counts)))):
+    counts_and_owners, logprobs, table = _sections(vector, claim)
+    counts = counts_and_owners % OWNER
+    expected_counts = np.bincount(claim.samples, minlength=len(counts))
+    wrong = np.flatnonzero(counts != expected_counts)
+    if len(wrong):
         raise CoverageError(
             f"{len(wrong)} of {len(counts)} samples not trained exactly once (first: sample "
             f"{wrong[0]}, {counts[wrong[0]]:g} times)"
@@ -135,7 +138,7 @@ def check(total: torch.Tensor, claim: StepClaim, participants: int) -> StepTotal
         nonfinite=int(vector[Entry.NONFINITE]),
         loss=float(vector[Entry.LOSS]),
         stats=vector[len(Entry) : HEAD],
-        owners=samples.astype(np.int64) // OWNER,
+        owners=counts_and_owners.astype(np.int64) // OWNER,
         logprobs=logprobs,
         table=table,
     )

@@ -69,7 +69,8 @@ class GroupLedger:
 
     def attach(self) -> AttachAnswer:
         """Ask which checkpoint a new process should load."""
-        return self.link.ask(self.client.attach)[0]
+        answer, _tip = self.link.ask(self.client.attach)
+        return answer
 
     def report_damaged(self, path: str, reason: str) -> None:
         self.link.ask(lambda: self.client.unusable(path, reason))
@@ -88,7 +89,7 @@ class GroupLedger:
         published = False
         self.phases.enter("waiting_for_batch")
         while True:
-            self._report_save()
+            self._report_finished_save()
             match self.link.ask(self._poll):
                 case Stop(outcome=outcome, reason=reason):
                     raise RunStopped(outcome, reason)
@@ -122,12 +123,12 @@ class GroupLedger:
                     f"samples for recovery.batch_wait_timeout_s = {self.batch_wait_timeout_s:g}"
                 )
 
-    def _report_save(self) -> None:
+    def _report_finished_save(self) -> None:
         """Report an asynchronous save that has ended. If the ledger is down, that can wait."""
-        if self.saves and self.saves.is_saving and self.link.ask(self._answers):
+        if self.saves and self.saves.is_saving and self.link.ask(self._is_reachable):
             self.saves.finish(wait=False)
 
-    def _answers(self) -> bool:
+    def _is_reachable(self) -> bool:
         try:
             self.client.dead_groups(SAVING_POLL_S)
         except RoleUnreachable:
@@ -135,7 +136,8 @@ class GroupLedger:
         return True
 
     def _poll(self) -> Ready | Offer | Stop | None:
-        version, saving = self.state.version, self.saves and self.saves.is_saving
+        version = self.state.version
+        saving = self.saves is not None and self.saves.is_saving
         poll_s = min(self.poll_s, SAVING_POLL_S) if saving else self.poll_s
         try:
             return self.client.next_batch(version.step, poll_s, version.history_id)

@@ -49,8 +49,10 @@ class Recovery:
     _loaded: bool = True  # False if `attach` has left that to a heal
 
     def __post_init__(self) -> None:
-        self.state, self.link = self.ledger.state, self.ledger.link
-        self.phases, self.events = self.ledger.phases, self.ledger.events
+        self.state = self.ledger.state
+        self.link = self.ledger.link
+        self.phases = self.ledger.phases
+        self.events = self.ledger.events
 
     def attach(self, *, may_skip: bool = False) -> None:
         """Load the state that the ledger names for a new process, skipping damaged checkpoints.
@@ -81,7 +83,8 @@ class Recovery:
         self.phases.enter("quorum")
 
         def is_lost() -> bool:
-            members, own_id = {"donor": donor.replica_id}, self.group.replica_id
+            members = {"donor": donor.replica_id}
+            own_id = self.group.replica_id
             return bool(LostMembers(None, self.dead_groups).among(members, own_id, math.inf))
 
         with self.group.hooks.around_heal():
@@ -115,7 +118,7 @@ class Recovery:
             self._warn_if_slow(quorum.heal)
         self._joined = True
         present = {trainer_name(m) for m in quorum.members}
-        left = [name for m in self._refused_members if (name := trainer_name(m)) not in present]
+        left = [name for name in map(trainer_name, self._refused_members) if name not in present]
         extra: dict[str, Any] = {"left": left} if left else {}
         self._refused_members = []
         ev.emit(
@@ -156,8 +159,11 @@ class Recovery:
             return
         # The counts start over when the members change, so that a flapping joiner cannot end
         # healthy groups. torchft's own counter ignores the members.
-        if (refusal := (work.step, work.batch.batch_id, work.quorum.members)) != self._last_refusal:
-            self._last_refusal, self._refusals, self._free_refusals = refusal, 0, 0
+        refusal = (work.step, work.batch.batch_id, work.quorum.members)
+        if refusal != self._last_refusal:
+            self._last_refusal = refusal
+            self._refusals = 0
+            self._free_refusals = 0
         if result.comparison.arbitrating and self._free_refusals < FREE_REFUSALS:
             self._free_refusals += 1
             return
@@ -177,7 +183,8 @@ class Recovery:
 
     def _count_refusal(self, step: int, members: list[str], cause: str) -> None:
         self._refusals += 1
-        if self._refusals > (limit := self.group.config.max_commit_retries):
+        limit = self.group.config.max_commit_retries
+        if self._refusals > limit:
             raise TooManyRefusals(
                 f"step {step} was refused {self._refusals} times by the same {len(members)} "
                 f"group(s); last cause: {cause}. The limit is fault_tolerance.max_commit_retries = "
@@ -196,9 +203,10 @@ class Recovery:
         return True
 
     def _report_refusal(self, work: Work, result: Result) -> None:
-        members = self._refused_members = work.quorum.members
+        members = work.quorum.members
+        self._refused_members = members
         dead = {f"trainer-{replica_id}" for replica_id in self.ledger.dead_groups()}
-        failing = [name for m in members if (name := trainer_name(m)) in dead]
+        failing = [name for name in map(trainer_name, members) if name in dead]
         ev.emit(
             self.events,
             ev.Refuse,
@@ -224,7 +232,8 @@ class Recovery:
             load_s=round(heal.load_s, 4),
             restarted=not self._joined,
         )
-        if self._joined and from_step > 0 and (missed := self.state.step - from_step) > 0:
+        missed = self.state.step - from_step
+        if self._joined and from_step > 0 and missed > 0:
             cause = (
                 f"trainer-{self.group.config.replica_id} missed {missed} step(s) and healed "
                 "without a restart; if that repeats, look for a slow host or raise "
