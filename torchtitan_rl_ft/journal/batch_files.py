@@ -1,7 +1,8 @@
-"""The sealed batches' bytes, one file each, beside the database.
+"""Stores each sealed batch as one file, in a folder beside the journal's database.
 
-A file is durable before its row commits, and is removed only after the database says that it is
-freed. A kill in between leaves a file too many, which the next owner removes.
+A file is made durable before the database lists its batch, and is removed only after the database
+says that the batch is freed. A kill in between thus leaves only a surplus file, which the next
+process that opens the journal removes.
 """
 
 from __future__ import annotations
@@ -22,25 +23,35 @@ from torchtitan_rl_ft.storage.pause import patiently
 FOLDER_NAME = "batches"
 
 SYNC_BYTES = 32 << 20
-"""A file is synced in parts, because the database's own syncs can queue behind a large one."""
+"""`write` calls fsync after this many bytes, because the database's own fsync calls could otherwise
+wait behind one large fsync of the whole file."""
 
 _REMEDY = "restore the file from a copy, or start a new run from a checkpoint"
 
 
 class BatchFiles:
-    """Any thread may call the methods."""
+    """Writes, verifies and removes the files of sealed batches. Any thread may call its methods."""
 
     def __init__(self, folder: Path, durable: bool = True) -> None:
         self.folder = folder
         self._durable = durable
+        # The files that were written or verified last are listed with their size and modification
+        # time, so that `verified` need not hash them again.
         self._intact: deque[tuple[Path, int, int]] = deque(maxlen=16)
 
     def path(self, ref: BatchRef) -> Path:
-        """With the digest in the name, a replaced owner cannot overwrite its successor's file."""
+        """Return the path of a batch's file.
+
+        The name includes the digest. A rollout process that has been replaced, but still runs,
+        therefore cannot overwrite its successor's batch of the same id.
+        """
         return self.folder / f"{ref.batch_id}-{ref.digest[:16]}.safetensors"
 
     def write(self, batch_id: int, chunks: Iterable[bytes | memoryview]) -> BatchRef:
-        """Raises JournalWriteError."""
+        """Write a batch's file atomically from `chunks`, and return the batch's id and digest.
+
+        Raises JournalWriteError if the file cannot be written.
+        """
         temp = self.folder / f"{batch_id}-{secrets.token_hex(4)}.tmp"
         sha256 = hashlib.sha256()
         try:
@@ -61,7 +72,8 @@ class BatchFiles:
             if self._durable:
                 fsync_dir(self.folder)
         except OSError as e:
-            with contextlib.suppress(OSError):  # report the first error
+            # If the cleanup fails too, the error of the write is still the one to report.
+            with contextlib.suppress(OSError):
                 temp.unlink()
             raise JournalWriteError(
                 f"cannot write batch {batch_id} to {self.folder}: {e.strerror}. Nothing was "
@@ -70,7 +82,11 @@ class BatchFiles:
         return ref
 
     def verified(self, ref: BatchRef) -> Path:
-        """The batch's file. It is hashed, unless that was done recently. Raises JournalCorrupt."""
+        """Return the path of a batch's file, after checking the file against its digest.
+
+        A file that was checked recently, and has not changed since, is not hashed again. Raises
+        JournalCorrupt if the file is missing or does not match.
+        """
         with self._reading(ref) as path:
             identity = _identity(path)
             if identity not in self._intact:
@@ -80,14 +96,18 @@ class BatchFiles:
         return path
 
     def read(self, ref: BatchRef) -> bytes:
-        """Raises JournalCorrupt."""
+        """Return the bytes of a batch. Raises JournalCorrupt if its file is missing or does not
+        match its digest."""
         with self._reading(ref) as path:
             data = path.read_bytes()
         self._compare(ref, hashlib.sha256(data).hexdigest())
         return data
 
     def remove(self, unwanted: Callable[[int, Path], bool]) -> None:
-        """Remove the files for which `unwanted(batch id, path)` holds. Raises JournalWriteError."""
+        """Remove each batch file for which `unwanted(batch_id, path)` is true.
+
+        Raises JournalWriteError if a file cannot be removed.
+        """
 
         def remove() -> None:
             for path in self.folder.iterdir():
@@ -102,6 +122,8 @@ class BatchFiles:
 
     @contextlib.contextmanager
     def _reading(self, ref: BatchRef) -> Generator[Path]:
+        """Yield the path of a batch's file, and turn an OSError in the block into
+        JournalCorrupt."""
         path = self.path(ref)
         try:
             yield path

@@ -1,4 +1,8 @@
-"""The trainers' blocking client of the ledger. `protocol.py` explains the order of the calls."""
+"""The blocking HTTP client with which a trainer calls the ledger.
+
+`protocol.py` explains the order of the calls, and `service.py` serves them. In our trainer,
+`trainer/step/ledger.py` wraps this client, and shares rank 0's answers with the other ranks.
+"""
 
 from __future__ import annotations
 
@@ -25,16 +29,18 @@ from torchtitan_rl_ft.version import Version
 logger = logging.getLogger(__name__)
 
 POLL_S = 20.0
-GRACE_S = 10.0  # added to a long poll's timeout, for the response to arrive
+# The client waits this much longer than a long poll lasts, so that the response has time to arrive.
+GRACE_S = 10.0
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True)
 class Ready:
-    """The batch of `step` is sealed. `step` is not the caller's next one if the caller is behind.
+    """Says that the batch of `step` is sealed, so the caller should join the next quorum. If the
+    caller is behind, `step` is later than its own next step.
 
-    If `heal` is set, the caller holds a version of another history. It must set torchft's step to
+    If `heal` is set, the caller's weights belong to another history. It must set torchft's step to
     0 before the quorum, so that no peer heals from it.
     """
 
@@ -48,7 +54,8 @@ class BatchWaitTimeout(Exception):
 
 
 class LedgerClient:
-    """Repeats each request until its deadline, also across restarts of the rollout role.
+    """A trainer's client of the ledger. It repeats each request until its deadline, also across
+    restarts of the rollout role.
 
     Methods raise RoleUnreachable after the deadline, and RoleRefused if the ledger answers with an
     error. The training loop and one other thread may use the client at the same time.
@@ -58,19 +65,25 @@ class LedgerClient:
         self._rpc = rpc
         self._deadline_s = deadline_s
         self.member = member
-        self.state_addresses: tuple[str, ...] = ()  # sent with each heartbeat
+        # Each heartbeat tells the ledger these addresses, one for each rank, from which a new group
+        # can fetch this group's state.
+        self.state_addresses: tuple[str, ...] = ()
         self.writes_exports = False
 
     def attach(self) -> tuple[AttachAnswer, Version]:
-        """Register a new trainer. Returns what it should load, and the tip."""
+        """Register a new trainer. Return what it should load, and the version of the newest
+        commit."""
         answer = self._post("attach", m.MemberRequest(self.member), m.AttachResponse)
         start = AttachAnswer(answer.start, answer.checkpoint, answer.skipped, answer.heals)
         return start, answer.tip
 
     def next_batch(self, step: int, deadline_s: float, token: str = "") -> Ready | Offer | Stop:
-        """Wait for work after `step`. `Ready.heal` can be set only if `token`, the caller's history
-        id, is given. Raises BatchWaitTimeout."""
-        end = clock.real() + deadline_s  # also in a pause: the other ranks wait in a collective
+        """Wait for the next batch, for other work, or for the end of the run. `step` is the last
+        step in the caller's weights, and `token` is their history id; without it, `Ready.heal` is
+        never set. Raises BatchWaitTimeout after `deadline_s`."""
+        # This deadline also runs during a storage pause, because the group's other ranks wait for
+        # this call in a collective, whose timeout does not stop.
+        end = clock.real() + deadline_s
         why = "no batch was sealed"
         while (left := end - clock.real()) > 0:
             poll_s = min(left, POLL_S)
@@ -86,17 +99,22 @@ class LedgerClient:
             answer = msgspec.convert(body, m.NextResponse)
             if isinstance(answer, m.NextBatch):
                 return Ready(answer.step, BatchRef(answer.batch_id, answer.digest), answer.heal)
+            # An empty offer only means that one long poll has timed out.
             if answer != Offer(()):
                 return answer
         raise BatchWaitTimeout(f"waited {deadline_s:g} s at step {step} for a batch: {why}")
 
     def batch(self, ref: BatchRef) -> SealedBatch:
-        """Download a sealed batch and verify its digest. Raises BatchCorrupt."""
+        """Download a sealed batch, and verify its digest. Raises BatchCorrupt if the bytes do not
+        match it."""
         data = self._rpc.download(f"/v1/batches/{ref.batch_id}", deadline_s=self._deadline_s)
         return SealedBatch.from_bytes(data, ref.digest)
 
     def quorum_formed(self, key: str, replica_ids: list[int], deadline_s: float) -> bool:
-        """Ask whether a new quorum is complete (attendance.py). If not, request another."""
+        """Ask whether a new quorum includes every group that is on its way to it.
+
+        If it does not, the caller must request another quorum from torchft; see `attendance.py`.
+        """
         request = m.QuorumRequest(self.member, key, replica_ids)
         return self._post("quorum", request, m.QuorumResponse, deadline_s).complete
 
@@ -109,7 +127,9 @@ class LedgerClient:
         quorum_id: int,
         keeps_gradients: bool = False,
     ) -> BeginAnswer:
-        """Ask whether to train. Call this in each attempt, between quorum and forward pass."""
+        """Ask whether this group may train, and on which batch. Call this in each attempt, between
+        the quorum and the forward pass. `state` is the version of the group's weights, and `tail`
+        is the record of their last commit."""
         request = m.BeginRequest(
             self.member,
             state.step,
@@ -126,98 +146,137 @@ class LedgerClient:
         return BeginAnswer(answer.decision, answer.reason, batch, answer.checkpoint, answer.outcome)
 
     def compare(self, request: m.CompareRequest) -> m.Ruling | None:
-        """Have checksums compared with the other groups'. None: they are still awaited."""
+        """Send this group's checksums after an update, and return whether it keeps or drops its
+        state.
+
+        Returns None if the ledger still waits for other groups' checksums. The caller then asks
+        again.
+        """
         return self._post("compare", request, m.CompareResponse).ruling
 
     def corrupt(self, request: m.CorruptRequest) -> m.Ruling:
-        """Report that this group's state has changed outside of an update."""
+        """Report that this group's state has changed outside of an update, and so is corrupt.
+
+        The ruling says whether the group only reloads its state, or must leave the job.
+        """
         return self._post("corrupt", request, m.Ruling)
 
     def erred(self, step: int, cause: str, earlier: int) -> bool:
-        """Report a transient error of this group. Returns whether it is one too many."""
+        """Report that this group has computed a wrong result once, and return whether it has now
+        made too many such errors.
+
+        `earlier` is the number of errors that the same guard has found before in this process and
+        step.
+        """
         return self._post("erred", m.ErrorRequest(self.member, step, cause, earlier), m.Answer).yes
 
     def confirms(self, digest: str, norm: float, cause: str) -> bool:
-        """Ask whether the batch explains an absurd gradient. If not, a new process must try it."""
+        """Ask whether the batch, and not a fault, explains an absurdly large gradient norm.
+
+        A group asks this when no other group can check its result. If the answer is False, the
+        group restarts, so that a new process computes the step again.
+        """
         request = m.OpinionRequest(self.member, digest, min(norm, m.NOT_FINITE), cause)
         return self._post("opinion", request, m.Answer).yes
 
     def committed(self, record: CommitRecord, metrics: Mapping[str, float]) -> CommitAnswer:
-        """Report a commit. Every group that committed the step does so."""
+        """Report a committed step with its metrics. Every group that committed the step does so.
+        The answer says whether the commit counts, and whether this group must publish it."""
         finite = {k: v if math.isfinite(v) else None for k, v in metrics.items()}
         return self._post("committed", m.CommitRequest(self.member, record, finite), CommitAnswer)
 
     def refused(self, step: int, batch_id: int, cause: str, *, numeric: bool) -> RefusedAction:
-        """Report a step that was not committed. `numeric`: the cause is a NaN or similar."""
+        """Report an attempt that was not committed. The answer says whether to retry, whether the
+        ledger has dropped the batch, or whether the run stops.
+
+        Set `numeric` if the cause is a loss or gradient that is not finite.
+        """
         request = m.RefusedRequest(
             self.member, batch_id, cause, numeric, secrets.token_hex(8), step
         )
         return self._post("refused", request, m.RefusedResponse).action
 
     def origins(self, batch_id: int) -> Origins:
+        """Ask which engine, with which version, sampled each part of a batch's tokens."""
         return self._post("origins", m.OriginsRequest(batch_id), Origins)
 
     def object_to(self, batch_id: int, specimens: list[Specimen]) -> None:
-        """Report that the batch was refused because these tokens may come from a wrong engine."""
+        """Report that this group has refused a batch because the log-probs of the tokens in
+        `specimens` suggest a wrong engine."""
         self._post("objection", m.ObjectionRequest(batch_id, specimens), dict)
 
     def scored(self, question_id: str, scores: Scores) -> None:
+        """Answer the ledger's request to compute the log-probs of some tokens."""
         self._post("scored", m.ScoredRequest(self.member, question_id, scores), dict)
 
     def exported(self, order: m.ExportOrder, result: m.ExportResult) -> None:
+        """Report the result of an order to write an export."""
         self._post("exported", m.ExportedRequest(self.member, order, result), dict)
 
     def duty(self, kind: str, state: Version) -> tuple[bool, str]:
-        """Ask for the duty to "publish" or "save" `state`. Returns (granted, reason)."""
+        """Ask for the duty to "publish" or to "save" the version `state`. Return whether it is
+        granted, and the reason."""
         request = m.DutyRequest(self.member, state.step, state.history_id, kind)
         answer = self._post("duty", request, m.DutyResponse)
         return answer.granted, answer.reason
 
     def duty_done(self, kind: str, state: Version, result: dict[str, Any]) -> list[str]:
-        """Report a publish with `{"version": number}`, or a durable save with `{"path": folder}`.
-        Returns the checkpoint folders that the caller may remove."""
+        """Report a finished duty, and return the checkpoint folders that the caller may remove.
+
+        `result` is `{"version": number}` after a publish, and `{"path": folder}` after a durable
+        save.
+        """
         request = m.DutyDoneRequest(self.member, state.step, state.history_id, kind, result)
         return self._post("duty_done", request, m.DutyDoneResponse).removable
 
     def restorable(self, versions: list[Version]) -> m.RestorableResponse:
-        """Ask from which of these memory snapshots the run can continue."""
+        """Ask from which of these versions, each held in a memory snapshot, the run can
+        continue."""
         return self._post("restorable", m.RestorableRequest(versions), m.RestorableResponse)
 
     def unusable(self, path: str, reason: str) -> None:
-        """Report a damaged checkpoint. `attach` and `begin` then name an earlier one."""
+        """Report a damaged checkpoint, so that `attach` and `begin` name an earlier checkpoint from
+        now on."""
         self._post("unusable", m.UnusableRequest(self.member, path, reason), dict)
 
     def live(self, state: Version, phase: str, deadline_s: float) -> bool:
-        """Send a heartbeat. Returns whether this group should give up its current attempt."""
+        """Send a heartbeat, and return whether the ledger wants this group to abandon its current
+        attempt."""
         request = m.HeartbeatRequest(
             self.member, state.step, state.history_id, phase, self.state_addresses
         )
         return self._post("live", request, m.HeartbeatResponse, deadline_s).recalled
 
     def ask_exit(self, reason: str, deadline_s: float) -> Literal["exit", "leave"]:
-        """Report that this group was told to end. The whole job then stops ("exit"), or only this
-        group, after its step ("leave")."""
+        """Report that this group was told to end, for example by a signal.
+
+        Returns "exit" if the whole job stops, or "leave" if only this group does, after its step.
+        """
         request = m.ExitRequest(reason, self.member.replica_id)
         return self._post("exit", request, m.ExitResponse, deadline_s).action
 
     def exit_notice(self) -> str:
-        """Wait a few seconds for a request to stop the job. Returns its reason, if there is one."""
+        """Wait a few seconds for a request to stop the whole job. Return its reason, or an empty
+        string if there is no such request."""
         return self._rpc.get("/v1/ledger/notice", deadline_s=1.5 * m.NOTICE_POLL_S)["reason"]
 
     def give_up(self, reason: str) -> None:
-        """Report that this group has abandoned its step after that notice."""
+        """Report that this group has abandoned its step, because `exit_notice` said that the job
+        stops."""
         self._post("give_up", m.ExitNotice(reason), dict)
 
     def status(self) -> dict[str, Any]:
         return self._rpc.get("/v1/ledger/status", deadline_s=self._deadline_s)
 
     def policy_version(self) -> int | None:
-        """The number of the newest published policy."""
+        """Return the version number of the newest published weights, or None before the first
+        publish."""
         published = self.status()["published"]
         return None if published is None else published["version"]
 
     def dead_groups(self, deadline_s: float) -> set[int]:
-        """Replica ids of the groups that the ledger knows and that have no live process."""
+        """Return the replica ids of the groups that the ledger knows, and that have no live
+        process."""
         return set(self._rpc.get("/v1/ledger/dead", deadline_s=deadline_s)["replica_ids"])
 
     def _post(
@@ -229,7 +288,8 @@ class LedgerClient:
 
 
 def _encode(request: msgspec.Struct) -> dict[str, Any]:
-    return msgspec.to_builtins(request, enc_hook=np.generic.item)  # metrics may be NumPy scalars
+    # Metrics may be NumPy scalars, which the hook turns into Python numbers.
+    return msgspec.to_builtins(request, enc_hook=np.generic.item)
 
 
 class LiveBeats:
@@ -240,17 +300,19 @@ class LiveBeats:
         self._interval_s = interval_s
         self._current: tuple[Version, str] | None = None
         self.recalled = threading.Event()
-        """Each attempt has its own, so that a late answer cannot end the next one."""
+        """Is set when the ledger tells this group to abandon its attempt. Each attempt gets a new
+        event, so that a late answer to a heartbeat cannot end the next attempt."""
 
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="ledger-live", daemon=True)
 
     def start(self, state: Version, phase: str) -> None:
+        """Start sending heartbeats that report the version `state` and the phase `phase`."""
         self.update(state, phase)
         self._thread.start()
 
     def update(self, state: Version, phase: str) -> None:
-        """Set what the next heartbeats report."""
+        """Set the version and the phase that the next heartbeats report."""
         self._current = (state, phase)
         if phase == "quorum":
             self.recalled = threading.Event()
@@ -262,7 +324,8 @@ class LiveBeats:
 
     def _run(self) -> None:
         pulse.keep_house()
-        # The first one goes out at once: loading a large model has kept this group silent.
+        # The first heartbeat goes out at once, because the ledger may have heard nothing from this
+        # group while it loaded a large model.
         while not self._stop.is_set():
             assert self._current is not None
             recalled = self.recalled
@@ -270,6 +333,7 @@ class LiveBeats:
                 if self._client.live(*self._current, deadline_s=self._interval_s):
                     recalled.set()
             except (RoleUnreachable, RoleRefused) as e:
-                # The ledger may be restarting. If it stays down, the training loop's calls fail.
+                # The ledger may only be restarting, so keep trying. If it stays down, the training
+                # loop's own requests fail.
                 logger.debug("heartbeat to the ledger failed: %s", e)
             self._stop.wait(self._interval_s)

@@ -1,7 +1,7 @@
-"""Lets rollout have one trainer group write an export, while the groups wait for a batch.
+"""Lets rollout order one trainer group to write an export, while the groups wait for a batch.
 
-The duty is kept in memory only. A restarted rollout role knows from the run folder whether it must
-ask again.
+Rollout calls `ExportDuty.ask`, and the ledger passes the order to a waiting group. The order is
+kept in memory only. A restarted rollout role knows from the run folder whether it must ask again.
 """
 
 from __future__ import annotations
@@ -19,25 +19,44 @@ RECHECK_S = 0.1
 
 
 class Unfinished(Enum):
-    """Why an order has no result."""
+    """The reasons why an order to export can end without a result.
+
+    Attributes:
+        NOT_TAKEN: No group took the order in time.
+        OWN_TRAINER: A user's own program trains the job, and takes no orders to export.
+        GIVEN_BACK: The group that took the order asked for new work without reporting a result.
+        WRITER_LOST: The group that took the order has died.
+    """
 
     NOT_TAKEN = auto()
-    OWN_TRAINER = auto()  # the job is trained by a user's program, which takes no orders
-    GIVEN_BACK = auto()  # the writer waits for work again
+    OWN_TRAINER = auto()
+    GIVEN_BACK = auto()
     WRITER_LOST = auto()
 
 
 @dataclass
 class _Request:
+    """The export that rollout is waiting for.
+
+    Attributes:
+        order: What to write, and where.
+        version: The weights to export.
+        writer: The uuid of the member that took the order. It is empty until one does.
+        end: The writer's result, or why there is none. It is None while the order is open.
+    """
+
     order: ExportOrder
     version: Version
-    writer: str = ""  # a uuid
+    writer: str = ""
     end: ExportResult | Unfinished | None = None
 
 
 class ExportDuty:
-    """An order is given out once. Its writer may be frozen and come back, so the next order must
-    name another folder."""
+    """Passes one export order at a time from rollout to a trainer group, and the result back.
+
+    An order is given to only one group. A writer that seems dead may only be frozen, and write
+    again later, so the next order must name another folder.
+    """
 
     def __init__(
         self, members: Members, any_at_work: Callable[[], bool], wake_members: Callable[[], None]
@@ -47,11 +66,12 @@ class ExportDuty:
         self._wake_members = wake_members
         self._request: _Request | None = None
         self._changes = Changes()
-        self._writers: set[str] = set()  # the uuids of the members that take orders
+        # These are the uuids of the members that take orders to export.
+        self._writers: set[str] = set()
         self._has_own_trainer = False
 
     def introduce(self, uuid: str, *, writes: bool) -> None:
-        """Note whether a member that asks for work writes exports."""
+        """Record whether a member can write exports. Each request for work says so."""
         if writes:
             self._writers.add(uuid)
         elif uuid in self._members:
@@ -59,13 +79,17 @@ class ExportDuty:
 
     @property
     def is_asking(self) -> bool:
+        """Whether rollout is waiting for an export."""
         return self._request is not None
 
     async def ask(
         self, order: ExportOrder, version: Version, patience_s: float
     ) -> ExportResult | Unfinished:
-        """Wait until a group that holds `version` has carried out `order`, however long it writes.
-        `patience_s` limits the time in which no group is at work. Ask for one export at a time."""
+        """Have a group that holds `version` carry out `order`, and wait for the result.
+
+        The writer may take as long as it needs. `patience_s` limits only the time in which no group
+        has taken the order and none is at work. Ask for one export at a time.
+        """
         request = _Request(order, version)
         self._request = request
         self._wake_members()
@@ -84,12 +108,18 @@ class ExportDuty:
                 await self._changes.next(RECHECK_S)
             return request.end
         finally:
-            if self._request is request:  # a cancelled call may end after the next has begun
+            # A cancelled call may get here after the next call has begun, and must not clear that
+            # call's request.
+            if self._request is request:
                 self._request = None
 
     def offer(self, uuid: str, held: Version) -> ExportOrder | None:
-        """The order for a member that asks for work. None is given while another group is at work,
-        which may be reading this one's state."""
+        """Give the open order to a member that asks for work, and return it. Return None if there
+        is no order for this member.
+
+        The member must hold the requested weights. It gets no order while another group is at work,
+        because that group may be reading this member's state in a heal.
+        """
         request = self._request
         if request is None:
             return None
@@ -104,7 +134,8 @@ class ExportDuty:
         return request.order
 
     def finish(self, order: ExportOrder, result: ExportResult) -> None:
-        """Take a writer's report. That of an earlier order is ignored."""
+        """Pass a writer's result to the waiting `ask`. The result of an earlier order is
+        ignored."""
         request = self._request
         if request is not None and request.order == order:
             self._end(request, result)

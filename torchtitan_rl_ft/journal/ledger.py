@@ -1,7 +1,11 @@
-"""The ledger: applies the rules of `protocol.py` to the journal and the live trainers.
+"""The ledger, which decides which batch the trainers train next, and which commits count.
 
-The rollout role owns the only instance and calls it on its event loop's thread. `service.py`
-exposes it over HTTP.
+`protocol.py` holds the rules as pure functions, and defines the terms: the *tip* is the newest
+committed version, the *head* is the batch to train next, and a *member* is the process of one
+replica group. This file applies those rules to the journal and to the live members.
+
+The rollout role owns the only `Ledger`, and calls it on the thread of its event loop. Trainers
+reach it through the HTTP routes of `service.py`.
 """
 
 from __future__ import annotations
@@ -65,11 +69,19 @@ from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.liveness import clock, progress
 from torchtitan_rl_ft.version import Version
 
-RECHECK_S = 0.1  # how soon a long poll notices that a duty's holder has died
+# A waiting long poll looks again at this interval, so that it notices changes that wake nobody,
+# such as the death of a duty's holder.
+RECHECK_S = 0.1
 
 
 class Ledger:
-    """The authority on the run's history."""
+    """Decides which batch the trainers train next and which of their commits count, and records
+    both in the journal.
+
+    In each step, a replica group calls `next`, `quorum_formed`, `begin`, `compare` and `committed`,
+    in that order. The ledger also chooses the group that publishes or saves a version, and tells
+    all groups when the run ends.
+    """
 
     def __init__(
         self,
@@ -104,19 +116,21 @@ class Ledger:
             events: Receives verdicts, warnings and stops.
             metrics_path: The metrics file. The record of errors is in the same folder.
             why_incomplete: Returns why a checkpoint cannot be loaded, or None.
-            find_checkpoints: Lists the checkpoint folders, also unreported ones.
-            keep_checkpoints: How many of the newest to keep. 0 keeps all.
-            lasting_interval: One checkpoint in so many steps stays for good.
+            find_checkpoints: Lists the checkpoint folders, also those that no trainer reported.
+            keep_checkpoints: How many of the newest checkpoints to keep. 0 keeps all.
+            lasting_interval: One checkpoint in every so many steps is never removed.
             save_interval_s: A commit is due to be saved if the last save is this old.
-            last_step: No later step begins.
-            max_numeric_refusals: How often a batch may be refused as not finite.
-            at_numeric_limit: Whether to drop that batch then, or to stop the run.
+            last_step: The run's last step. No batch of a later step is handed out.
+            max_numeric_refusals: How often a batch may be refused because its loss or gradients are
+                not finite.
+            at_numeric_limit: Whether to drop a batch that reaches that limit, or to stop the run.
             max_drops_in_a_row: After so many dropped batches, the next one stops the run.
-            publishes: False if nothing serves policies.
-            copies: Groups that do not publish a commit write it for their own nodes' engines.
+            publishes: Whether trainers publish their weights. False if no engine needs them.
+            copies: Whether the groups that do not publish a commit write its weights for the
+                engines on their own nodes.
             exits: Decides when the job stops early.
             lease_s: How long a duty stays with a group that sends no heartbeat.
-            live_ttl_s: How long such a group counts as alive.
+            live_ttl_s: How long a group that sends no heartbeat counts as alive.
             join_timeout_s: How long a quorum waits for a group that has been given its batch.
             of_run: Returns run-wide values for each line of metrics.
             evaluations: The evaluations for which lines of metrics wait.
@@ -136,11 +150,13 @@ class Ledger:
         )
         self._checkpoints.begin_after_newest()
         self._save_interval_s = save_interval_s or math.inf
-        self._last_save_s = 0.0  # the job's age when a save last began or ended
+        # This is the job's age, in seconds, when a checkpoint save last began or ended.
+        self._last_save_s = 0.0
         self._max_numeric_refusals = max_numeric_refusals
         self._at_numeric_limit: Literal["drop", "stop"] = at_numeric_limit
         self._max_drops_in_a_row = max_drops_in_a_row
-        self._dropped_batches: dict[int, int] = {}  # of batches, by step
+        # This counts, by step, the batches that were dropped for a non-finite loss or gradient.
+        self._dropped_batches: dict[int, int] = {}
         self._publishes = publishes
         self._copies = copies
         self._members = Members(journal.members(), ttl_s=live_ttl_s, mono_s=mono_s, gone=gone)
@@ -150,9 +166,9 @@ class Ledger:
         self.errors = GroupErrors(metrics_path.parent, events)
         self.replicas = Replicas(self._members, self.errors, events, self._duties.release)
         self._refusals = Refusals()
-        self._refusal_answers: dict[
-            str, tuple[str, RefusedAction]
-        ] = {}  # uuid -> (attempt, action)
+        # Each member's last refused attempt is kept with the answer that it got, by uuid, so that a
+        # repeated request counts only once.
+        self._refusal_answers: dict[str, tuple[str, RefusedAction]] = {}
         self._last_begin_answer: dict[str, str] = {}
         self._joiners = Joiners(self._members)
         self._pace = GroupPace(events)
@@ -165,25 +181,29 @@ class Ledger:
         self._late_shares = LateShares(
             self._members, min_groups, join_timeout_s, self._attendance.allow
         )
-        self._last_commit: tuple[Version, float] | None = None  # the newest commit and its time
+        # The newest commit is kept with its time, to measure how long its publish takes.
+        self._last_commit: tuple[Version, float] | None = None
         self._on_published: Callable[[int, float], None] = lambda version, push_s: None
         self._last_publish_request: tuple[str, Version] | None = None
-        self._progress = -progress.count()  # see `next`
-        self._told_progress: dict[str, int] = {}  # by uuid
+        # `next` adds `progress.count()` to this counter. The offset makes that sum start at 0.
+        self._progress = -progress.count()
+        # This holds the progress count that `next` last reported to each member, by uuid.
+        self._told_progress: dict[str, int] = {}
         self._wakeup = asyncio.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
         journal.on_change(self._notify)
         if (reason := self._exits.settled()) is not None:
             self.set_outcome(REQUEUE, reason)
 
-    # What the rollout role uses -------------------------------------------------------------
+    # Calls from the rollout role ------------------------------------------------------------
 
     @property
     def outcome(self) -> Outcome | None:
         return self._outcome
 
     def set_outcome(self, kind: OutcomeKind, reason: str) -> None:
-        """End the run: `next` and `begin` answer stop from now on. The first outcome wins."""
+        """End the run, so that every trainer is told to stop when it next asks for work. If the run
+        has an outcome already, that one stays."""
         if self._outcome is None:
             self._outcome = Outcome(kind, reason)
         self.replicas.close_dispute()
@@ -196,15 +216,23 @@ class Ledger:
         return self._members.any_busy()
 
     def note_progress(self) -> None:
-        """Rollout has received samples, so trainers should keep waiting for their batch."""
+        """Record that rollout has made progress, such as receiving samples.
+
+        `next` passes that on to the waiting trainers, which then restart their time limit for a
+        batch.
+        """
         self._progress += 1
 
     def flush_metrics(self) -> None:
-        """Write a line of metrics that has waited for its evaluation."""
+        """Write the lines of the metrics file that were held back until their evaluation ended."""
         self._metrics.flush()
 
     def on_published(self, callback: Callable[[int, float], None]) -> None:
-        """Call `callback(policy number, seconds since its commit)` after each publish."""
+        """Register a callback to run after each publish of the newest commit.
+
+        The callback gets the version number, and the seconds from the commit to the end of the
+        publish.
+        """
         self._on_published = callback
 
     # Early exits ----------------------------------------------------------------------------
@@ -215,8 +243,18 @@ class Ledger:
         return self._exits.asked is not None
 
     def ask_exit(self, reason: str, replica_id: int | None = None) -> Literal["exit", "leave"]:
-        """Stop the job as a whole, or only the group `replica_id` if enough others hold the
-        weights. Idempotent. Raises JournalError, OSError."""
+        """Handle a request to stop early, such as a preemption signal that a trainer received.
+
+        If the request names a replica group, and enough other groups hold the weights, only that
+        group leaves. Otherwise the whole job saves and exits. A repeated request changes nothing.
+
+        Returns:
+            "leave" if only the group `replica_id` stops, or "exit" if the whole job does.
+
+        Raises:
+            JournalError: If the journal fails.
+            OSError: If the decision cannot be written to disk.
+        """
         if replica_id is not None and not self.exit_asked and self.ask_leave(replica_id, reason):
             return "leave"
         self._exits.ask(reason)
@@ -225,8 +263,11 @@ class Ledger:
         return "exit"
 
     async def exit_notice(self, timeout_s: float) -> str:
-        """Long poll for the reason of `ask_exit`. Empty after `timeout_s`, or if the run has ended
-        in another way."""
+        """Wait until the whole job is asked to exit, and return the reason.
+
+        Trainer ranks poll this from a thread, so that they can abandon a step. The result is empty
+        if nobody has asked within `timeout_s`, or if the run has ended in another way.
+        """
 
         async def wait() -> None:
             while self._outcome is None and not self.exit_asked:
@@ -238,16 +279,23 @@ class Ledger:
         return self._exits.asked or ""
 
     def give_up(self, reason: str) -> None:
-        """A group has abandoned its step after that notice, so wait for no other group."""
+        """Stop the job now, because a group has abandoned its step after an `exit_notice`.
+
+        Unlike `ask_exit`, this does not wait for the other groups to finish the step.
+        """
         self._exits.ask(reason)
         if self._outcome is None:
             self._requeue(reason)
 
     def ask_leave(self, replica_id: int, reason: str) -> bool:
-        """Let a group leave at its next step boundary. False if too few others hold the tip."""
+        """Let a replica group leave the job at its next step boundary.
+
+        Returns False, and changes nothing, if too few other groups hold the newest weights.
+        """
         groups: dict[int, set[str]] = {}
         for view in self._members.views():
-            # A member one step behind has voted for the tip, and its report is in flight.
+            # A member that is one step behind counts too: it has voted for the newest commit, and
+            # its report is still in flight.
             holds_tip = view.state is not None and view.state.step >= self.journal.tip.step - 1
             group = self._members.replica_of(view.uuid)
             if view.alive and (group == replica_id or holds_tip):
@@ -262,7 +310,8 @@ class Ledger:
         return True
 
     def try_exit(self) -> None:
-        """Stop a job that was asked to stop or is out of time, unless a group is in a step."""
+        """Stop the job if it was asked to exit or has used up its time, and no group is in the
+        middle of a step."""
         if self._outcome is not None:
             return
         reason = self._exits.due_between_steps(self.journal.tip.step, self._last_step)
@@ -270,36 +319,43 @@ class Ledger:
             self._requeue(reason)
 
     def _exit_if_due(self) -> None:
-        """Check the exit rules after a commit."""
+        """Stop the job if an exit rule applies to the step that was just committed."""
         if self._outcome is None:
             reason = self._exits.due(self.journal.tip.step, self._last_step)
             if reason is not None:
                 self._requeue(reason)
-        elif self._outcome.kind == REQUEUE:  # its sum was complete when another group gave up
+        elif self._outcome.kind == REQUEUE:
+            # One group gave up the step, but another had finished its all-reduce and has now
+            # committed. Record the stop again, with the new step.
             self._requeue(self._outcome.reason)
 
     def _requeue(self, reason: str) -> None:
+        """Record on disk that the job stops in order to be started again, and end the run."""
         step = self.journal.tip.step
         self._exits.settle(step, reason)
         ev.emit(self._events, ev.Stop, cause=reason, step=step)
         self.set_outcome(REQUEUE, reason)
 
     def tip_saved(self) -> bool:
-        """Whether the tip has a complete checkpoint, or nothing was trained yet."""
+        """Return whether the newest commit has a complete checkpoint, or nothing was trained
+        yet."""
         tip = self.journal.tip
         return tip.fresh or self._checkpoints.saved(tip)
 
     def fail(self, reason: str) -> None:
-        """Fail the run without writing anything, because the journal itself may be broken."""
+        """End the run as failed, without writing to disk, because the journal itself may be
+        broken."""
         if self._outcome is None:
             self._outcome = Outcome("failed", reason)
         self._notify()
 
     def publish_awaited(self, by: str) -> None:
-        """Request one new publish of the tip per job (`by`) that takes over serving.
+        """Have a trainer publish the newest commit again, although the journal lists it as
+        published.
 
-        Serving takes no request until a trainer of its current owner has published, even if the
-        journal says that an earlier job published the tip.
+        A serving session that a new job has taken over accepts no request until a trainer of that
+        job has published. Rollout also calls this to break a deadlock. `by` names the job or the
+        cause; a repeated call with the same `by` and the same commit does nothing.
         """
         tip = self.journal.tip
         if self._last_publish_request == (by, tip):
@@ -308,12 +364,12 @@ class Ledger:
         self._duties.reopen(PUBLISH, tip)
 
     async def changed(self, timeout_s: float) -> None:
-        """Return at the next change of journal or outcome, or after `timeout_s`."""
+        """Wait until the journal or the run's outcome changes, or for at most `timeout_s`."""
         self._loop = asyncio.get_running_loop()
         await wait_up_to(self._wakeup.wait(), timeout_s)
 
     def _notify(self) -> None:
-        """Wake all waiters. Any thread may call this."""
+        """Wake all tasks that wait in `changed`. Any thread may call this."""
         if self._loop is not None and self._loop.is_running():
             self._loop.call_soon_threadsafe(self._wake_waiters)
 
@@ -322,15 +378,21 @@ class Ledger:
         self._wakeup = asyncio.Event()
 
     def _plan(self) -> Mapping[int, BatchRef]:
-        """The plan up to `last_step`. A resumed run may have sealed batches beyond it."""
+        """Return the sealed batch of each step, up to the run's last step.
+
+        A run that was resumed with fewer steps may have sealed batches beyond its last step.
+        """
         plan = self.journal.plan
         if self._last_step is None or len(plan) <= self._last_step:
             return plan
         return plan.through(max(self._last_step, self.journal.tip.step))
 
     def view(self, *, lazy: bool = False) -> LedgerView:
-        """A `lazy` view checks only the members that a decision reaches. Otherwise N waiting groups
-        would cause N * N checks every RECHECK_S."""
+        """Return the ledger's state in the form that the rules of `protocol.py` take.
+
+        Checking whether a member is alive reads files. A `lazy` view checks a member only when a
+        rule looks at it. Otherwise N waiting groups would cause N * N checks every RECHECK_S.
+        """
         return LedgerView(
             history_ids=self.journal.history_ids,
             plan=self._plan(),
@@ -342,10 +404,15 @@ class Ledger:
             outcome=self._outcome,
         )
 
-    # What trainers ask ----------------------------------------------------------------------
+    # Requests from trainers -----------------------------------------------------------------
 
     def attach(self, member: Member) -> AttachAnswer:
-        """Register a new trainer and tell it what to load."""
+        """Register a trainer that has no state yet, and tell it what to load.
+
+        A group calls this when it starts, and after it has dropped a corrupt state. If a live
+        member holds trained weights, the newcomer will heal from that member. Otherwise the answer
+        names the newest loadable checkpoint, if there is one, and says why newer ones were skipped.
+        """
         self._checkpoints.add_unreported()
         stale = self._members.forget_stale(member)
         self.journal.forget_members(stale)
@@ -373,8 +440,36 @@ class Ledger:
             ev.emit(self._events, ev.Warn, cause=f"checkpoint {path}: {reason}", uuid=member.uuid)
 
     def next_now(self, step: int, uuid: str, history_id: str = "") -> NextResponse | None:
-        """The answer to `next`, or None if the member must keep waiting."""
+        """Decide what a member that waits for work does next, without blocking.
+
+        A replica group asks through the long poll `next` before each attempt at a step. `next`
+        calls this method again after each change, and at least every RECHECK_S. The call also
+        records that the member has finished its previous work.
+
+        The first of these answers that applies is returned:
+
+        1. `Stop`, if the run has ended or the member's group must leave.
+        2. An `Offer` of work that comes before the next batch: to replace a lost checkpoint, to
+           score tokens for rollout, or to write an export.
+        3. `NextBatch`, if the batch is sealed and no inquiry into a wrong engine holds it back. The
+           member then joins a quorum and calls `begin`. While another group is at work, or if this
+           member sits out the step, the answer is None instead.
+        4. While there is no such batch, an `Offer` to heal from an idle group, or to publish.
+
+        After the work of an `Offer`, the member asks again.
+
+        Args:
+            step: The last step that the member's weights contain.
+            uuid: The member's id.
+            history_id: The history id of those weights. If it is empty, the member is never told
+                that it is on another history.
+
+        Returns:
+            The answer, or None if the member must keep waiting.
+        """
         held = Version(step, history_id)
+        # This must come first: the exit and most offers wait until no member is at work, and the
+        # caller would otherwise still count as working.
         self._record_waiting(uuid, held)
         self.try_exit()
         if (stop := self._stop_for(uuid)) is not None:
@@ -389,17 +484,25 @@ class Ledger:
         return self._offer_without_batch(view, uuid, step)
 
     def _record_waiting(self, uuid: str, held: Version) -> None:
+        """Record that the member has finished its previous step or duty, and is idle with the
+        weights `held`."""
         was_busy = self._members.set_busy(uuid, False)
         if was_busy:
             self._notify()
         self._exits.ends_step(uuid)
-        if held == self.journal.tip:  # a rollback may have freed its batch
+        # A member that has just restored the newest commit must count as holding it. Otherwise
+        # `decide_next` would name that commit's batch, which a rollback may have freed.
+        if held == self.journal.tip:
             self._members.advances(uuid, self.journal.tip)
         self._joiners.asks(uuid)
         self.replicas.waits(uuid, held)
         self._attendance.waits(uuid)
 
     def _offer_before_batch(self, uuid: str, held: Version) -> Offer | None:
+        """Assign the member a save, a scoring request or an export, if one is waiting.
+
+        These need the current weights, so they come before the next batch changes them.
+        """
         if self._assign_lost_save(uuid, held):
             return Offer((SAVE,))
         if question := self.scoring.offer(uuid, held):
@@ -411,11 +514,15 @@ class Ledger:
     def _hand_out_batch(
         self, view: LedgerView, uuid: str, held: Version, batch: BatchRef
     ) -> NextBatch | None:
+        """Give the member the sealed batch, or return None if it must not ask for a quorum yet."""
+        # The member sits out this step if the groups that began it finish sooner without it.
         if not self._late_shares.admits(uuid, batch.batch_id):
             self._attendance.leaves(uuid)
             return None
         if self._any_at_work():
-            return None  # a quorum now would leave that group behind
+            # A quorum that formed now would leave out the group that is still working.
+            return None
+        # All waiting groups get the batch now, so that they ask for the same quorum.
         others_wait = self._attendance.release()
         if others_wait:
             self._notify()
@@ -426,8 +533,10 @@ class Ledger:
         return NextBatch(planned_step, batch.batch_id, batch.digest, heal)
 
     def _offer_without_batch(self, view: LedgerView, uuid: str, step: int) -> Offer | None:
+        """Use the wait for a batch: send a new member to heal from an idle group, or offer the duty
+        to publish the newest commit."""
         needs_state = step == 0 and view.tip.step not in (0, self._last_step)
-        # A group that scores or exports offers no state.
+        # A group does not serve its state while it scores tokens or writes an export.
         donors_have_work = self.scoring.is_asking or self.exports.is_asking
         if needs_state and not donors_have_work:
             donor = self._joiners.choose_donor(uuid, view.tip)
@@ -439,14 +548,19 @@ class Ledger:
         return None
 
     def _stop_for(self, uuid: str) -> Stop | None:
+        """Return the order to stop, if the run has ended or this member's group must leave."""
         if self._outcome is not None:
             return Stop(self._outcome.kind, self._outcome.reason)
         reason = self._exits.leaves(uuid)
         return None if reason is None else Stop(LEFT, reason)
 
     def _assign_lost_save(self, uuid: str, held: Version) -> bool:
-        """Have this member save the tip if the newest checkpoint died with its writer. That happens
-        only between steps, when all groups can wait for it."""
+        """Give this member the duty to save, if the writer of the newest checkpoint died before it
+        finished. Return whether the duty was granted.
+
+        The member must hold the newest commit, and saves that. The duty is granted only between
+        steps, when all groups can wait for the save.
+        """
         if held != self.journal.tip or uuid not in self._members:
             return False
         lost = self._duties.lost_save(uuid)
@@ -454,6 +568,7 @@ class Ledger:
             return False
         if self._any_at_work() or not self._exits.idle(self._members.living()):
             return False
+        # The writer may have completed the checkpoint, and died only before it reported that.
         self._checkpoints.add_unreported()
         if self._checkpoints.saved(lost) or self._checkpoints.saved(held):
             self._duties.finish(SAVE, lost, uuid)
@@ -462,13 +577,18 @@ class Ledger:
         return True
 
     def _any_at_work(self) -> bool:
+        """Return whether a group is still busy with a duty, a restore, a heal or an attempt."""
         return self._members.any_busy() or self._attendance.in_attempt()
 
     async def next(
         self, step: int, uuid: str, timeout_s: float, history_id: str = ""
     ) -> NextResponse:
-        """Long poll for work after `step`. Returns an empty Offer after `timeout_s`, or after half
-        of it to report progress, so that the caller is still listening."""
+        """Wait until `next_now` has an answer for a member whose weights are at `step`.
+
+        This is a long poll, which returns an empty `Offer` after `timeout_s`. If the job has made
+        progress that the member has not been told of, it returns `Offer(progressed=True)` once half
+        of that time has passed, so that the answer arrives before the caller's own timeout.
+        """
         end_s = self._mono_s() + timeout_s
         while (answer := self.next_now(step, uuid, history_id)) is None:
             left_s = end_s - self._mono_s()
@@ -476,9 +596,8 @@ class Ledger:
                 return Offer(())
             if self._any_at_work():
                 self.note_progress()
-            total_progress = (
-                self._progress + progress.count()
-            )  # the latter counts checks of checkpoints
+            # `progress.count()` grows while this process verifies checkpoint files.
+            total_progress = self._progress + progress.count()
             if left_s <= timeout_s / 2 and total_progress > self._told_progress.get(uuid, 0):
                 self._told_progress[uuid] = total_progress
                 return Offer((), progressed=True)
@@ -486,6 +605,10 @@ class Ledger:
         return answer
 
     def _offer_publish(self, view: LedgerView, step: int, uuid: str) -> bool:
+        """Return whether to offer a waiting member the duty to publish the newest commit.
+
+        The member must be at that commit's step, and is offered the duty at most every few seconds.
+        """
         tip = view.tip
         if not self._publishes or step != tip.step or uuid not in self._members:
             return False
@@ -493,7 +616,8 @@ class Ledger:
         if not protocol.publish_due(view, tip, uuid, duty):
             return False
         offered = self._duties.offer(uuid, tip)
-        # A holder that waits has failed to publish, and the cause may be its node. Others go first.
+        # If the duty's holder is back waiting for a batch, its publish has failed. The cause may be
+        # its node, so end its lease and let another group try first.
         failed = duty is not None and duty.holder == uuid
         if failed and any(m.state == tip for m in view.others(uuid)):
             just_expired = self._duties.expire(PUBLISH, tip)
@@ -501,7 +625,11 @@ class Ledger:
         return offered
 
     def quorum_formed(self, member: Member, key: str, replica_ids: Sequence[int]) -> bool:
-        """Whether the member may use the quorum of these groups, or must request another."""
+        """Return whether a quorum that torchft has just formed may be used.
+
+        Each of its members asks with the same `key`. The answer is False if the quorum lacks a
+        group that is on its way, and the members then request another quorum.
+        """
         if complete := self._attendance.is_complete(member.uuid, key, replica_ids):
             self._exits.begins_step(member.uuid)
         return complete
@@ -516,7 +644,23 @@ class Ledger:
         quorum_id: int,
         keeps_gradients: bool = False,
     ) -> BeginAnswer:
-        """Decide whether the member may train the next batch."""
+        """Decide whether the member may train the next batch.
+
+        Each group calls this once per attempt, between the quorum and the forward pass. Before it
+        answers, the ledger may append a commit whose report was lost, or rewind its history to the
+        member's step; see `protocol.decide_begin`.
+
+        Args:
+            member: The calling group.
+            state: The version of the group's weights.
+            tail: The record of the last commit in those weights, if there is one.
+            participants: The number of groups in the quorum.
+            quorum_id: The lighthouse's id of the quorum.
+            keeps_gradients: Whether the group reuses its gradients if this attempt loses a member.
+
+        Returns:
+            GO with the batch to train, or else WAIT, HEAL, RESTORE or STOP.
+        """
         self._joiners.begins(member.uuid)
         self.replicas.begins(member.uuid)
         self._pace.step_begins(saving=self._duties.holders(SAVE))
@@ -531,7 +675,7 @@ class Ledger:
                 case Rewind(to_step):
                     self.journal.rewind(to_step, reason=answer.reason, member=member.uuid)
         if answer.decision is Decision.GO and self._outcome is not None:
-            # The adopted commit has ended the job.
+            # Adopting the lost commit has triggered an exit rule. Decide again, to answer STOP.
             answer = protocol.decide_begin(self.view(), member.uuid, state, tail)
         if answer.batch is not None:
             batch_id = answer.batch.batch_id
@@ -549,7 +693,8 @@ class Ledger:
         participants: int,
         quorum_id: int,
     ) -> None:
-        """Emit an event for an answer other than GO, unless it repeats the previous answer."""
+        """Emit an event when `begin` does not let a member train, unless the member got the same
+        answer last time."""
         text = f"{answer.decision}: {answer.reason}"
         if answer.decision is Decision.GO:
             self._last_begin_answer.pop(member.uuid, None)
@@ -569,7 +714,13 @@ class Ledger:
             )
 
     async def compare(self, report: CompareRequest, timeout_s: float) -> Ruling | None:
-        """Long poll for the ruling on a group's checksums. None after `timeout_s`."""
+        """Compare a group's checksums with those of the other groups, and return whether the group
+        keeps or drops its state.
+
+        Each group calls this after its optimizer step, and before it reports the commit. The call
+        waits for the other groups' checksums. It returns None after `timeout_s`, and the group then
+        asks again.
+        """
         end = self._mono_s() + timeout_s
         while True:
             committed = self.journal.on_chain(report.version)
@@ -583,7 +734,12 @@ class Ledger:
     def committed(
         self, member: Member, record: CommitRecord, metrics: dict[str, Any]
     ) -> CommitAnswer:
-        """Take a group's report of a commit, and grant it the publish duty if that is free."""
+        """Record a group's report that it has committed a step.
+
+        Every group that took part reports. The first report extends the history, an equal one
+        confirms it, and any other is refused. The answer also gives one group the duty to publish
+        the new weights, and says whether a checkpoint is due by time.
+        """
         state = record.version
         self._members.holds(member, state, "committed")
         self._exits.ends_step(member.uuid)
@@ -606,6 +762,7 @@ class Ledger:
             self._exit_if_due()
         requeued = self._outcome is not None and self._outcome.kind == REQUEUE
         since_save_s = self._exits.elapsed_s() - self._last_save_s
+        # Other settings decide whether the last step is saved, so the time interval skips it.
         save_due = since_save_s >= self._save_interval_s and state.step != self._last_step
         duties: tuple[str, ...] = ()
         if self._publishes and not requeued:
@@ -613,6 +770,8 @@ class Ledger:
         return CommitAnswer(status, reason, duties, save_due)
 
     def _duties_after_commit(self, member: Member, state: Version) -> tuple[str, ...]:
+        """Grant the duty to publish `state` if it is free. Otherwise, the group may have to copy
+        the weights for the engines on its own node."""
         granted, _ = self.duty(member, PUBLISH, state)
         if granted:
             return (PUBLISH,)
@@ -622,7 +781,11 @@ class Ledger:
         return ()
 
     def duty(self, member: Member, kind: str, state: Version) -> tuple[bool, str]:
-        """Lease a duty to the member if it is free. Returns (granted, reason)."""
+        """Lease the duty to publish or to save `state` to the member, unless it is done or another
+        member holds it.
+
+        Returns whether the duty was granted, and the reason.
+        """
         known = self._duties.view(kind, state)
         granted, reason = protocol.decide_duty(self.view(), kind, state, member.uuid, known)
         if granted:
@@ -634,9 +797,16 @@ class Ledger:
     def duty_done(
         self, member: Member, kind: str, state: Version, result: dict[str, Any]
     ) -> list[str]:
-        """Record a finished duty. Returns the checkpoint folders that the caller may remove.
+        """Record that a member has finished publishing or saving `state`.
 
-        Raises ValueError or msgspec.ValidationError if `kind` or `result` is invalid.
+        After a save, this also frees the batches that the remaining checkpoints cover.
+
+        Returns:
+            The checkpoint folders that are no longer needed, which the caller may remove.
+
+        Raises:
+            ValueError: If `kind` is not a duty.
+            msgspec.ValidationError: If `result` is not the result of that kind of duty.
         """
         removable: list[str] = []
         if kind == PUBLISH:
@@ -661,12 +831,16 @@ class Ledger:
     def live(
         self, member: Member, version: Version, phase: str, addresses: Sequence[str] = ()
     ) -> bool:
-        """Take a heartbeat, which keeps the member alive and renews its leases. Returns whether the
-        member is recalled from its attempt."""
+        """Record a heartbeat, which keeps the member alive and renews the leases on its duties.
+
+        Returns whether the member should abandon its current attempt, so that a group that has just
+        become ready can take a share of the step.
+        """
         if member.uuid not in self._members:
             self.journal.add_member(member)
         if self.replicas.is_reloading(member.uuid):
-            version = INITIAL  # the heartbeat may name the state that was dropped
+            # This heartbeat may still name the corrupt state that the member has dropped.
+            version = INITIAL
         self._members.heartbeat(member, version, phase)
         self._joiners.serves_state(member.uuid, addresses)
         self._duties.renew(member.uuid)
@@ -675,12 +849,28 @@ class Ledger:
     def refused(
         self, member: Member, batch_id: int, cause: str, *, numeric: bool, attempt: str
     ) -> RefusedAction:
-        """Take a group's report that it did not commit. Each `attempt` counts once."""
+        """Decide what follows when a group has refused to commit a batch.
+
+        The groups retry the batch until one of them has refused it `max_numeric_refusals` times for
+        a loss or gradient that is not finite. The ledger then drops the batch, or fails the run.
+
+        Args:
+            member: The reporting group.
+            batch_id: The refused batch.
+            cause: Why the group refused it.
+            numeric: Whether the cause is a non-finite value. Only such refusals are counted.
+            attempt: A unique id of this refusal, so that a repeated request counts once.
+
+        Returns:
+            "retry", "drop" (the batch) or "stop" (the run).
+        """
         head = self.journal.head()
         if self._outcome is not None:
             return "retry" if self._outcome.kind == REQUEUE else "stop"
         if head is None or head.batch_id != batch_id:
-            return "retry"  # other groups committed the batch; `begin` sorts this one out
+            # Other groups have committed the batch. The caller's next `begin` finds that the
+            # caller is behind, and has it catch up.
+            return "retry"
         if member.uuid in self._refusal_answers:
             last_attempt, last_action = self._refusal_answers[member.uuid]
             if last_attempt == attempt:
@@ -711,11 +901,16 @@ class Ledger:
         return action
 
     def dead_groups(self) -> list[int]:
-        """Replica ids of the known groups without a live process. Waiting ranks poll this, so it
-        does not read the journal."""
+        """Return the replica ids of the known groups that have no live process.
+
+        Ranks poll this while they wait in a collective, so it must stay cheap, and does not read
+        the journal.
+        """
         return self._members.dead_groups()
 
     def status(self) -> dict[str, Any]:
+        """Return the state of the history, the members and the run as JSON, for the status
+        route."""
         tip = self.journal.tip
         head = self.journal.head()
         published = None

@@ -15,6 +15,7 @@ Terms:
   healing and checkpoints copy both.
 * A *duty* is work that one group does for all: to publish or to save a version. It is leased, so
   another group takes it over if its holder dies.
+* A batch is *freed*, or deleted, once a checkpoint covers it. The chain cannot be rewound past it.
 
 A new trainer calls `attach` to learn what to load. Then, in every step, each group
 
@@ -28,13 +29,15 @@ A new trainer calls `attach` to learn what to load. Then, in every step, each gr
 
 `begin` resolves every failure by comparing the caller's version with the chain:
 
-* One step past the tip, with a tail that continues it: the report was lost. Adopt the tail; GO.
-* At the tip: GO.
-* Behind, and a live member is ahead: WAIT until the quorum heals the caller.
-* Behind, and all later weights died with their trainers: rewind the chain to the caller; GO. The
-  later commits are superseded but the plan stays, so the same batches are trained again. A caller
-  with the initial weights, or whose next batch was freed, gets RESTORE of the newest checkpoint.
-* Not on the chain (a fork): HEAL from a live member that is, or else RESTORE.
+* If the caller is one step past the tip, and its tail continues the tip, its report was lost. The
+  ledger *adopts* the tail as the next commit, and answers GO.
+* If the caller is at the tip, the answer is GO.
+* If the caller is behind and a live member is ahead, it must WAIT until the quorum heals it.
+* If the caller is behind, and all later weights died with their trainers, the ledger *rewinds* the
+  chain to the caller, and answers GO. The later commits are superseded but the plan stays, so the
+  same batches are trained again. A caller that has the initial weights, or whose next batch was
+  freed, must RESTORE the newest checkpoint instead.
+* If the caller is not on the chain, it must HEAL from a live member that is, or else RESTORE.
 
 Liveness decides only who waits for whom. Safety rests on history ids alone; quorum ids cannot
 provide it, because they start over when the lighthouse restarts.
@@ -51,17 +54,22 @@ from torchtitan_rl_ft.version import Version
 
 PUBLISH, SAVE = "publish", "save"
 COPY = "copy"
-"""Write a version for the engines on the group's own node. It has no lease: nobody takes over."""
+"""The duty to write a version that another group publishes, for the engines on this group's own
+node. It has no lease, so no other group takes it over if this one dies."""
 
 
 @dataclass(frozen=True, slots=True)
 class BatchRef:
+    """Names a sealed batch by its id and the SHA-256 digest of its bytes."""
+
     batch_id: int
     digest: str
 
 
 @dataclass(frozen=True)
 class CheckpointRef:
+    """Names a checkpoint folder and the weights in it. `token` is their history id."""
+
     step: int
     token: str
     path: str
@@ -73,7 +81,11 @@ class CheckpointRef:
 
 @dataclass(frozen=True)
 class MemberView:
-    """A trainer process. `state` is None until it reports to this incarnation of the ledger."""
+    """What the ledger knows about one trainer process.
+
+    `state` is the version of its weights. It is None if the ledger has restarted, and has not heard
+    from the process since.
+    """
 
     uuid: str
     alive: bool
@@ -85,21 +97,34 @@ OutcomeKind = Literal["done", "failed", "drained", "requeue", "left"]
 
 @dataclass(frozen=True)
 class Outcome:
+    """How and why the run has ended."""
+
     kind: OutcomeKind
     reason: str
 
 
 @dataclass(frozen=True)
 class LedgerView:
-    """The state of the ledger that the decisions depend on."""
+    """The state of the ledger that the decisions of this module depend on.
 
-    history_ids: Sequence[str] = (GENESIS,)  # of the chain, by step
-    plan: Mapping[int, BatchRef] = field(default_factory=dict)  # by step, also after the tip
+    Attributes:
+        history_ids: The history id of each step of the chain, starting at step 0.
+        plan: The sealed batch of each step, including the steps that are not trained yet.
+        members: The known trainer processes, dead or alive.
+        checkpoints: The reported checkpoints, newest first.
+        why_incomplete: Reads a checkpoint's files, and returns why it cannot be loaded, or None.
+        freed_through: The batches of all steps up to this one are deleted.
+        known_history: Whether any step was ever committed, even if a rewind superseded it later.
+        outcome: How the run has ended, or None while it continues.
+    """
+
+    history_ids: Sequence[str] = (GENESIS,)
+    plan: Mapping[int, BatchRef] = field(default_factory=dict)
     members: Iterable[MemberView] = ()
-    checkpoints: Sequence[CheckpointRef] = ()  # newest first
-    why_incomplete: Callable[[CheckpointRef], str | None] = lambda checkpoint: None  # reads files
-    freed_through: int = 0  # the batches up to this step are freed
-    known_history: bool = False  # a step was committed, even if it was superseded later
+    checkpoints: Sequence[CheckpointRef] = ()
+    why_incomplete: Callable[[CheckpointRef], str | None] = lambda checkpoint: None
+    freed_through: int = 0
+    known_history: bool = False
     outcome: Outcome | None = None
 
     @property
@@ -112,25 +137,28 @@ class LedgerView:
         return self.plan.get(len(self.history_ids))
 
     def on_chain(self, version: Version) -> bool:
+        """Return whether `version` is one of the accepted commits, or the initial weights."""
         return (
             version.step < len(self.history_ids)
             and self.history_ids[version.step] == version.history_id
         )
 
     def others(self, uuid: str) -> list[MemberView]:
+        """Return the live members other than `uuid`."""
         return [m for m in self.members if m.alive and m.uuid != uuid]
 
 
 @dataclass(frozen=True)
 class Adopt:
-    """Append a commit whose report was lost."""
+    """Tells the ledger to append a commit that a group has made, but whose report was lost."""
 
     record: CommitRecord
 
 
 @dataclass(frozen=True)
 class Rewind:
-    """Supersede all commits after `to_step`; their batches stay planned."""
+    """Tells the ledger to supersede all commits after `to_step`. Their batches stay in the plan,
+    and are trained again."""
 
     to_step: int
 
@@ -140,25 +168,39 @@ Effect = Adopt | Rewind
 
 @dataclass(frozen=True)
 class BeginAnswer:
+    """The ledger's answer to a group that asks whether it may train.
+
+    Attributes:
+        decision: What the group must do.
+        reason: Why, for logs and events.
+        batch: With GO, the batch to train.
+        checkpoint: With RESTORE, the checkpoint to load. None stands for the initial weights.
+        outcome: With STOP, how the run has ended.
+        effects: The changes that the ledger writes to the journal before it answers.
+    """
+
     decision: Decision
     reason: str
-    batch: BatchRef | None = None  # GO
-    checkpoint: CheckpointRef | None = None  # RESTORE; None: the initial weights
-    outcome: OutcomeKind | None = None  # STOP
-    effects: tuple[Effect, ...] = ()  # the ledger writes these to the journal before it answers
+    batch: BatchRef | None = None
+    checkpoint: CheckpointRef | None = None
+    outcome: OutcomeKind | None = None
+    effects: tuple[Effect, ...] = ()
 
 
 def _stop(outcome: OutcomeKind, reason: str, effects: tuple[Effect, ...] = ()) -> BeginAnswer:
     return BeginAnswer(Decision.STOP, reason, outcome=outcome, effects=effects)
 
 
-# begin --------------------------------------------------------------------------------------
+# Rules for `begin`: whether a group may train -----------------------------------------------
 
 
 def decide_begin(
     view: LedgerView, uuid: str, version: Version, tail: CommitRecord | None
 ) -> BeginAnswer:
-    """Decide whether the member `uuid`, which holds `version`, may train the next batch."""
+    """Decide whether the member `uuid`, which holds `version`, may train the next batch.
+
+    `tail` is the record of the member's last commit. The module's docstring lists the cases.
+    """
     if tail is not None and tail.version == version and continues_tip(view, tail):
         return _go(view, version.step + 1, "a lost report was adopted", (Adopt(tail),))
     if view.outcome is not None:
@@ -178,15 +220,17 @@ def decide_begin(
 
 
 def continues_tip(view: LedgerView, record: CommitRecord) -> bool:
-    """Whether `record` commits the head batch on top of the tip."""
+    """Return whether `record` is the commit that comes next: it trains the next planned batch on
+    the weights of the newest commit."""
     return record.parent == view.tip and view.head == BatchRef(record.batch_id, record.digest)
 
 
 def members_ahead(view: LedgerView, uuid: str, step: int) -> list[MemberView]:
-    """Other live members that hold, or may hold, a version of this history after `step`.
+    """Return the other live members that hold, or may hold, this history's weights of a step after
+    `step`.
 
-    This includes a member that has not reported since the ledger started, and one just past the
-    tip, whose report may be in flight.
+    Two kinds of member may hold them: one that has not reported since the ledger started, and one
+    that is one step past the newest commit, whose report may still be in flight.
     """
 
     def ahead(version: Version) -> bool:
@@ -196,8 +240,10 @@ def members_ahead(view: LedgerView, uuid: str, step: int) -> list[MemberView]:
 
 
 def donors(view: LedgerView, uuid: str) -> list[MemberView]:
-    """Other live members from which a trainer of another history can heal. torchft sends no state
-    of step 0."""
+    """Return the other live members from which a trainer with weights of another history can heal.
+
+    A member at step 0 does not count, because torchft sends no state of that step.
+    """
 
     def usable(version: Version) -> bool:
         return view.on_chain(version) and not version.fresh
@@ -209,7 +255,8 @@ SUPERSEDED = "step {step} of a superseded history"
 
 
 def newest_complete(view: LedgerView) -> tuple[CheckpointRef | None, list[str]]:
-    """The newest loadable checkpoint of this history, and why each newer one was skipped."""
+    """Return the newest loadable checkpoint of this history, or None, and the reason why each newer
+    checkpoint was skipped."""
     skipped = []
     for checkpoint in view.checkpoints:
         if not view.on_chain(checkpoint.version):
@@ -224,6 +271,7 @@ def newest_complete(view: LedgerView) -> tuple[CheckpointRef | None, list[str]]:
 
 
 def _go(view: LedgerView, step: int, reason: str, effects: tuple[Effect, ...] = ()) -> BeginAnswer:
+    """Answer GO with the batch of `step`, unless the run has ended or that batch is not sealed."""
     if view.outcome is not None:
         return _stop(view.outcome.kind, view.outcome.reason, effects)
     batch = view.plan.get(step)
@@ -235,6 +283,12 @@ def _go(view: LedgerView, step: int, reason: str, effects: tuple[Effect, ...] = 
 
 
 def _off_chain(view: LedgerView, uuid: str, version: Version) -> BeginAnswer:
+    """Answer a member whose weights are not in the ledger's history.
+
+    The member heals from a peer if it can, and loads a checkpoint otherwise. If the ledger has no
+    history at all, and no peer has the initial weights, the answer is STOP: the member belongs to
+    another run, or this run's journal was lost.
+    """
     what = f"{version} is not in the ledger's history"
     if candidates := donors(view, uuid):
         return BeginAnswer(Decision.HEAL, f"{what}: heal from {candidates[0].uuid}")
@@ -248,7 +302,11 @@ def _off_chain(view: LedgerView, uuid: str, version: Version) -> BeginAnswer:
 
 
 def _fresh_and_alone(view: LedgerView) -> BeginAnswer:
-    """Rewind to the initial weights only if no checkpoint can be loaded."""
+    """Answer a member that has the initial weights, when no live member has trained ones.
+
+    The member loads the newest checkpoint. Only if no checkpoint can be loaded does the ledger
+    rewind to step 0.
+    """
     answer = _restore(view, "no live trainer holds this history")
     if answer.decision is Decision.RESTORE and answer.checkpoint is None:
         why = "no live trainer holds this history and no checkpoint is complete: replaying the run"
@@ -257,6 +315,11 @@ def _fresh_and_alone(view: LedgerView) -> BeginAnswer:
 
 
 def _behind_and_alone(view: LedgerView, version: Version) -> BeginAnswer:
+    """Answer a member that is behind, when no live member holds a later step.
+
+    The ledger rewinds to the member's step. If the batches after that step are freed, the member
+    must load a checkpoint instead.
+    """
     why = f"no live trainer holds a step after {version.step}"
     if version.step < view.freed_through:
         return _restore(view, f"{why}, and the batches after it are freed")
@@ -264,6 +327,10 @@ def _behind_and_alone(view: LedgerView, version: Version) -> BeginAnswer:
 
 
 def _restore(view: LedgerView, why: str) -> BeginAnswer:
+    """Tell a member to load the newest checkpoint, or else the initial weights.
+
+    The answer is STOP if there is no checkpoint, and the first batches are freed.
+    """
     checkpoint, skipped = newest_complete(view)
     if checkpoint is not None:
         reason = f"{why}: load {checkpoint.path}"
@@ -277,15 +344,20 @@ def _restore(view: LedgerView, why: str) -> BeginAnswer:
     return BeginAnswer(Decision.RESTORE, "; ".join([f"{why}: load the initial weights", *skipped]))
 
 
-# attach -------------------------------------------------------------------------------------
+# Rules for `attach`: what a new trainer loads -----------------------------------------------
 
 
 @dataclass(frozen=True)
 class AttachAnswer:
-    """What a new trainer loads. With "fresh" it loads the initial weights and heals in a quorum.
+    """Tells a new trainer what to load.
 
-    `skipped` says why newer checkpoints were not chosen. With `heals`, a live member holds trained
-    weights, so the initial ones are needed only if that member is lost.
+    Attributes:
+        start: With "restore", the trainer loads `checkpoint`. With "fresh", it loads the initial
+            weights, and a quorum heals it if it is behind.
+        checkpoint: The checkpoint to load, with "restore".
+        skipped: Why each newer checkpoint was not chosen.
+        heals: Whether a live member holds trained weights. The trainer then needs the initial
+            weights only if that member is lost before the heal.
     """
 
     start: Literal["fresh", "restore"]
@@ -295,7 +367,10 @@ class AttachAnswer:
 
 
 def decide_attach(view: LedgerView, uuid: str) -> AttachAnswer:
-    """Name a checkpoint only if no live member holds a trained version of this history."""
+    """Decide what the new trainer `uuid` loads.
+
+    It loads a checkpoint only if no live member holds trained weights of this history to heal from.
+    """
     if view.tip.step == 0 or members_ahead(view, uuid, 0):
         return AttachAnswer("fresh")
     checkpoint, skipped = newest_complete(view)
@@ -305,7 +380,8 @@ def decide_attach(view: LedgerView, uuid: str) -> AttachAnswer:
 
 
 def why_not_restorable(view: LedgerView, version: Version) -> str:
-    """Empty if a trainer can continue from a memory snapshot of `version`."""
+    """Return why a trainer cannot continue from a memory snapshot of `version`, or an empty string
+    if it can."""
     if not view.on_chain(version):
         return "it is not in the ledger's history"
     if version.step < view.freed_through:
@@ -313,13 +389,17 @@ def why_not_restorable(view: LedgerView, version: Version) -> str:
     return ""
 
 
-# committed ----------------------------------------------------------------------------------
+# Rules for `committed`: whether a reported commit counts ------------------------------------
 
 CommitStatus = Literal["committed", "confirmed", "refused"]
 
 
 def decide_commit(view: LedgerView, record: CommitRecord) -> tuple[CommitStatus, str]:
-    """The first report of the next step commits it, and an equal report confirms it."""
+    """Decide whether a reported commit counts, and return the status with its reason.
+
+    The first report of the next step commits it, an equal report confirms it, and any other report
+    is refused.
+    """
     if view.on_chain(record.version):
         return "confirmed", "already committed"
     if continues_tip(view, record):
@@ -331,16 +411,19 @@ def decide_commit(view: LedgerView, record: CommitRecord) -> tuple[CommitStatus,
     return "refused", f"batch {record.batch_id} is not the batch of step {record.step}"
 
 
-# next ---------------------------------------------------------------------------------------
+# Rules for `next`: which batch a waiting trainer gets ---------------------------------------
 
 
 def decide_next(view: LedgerView, step: int) -> BatchRef | None:
-    """The batch that a trainer at `step` may prefetch; None if it must keep waiting.
+    """Return the batch that a trainer at `step` may prefetch, or None if it must keep waiting.
 
-    A trainer that is behind waits for the head too, because it will heal. In two cases the trainer
-    must proceed to `begin` although the head is not sealed. If it is past the tip, `begin` adopts
-    its lost report. If all members at the tip died before they published it, no batch will be
-    sealed for that policy, so `begin` must rewind or restore.
+    That is normally the head, the batch of the step after the newest commit. A trainer that is
+    behind waits for the head too, because it will heal. In two cases the trainer gets another batch
+    although the head is not sealed, so that it proceeds to `begin`:
+
+    * The trainer is past the newest commit. `begin` then adopts its lost report.
+    * All members with the newest weights have died. If they had not published them, no batch will
+      be sealed for that policy, so `begin` must rewind or restore.
     """
     if step > view.tip.step:
         return view.plan.get(step + 1) or view.head
@@ -350,7 +433,8 @@ def decide_next(view: LedgerView, step: int) -> BatchRef | None:
 
 
 def tip_is_held(view: LedgerView) -> bool:
-    """Whether a live member holds, or may hold, the tip or the step after it."""
+    """Return whether a live member holds, or may hold, the weights of the newest commit or of the
+    step after it."""
     return any(
         m.state is None or m.state == view.tip or m.state.step == view.tip.step + 1
         for m in view.members
@@ -359,20 +443,22 @@ def tip_is_held(view: LedgerView) -> bool:
 
 
 def must_heal(view: LedgerView, version: Version) -> bool:
-    """Whether `version` is of another history, so that peers must not heal from it.
+    """Return whether `version` belongs to another history, so that its holder must heal, and no
+    peer may heal from it.
 
     torchft heals towards the largest step, so a trainer that missed a rewind would spread its
-    superseded weights. A version just past the tip is left to `begin`, which checks its tail.
+    superseded weights. A version that is one step past the newest commit may only have a lost
+    report; `begin` checks that case.
     """
     return not view.on_chain(version) and version.step != view.tip.step + 1
 
 
-# duties -------------------------------------------------------------------------------------
+# Rules for duties: which group publishes or saves -------------------------------------------
 
 
 @dataclass(frozen=True)
 class DutyView:
-    """A duty that was granted before."""
+    """The state of a duty that has been granted: who holds it, and whether it is done."""
 
     holder: str
     holder_alive: bool
@@ -381,13 +467,19 @@ class DutyView:
 
     @property
     def free(self) -> bool:
+        """Whether another member may take over the unfinished duty, because its holder has died or
+        its lease has expired."""
         return not self.done and (not self.holder_alive or self.lease_left_s <= 0)
 
 
 def decide_duty(
     view: LedgerView, kind: str, version: Version, uuid: str, duty: DutyView | None
 ) -> tuple[bool, str]:
-    """Grant a duty to one member at a time, until it finishes, dies or its lease expires."""
+    """Decide whether the member `uuid` gets the duty to publish or to save `version`.
+
+    One member holds a duty at a time, until it finishes, dies, or lets its lease expire. `duty` is
+    None if nobody has held this duty yet. Returns whether it is granted, and the reason.
+    """
     if kind not in (PUBLISH, SAVE):
         return False, f"no such duty: {kind}"
     if not view.on_chain(version):
@@ -409,23 +501,26 @@ def decide_duty(
 
 
 def publish_due(view: LedgerView, version: Version, uuid: str, duty: DutyView | None) -> bool:
-    """Whether to offer the publish duty to the waiting member `uuid`, which holds `version`.
+    """Return whether to offer the publish duty to the waiting member `uuid`, which holds `version`.
 
-    The duty's own holder gets the offer too: if it waits for a batch, its publish has failed.
+    The duty's own holder gets the offer too: if it is waiting for a batch, its publish has failed.
     """
     if version != view.tip or (duty is not None and duty.done):
         return False
     return duty is None or duty.free or duty.holder == uuid
 
 
-# refused ------------------------------------------------------------------------------------
+# Rules for `refused`: what follows an attempt that did not commit ---------------------------
 
 RefusedAction = Literal["retry", "drop", "stop"]
 
 
 @dataclass(frozen=True)
 class Refusals:
-    """How often each member refused one batch on numeric grounds while `members` was unchanged."""
+    """Counts how often each member has refused one batch for a non-finite loss or gradient.
+
+    The counts are valid only while the set of live members equals `members`.
+    """
 
     batch_id: int = 0
     members: frozenset[str] = frozenset()
@@ -442,10 +537,14 @@ def decide_refused(
     limit: int,
     at_limit: Literal["drop", "stop"],
 ) -> tuple[Refusals, RefusedAction, str]:
-    """Decide what follows when a group did not commit `batch_id`.
+    """Decide what follows when the member `uuid` did not commit `batch_id`.
 
-    Only numeric causes count towards `limit`. The count restarts when the live members change, so
-    that a group that keeps joining and failing cannot end the healthy ones.
+    Only numeric causes, such as a NaN, count towards `limit`. The count restarts when the live
+    members change, so that a group that keeps joining and failing cannot end the healthy groups.
+
+    Returns:
+        The new counts, the action ("retry", or `at_limit` once the limit is reached), and the
+        reason.
     """
     if before.batch_id != batch_id or before.members != members:
         before = Refusals(batch_id, members)
@@ -459,5 +558,5 @@ def decide_refused(
 
 
 def State(step: int, token: str) -> Version:
-    """The released spelling of `Version`, for callers of `LedgerClient`."""
+    """Build a `Version`. Earlier releases documented this name for callers of `LedgerClient`."""
     return Version(step, token)

@@ -1,13 +1,17 @@
-"""Compares the replica groups' checksums after each update, and decides whose state is dropped.
+"""Compares the replica groups' checksums after each update, and decides which groups drop their
+state.
 
-A group reports its commit, publishes and saves only after this comparison. If the groups differ:
+All groups apply the same update to the same weights, so their checksums must be equal. A group
+reports its commit, publishes and saves only after this comparison. If the groups differ:
 
-* With a majority, the others drop their state and heal. If their gradients may have come from wrong
-  weights, all groups drop theirs.
-* Without one, all groups drop their state. To `protocol.py` that is the loss of all trainers, so
-  they load the newest checkpoint and replay. The replay then names the group that was wrong.
+* With a majority, the other groups drop their state and heal. If those groups' gradients may have
+  come from wrong weights, all groups drop their state.
+* Without a majority, all groups drop their state, which opens a *dispute*. To `protocol.py` that is
+  the loss of all trainers, so they load the newest checkpoint, and the ledger rewinds. When they
+  reach the disputed step again, its checksums show which group was wrong.
 
-A restarted ledger has only the counts. That can lose the name of a group, or cost another replay.
+Only the counts of errors survive a restart of the ledger. A restart during a dispute can therefore
+leave the wrong group unnamed, or cost another rewind.
 """
 
 from __future__ import annotations
@@ -26,21 +30,29 @@ from torchtitan_rl_ft.liveness.thresholds import CAREFUL_STEPS, MAX_ERRORS
 from torchtitan_rl_ft.version import Version
 
 KEPT_ROUNDS = 4
-TENSORS_PER_PARAMETER = 3  # itself and AdamW's two moments
+# A fault in one parameter can change three tensors: the parameter and AdamW's two moments.
+TENSORS_PER_PARAMETER = 3
 
 
 @dataclass
 class _Round:
-    """The comparison of one version."""
+    """The comparison of the groups' checksums for one version.
+
+    Attributes:
+        until_s: When the wait for missing reports ends.
+        reports: Each member's checksums, by uuid.
+        rulings: Each member's answer, by uuid. It is empty until the comparison is made.
+    """
 
     until_s: float
-    reports: dict[str, CompareRequest] = field(default_factory=dict)  # by uuid
+    reports: dict[str, CompareRequest] = field(default_factory=dict)
     rulings: dict[str, Ruling] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
 class _Dispute:
-    """A difference whose replay is under way."""
+    """A difference between groups that had no majority. It stays open while the groups rewind and
+    train `step` again."""
 
     step: int
     reports: Sequence[CompareRequest]
@@ -49,6 +61,8 @@ class _Dispute:
 
 @dataclass(frozen=True)
 class _Finding:
+    """What a fault event says about a corrupt state: its step, tensor and rank, and the cause."""
+
     step: int
     tensor: str
     cause: str
@@ -66,6 +80,13 @@ class _Finding:
 
 
 class Replicas:
+    """Finds the replica groups whose training state is corrupt, and answers each group with a
+    `Ruling`: to keep its state, to drop it, or also to leave the job.
+
+    The ledger owns this object, and tells it when a member attaches, waits or begins an attempt. A
+    comparison thus waits only for the members that can still report.
+    """
+
     def __init__(
         self,
         members: Members,
@@ -73,51 +94,74 @@ class Replicas:
         events: EventSink,
         on_drop: Callable[[str], None],
     ) -> None:
-        """`on_drop` is called with the uuid of each member that gives up its state."""
+        """Start without any comparison. `on_drop` will be called with the uuid of each member that
+        must drop its state."""
         self._members = members
         self._clock = members.clock
         self._events = events
         self._errors = errors
         self._on_drop = on_drop
         self._rounds: dict[tuple[Version, bool], _Round] = {}
-        self._idle_with: dict[str, Version] = {}  # the members that are in no attempt
-        self._dropped: dict[str, Ruling] = {}  # until the member asks for a batch
-        self._last_error_step: dict[int, int] = {}  # the step, by group
+        # This holds the version of each member that is not in an attempt, by uuid.
+        self._idle_with: dict[str, Version] = {}
+        # A member that must drop its state is listed here until it asks for a batch again.
+        self._dropped: dict[str, Ruling] = {}
+        # This holds the step of each group's last error, by replica id.
+        self._last_error_step: dict[int, int] = {}
         self._dispute: _Dispute | None = None
         self._careful_until = 0
+        # This is set once unlike hardware explains a difference, which ends all comparisons between
+        # groups.
         self._rounding_differs = False
-        self._trusts_rehearsals = True  # not so for an optimizer that couples its parameters
+        # A rehearsal computes an update a second time, to check it. It fails in healthy groups too
+        # if the optimizer couples its parameters, and is then ignored.
+        self._trusts_rehearsals = True
 
     def attaches(self, uuid: str) -> None:
+        """Record a member that has no state yet, and forget the members that are gone."""
         for by_uuid in (self._idle_with, self._dropped):
             for gone in [u for u in by_uuid if u not in self._members]:
                 del by_uuid[gone]
         self._idle_with[uuid] = INITIAL
 
     def waits(self, uuid: str, version: Version) -> None:
+        """Record that the member waits for a batch with the weights `version`. Any reload of its
+        state has therefore ended."""
         self._idle_with[uuid] = version
         self._dropped.pop(uuid, None)
 
     def begins(self, uuid: str) -> None:
+        """Record that the member begins an attempt, and so may soon send checksums."""
         self._idle_with.pop(uuid, None)
 
     def is_reloading(self, uuid: str) -> bool:
-        """Whether the member has dropped its state, and holds no other yet."""
+        """Return whether the member has dropped a corrupt state, and has not loaded another yet."""
         return uuid in self._dropped
 
     def corrupt(self, report: CorruptRequest) -> Ruling:
-        """Take a group's own finding that its state has changed."""
+        """Handle a group's report that its own state no longer matches its checksums.
+
+        The ruling always tells the group to drop its state. If the fault recurs, the group must
+        also leave the job.
+        """
         member, cause = report.member, report.cause
         if member.uuid in self._dropped:
             return self._dropped[member.uuid]
-        if report.inherited:  # the donor reports itself, unless the transfer was at fault
+        if report.inherited:
+            # The state arrived corrupt in a heal, so this group is not blamed. If the donor is at
+            # fault, and not the transfer, the donor's own check will report it.
             ev.emit(self._events, ev.Warn, cause=f"{_name(member)}: {cause}", step=report.step)
             return self._drop(member, cause)
         return self._blame(member, _Finding(report.step, report.tensor, cause, report.rank))
 
     def compare(self, report: CompareRequest, *, committed: bool) -> Ruling | None:
-        """The ruling on one group's checksums, or None while those of a peer are awaited.
-        `committed`: the version is on the chain already."""
+        """Add one group's checksums to the comparison of their version, and return that group's
+        ruling.
+
+        The result is None while another group's checksums are still awaited. `committed` says that
+        the ledger has accepted this version already. Then no other group is awaited, except in the
+        comparison for a job's last save.
+        """
         uuid = report.member.uuid
         key = (report.version, report.at_exit)
         round_ = self._rounds.setdefault(key, _Round(self._clock() + report.patience_s))
@@ -134,12 +178,15 @@ class Replicas:
         return round_.rulings[uuid]
 
     def close_dispute(self) -> None:
-        """Report a difference for which no replay has named a group."""
+        """End the open dispute, if there is one, and report that it is not known which group was
+        wrong."""
         if (dispute := self._dispute) is not None:
             finding = _Finding.of(dispute.reports, "it is not known which was wrong")
             self._emit(ev.Verdict.UNDECIDED, [r.member for r in dispute.reports], finding)
 
     def _awaits_peer(self, round_: _Round, report: CompareRequest) -> bool:
+        """Return whether the comparison should wait for a live group that has not sent its
+        checksums, but may hold this version."""
         if len(round_.reports) >= report.participants or self._clock() >= round_.until_s:
             return False
         unreported = self._members.living() - round_.reports.keys() - self._dropped.keys()
@@ -150,8 +197,11 @@ class Replicas:
         return False
 
     def _rule_on_all(self, reports: list[CompareRequest]) -> dict[str, Ruling]:
+        """Compare the groups' checksums, and return each group's ruling, by uuid."""
         step = reports[0].step
         tensors = differing(r.checksums for r in reports)
+        # In this case, every group computed the update twice and got two results. If several groups
+        # still agree with each other, their rehearsals are wrong, not their updates.
         if not tensors and all(r.rehearsed and r.doubted for r in reports):
             if len(reports) > 1:
                 self._trusts_rehearsals = False
@@ -162,10 +212,13 @@ class Replicas:
         if not tensors or self._is_rounding(reports, tensors):
             kept = {r.member.uuid: self._keep() for r in reports}
             return kept | self._settle_dispute(reports)
+        # The groups differ. For the next steps they compute each update twice, so that a group can
+        # notice its own error.
         self._careful_until = step + CAREFUL_STEPS
         trusted = _trusted_reports(reports, tensors)
         if not trusted:
             return self._rewind_all(reports)
+        # The summed gradient is sound only if all groups computed it from the same weights.
         same_parent = all(r.parent and r.parent == trusted[0].parent for r in reports)
         rulings = {}
         for r in reports:
@@ -179,7 +232,8 @@ class Replicas:
         return rulings
 
     def _rule_on_latecomer(self, round_: _Round, report: CompareRequest) -> Ruling:
-        """The others have acted on their ruling already."""
+        """Rule on a group whose checksums arrive after the other groups have got their rulings, and
+        have acted on them."""
         kept = [round_.reports[u] for u, ruling in round_.rulings.items() if not ruling.drop]
         if not kept:
             return self._drop(report.member, f"the other groups differ after step {report.step}")
@@ -189,10 +243,18 @@ class Replicas:
             return self._blame_dissenter(report, kept)
         cause = f"{_describe([*kept, report])}, but one was too late to keep it from committing"
         ev.emit(self._events, ev.Warn, cause=cause, step=report.step)
-        return self._keep()  # their next common step finds it again
+        # Nothing shows which of the two groups is wrong. The comparison after their next common
+        # step finds the difference again.
+        return self._keep()
 
     def _is_rounding(self, reports: Sequence[CompareRequest], tensors: Sequence[str]) -> bool:
-        """Unlike hardware may round differently. That shows in many tensors, or in each replay."""
+        """Return whether unlike hardware, and not a fault, explains why the groups differ in
+        `tensors`.
+
+        That is assumed if the groups on each kind of hardware agree with each other, and the
+        difference shows in many tensors or comes back after a rewind. From then on, the result is
+        always True.
+        """
         platforms = sorted({r.platform for r in reports})
         systematic = len(tensors) > TENSORS_PER_PARAMETER or self._dispute is not None
         same_doubts = len({r.doubted for r in reports}) == 1
@@ -209,6 +271,11 @@ class Replicas:
         return self._rounding_differs
 
     def _rewind_all(self, reports: Sequence[CompareRequest]) -> dict[str, Ruling]:
+        """Open a dispute, and have all groups drop their state, so that they go back to the last
+        checkpoint.
+
+        If too many rewinds have named no group, all groups must also exit.
+        """
         step = reports[0].step
         cause = _describe(reports)
         since_s = self._clock() if self._dispute is None else self._dispute.since_s
@@ -228,8 +295,13 @@ class Replicas:
         return {r.member.uuid: self._drop(r.member, cause, leave=hopeless) for r in reports}
 
     def _settle_dispute(self, reports: Sequence[CompareRequest]) -> dict[str, Ruling]:
-        """If a verified replay has reproduced one group's bits, the others were wrong. Returns the
-        rulings on those that must leave for it."""
+        """Name the groups that were wrong in the open dispute, once its step has been trained
+        again.
+
+        The new checksums count only if several groups agree on them, or one group has computed the
+        update twice. If they equal one side's earlier checksums, the other side was wrong. Returns
+        the rulings for the groups that must leave because of that error.
+        """
         dispute = self._dispute
         repeated = reports[0]
         if dispute is None or repeated.step < dispute.step:
@@ -250,11 +322,16 @@ class Replicas:
         return rulings
 
     def _blame_dissenter(self, wrong: CompareRequest, trusted: Sequence[CompareRequest]) -> Ruling:
+        """Blame a group whose checksums differ from those of the `trusted` groups."""
         evidence = "failed its own check of the update" if wrong.doubted else "is outvoted"
         return self._blame(wrong.member, _Finding.of([*trusted, wrong], f"this one {evidence}"))
 
     def _blame(self, member: Member, finding: _Finding) -> Ruling:
-        """A fault that recurs within a step, or in the replay of a difference, is persistent."""
+        """Report that the member's state is corrupt, and have the member drop it.
+
+        The fault is persistent, and the member must leave, if the group also erred within one step
+        of this one, errs during a dispute, or has made too many errors in all.
+        """
         last_step = self._last_error_step.get(member.replica_id)
         erred_just_before = last_step is not None and abs(finding.step - last_step) <= 1
         recurs = self._dispute is not None or erred_just_before
@@ -262,18 +339,21 @@ class Replicas:
         persistent = too_many_errors or recurs
         verdict = ev.Verdict.PERSISTENT if persistent else ev.Verdict.TRANSIENT
         self._emit(verdict, [member], finding)
-        if persistent:  # its replacement starts with a clean record
+        if persistent:
+            # The group leaves, and the process that replaces it must not inherit its errors.
             del self._last_error_step[member.replica_id]
             self._errors.settle(_name(member))
         return self._drop(member, finding.cause, leave=persistent)
 
     def _count_error(self, member: Member, finding: _Finding) -> bool:
-        """Returns whether this error is one too many."""
+        """Count an error of the member's group, and return whether the group has now made too
+        many."""
         self._last_error_step[member.replica_id] = finding.step
         return self._errors.erred(ErrorRequest(member, finding.step, finding.cause))
 
     def _emit(self, verdict: ev.Verdict, members: Sequence[Member], finding: _Finding) -> None:
-        """Any verdict ends the dispute."""
+        """Emit the fault event that gives the verdict on `members`. Any verdict also ends the open
+        dispute."""
         dispute, self._dispute = self._dispute, None
         if verdict is not ev.Verdict.UNDECIDED:
             self._errors.settle(UNKNOWN)
@@ -295,6 +375,8 @@ class Replicas:
         return Ruling(careful_until=self._careful_until)
 
     def _drop(self, member: Member, cause: str, *, leave: bool = False) -> Ruling:
+        """Record that the member holds no trained state any more, release its duties, and return
+        the ruling that tells it to drop its state."""
         self._members.holds(member, INITIAL, "attach")
         self._members.set_busy(member.uuid, not leave)
         ruling = Ruling(drop=True, leave=leave, cause=cause, careful_until=self._careful_until)
@@ -304,7 +386,8 @@ class Replicas:
 
 
 def differing(checksums: Iterable[Mapping[str, int]]) -> list[str]:
-    """The names that all of `checksums` have, and whose values are not all equal."""
+    """Return the names of the tensors whose checksums are not equal in all of `checksums`. A name
+    that is missing from any of them is ignored."""
     first, *others = checksums
     if all(other == first for other in others):
         return []
@@ -313,13 +396,19 @@ def differing(checksums: Iterable[Mapping[str, int]]) -> list[str]:
 
 
 def _agree_on(platform: str, reports: Sequence[CompareRequest]) -> bool:
+    """Return whether all groups that run on the hardware `platform` have equal checksums."""
     return not differing(r.checksums for r in reports if r.platform == platform)
 
 
 def _trusted_reports(
     reports: Sequence[CompareRequest], tensors: Sequence[str]
 ) -> list[CompareRequest]:
-    """The majority, or else the only camp without doubt about its own update, or else nobody."""
+    """Return the reports that are taken to be right, when the groups differ in `tensors`.
+
+    Groups with equal checksums form a camp. The camp with the majority is right. Without a
+    majority, a camp is right if it is the only one in which no group has failed its own check of
+    the update. Otherwise the result is empty.
+    """
     camps = defaultdict(list)
     for report in reports:
         camps[tuple(report.checksums[name] for name in tensors)].append(report)
@@ -339,7 +428,11 @@ def _describe(reports: Sequence[CompareRequest]) -> str:
 
 
 def _first_differing_rank(reports: Sequence[CompareRequest]) -> int | None:
-    """The first rank whose shards differ. None unless all groups have hashed the same tensors."""
+    """Return the first rank whose shards differ between the groups.
+
+    The result is None if the groups have not all hashed the same tensors, because their ranks'
+    digests are then not comparable.
+    """
     if any(r.checksums.keys() != reports[0].checksums.keys() for r in reports):
         return None
     by_rank = zip(*(r.rank_digests for r in reports), strict=False)

@@ -1,7 +1,12 @@
-"""The ledger's HTTP routes, which the rollout role serves. `messages.py` defines their bodies.
+"""The ledger's HTTP routes, which the rollout role serves, and `client.py` calls.
 
-An error is `{"error": text}` with status 400 (malformed request), 409 (the request conflicts with
-the journal's state), 507 (the journal cannot be written) or 500. The last two fail the run.
+`messages.py` defines the bodies of requests and responses. An error is `{"error": text}`, with one
+of these statuses:
+
+* 400: The request is malformed.
+* 409: The request conflicts with the journal's state.
+* 507: The journal cannot be written. This also fails the run.
+* 500: The journal has failed in another way. This also fails the run.
 """
 
 from __future__ import annotations
@@ -28,9 +33,13 @@ R = TypeVar("R")
 
 
 def routes(ledger: Ledger) -> list[web.RouteDef]:
-    """The routes under /v1/ledger and /v1/batches. The `Ledger` methods describe what they do."""
+    """Return the routes under /v1/ledger and /v1/batches, through which trainers call `ledger` and
+    download its batches. The `Ledger` methods describe what the routes do."""
 
     def post(name: str, body_type: type[R], answer: Callable[[R], Any]) -> web.RouteDef:
+        """Build a POST route that parses a `body_type`, and responds with the result of `answer` as
+        JSON."""
+
         async def handle(request: web.Request) -> web.Response:
             body = await read_body(request, body_type)
             with _http_errors(ledger):
@@ -84,6 +93,8 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
         ledger.scoring.answer(r.member.uuid, r.question_id, r.scores)
 
     def revoked(r: m.Epochs) -> m.Epochs:
+        """Return those of the given trainer starts (epochs) that are no longer valid, for example
+        because the supervisor has replaced their process."""
         return m.Epochs([epoch for epoch in r.epochs if not epochs.is_valid(epoch)])
 
     async def next_batch(request: web.Request) -> web.Response:
@@ -108,7 +119,9 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
     async def dead(request: web.Request) -> web.Response:
         return _json({"replica_ids": ledger.dead_groups()})
 
-    verifying = asyncio.Lock()  # groups ask at the same time, and one hash serves them all
+    # All groups ask for a batch at the same time. With this lock, the first request hashes the
+    # file, and the others find it verified.
+    verifying = asyncio.Lock()
 
     async def batch_bytes(request: web.Request) -> web.FileResponse:
         with _http_errors(ledger):
@@ -160,6 +173,8 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
 
 @contextlib.contextmanager
 def _http_errors(ledger: Ledger) -> Generator[None]:
+    """Turn invalid requests and journal errors into HTTP errors. If the journal itself has failed,
+    also fail the run."""
     try:
         yield
     except (msgspec.ValidationError, ValueError) as e:

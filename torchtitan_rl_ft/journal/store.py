@@ -1,8 +1,16 @@
-"""The journal: a run's prompt groups, sealed batches and commit history.
+"""The journal, which durably stores a run's prompt groups, sealed batches and commit history.
 
-A prompt group is always in exactly one state: pending, accepted, sealed, trained (its batch is
-committed on the chain) or dropped with a reason. Data is stored as JSON and safetensors, never as a
-pickle.
+Rollout records each prompt group here as it advances, so that a restart loses no finished sample. A
+group is always in exactly one state:
+
+* *pending*: Its prompt is issued, but its samples are not finished.
+* *accepted*: Its samples and rewards are stored.
+* *sealed*: It is part of the batch of some step.
+* *trained*: The ledger has committed that step.
+* *dropped*: It will not be trained, for a stored reason.
+
+The base classes of `Journal` hold the other tables, such as the commits in `history.py`. Data is
+stored as JSON and safetensors, never as a pickle.
 """
 
 from __future__ import annotations
@@ -58,7 +66,8 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class NewGroup:
-    """A prompt to issue. `prompt` is JSON. `key`, such as "epoch:index", must be unique."""
+    """A prompt to record with `Journal.issue`. `prompt` must be serializable as JSON. `key`, such
+    as "epoch:index", must be unique in the run."""
 
     prompt: Any
     key: str | None = None
@@ -66,7 +75,7 @@ class NewGroup:
 
 @dataclass(frozen=True)
 class PromptGroup:
-    """An issued prompt. It has samples once it is accepted."""
+    """A prompt group as the journal returns it. `samples` is empty until the group is accepted."""
 
     group_id: int
     key: str | None
@@ -79,7 +88,10 @@ class PromptGroup:
 
 @dataclass(frozen=True)
 class FinishedGroup:
-    """A group to accept. With `event_data`, the journal emits an ACCEPT event that carries it."""
+    """A prompt group with its finished samples, for `Journal.accept_all`.
+
+    If `event_data` is given, the journal emits an ACCEPT event that carries it.
+    """
 
     group_id: int
     samples: Mapping[str, np.ndarray]
@@ -91,8 +103,10 @@ class FinishedGroup:
 
 @dataclass(frozen=True)
 class SealedInfo:
+    """Describes a batch that was just sealed. `step` is the step that will train it."""
+
     batch_id: int
-    step: int  # the step it is planned for
+    step: int
     digest: str
     samples: int
     tokens: int
@@ -104,24 +118,32 @@ class SealedInfo:
 
 @dataclass(frozen=True)
 class WrittenBatch:
-    """A batch that has its file, but no row yet."""
+    """A batch whose file is written, but which the database does not list yet.
+
+    `Journal.write_batch` returns it, and `seal` or `import_batch` takes it. `drops` counts, by
+    kind, the dropped prompt groups that this batch's `meta` reports.
+    """
 
     ref: BatchRef
     meta: dict[str, Any]
     samples: int
     tokens: int
     group_ids: frozenset[int]
-    drops: Counter[str]  # by kind, those that `meta` counts
+    drops: Counter[str]
 
 
 @dataclass(frozen=True)
 class Discarded:
+    """The result of `Journal.discard_after`: the ids of the dropped batches, and of the prompt
+    groups that are pending again."""
+
     batches: list[int]
-    groups: list[int]  # these are pending again
+    groups: list[int]
 
 
 class Journal(History, Partials, TurnTable, EngineRecords):
-    """The only writer of a journal; create it with `Journal.open`.
+    """Stores a run's prompt groups, batches and commits. Create it with `Journal.open`; only one
+    process can write to a journal at a time.
 
     Each change is one durable transaction, and its event is emitted after the transaction. Methods
     raise JournalWriteError, JournalFenced, JournalCorrupt and JournalStateError.
@@ -143,17 +165,24 @@ class Journal(History, Partials, TurnTable, EngineRecords):
         self.uuid = self._meta("uuid") or self._create_uuid()
         self._files = files
         self.sweeper = Sweeper(db, files)
-        self._freed_batch = int(self._meta("freed_batch") or 0)  # the highest freed id
+        # All batches up to this id are freed: a checkpoint covers them, and their files can go.
+        self._freed_batch = int(self._meta("freed_batch") or 0)
         self._tidy_files()
 
     def _tidy_files(self) -> None:
-        """Remove the files that no row needs, and move the payloads of format 2 to files. They move
-        one at a time, so that this needs little room and continues after a kill."""
+        """Remove the batch files that the database does not need, and move the batches that journal
+        format 2 kept inside the database to files.
+
+        The batches move one at a time, so that this needs little disk space, and can continue after
+        a kill.
+        """
         rows = self._db.all(
             "SELECT id, digest, length(payload) FROM batches WHERE id > ? ORDER BY id DESC",
             self._freed_batch,
         )
         needed = {self._files.path(BatchRef(*row[:2])) for row in rows}
+        # Another process that is reading the journal may not see yet that a batch is freed, so the
+        # files of freed batches stay while there is such a reader.
         first_removable = self._freed_batch + 1 if self._db.has_readers() else 0
         self._files.remove(
             lambda batch_id, path: batch_id >= first_removable and path not in needed
@@ -163,7 +192,8 @@ class Journal(History, Partials, TurnTable, EngineRecords):
                 continue
             (row,) = self._db.all("SELECT payload FROM batches WHERE id = ?", batch_id)
             if self._files.write(batch_id, row).digest != digest:
-                continue  # damaged, which matters only if the batch is asked for
+                # The payload is damaged. That becomes an error only if someone reads the batch.
+                continue
             with self._db.write() as db:
                 db.execute("UPDATE batches SET payload = NULL WHERE id = ?", (batch_id,))
             while self._db.reclaim():
@@ -187,9 +217,18 @@ class Journal(History, Partials, TurnTable, EngineRecords):
     ) -> Self:
         """Open or create the journal in `folder` (RUN/journal).
 
-        With `durable=False` (`rollout.journal = false`) the journal starts empty and ends with the
-        process. Set `exclusive` if other hosts can see the folder. Raises JournalBusy if another
-        live job owns the folder, JournalCorrupt, JournalWriteError.
+        Args:
+            folder: The journal's folder.
+            events: Receives the event of each change.
+            durable: If False (`rollout.journal = false`), the journal starts empty, and ends with
+                the process.
+            exclusive: Set it if other hosts can see the folder.
+            wall_s: The clock of the stored timestamps.
+
+        Raises:
+            JournalBusy: If another live job owns the folder.
+            JournalCorrupt: If the journal is damaged.
+            JournalWriteError: If the folder cannot be written.
         """
         files = BatchFiles(folder / (FOLDER_NAME if durable else "scratch-batches"), durable)
         try:
@@ -208,6 +247,7 @@ class Journal(History, Partials, TurnTable, EngineRecords):
         return journal
 
     def close(self) -> None:
+        """Close the database, and let another process open the journal."""
         self.sweeper.close()
         self._db.close()
         if self.in_memory:
@@ -223,8 +263,9 @@ class Journal(History, Partials, TurnTable, EngineRecords):
     # Prompt groups --------------------------------------------------------------------------
 
     def issue(self, groups: Sequence[NewGroup], cursor: Any) -> list[int]:
-        """Record prompts as pending, together with the data source's position after them (JSON).
-        Returns their ids in order."""
+        """Record prompts as pending groups, and return the groups' ids in order. `cursor` is the
+        data source's position after these prompts, as JSON, and is stored in the same transaction.
+        """
         now = self._wall_s()
         with self._change(), self._db.write() as db:
             ids = [_insert_group(db, g, now) for g in groups]
@@ -232,12 +273,13 @@ class Journal(History, Partials, TurnTable, EngineRecords):
         return ids
 
     def cursor(self) -> Any | None:
-        """The data source's last recorded position; None before the first `issue`."""
+        """Return the data source's last recorded position, or None before the first `issue`."""
         row = self._db.one("SELECT cursor FROM source")
         return None if row is None else json.loads(row[0])
 
     def pending(self) -> list[PromptGroup]:
-        """Groups that are issued but not rolled out. A restarted rollout role begins with them."""
+        """Return the groups that are issued, but have no finished samples yet. A restarted rollout
+        role begins with them."""
         rows = self._db.all(
             "SELECT id, key, prompt FROM groups WHERE state = 'pending' ORDER BY id"
         )
@@ -254,13 +296,14 @@ class Journal(History, Partials, TurnTable, EngineRecords):
         cursor: Any | None = None,
         event_data: Mapping[str, Any] | None = None,
     ) -> None:
-        """Store the samples of a pending group, together with `cursor` if given. With `event_data`,
-        also emit an ACCEPT event that carries it."""
+        """Store the finished samples of a pending group, which makes it ready for a batch. If
+        `cursor` is given, store that position of the data source too. If `event_data` is given,
+        emit an ACCEPT event that carries it."""
         group = FinishedGroup(group_id, samples, meta, min_version, max_version, event_data)
         self.accept_all([group], cursor=cursor)
 
     def accept_all(self, groups: Sequence[FinishedGroup], *, cursor: Any | None = None) -> None:
-        """Like `accept`, for several groups in one transaction."""
+        """Store the finished samples of several pending groups in one transaction; see `accept`."""
         events = [
             {"version": g.min_version, "group": g.group_id, **g.event_data}
             for g in groups
@@ -275,10 +318,13 @@ class Journal(History, Partials, TurnTable, EngineRecords):
                 self._outbox.put_all(db, Kind.ACCEPT, events)
 
     def accepted(self, limit: int | None = None) -> list[PromptGroup]:
-        """Accepted groups, oldest first, with their samples."""
+        """Return the accepted groups, which are in no batch yet, with their samples and oldest
+        first."""
         ids = "SELECT id FROM groups WHERE state = 'accepted' ORDER BY id LIMIT ?"
         row = "SELECT key, prompt, samples, meta, min_version, max_version FROM groups WHERE id = ?"
-        with self._mutex:  # row by row, or all samples would be in memory twice
+        # Read and decode one row at a time. A single query would hold all samples in memory twice,
+        # as bytes and as arrays.
+        with self._mutex:
             return [
                 PromptGroup(i, key, json.loads(prompt), load(samples), json.loads(meta), low, high)
                 for (i,) in self._db.all(ids, -1 if limit is None else limit)
@@ -297,13 +343,15 @@ class Journal(History, Partials, TurnTable, EngineRecords):
                 db.execute("UPDATE groups SET meta = ? WHERE id = ?", (json.dumps(meta), group_id))
 
     def reissue(self, group_id: int, reason: str) -> PromptGroup:
-        """Like `drop`, and issue the group's prompt as a new group in the same transaction."""
+        """Drop a pending or accepted group, and issue its prompt again as a new group, in one
+        transaction. Return the new group."""
         with self._change(), self._db.write() as db:
             self._drop(db, group_id, reason)
             return _issue_again(db, group_id, self._wall_s())
 
     def start_over(self, group_ids: Sequence[int]) -> None:
-        """Make groups that are in no batch pending, under their ids and without their samples."""
+        """Make groups that are in no batch pending again. They keep their ids, and lose their
+        samples."""
         with self._change(), self._db.write() as db:
             for group_id in group_ids:
                 _require(db, group_id, "pending", "accepted", "dropped")
@@ -330,8 +378,13 @@ class Journal(History, Partials, TurnTable, EngineRecords):
         return max(last, self._base_batch.batch_id) + 1
 
     def write_batch(self, batch: StreamedBatch, imported_id: int | None = None) -> WrittenBatch:
-        """Write the file of the next batch, for `seal` or `import_batch`. This is their slow part;
-        it can run in a thread, and holds no lock while it writes."""
+        """Write the file of the next batch, and return what `seal` or `import_batch` needs to add
+        it to the journal.
+
+        This is the slow part of sealing. It can run in a thread, and holds no lock while it writes.
+        A batch from another journal keeps its id, `imported_id`. A new batch gets the next id, and
+        its `meta` gets the numbers of the groups that were dropped since the previous batch.
+        """
         batch_id = imported_id
         drops = Counter[str]()
         if batch_id is None:
@@ -355,7 +408,8 @@ class Journal(History, Partials, TurnTable, EngineRecords):
         *,
         cursor: Any | None = None,
     ) -> SealedInfo:
-        """Store `batch` as the batch of the next free step, and mark its groups as sealed.
+        """Store `batch` as the batch of the first step that has none, and mark its groups as
+        sealed.
 
         The journal assigns `batch_id`. It also adds to `meta` the number of groups dropped since
         the previous batch, unless `meta` already has these keys.
@@ -385,13 +439,18 @@ class Journal(History, Partials, TurnTable, EngineRecords):
         return info
 
     def _dropped(self) -> list[tuple[str, int]]:
-        """The number of dropped groups for each reason."""
+        """Return each reason for which prompt groups were dropped, with the number of those
+        groups."""
         return self._db.all("SELECT reason, groups FROM drops WHERE groups > 0")
 
     def _dropped_told(self) -> Counter[str]:
-        """By kind, the dropped groups that the `meta` of a batch has already counted."""
+        """Return how many dropped groups of each kind the `meta` of earlier batches has reported.
+
+        The next batch reports the rest, so that each drop appears in the metrics once.
+        """
         told = json.loads(self._meta("dropped_told") or "{}")
-        if isinstance(told, int):  # an older journal, which stored only the total
+        if isinstance(told, int):
+            # An older release stored only the total, which covers the earliest drops.
             first = self._db.all(
                 "SELECT reason, 1 FROM groups WHERE state = 'dropped' ORDER BY changed_wall_s, id"
                 " LIMIT ?",
@@ -401,7 +460,11 @@ class Journal(History, Partials, TurnTable, EngineRecords):
         return Counter(told)
 
     def _unreport_drops(self, db: sqlite3.Connection, batch_ids: Sequence[int]) -> None:
-        """Forget what these batches have counted, and the drops that were taken back."""
+        """Lower the counts of `_dropped_told` after batches are discarded, or drops are undone.
+
+        The drops that the batches `batch_ids` reported count as unreported again, so that the next
+        batch reports them. A group that is no longer dropped is not counted at all.
+        """
         told = self._dropped_told()
         for batch_id in batch_ids:
             meta, _, _ = self.batch_info(batch_id)
@@ -412,8 +475,10 @@ class Journal(History, Partials, TurnTable, EngineRecords):
     def import_batch(
         self, batch: SealedBatch | WrittenBatch, prompts: Mapping[int, Any]
     ) -> SealedInfo:
-        """Plan a batch from another journal for the next free step, with its bytes and ids
-        unchanged. `prompts` are JSON, by group id.
+        """Make a batch from another journal the batch of the first step that has none.
+
+        A job that trains from a dump calls this. The batch keeps its bytes and its ids. `prompts`
+        has the JSON prompt of each of its groups, by group id.
 
         Raises JournalStateError if batches arrive out of order, or a group is in an earlier batch.
         """
@@ -450,7 +515,8 @@ class Journal(History, Partials, TurnTable, EngineRecords):
             (batch_id, digest, json.dumps(batch.meta), batch.samples, batch.tokens, now_wall_s),
         )
         db.execute("INSERT INTO plan VALUES (?, ?)", (step, batch_id))
-        samples = batch.meta.get("samples", batch.samples)  # as in `batch_info`
+        # `meta` counts an episode of several rows as one sample, so prefer its number.
+        samples = batch.meta.get("samples", batch.samples)
         return SealedInfo(batch_id, step, digest, samples, batch.tokens)
 
     def _seal_event(
@@ -468,10 +534,12 @@ class Journal(History, Partials, TurnTable, EngineRecords):
         )
 
     def drop_batch(self, batch_id: int, reason: str, *, reissue: bool = False) -> None:
-        """Drop an uncommitted batch and its groups permanently; later batches move up one step.
-        With `reissue`, their prompts become new groups in the same transaction.
+        """Drop an uncommitted batch and its groups permanently, and move each later batch one step
+        earlier.
 
-        The drops that its `meta` counted are counted again in the next batch that is sealed.
+        With `reissue`, the groups' prompts become new groups in the same transaction. The dropped
+        groups that this batch's `meta` reported are reported again by the next batch that is
+        sealed.
         """
         with self._change():
             step = self.step_of(batch_id)
@@ -490,7 +558,8 @@ class Journal(History, Partials, TurnTable, EngineRecords):
                     (reason, now, batch_id),
                 ).fetchall()
                 db.execute("DELETE FROM plan WHERE step = ?", (step,))
-                # Two statements, because primary keys must not collide during an UPDATE.
+                # Renumber through negative steps, because a direct UPDATE could give two rows the
+                # same primary key for a moment.
                 db.execute("UPDATE plan SET step = 1 - step WHERE step > ?", (step,))
                 db.execute("UPDATE plan SET step = -step WHERE step < 0")
                 ids = [g for (g,) in groups]
@@ -515,11 +584,20 @@ class Journal(History, Partials, TurnTable, EngineRecords):
         """Go back to the moment when the batch of `step` was sealed, so that the later prompts are
         generated again, in the same order.
 
-        Later commits are superseded and later batches dropped. Their groups are pending again,
-        and so are those that are unsealed or were dropped since.
+        A rollback calls this, and so does rollout after it has found a wrong engine. Later commits
+        are superseded, and later batches are dropped. Their groups become pending again, and so do
+        the groups that are in no batch yet, or were dropped since that moment.
 
-        If the job is `stopped`, `cursor` goes back instead, so that the data source renders the
-        prompts again. `step` can then precede `freed_through`, if it is 0 or `keeps_position`.
+        Args:
+            step: The last step to keep.
+            reason: Why, for the history and the event.
+            member: Who goes back, for the history.
+            stopped: Set it if no job is running. The data source's position then goes back instead,
+                so that the source renders the prompts again. `step` can then lie before
+                `freed_through`, if it is 0 or `keeps_position(step)` is true.
+
+        Raises:
+            JournalStateError: If the journal cannot go back to `step`.
         """
         with self._change():
             freed = step < self._freed_through
@@ -559,16 +637,21 @@ class Journal(History, Partials, TurnTable, EngineRecords):
                 self._rewinds += 1
             self._freed_through = min(step, self._freed_through)
             self._checkpoints = self._load_checkpoints()
-            if stopped:  # or else a trainer may still ask for one
+            # While the job runs, the files stay, because a trainer may still ask for one.
+            if stopped:
                 self._files.remove(lambda batch_id, _: batch_id > last)
         return Discarded(batches, groups)
 
     def keeps_position(self, step: int) -> bool:
+        """Return whether `keep_position` has stored the data position after `step`."""
         return self._meta(f"{POSITION}{self._batch_id(step)}") is not None
 
     def keep_position(self, step: int) -> None:
-        """Let `discard_after` return to `step` even when later batches are freed. Does nothing if
-        that has happened already."""
+        """Store the data position after `step`, so that a rollback can return to that step even
+        after later batches are freed.
+
+        This does nothing if the position is stored already, or if later batches are freed already.
+        """
         with self._mutex:
             key = f"{POSITION}{self._batch_id(step)}"
             if step >= self._freed_through and self._meta(key) is None:
@@ -581,10 +664,11 @@ class Journal(History, Partials, TurnTable, EngineRecords):
 
     def free_through(self, step: int) -> int:
         """Free the batches up to `step`, which a durable checkpoint covers, and return their
-        number. The history up to `step` becomes final. `sweeper` then gives their space back.
+        number.
 
-        The tip's batch is kept until a later call, because `decide_next` names it when all members
-        at the tip are dead.
+        The history can no longer be rewound to before `step`. `sweeper` deletes the batches' files
+        in the background. The batch of the newest commit is kept until a later call, because
+        `protocol.decide_next` hands it out when all members with that commit's weights are dead.
         """
 
         def batch_id(kept_steps: int) -> int:
@@ -609,14 +693,18 @@ class Journal(History, Partials, TurnTable, EngineRecords):
         return freed
 
     def batch_file(self, batch_id: int) -> Path:
-        """The file of a sealed batch, verified against its digest. Any thread may call this.
+        """Return the path of a sealed batch's file, verified against its digest. Any thread may
+        call this.
 
-        Raises JournalStateError if the batch is unknown or freed, JournalCorrupt.
+        Raises:
+            JournalStateError: If the batch is unknown or freed.
+            JournalCorrupt: If its file is missing or damaged.
         """
         return self._unless_freed(batch_id, self._files.verified)
 
     def batch_bytes(self, batch_id: int) -> bytes:
-        """The content of `batch_file`."""
+        """Return the bytes of a sealed batch, verified against its digest. Raises the same errors
+        as `batch_file`."""
         return self._unless_freed(batch_id, self._files.read)
 
     def _unless_freed(self, batch_id: int, read: Callable[[BatchRef], T]) -> T:
@@ -627,33 +715,43 @@ class Journal(History, Partials, TurnTable, EngineRecords):
             if batch_id > self._freed_batch:
                 return patiently(self._files.folder, lambda: read(BatchRef(*row)))
         except JournalCorrupt:
-            if batch_id > self._freed_batch:  # or else it was freed meanwhile
+            # A missing file is no damage if another thread freed the batch during the read.
+            if batch_id > self._freed_batch:
                 raise
         raise JournalStateError(f"batch {batch_id} is freed: a durable checkpoint covers it")
 
     def batch(self, batch_id: int) -> SealedBatch:
+        """Read and decode a sealed batch. Raises the same errors as `batch_file`."""
         try:
             return SealedBatch.from_bytes(self.batch_bytes(batch_id))
         except BatchCorrupt as e:
             raise JournalCorrupt(f"{self._db.where}: batch {batch_id}: {e}") from e
 
     def prompts(self, batch_id: int) -> dict[int, Any]:
-        """The prompts (JSON) of a sealed batch, by group id. Those of a freed one may be gone."""
+        """Return the JSON prompts of a sealed batch, by group id. The prompts of a freed batch may
+        have been deleted."""
         rows = self._db.all(
             "SELECT id, prompt FROM groups WHERE batch_id = ? ORDER BY id", batch_id
         )
         return {group_id: json.loads(prompt) for group_id, prompt in rows}
 
     def group(self, group_id: int) -> PromptGroup:
-        """A group without its samples. Raises JournalStateError if its prompt is gone."""
+        """Return a prompt group without its samples.
+
+        Raises JournalStateError if the group is unknown, or its prompt has been deleted.
+        """
         row = self._db.one("SELECT key, prompt, meta FROM groups WHERE id = ?", group_id)
         if row is None:
             raise JournalStateError(f"there is no prompt group {group_id}")
         return PromptGroup(group_id, row[0], json.loads(row[1]), meta=json.loads(row[2] or "{}"))
 
     def batch_info(self, batch_id: int) -> tuple[dict[str, Any], int, int]:
-        """(meta, samples, tokens) of a batch, also after it was freed. An episode counts once,
-        whereas the table and the trainers' shares count each of its rows."""
+        """Return a batch's `meta`, its number of samples and its number of tokens, also after the
+        batch was freed.
+
+        An episode counts as one sample here, although the database and the trainers' shares count
+        each of its rows.
+        """
         row = self._db.one("SELECT meta, samples, tokens FROM batches WHERE id = ?", batch_id)
         if row is None:
             raise JournalStateError(f"there is no batch {batch_id}")
@@ -663,11 +761,12 @@ class Journal(History, Partials, TurnTable, EngineRecords):
     # Accounting -----------------------------------------------------------------------------
 
     def audit(self) -> Audit:
-        """Check the tables for consistency; see `audit.py`."""
+        """Check that the journal's tables are consistent with each other; see `audit.py`."""
         return audit_rows(Rows(self._db.all, self._files.folder))
 
     def counts(self) -> dict[str, Any]:
-        """The number of prompt groups in each state. `dropped` is split by reason."""
+        """Return the number of prompt groups in each state. The entry `dropped` is split by
+        reason."""
         counts = group_counts(self._db.all, self.tip.step)
         return {"issued": sum(counts.values()), **counts, "dropped": dict(self._dropped())}
 
@@ -687,6 +786,7 @@ def _insert_group(db: sqlite3.Connection, group: NewGroup, now_wall_s: float) ->
 
 
 def _issue_again(db: sqlite3.Connection, group_id: int, now_wall_s: float) -> PromptGroup:
+    """Insert a new pending group with the prompt of the group `group_id`, and return it."""
     query = "SELECT coalesce(key, id), prompt FROM groups WHERE id = ?"
     key, prompt = db.execute(query, (group_id,)).fetchone()
     again = NewGroup(json.loads(prompt), f"{key}{REISSUED}")
@@ -715,6 +815,7 @@ def _save_cursor(db: sqlite3.Connection, cursor: Any) -> None:
 
 
 def _require(db: sqlite3.Connection, group_id: int, *states: str) -> None:
+    """Raise JournalStateError unless the prompt group is in one of `states`."""
     row = db.execute("SELECT state FROM groups WHERE id = ?", (group_id,)).fetchone()
     if row is None or row[0] not in states:
         found = "unknown" if row is None else row[0]

@@ -1,4 +1,9 @@
-"""Each shard's part of a sealed batch, as a pure function of the batch and the shard count."""
+"""Divides the samples of a sealed batch among the ranks that train it.
+
+A *shard* is one data-parallel rank of one replica group, and its *view* is the array of its
+samples' indices. The split depends only on the batch and the number of shards, so all ranks compute
+the same split without communicating.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +14,8 @@ import numpy as np
 from torchtitan_rl_ft.journal.records import SealedBatch
 
 UNEVEN = 1.03
-"""A view with this multiple of the mean number of tokens is worth a look for a better split."""
+"""`prefix_views` tries a second way to split the batch if the busiest shard has more than this
+multiple of the mean number of tokens."""
 
 
 def prefix_views(batch: SealedBatch, samples: np.ndarray, shards: int) -> list[np.ndarray]:
@@ -17,14 +23,15 @@ def prefix_views(batch: SealedBatch, samples: np.ndarray, shards: int) -> list[n
 
     The samples are sorted by their tokens and cut into consecutive runs, so at most `shards - 1`
     prompt groups are split. The runs are balanced by the tokens to compute, in which a shared
-    prefix counts once. With long answers that is too coarse, and the samples are dealt by length
-    instead, if that leaves the busiest shard fewer tokens to compute.
+    prefix counts once. With long answers, such runs can be uneven. The samples are then distributed
+    by length instead, if that leaves the busiest shard fewer tokens to compute.
     """
     tokens = batch.arrays["tokens"]
     offsets = batch.arrays["sample_offsets"].tolist()
 
     def new_tokens(view: np.ndarray) -> np.ndarray:
-        """For each sample, the tokens that it does not share with the one before it."""
+        """Return, for each sample of `view`, how many of its tokens follow the prefix that it
+        shares with the sample before it."""
         rows = [tokens[offsets[i] : offsets[i + 1]] for i in view.tolist()]
         shared = [0] * len(rows)
         shared[1:] = map(common_prefix, rows, rows[1:])
@@ -51,20 +58,17 @@ def prefix_views(batch: SealedBatch, samples: np.ndarray, shards: int) -> list[n
 
 
 def common_prefix(a: np.ndarray, b: np.ndarray) -> int:
-    """The number of leading tokens that `a` and `b` share."""
+    """Return the number of leading tokens that `a` and `b` share."""
     n = min(len(a), len(b))
     (differing,) = (a[:n] != b[:n]).nonzero()
     return int(differing[0]) if len(differing) else n
 
 
 def view(lengths: np.ndarray, shard: int, shards: int) -> np.ndarray:
-    """Sample indices of one shard, ascending; `lengths` [N] are tokens per sample.
+    """Return the indices of one shard's samples in ascending order, as `assignment` splits them.
 
-    The shards of any count are disjoint and cover all samples. Longest-processing-time rule
-    (Graham 1969): samples go, longest first, to the shard with the fewest tokens, so that no
-    shard has more than 4/3 of the optimum. Ties go to fewer samples, then to the lower shard,
-    and among equal lengths to the lower index, so that every process computes the same split.
-    Raises ValueError unless 0 <= shard < shards.
+    `lengths` has the number of tokens of each sample. The views of all shards are disjoint, and
+    together cover all samples. Raises ValueError unless 0 <= shard < shards.
     """
     if not 0 <= shard < shards:
         raise ValueError(f"shard {shard} of {shards}")
@@ -72,7 +76,14 @@ def view(lengths: np.ndarray, shard: int, shards: int) -> np.ndarray:
 
 
 def assignment(lengths: np.ndarray, shards: int) -> np.ndarray:
-    """Shard of each sample, [N]."""
+    """Assign each sample to a shard so that the shards get similar numbers of tokens, and return
+    the shard of each sample.
+
+    This is the longest-processing-time rule (Graham 1969): samples go, longest first, to the shard
+    with the fewest tokens, so that no shard has more than 4/3 of the optimum. Ties go to the shard
+    with fewer samples, then to the lower shard, and samples of equal length go in the order of
+    their indices. Every process thus computes the same split.
+    """
     lengths = np.asarray(lengths, dtype=np.int64)
     owner = np.empty(len(lengths), dtype=np.int64)
     loads = [(0, 0, shard) for shard in range(shards)]
