@@ -1,4 +1,7 @@
-"""All changes to a rank's training state: updates, restores and heals."""
+"""Makes all changes to a rank's training state: optimizer updates, restores and heals.
+
+`loop.py` and `step/recovery.py` decide when each of them happens.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +30,12 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Progress:
-    """The counters that checkpoints, memory snapshots and heals carry. Whatever replaces the
-    tensors also loads these, so loading them forgets all that came from the old tensors."""
+    """The small part of the training state that is no tensor, such as the step and the history id.
+
+    Checkpoints, memory snapshots and heals all carry it. Whatever replaces the tensors thus also
+    loads this object, so loading it is also the place to discard what was derived from the old
+    tensors: their host copy, and the semi-sync window.
+    """
 
     state: TrainState
     guards: NumericGuards
@@ -37,13 +44,15 @@ class Progress:
 
     def state_dict(self) -> dict[str, Any]:
         progress = self.state.to_json() | {"usual_norm": self.guards.rerun.scale.usual}
-        # One string, because DCP flattens nested values and loads only the keys that exist.
+        # Store all values as one string, because torch's distributed checkpoint flattens nested
+        # values, and loads only the keys that the target already has.
         return {"progress": json.dumps(progress)}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         self._load(json.loads(state_dict["progress"]))
 
     def reset(self) -> None:
+        """Go back to the values of step 0."""
         self._load(TrainState().to_json())
 
     def _load(self, progress: dict[str, Any]) -> None:
@@ -56,20 +65,33 @@ class Progress:
 
 @dataclass(kw_only=True)
 class Learner:
+    """Updates, restores and heals one rank's training state.
+
+    torchft uses `state_dict` and `load_state_dict` to heal one group from another.
+
+    Attributes:
+        live: The trained tensors, with their optimizers and schedulers.
+        window: The state of semi-synchronous training, or None in other jobs.
+        client: Sends the ledger heartbeats during a restore.
+    """
+
     model: Model
     live: LiveState
-    window: WindowState | None  # in semi-synchronous training
+    window: WindowState | None
     progress: Progress
     state_check: StateCheck
     snapshots: MemorySnapshots
     checkpointer: RLCheckpointManager
     run_folder: Path
     link: GroupLink
-    client: LedgerClient  # for heartbeats while it loads
+    client: LedgerClient
 
     def update(self) -> dict[str, float]:
-        """Apply the last update of a step, and step the scheduler. Returns the learning rates that
-        were used."""
+        """Apply a committed step's last optimizer update, advance the learning-rate schedule, and
+        drop the gradients.
+
+        Returns the learning rates that the update used.
+        """
         rates = self.live.lr_schedulers.get_metrics()
         self.progress.host_copy.changed()
         self.step_optimizer(last=True)
@@ -78,6 +100,11 @@ class Learner:
         return rates
 
     def step_optimizer(self, *, last: bool = False) -> None:
+        """Step the optimizer, or the outer optimizer in semi-sync training.
+
+        This first waits until a background save has copied the state. `last` marks the last update
+        of a step, whose checksums the groups compare.
+        """
         self.checkpointer.maybe_wait_for_staging()
         with self.state_check.around_update(last=last):
             if self.window is not None:
@@ -86,7 +113,11 @@ class Learner:
                 self.live.optimizers.step()
 
     def drop_state(self) -> None:
-        """Forget the corrupt state, and reload the parts that no heal or checkpoint replaces."""
+        """Give up a corrupt state, and reload the frozen weights, which no heal or checkpoint
+        replaces.
+
+        A restore or a heal must follow, to replace the trained weights.
+        """
         self.checkpointer.finish(wait=True)
         self.model.discard()
         self.model.loss_fn.reset()
@@ -95,12 +126,18 @@ class Learner:
             self.model.load_frozen()
 
     def restore(self, checkpoint: CheckpointRef | None) -> None:
-        """Load a memory snapshot, or else the checkpoint, or the initial weights if it is None.
+        """Load the state from a memory snapshot if there is a usable one, or else from
+        `checkpoint`. If `checkpoint` is None, the initial weights take its place.
 
-        Raises CheckpointDamaged, CheckpointUnusable, FileNotFoundError, or RuntimeError if the
-        checkpoint belongs to another history.
+        Raises:
+            CheckpointDamaged: If the checkpoint's files are damaged, so an older one must be tried.
+            CheckpointUnusable: If the checkpoint does not fit this job.
+            FileNotFoundError: If a file to load is missing.
+            RuntimeError: If the checkpoint belongs to another history.
         """
-        loading = LiveBeats(self.client)  # the other groups wait for this one while it lives
+        # Send heartbeats during the load, because the other groups wait for a restoring group only
+        # while they know that it is alive.
+        loading = LiveBeats(self.client)
         if self.link.is_leader:
             loading.start(self.progress.state.version, "attach")
         try:
@@ -125,19 +162,25 @@ class Learner:
                     f"checkpoint {checkpoint.path} holds {state.version}, but the ledger expects "
                     f"{checkpoint.version}"
                 )
-        # Loading a scheduler does not update the learning rates of its optimizer.
+        # Loading a scheduler does not update the learning rates of its optimizer, so copy them.
         for scheduler in self.live.lr_schedulers:
             rates = scheduler.get_last_lr()
             for group, rate in zip(scheduler.optimizer.param_groups, rates, strict=True):
                 group["lr"] = rate
 
     def state_dict(self) -> dict[str, Any]:
-        """What a donor sends in a heal. It is valid until the next optimizer step."""
+        """Return the state that this group sends to a peer that heals from it.
+
+        The tensors are not copies, so the result is valid only until the next optimizer step.
+        """
         check = json.dumps(self.state_check.for_joiner())
         return self.live.state_dict() | self.progress.state_dict() | {"state_check": check}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Take a donor's state. Raises StateMismatch before anything has changed."""
+        """Load the state that a peer has sent in a heal.
+
+        If that state does not fit this model, this raises StateMismatch before it changes anything.
+        """
         self.live.load_state_dict(state_dict)
         self.progress.load_state_dict(state_dict)
         self.state_check.healed(json.loads(state_dict["state_check"]))

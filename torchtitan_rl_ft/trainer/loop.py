@@ -18,9 +18,10 @@
     save a checkpoint        (one group, chosen by the ledger)
 
 A refused attempt changes neither the parameters, the optimizer, the scheduler, the random numbers
-nor the data position. If it lost a group, the next one reuses its gradients. A colocated group
-gives its devices to the engines while it waits for a batch or a quorum. A preempted job gives up
-its quorum, pass, sum or publish, and saves the last commit (process/preemption.py).
+nor the data position. If an attempt fails because a group was lost, the survivors reuse their
+gradients in the next attempt. A colocated group gives its devices to the engines while it waits for
+a batch or a quorum. When the job is preempted, a group abandons the quorum, pass, all-reduce or
+publish that it is in, and saves the last commit (process/preemption.py).
 """
 
 from __future__ import annotations
@@ -60,14 +61,34 @@ from torchtitan_rl_ft.trainer.train_state import TrainState
 
 @dataclass(frozen=True, kw_only=True)
 class Loop:
-    """builder.py makes it."""
+    """Trains one step after another, and coordinates the parts that a step needs. `builder.py`
+    builds it.
+
+    Attributes:
+        model: Runs the forward and backward passes.
+        learner: Changes the training state: it steps the optimizer, restores and heals.
+        ledger: Sends this group's requests to the ledger.
+        recovery: Forms quorums, and handles restores, heals and refused attempts.
+        attempt: Plans each attempt, and computes and sums its gradients.
+        method: Runs an attempt with one update per batch, with several, or as a semi-sync window.
+        publisher: Sends the weights to serving.
+        exporter: Writes an export when rollout orders one.
+        saver: Saves checkpoints.
+        turns: Hands the devices to the engines and takes them back, in a colocated job.
+        dumps: Writes each step's training data for debugging, if the job asks for that.
+        guards: Checks losses and gradients for wrong values.
+        state_check: Checks the weights and the optimizer's state against their checksums.
+        witness: Helps rollout to find an engine whose log-probs are wrong.
+        watch: Follows the difference between the engines' log-probs and the trainer's.
+        check_model: Compares the trainer's model with the engines', before the first step.
+    """
 
     model: Model
     learner: Learner
     ledger: GroupLedger
     recovery: Recovery
     attempt: Attempt
-    method: Attempt | Updates | WindowAttempt  # one update per batch, several, or semi-sync
+    method: Attempt | Updates | WindowAttempt
     publisher: WeightPublisher
     exporter: Exporter
     saver: Saver
@@ -77,7 +98,7 @@ class Loop:
     state_check: StateCheck
     witness: EngineWitness
     watch: LogprobWatch | None
-    check_model: Callable[[SealedBatch], None]  # before the first step
+    check_model: Callable[[SealedBatch], None]
 
     @property
     def state(self) -> TrainState:
@@ -88,19 +109,27 @@ class Loop:
         return self.ledger.phases
 
     def run(self, data_iterator: Iterator[Any]) -> RunStopped:
-        """Train until the ledger ends the run, leave the quorum, and return the reason. After an
-        exception, call `saver.after_error`."""
-        if self.learner.snapshots.unsaved:  # the predecessor may have died before its save
+        """Train until the ledger ends the run, then leave the quorum and return the reason.
+
+        If this raises, the caller should call `saver.after_error`, which saves the last commit if
+        it is intact.
+        """
+        # If the state came from a memory snapshot that is newer than the last checkpoint, the
+        # previous process may have died just before a save that was due.
+        if self.learner.snapshots.unsaved:
             self.saver.save_if_due()
         stopped = self._steps(data_iterator)
         self.saver.after_stop(stopped.outcome)
         return stopped
 
     def _steps(self, data_iterator: Iterator[Any]) -> RunStopped:
+        """Train step after step, and return why that has ended. A preemption discards the
+        unfinished attempt."""
         try:
             while self.model.should_continue_training():
                 with self.model.around_step():
-                    self.model.train_step(data_iterator)  # TorchTitan's hook; it calls step()
+                    # `train_step` is TorchTitan's hook for one step. Ours calls `Loop.step`.
+                    self.model.train_step(data_iterator)
                     self.saver.save_if_due()
         except preemption.Preempted as preempted:
             self.model.discard()
@@ -112,13 +141,22 @@ class Loop:
         return RunStopped("done", "should_continue_training() returned False")
 
     def step(self) -> None:
-        """Commit one step, however many attempts it takes.
+        """Commit one step, however many attempts that takes.
 
-        Raises RunStopped, NumericStop, TooManyRefusals, HealFailed, WrongResult, BatchWaitTimeout.
+        If this group's state turns out to be corrupt, the group reloads it and tries again.
+
+        Raises:
+            RunStopped: If the ledger has ended the run, or this group's part in it.
+            NumericStop: If the batch's loss or gradients stay non-finite.
+            TooManyRefusals: If the same groups have refused the step too often.
+            HealFailed: If this group could not fetch a peer's state.
+            WrongResult: If this group keeps computing wrong results.
+            BatchWaitTimeout: If rollout makes no progress towards a batch.
         """
         while True:
             try:
-                self.state_check.raise_if_found()  # by the last save
+                # The last checkpoint save verified the state, and may have found it corrupt.
+                self.state_check.raise_if_found()
                 return self._attempt_until_committed()
             except StateCorrupt as corrupt:
                 self.learner.snapshots.erase("the state was found corrupt")
@@ -127,7 +165,8 @@ class Loop:
             self._start_over()
 
     def _start_over(self) -> None:
-        """Replace a corrupt state as a new process would: by a peer's, or else a checkpoint."""
+        """Replace a corrupt state as a new process would: heal from a peer if there is one, or else
+        load a checkpoint."""
         self.turns.take()
         self.phases.enter("attach")
         self.learner.drop_state()
@@ -136,42 +175,60 @@ class Loop:
         self.recovery.group.set_step(self.state.step, self.state.batches_committed)
 
     def _attempt_until_committed(self) -> None:
-        download = lru_cache(maxsize=1)(self.ledger.batch)  # once for all attempts
+        """Repeat the stages in the module's drawing until an attempt commits."""
+        # The cache lets all attempts at one batch share one download.
+        download = lru_cache(maxsize=1)(self.ledger.batch)
         while True:
             ready = self._wait_for_batch()
-            self.state_check.compare()  # if the ledger was down after the last update
+            # If the ledger was unreachable after the last update, compare its checksums now.
+            self.state_check.compare()
             quorum = self.recovery.form_quorum(force_heal=ready.heal)
-            self.turns.take()  # in a real quorum this has happened already, before healing
+            # With torchft, the group took its devices back when the quorum formed, before any heal.
+            # This call matters when fault tolerance is off.
+            self.turns.take()
             answer, nonce = self.ledger.begin(quorum, self.attempt.can_keep)
-            if answer.batch is None:  # this group is behind, or on another history
+            if answer.batch is None:
+                # This group may not train, usually because it is behind or on another history.
                 self._abstain(download(ready.batch), quorum)
                 self.recovery.catch_up(answer)
                 continue
 
             self.recovery.load_if_skipped()
             batch = download(answer.batch)
-            if batch is None:  # the others have committed it meanwhile
+            if batch is None:
+                # Other groups have committed this batch meanwhile, and the journal has freed it.
                 continue
             work = self.attempt.plan(self.state.version, batch, answer.batch.digest, quorum, nonce)
             try:
                 result = self._train(work)
-            except StateCorrupt:  # found before the sum, so the peers are unharmed
+            except StateCorrupt:
+                # The corruption was found before the all-reduce, so the other groups are unharmed.
+                # They still expect this group in that collective.
                 self._abstain(batch, quorum)
                 raise
             if result.committed:
                 self._commit(work, result)
                 return
-            preemption.check(self.ledger.link)  # it may be why the sum has failed
+            # A preemption interrupts the all-reduce, so it may be the cause of this refusal.
+            preemption.check(self.ledger.link)
             self.model.discard()
             self.state_check.refused()
             if self.witness.report_suspects(batch):
+                # A suspected engine caused this refusal, so it does not count against the
+                # trainers' limit on retries.
                 self.guards.on_refusal(work.step, work.quorum, result.comparison)
-            else:  # a suspected engine is no fault of the trainers
+            else:
                 self.recovery.handle_refusal(work, result)
 
     def _wait_for_batch(self) -> Ready:
+        """Wait until the next batch is sealed, and meanwhile do the work that the ledger assigns.
+
+        That work can be to heal from an idle group, score tokens, export, publish or save.
+        """
         while True:
-            preemption.check(self.ledger.link)  # while the state is still on its device
+            # Check for a preemption before a colocated group gives up its devices, because the last
+            # save needs the state there.
+            preemption.check(self.ledger.link)
             self.model.forget_images()
             self.phases.enter("waiting_for_batch")
             self.turns.release()
@@ -192,29 +249,41 @@ class Loop:
                 return answer
 
     def _abstain(self, batch: SealedBatch | None, quorum: Quorum) -> None:
-        """Keep the peers from waiting for this group. Nobody trains a batch that is freed."""
+        """Join this attempt's collectives with zeros, so that the other groups refuse it at once
+        instead of waiting for this group.
+
+        `batch` is None if the journal has freed it. No group trains such a batch, so none waits.
+        """
         if batch is not None and quorum.participants > 1:
             self.method.abstain(batch, quorum)
             self.model.discard()
 
     def _take_state(self) -> None:
-        """Prepare for work between two steps."""
+        """Make the training state usable between two steps.
+
+        A colocated group moves its state back to its devices. A group that skipped loading its
+        weights, but was never healed, loads them now.
+        """
         self.turns.take()
         self.recovery.load_if_skipped()
 
     def _publish_while_waiting(self) -> None:
+        """Verify and publish the current weights, when the ledger assigns that duty to this waiting
+        group."""
         self._take_state()
         self.state_check.verify()
         self.publisher.publish()
         self.turns.release()
 
     def _save_while_waiting(self) -> None:
+        """Save a checkpoint now, when the ledger says that the last save's writer has died."""
         self._take_state()
         self.saver.save_now()
         self.state_check.raise_if_found()
         self.turns.release()
 
     def _train(self, work: Work) -> Result:
+        """Run one attempt up to the vote. Before the run's first step, also check the model."""
         if self.state.step == 0:
             self.state_check.verify()
             self.check_model(work.batch)
@@ -223,8 +292,10 @@ class Loop:
         return self.method.run(work)
 
     def _commit(self, work: Work, result: Result) -> None:
-        # torchft's step has advanced with the vote, and the parameters have not. A peer must never
-        # heal from that state, so an exception from here on is not retried.
+        """Finish a step that the vote has accepted: update the weights, report the commit to the
+        ledger, and publish it if the ledger chooses this group."""
+        # The vote has advanced torchft's step, but the parameters are not updated yet. A peer must
+        # never heal from that state, so an exception from here on is not retried.
         outcome = result.outcome
         assert outcome is not None
         self.phases.enter("optimizer")
@@ -250,9 +321,11 @@ class Loop:
         if self.state_check.compare():
             self.state_check.verify_if_cheap()
             reply = self.ledger.report(record, metrics)
-        if reply is None:  # the ledger is down; the next `begin` carries the record to it
+        if reply is None:
+            # The ledger is unreachable. The next `begin` sends it this commit's record.
             return
-        if reply.status == "refused":  # the run has continued on another history
+        if reply.status == "refused":
+            # The run has continued on another history, so this group must replace its weights.
             self.recovery.request_heal()
         else:
             if reply.save_due:

@@ -1,4 +1,8 @@
-"""Splits a rank's samples into micro-batches of one packed row each."""
+"""Splits a rank's samples into micro-batches.
+
+A micro-batch is one *row*: a single sequence into which `packing.py` packs several samples. This
+module decides which samples share a row, and to what length the row is padded.
+"""
 
 from __future__ import annotations
 
@@ -14,25 +18,47 @@ from torchtitan_rl_ft.trainer.losses.packing import Branch, pack, plan_rows, rou
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
 
 Plan = list[list[Branch]]
-"""The rows of one rank."""
+"""The rows of one rank, each as the list of the samples that are packed into it."""
 
 
 @dataclass(kw_only=True)
 class MicroBatcher:
-    rows: int  # a micro-batch has room for this many samples of `seq_len` tokens
+    """Splits samples into packed rows that fit into the memory planned for a micro-batch.
+
+    Attributes:
+        rows: A micro-batch has room for this many samples of `seq_len` tokens.
+        seq_len: The greatest number of input tokens in one sample.
+        multiple: Each row is padded to a multiple of this length.
+        shortest: Each row is padded to at least this length.
+        fill: Whether rows use all of their room. If False, a row has room only for `rows` samples
+            of the batch's greatest length, which saves memory.
+        fixed: Whether every row is padded to the same length.
+        limit: The greatest number of tokens in a row of several samples, or 0 for no limit. It is
+            set after a pass has run out of memory.
+    """
+
+    rows: int
     seq_len: int
-    multiple: int = 8  # of a row's length
+    multiple: int = 8
     shortest: int = 8
-    fill: bool = True  # if not, `rows` counts samples of the batch's greatest length
-    fixed: bool = False  # pad every row to the same length
-    limit: int = 0  # on the tokens of a row with several samples, after a lack of memory
+    fill: bool = True
+    fixed: bool = False
+    limit: int = 0
 
     def split(self, batch: SealedBatch, views: list[np.ndarray], rank: int) -> Iterator[MicroBatch]:
-        """The micro-batches of `views[rank]`. All data-parallel ranks get the same number, because
-        FSDP's collectives run in each one. Raises ValueError if a sample is too long."""
-        inputs = np.maximum(batch.lengths() - 1, 0)  # the last token is a target only
+        """Return the micro-batches of one data-parallel rank, longest first.
+
+        `views` has the sample indices of each rank of the group. All ranks get the same number of
+        micro-batches, because FSDP runs collectives in each; a rank with fewer gets empty ones.
+
+        Raises ValueError if a sample is longer than `seq_len` allows.
+        """
+        # A sample's last token is only a target, so the sample has one input less than it has
+        # tokens.
+        inputs = np.maximum(batch.lengths() - 1, 0)
         capacity = self._capacity(batch, int(inputs.max(initial=0)))
         most_answers = capacity if self.fill else math.inf
+        # Plan the rows of all ranks in up to two ways, and use the way that runs faster.
         layouts = [[plan_rows(batch, view, capacity, most_answers) for view in views]]
         needs_several_rows = max(map(len, layouts[0])) > 1
         if len(views) > 1 and needs_several_rows:
@@ -42,7 +68,8 @@ class MicroBatcher:
             return sum(int(inputs[sample]) - shared for sample, shared in row)
 
         def lockstep_tokens(plans: list[Plan]) -> int:
-            """Each micro-batch takes as long as the longest row of any rank."""
+            """Estimate the time of these plans in tokens. The ranks run in lockstep, so each
+            micro-batch takes as long as the longest row of any rank."""
             sizes = [sorted(map(size, plan), reverse=True) for plan in plans]
             return sum(map(max, itertools.zip_longest(*sizes, fillvalue=0)))
 
@@ -53,22 +80,28 @@ class MicroBatcher:
         return (pack(batch, row, self.row_length(size(row))) for row in plan)
 
     def row_length(self, tokens: int) -> int:
-        """The length of a row that holds `tokens` tokens."""
+        """Return the padded length of a row that holds `tokens` tokens."""
         least = self.limited(self.rows * self.seq_len) if self.fixed else self.shortest
         return round_up(max(tokens, least), self.multiple)
 
     def limited(self, tokens: int) -> int:
+        """Return `tokens`, but at most `limit`, if a limit is set."""
         return min(tokens, self.limit) if self.limit else tokens
 
     def half_of(self, row: MicroBatch) -> int:
-        """The `limit` that halves `row`, or 0 if it cannot be divided."""
+        """Return the value of `limit` that would halve `row`, which has run out of memory. Return 0
+        if the row cannot be divided."""
         if self.fixed:
             samples_per_row = self.limited(self.rows * self.seq_len) // self.seq_len
             return samples_per_row // 2 * self.seq_len
         return row.n_tokens // 2 if len(row.samples) > 1 else 0
 
     def _capacity(self, batch: SealedBatch, longest: int) -> int:
-        """The tokens of a row: at most rows x seq_len, for which its memory is planned."""
+        """Return how many tokens a row may hold, given the number of inputs of the `longest`
+        sample.
+
+        That is at most `rows * seq_len`, the size for which memory is planned.
+        """
         if longest > self.seq_len:
             raise ValueError(
                 f"batch {batch.batch_id} holds a sample of {longest + 1} tokens; training.seq_len "
@@ -82,8 +115,10 @@ class MicroBatcher:
 
 
 def _first_fit(batch: SealedBatch, view: np.ndarray, inputs: np.ndarray, capacity: int) -> Plan:
-    """Put each sample, longest first, into the first row with room. Such rows are fuller than rows
-    filled in order, but share fewer prefixes."""
+    """Plan rows by putting each sample, longest first, into the first row that has room for it.
+
+    Such rows are fuller than rows that are filled in the view's order, but share fewer prefixes.
+    """
     sizes = inputs[view]
     used = np.zeros(len(view), np.int64)
     row_of = np.empty_like(used)

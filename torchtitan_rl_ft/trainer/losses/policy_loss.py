@@ -1,4 +1,19 @@
-"""The TorchTitan loss around the per-token objectives of objectives.py."""
+"""The policy loss that TorchTitan calls on the logits of each micro-batch.
+
+`PolicyLoss._token_losses` holds the whole computation, from logits to the weighted sum. The
+per-token objectives, such as GRPO's, are in `objectives.py`.
+
+Each token has up to four log-probs:
+
+* The *trainer* log-prob comes from the weights in training, and is the only one with a gradient.
+* The *inference* log-prob comes from the engine that sampled the token.
+* The *old* log-prob is the denominator of the importance ratio. It is the inference log-prob, or,
+  with `decoupled`, the trainer's own before the batch's first update.
+* The *reference* log-prob comes from the frozen reference policy, or from the teacher.
+
+Dimension key: B = 1 row, A answer tokens, V vocabulary, C label channels (`rows.py`). A per-token
+tensor without a suffix has the shape [B, A].
+"""
 
 from __future__ import annotations
 
@@ -26,17 +41,32 @@ from torchtitan_rl_ft.trainer.losses.rows import (
 )
 from torchtitan_rl_ft.trainer.titan import BaseLoss, CompileConfig, compute_logprobs
 
-MAX_LOG_RATIO = 20.0  # exp(20) is far outside every clip range and far inside float32
+# Log-ratios are clamped to this before `exp`. exp(20) is far outside every clip range, so the clamp
+# changes no clipped ratio, and far from overflowing float32.
+MAX_LOG_RATIO = 20.0
 
 MAX_KL_RATIO = 10.0
-"""The KL term is left as it is while ref / pi is at most this. verl limits k3 to the same value."""
+"""A token's KL term is scaled down only if its reference probability is more than this many times
+its probability under the policy. verl limits the k3 estimate to the same value."""
 
 ROUNDING = 1e-3
-"""An upper bound on how much float32 log-probs of the same weights differ between two batches."""
+"""An upper bound on the rounding error of a float32 log-prob: the same weights give log-probs that
+differ by less than this, however the tokens are batched."""
 
 
 class Stat(IntEnum):
-    """Indices of the sums over trained tokens that `take_stats` returns."""
+    """The indices of the statistics that `PolicyLoss.take_stats` returns. Each is a sum over the
+    trained tokens.
+
+    Attributes:
+        TOKENS: The number of trained tokens.
+        ABS_LOGPROB_DIFF: The absolute difference between the trainer's and the inference log-prob.
+        RATIO: The importance ratio, after the cap.
+        CLIPPED: The number of tokens whose ratio is outside the clip range.
+        KL: The estimate of the KL divergence to the reference policy or the teacher.
+        ENTROPY: The entropy of the policy.
+        MASKED: The number of tokens outside the trust region.
+    """
 
     TOKENS = 0
     ABS_LOGPROB_DIFF = 1
@@ -48,15 +78,17 @@ class Stat(IntEnum):
 
 
 class PolicyLoss(RecordingLoss):
-    """`sum_t w_t (l_t + kl_coef k_t - entropy_coef H_t)` over the tokens of a micro-batch.
+    """Computes the RL loss of a micro-batch, and accumulates statistics about it.
 
-    l is the objective and H the entropy. k is the k3 estimate of the KL divergence, exp(d) - d - 1
-    with d = log ref - log pi (arXiv 2402.03300, eq. 4). The weights w are normalized over the
-    global batch when it is sealed, so the loss does not depend on the number of replica groups.
+    The loss is `sum_t w_t (l_t + kl_coef k_t - entropy_coef H_t)` over the tokens t. Here l is the
+    objective, and H is the entropy. k is the k3 estimate of the KL divergence to the reference
+    policy: exp(d) - d - 1, with d = log ref - log pi (arXiv 2402.03300, eq. 4). The weights w are
+    normalized over the global batch when it is sealed, so the loss does not depend on the number of
+    replica groups.
 
-    With a teacher, the reference channel holds its log-probs, and they change the advantages.
-
-    A sequence-level objective reads the channel SAMPLE_LOG_RATIO, which `packed_loss` fills.
+    With a teacher, the labels' reference channel holds the teacher's log-probs, which change the
+    advantages. A sequence-level objective reads each sample's mean log-ratio from the channel
+    SAMPLE_LOG_RATIO, which `packed_loss` fills.
     """
 
     @dataclass(kw_only=True, slots=True)
@@ -65,46 +97,52 @@ class PolicyLoss(RecordingLoss):
         """The name of an objective in objectives.py."""
 
         function: str = ""
-        """A user's function that replaces the objective's."""
+        """Names a user's per-token loss function, which replaces the function of the objective
+        `kind`."""
 
         clip_ratio_low: float = 0.2
-        """The ratio is kept above 1 - clip_ratio_low."""
+        """The importance ratio is clipped from below at 1 - clip_ratio_low."""
 
         clip_ratio_high: float = 0.2
-        """The ratio is kept below 1 + clip_ratio_high."""
+        """The importance ratio is clipped from above at 1 + clip_ratio_high."""
 
         ratio_cap: float = 2.0
-        """Truncation of the importance ratio."""
+        """The upper limit of the unclipped importance ratio, and of the importance weight of
+        `decoupled`."""
 
         trust_region: float = 0.0
-        """A token has no objective once its probability is this far from the engine's, in the
-        direction of its advantage (arXiv 2602.04879). 0: no limit."""
+        """A token's objective is masked out once its probability has moved this far from the
+        engine's, in the direction of its advantage (arXiv 2602.04879). 0 turns the mask off."""
 
         kl_coef: float = 0.0
         """Weight of the KL term to the reference policy."""
 
         teacher_coef: float = 0.0
-        """Weight of the reverse KL divergence to a teacher. It excludes `kl_coef`."""
+        """Weight of the reverse KL divergence to a teacher. It cannot be combined with
+        `kl_coef`."""
 
         teacher_only: bool = False
-        """Ignore the advantages of the rewards."""
+        """Learn only from the teacher, and ignore the advantages that come from rewards."""
 
         entropy_coef: float = 0.0
         """Weight of the entropy bonus."""
 
         decoupled: bool = False
-        """The ratio is to the trainer's own old log-probs, and the objective is weighted by their
-        truncated ratio to the engine's (arXiv 2110.00641)."""
+        """Use decoupled PPO (arXiv 2110.00641). The importance ratio is then taken against the
+        trainer's own log-probs before the batch's first update. The objective is weighted by the
+        truncated ratio of those old probabilities to the engine's."""
 
         temperature: float = 1.0
-        """Logits are divided by it, as they were for the engine's log-probs."""
+        """The sampling temperature. The logits are divided by it, as they were for the engine's
+        log-probs."""
 
         on_policy: bool = False
-        """The weights in training have sampled the batch. A log-ratio to the engine below ROUNDING
-        then counts as 0, so that the gradient does not depend on how it batched its requests."""
+        """Whether the batch was sampled from the weights that are being trained. A log-ratio to the
+        engine below ROUNDING then counts as 0, so that the gradient does not depend on how the
+        engine batched its requests."""
 
         record: bool = False
-        """Keep the policy's log-probs of each call, for `take_logprobs`."""
+        """Keep the trainer's log-probs of each call, until `take_logprobs` returns them."""
 
     def __init__(self, config: Config, *, compile_config: CompileConfig | None = None) -> None:
         if config.kind not in OBJECTIVES:
@@ -113,7 +151,8 @@ class PolicyLoss(RecordingLoss):
         self.objective = OBJECTIVES[config.kind]
         if config.function:
             self.objective = self.objective._replace(token_loss=load_loss(config.function))
-        self.fn = self._token_losses  # type: ignore[assignment]  # typed for one loss tensor
+        # TorchTitan compiles `fn`. Its type expects one loss tensor, whereas ours returns three.
+        self.fn = self._token_losses  # type: ignore[assignment]
         self._maybe_compile(compile_config)
         self.recorder = Recorder(config.temperature, compile_config)
         self._stats: torch.Tensor | None = None
@@ -121,12 +160,16 @@ class PolicyLoss(RecordingLoss):
         self._watched: list[torch.Tensor] | None = None
 
     def compute(self, pred: torch.Tensor, labels: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        # A chunk has the strides of its whole row, for which a compiled loss would recompile.
+        """Return the loss, the statistics and the trainer's log-probs for one chunk of logits,
+        without recording them."""
+        # A chunk of labels keeps the strides of its whole row, and a compiled loss would be
+        # compiled again for each row length. The copy has regular strides.
         labels = labels.clone(memory_format=torch.contiguous_format)
         loss, stats, logprobs = self.fn(pred, labels)
         return loss, stats, logprobs
 
     def keep(self, stats: torch.Tensor, logprobs: torch.Tensor) -> None:
+        """Record the statistics and the log-probs that `compute` has returned."""
         if self.config.record:
             self._logprobs.append(logprobs)
         if self._watched is not None:
@@ -135,7 +178,8 @@ class PolicyLoss(RecordingLoss):
 
     @contextlib.contextmanager
     def watching(self) -> Generator[list[torch.Tensor]]:
-        """Yield a list that receives the log-probs of each call."""
+        """Yield a list that collects the trainer's log-probs from each call of the loss inside the
+        block."""
         self._watched = []
         try:
             yield self._watched
@@ -143,31 +187,45 @@ class PolicyLoss(RecordingLoss):
             self._watched = None
 
     def add_stats(self, stats: torch.Tensor) -> None:
+        """Add `stats` to the statistics that `take_stats` will return."""
         self._stats = stats if self._stats is None else self._stats + stats
 
     def take_stats(self) -> torch.Tensor | None:
-        """Return and reset the accumulated sums, float64 [len(Stat)]."""
+        """Return the statistics that have accumulated since the last call, and reset them.
+
+        The result is a float64 vector that is indexed by `Stat`, or None if the loss has not run.
+        """
         stats, self._stats = self._stats, None
         return stats
 
     def take_logprobs(self) -> torch.Tensor:
-        """Return and reset the recorded log-probs of the targets, [B, S]; 0 where untrained."""
+        """Return the log-probs that were recorded since the last call, and forget them.
+
+        The result has one line for each call of the loss, and is 0 for tokens that are not trained.
+        """
         taken, self._logprobs = self._logprobs, []
         return torch.cat(taken)
 
     def reset(self) -> None:
-        """Drop the accumulated sums and the recorded log-probs."""
+        """Drop the accumulated statistics and the recorded log-probs."""
         self._stats = None
         self._logprobs = []
 
     def old_logprobs(self, trainer_logprobs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
-        """The log-probs in the ratio's denominator, given the present ones."""
+        """Return the log-probs in the denominator of the importance ratio.
+
+        Where the labels hold none, the result is `trainer_logprobs` without a gradient, so the
+        ratio is 1. That applies to untrained tokens and, with `decoupled`, to a batch's first
+        update.
+        """
         channel = OLD_LOGPROB if self.config.decoupled else BEHAVIOUR_LOGPROB
         stored = labels[..., channel]
         is_known = (labels[..., WEIGHT] > 0) & ~stored.isnan()
         return torch.where(is_known, stored, trainer_logprobs.detach())
 
     def _without_rounding(self, log_ratio: torch.Tensor) -> torch.Tensor:
+        """In on-policy training, set the log-ratios that rounding alone explains to exactly 0, but
+        keep their gradients."""
         if not self.config.on_policy:
             return log_ratio
         rounding_error = torch.where(log_ratio.abs() < ROUNDING, log_ratio.detach(), 0.0)
@@ -176,14 +234,17 @@ class PolicyLoss(RecordingLoss):
     def _log_ratio_to_teacher(
         self, logits_BAV: torch.Tensor, trainer_logprobs: torch.Tensor, labels_BAC: torch.Tensor
     ) -> torch.Tensor:
-        """log pi - log teacher at temperature 1, without a gradient; 0 where untrained.
+        """Return log pi - log teacher for each token, at temperature 1 and without a gradient. It
+        is 0 for untrained tokens.
 
-        As a negative advantage, it gives the gradient of KL(pi || teacher) at each position. k3
-        would give that of the forward KL, with weights that grow exponentially with the gap.
+        Used as a negative advantage, this log-ratio gives the gradient of KL(pi || teacher) at each
+        position. The k3 estimate would give the gradient of the forward KL instead, with weights
+        that grow exponentially with the log-ratio.
 
-        Engines score an input only at temperature 1. Divided by another temperature, this differs
-        from the log-ratio of the two tempered distributions by a constant for each position, which
-        adds nothing to the expected gradient.
+        The temperature is 1 because engines score an input only at that temperature. The caller
+        divides the result by the sampling temperature. That quotient differs from the log-ratio of
+        the two tempered distributions by a constant for each position, which adds nothing to the
+        expected gradient.
         """
         untempered_logprobs: Any = trainer_logprobs.detach()
         if self.config.temperature != 1.0:
@@ -197,11 +258,17 @@ class PolicyLoss(RecordingLoss):
     def _kl_to_reference(
         self, reference_log_ratio: torch.Tensor, drift_since_sampling: torch.Tensor
     ) -> torch.Tensor:
-        """k3, given log ref - log pi and log pi - log engine.
+        """Return each token's k3 estimate of the KL divergence to the reference policy, scaled so
+        that stale tokens cannot dominate the gradient.
 
-        Its gradient grows with ref / pi. In a fresh sample, a token with a large ratio is
-        correspondingly rare, but not one whose probability has fallen since. The scale limits the
-        ratio to what it was at sampling, or to MAX_KL_RATIO if that is more.
+        The gradient of k3 grows with the ratio ref / pi. In a fresh sample, a token with a large
+        ratio is correspondingly rare. That does not hold for a token whose probability has fallen
+        since it was sampled. The scale therefore limits the ratio to its value at sampling, or to
+        MAX_KL_RATIO if that is larger.
+
+        Args:
+            reference_log_ratio: The reference log-probs minus the trainer's.
+            drift_since_sampling: The trainer's log-probs minus the inference log-probs.
         """
         log_ratio = reference_log_ratio.clamp(-MAX_LOG_RATIO, MAX_LOG_RATIO)
         scale_to_sampling = self._without_rounding(drift_since_sampling).exp()
@@ -213,6 +280,16 @@ class PolicyLoss(RecordingLoss):
     def _token_losses(
         self, logits_BAV: torch.Tensor, labels_BAC: torch.Tensor
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+        """Compute the loss of one chunk of answer tokens. This is the function that is compiled.
+
+        Args:
+            logits_BAV: The model's logits, before the temperature is applied.
+            labels_BAC: Each token's target id, loss weight, advantage and stored log-probs.
+
+        Returns:
+            The weighted sum of the tokens' losses, the sums of the statistics in `Stat`, and the
+            trainer's log-probs, which are 0 for untrained tokens.
+        """
         config = self.config
         tempered_BAV = tempered(logits_BAV, config.temperature)
         target_ids = labels_BAC[..., TARGET].long()
@@ -220,6 +297,7 @@ class PolicyLoss(RecordingLoss):
         advantages = labels_BAC[..., ADVANTAGE]
 
         if config.entropy_coef > 0:
+            # The entropy bonus needs an entropy with a gradient. Otherwise it is only a metric.
             trainer_logprobs, entropy = logprobs_and_entropy(tempered_BAV, target_ids)
         else:
             trainer_logprobs, entropy = compute_logprobs(
@@ -228,6 +306,8 @@ class PolicyLoss(RecordingLoss):
         trained = loss_weights > 0
         kl = torch.zeros_like(trainer_logprobs)
 
+        # With a teacher, a token gains advantage where the teacher finds it more likely than the
+        # policy does.
         if config.teacher_coef > 0:
             kl = self._log_ratio_to_teacher(logits_BAV, trainer_logprobs, labels_BAC)
             teacher_advantages = -config.teacher_coef / config.temperature * kl
@@ -236,14 +316,16 @@ class PolicyLoss(RecordingLoss):
             else:
                 advantages = advantages + teacher_advantages
 
-        # Tokens without weight keep a finite value, so that 0 * loss stays 0.
+        # Compute the importance ratio. For an untrained token, the trainer's own log-prob stands in
+        # for the engine's. Its loss thus stays finite, and its weight of 0 cancels it.
         inference_logprobs = torch.where(
             trained, labels_BAC[..., BEHAVIOUR_LOGPROB], trainer_logprobs.detach()
         )
         old_logprobs = self.old_logprobs(trainer_logprobs, labels_BAC)
         if self.objective.sequence_level:
-            # The sample's value with the token's gradient (arXiv 2507.18071, eq. 14). The trained
-            # tokens of a sample have equal weights, so their sum has the gradient of the mean.
+            # Each token gets the value of its sample's mean log-ratio, but the gradient of its own
+            # log-prob (arXiv 2507.18071, eq. 14). The trained tokens of a sample have equal
+            # weights, so their sum has the gradient of that mean.
             sample_log_ratio = labels_BAC[..., SAMPLE_LOG_RATIO]
             log_ratio = sample_log_ratio + (trainer_logprobs - trainer_logprobs.detach())
         else:
@@ -257,6 +339,8 @@ class PolicyLoss(RecordingLoss):
         capped_ratio = ratio.clamp(max=config.ratio_cap)
         clipped_ratio = ratio.clamp(1 - config.clip_ratio_low, 1 + config.clip_ratio_high)
 
+        # Apply the objective, and then correct it for the difference between the trainer's policy
+        # and the engine's.
         token_losses = self.objective.token_loss(
             TokenInputs(
                 logprob=trainer_logprobs,
@@ -286,6 +370,7 @@ class PolicyLoss(RecordingLoss):
         loss = (token_losses * loss_weights).sum()
 
         with torch.no_grad():
+            # The statistics are stacked in the order of `Stat`.
             token_stats = torch.stack(
                 [
                     torch.ones_like(capped_ratio),

@@ -1,4 +1,8 @@
-"""Gradients summed over replica groups, in buckets."""
+"""Sums gradients over the replica groups, in buckets.
+
+Each rank all-reduces its own gradient shards with the same rank of the other groups. This happens
+once per update, after the last micro-batch.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +20,11 @@ IN_PLACE_BYTES = 1024 * 1024
 
 
 def local_gradients(params: Iterable[torch.nn.Parameter]) -> list[torch.Tensor]:
-    """This rank's gradient shards, in parameter order. A parameter without a gradient gets a zero
-    one, so that all groups reduce the same bytes."""
+    """Return this rank's gradient shards, in the order of the parameters.
+
+    A parameter without a gradient is given a gradient of zeros, so that all groups reduce the same
+    number of bytes.
+    """
     shards = []
     for p in params:
         if p.grad is None:
@@ -31,12 +38,25 @@ def sum_gradients(
     all_reduce: Callable[[torch.Tensor], Callable[[], None]],
     failed: Callable[[], object],
 ) -> bool:
-    """Like `sum_over_groups`, but large gradients are not copied. An abandoned sum may still write
-    to them, so after a failure they must be dropped, unless this returns False.
+    """Replace each gradient by its sum over the groups, without copying the large gradients.
 
-    The small ones go first, so that a group that was lost earlier spoils no gradient.
+    The small gradients are summed first, on copies. If a group was lost before this call, that sum
+    fails, and no gradient has been changed. The large gradients are then summed in place.
+
+    Args:
+        gradients: This rank's gradient shards.
+        all_reduce: Starts an in-place sum of a flat tensor, and returns a function that waits for
+            it.
+        failed: Returns a true value once a sum has failed.
+
+    Returns:
+        False if a failure has left all gradients unchanged, so that a retry can reuse them. After
+        any other failure, the caller must drop the gradients, because an abandoned all-reduce may
+        still write to them.
     """
     small = [g for g in gradients if g.nbytes < IN_PLACE_BYTES]
+    # Without small gradients, sum one dummy value, so that a lost group is still noticed before any
+    # large gradient is changed.
     if not small:
         small = [gradients[0].new_zeros(1)]
     replaced = sum_over_groups(small, all_reduce, failed)
@@ -45,7 +65,9 @@ def sum_gradients(
         if failed():
             break
         pending.append(_start_in_place(bucket, all_reduce))
-        if len(pending) > 1:  # the link has the next bucket while this thread notices the end
+        # Wait for a bucket only after the next one has started, so that the network is not idle
+        # while this thread wakes up.
+        if len(pending) > 1:
             pending.popleft()()
     for finish in pending:
         finish()
@@ -55,6 +77,10 @@ def sum_gradients(
 def _start_in_place(
     bucket: list[torch.Tensor], all_reduce: Callable[[torch.Tensor], Callable[[], None]]
 ) -> Callable[[], None]:
+    """Start summing each gradient of `bucket`, and return a function that waits for the sums.
+
+    Only a gradient that is not contiguous is copied, and that function copies its sum back.
+    """
     dense = [g.contiguous() for g in bucket]
     waits = [all_reduce(g.view(-1)) for g in dense]
 
@@ -73,12 +99,19 @@ def sum_over_groups(
     all_reduce: Callable[[torch.Tensor], Callable[[], None]],
     failed: Callable[[], object] = lambda: False,
 ) -> bool:
-    """Replace each gradient by its sum over the participating groups, in place, until a sum has
-    `failed`. Returns whether any gradient was replaced.
+    """Replace each gradient by its sum over the participating groups, and return whether any
+    gradient was replaced.
 
-    `all_reduce` starts a sum of a flat tensor in place and returns its wait. Buckets are copies, so
-    only a few are in flight at once; the order is the same in all groups. SUM, not AVG: the loss
-    weights already divide by the global batch, so the number of groups does not matter.
+    The gradients are copied into flat buckets, in the same order in all groups. Only a few buckets
+    are in flight at once, to limit the memory of the copies. The work ends at the first failed sum.
+    The result is a sum, and not an average, because the loss weights are already normalized over
+    the global batch, whatever the number of groups.
+
+    Args:
+        gradients: This rank's gradient shards.
+        all_reduce: Starts an in-place sum of a flat tensor, and returns a function that waits for
+            it.
+        failed: Returns a true value once a sum has failed.
     """
     sums = _start_on_copies(gradients, all_reduce)
     pending = deque(islice(sums, BUCKETS_IN_FLIGHT))
@@ -94,6 +127,8 @@ def sum_over_groups(
 def _start_on_copies(
     gradients: list[torch.Tensor], all_reduce: Callable[[torch.Tensor], Callable[[], None]]
 ) -> Iterator[tuple[torch.Tensor, list[torch.Tensor], Callable[[], None]]]:
+    """Copy one bucket at a time into a flat tensor, and start its sum. Yield the flat tensor, the
+    bucket, and the function that waits for the sum."""
     for bucket in _buckets(gradients):
         flat = torch.cat([g.reshape(-1) for g in bucket])
         yield flat, bucket, all_reduce(flat)
@@ -105,6 +140,8 @@ def _copy_back(
     wait: Callable[[], None],
     failed: Callable[[], object],
 ) -> bool:
+    """Wait for the sum of `flat`, and copy it into the gradients of `bucket`. If the sum has
+    failed, leave them unchanged and return False."""
     wait()
     if failed():
         return False
@@ -114,6 +151,8 @@ def _copy_back(
 
 
 def _buckets(gradients: list[torch.Tensor]) -> Iterable[list[torch.Tensor]]:
+    """Group consecutive gradients of one dtype into buckets of at most BUCKET_BYTES. A larger
+    gradient gets a bucket of its own."""
     bucket: list[torch.Tensor] = []
     size = 0
     for g in gradients:

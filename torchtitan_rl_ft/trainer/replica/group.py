@@ -1,4 +1,9 @@
-"""One replica group in torchft's quorum, as a TorchTitan `TorchFTManager`."""
+"""Connects one replica group to the other groups through torchft.
+
+`ReplicaGroup` joins the quorum, heals, all-reduces between groups, and votes on each step. It
+extends TorchTitan's `TorchFTManager`, and wraps torchft's `Manager`. In this file, a *member* is
+torchft's id of one group's process, such as "torchtitan_ft_00001:<random id>".
+"""
 
 from __future__ import annotations
 
@@ -45,32 +50,40 @@ STATE_KEY = "rl"
 REPLICA_PREFIX = "torchtitan_ft_"
 
 QUORUM_STRETCH = 1000
-"""torchft cannot extend a quorum request, so it gets this many times the timeout and the retries.
-`QuorumDeadline` ends the wait."""
+"""torchft cannot extend a quorum request that is under way, but we want to keep waiting while other
+groups are at work. We therefore multiply its timeout and its retries by this factor, and end the
+wait ourselves, with `QuorumDeadline`."""
 
 
 def replica_name(replica_id: int) -> str:
-    """A group's name in torchft; it adds ":" and a random id of the process."""
+    """Return a group's name in torchft, which appends ":" and a random id for each process."""
     return f"{REPLICA_PREFIX}{replica_id:05d}"
 
 
 def _member_prefix(replica_id: int) -> str:
-    """On a cluster it includes the epoch. torchft reads the replica id from its last digits."""
+    """Return the replica id to give to torchft: the group's name, and on a cluster also its epoch,
+    which identifies this start of the trainer.
+
+    The group's number is repeated at the end, because torchft reads it from the last digits.
+    """
     name = replica_name(replica_id)
     epoch = os.environ.get(EPOCH_ENV)
     return f"{name}:{epoch}:{replica_id}" if epoch else name
 
 
 def epochs_of(members: list[str]) -> list[str]:
+    """Return the epochs that these members' ids contain. Only members on a cluster have one."""
     return [member.split(":")[1] for member in members if member.count(":") > 1]
 
 
 def _replica_ids(members: list[str]) -> dict[str, int]:
+    """Map torchft's id of each member to the number of its replica group."""
     return {member: extract_trailing_digits(member.split(":")[0]) for member in members}
 
 
 def trainer_name(member: str) -> str:
-    """The name in the run (`trainer-1`) of a member of a quorum."""
+    """Return the name by which the run's logs and events call a member of a quorum, such as
+    `trainer-1`."""
     name = member.split(":")[0]
     number = name.removeprefix(REPLICA_PREFIX)
     return f"trainer-{int(number)}" if number.isdigit() else name
@@ -78,8 +91,15 @@ def trainer_name(member: str) -> str:
 
 @dataclass(frozen=True)
 class Heal:
-    """A completed heal, with the seconds spent forming the quorum and its process group,
-    transferring the tensors, and loading the rest of the state."""
+    """Describes a completed heal, for its event.
+
+    Attributes:
+        source: Where the state came from.
+        n_bytes: The size of the transferred state.
+        quorum_s: The time to form the quorum and its process group.
+        transfer_s: The time to transfer the tensors.
+        load_s: The time to load the rest of the state.
+    """
 
     source: str
     n_bytes: int
@@ -94,14 +114,24 @@ class Heal:
 
 @dataclass(frozen=True)
 class Quorum:
-    """The groups that train this step."""
+    """The groups that train this step together.
+
+    Attributes:
+        participants: The number of groups that take part.
+        rank: This group's position among them, or None if it does not take part.
+        quorum_id: The id that the lighthouse gave to this quorum.
+        members: torchft's id of each group, as "<replica name>:<process id>", in the order of their
+            ranks.
+        must_heal: Whether this group was behind when the quorum formed.
+        heal: Describes the heal, if this group has loaded a peer's state.
+    """
 
     participants: int
-    rank: int | None  # of this group; None if it does not take part
-    quorum_id: int  # the lighthouse's
-    members: list[str] = field(default_factory=list)  # "<replica name>:<process id>", by rank
-    must_heal: bool = False  # this group was behind
-    heal: Heal | None = None  # set if it has loaded a peer's state
+    rank: int | None
+    quorum_id: int
+    members: list[str] = field(default_factory=list)
+    must_heal: bool = False
+    heal: Heal | None = None
 
     @property
     def replica_names(self) -> list[str]:
@@ -110,36 +140,46 @@ class Quorum:
 
 @dataclass(frozen=True, kw_only=True)
 class GroupHooks:
-    """What a group calls in its trainer once it has joined."""
+    """The callbacks through which a `ReplicaGroup` reaches the rest of its trainer. `builder.py`
+    passes them to `join`."""
 
     while_waiting: Callable[[], None] = lambda: None
-    """Called periodically during a long wait for a quorum; it raises to give up."""
+    """Is called periodically during a long wait for a quorum, and can end that wait by raising."""
 
     on_quorum: Callable[[], None] = lambda: None
-    """Called on torchft's thread when a quorum has formed, before it connects or heals."""
+    """Is called on torchft's thread when a quorum has formed, before the group connects to its
+    peers or heals."""
 
     around_heal: Callable[[], contextlib.AbstractContextManager] = contextlib.nullcontext
-    """All ranks are in this context while any member heals."""
+    """Returns a context that all ranks of this group stay in while any member of the quorum
+    heals."""
 
     before_overwrite: Callable[[], None] = lambda: None
-    """Called before a heal writes to this group's tensors."""
+    """Is called before a heal writes a peer's state into this group's tensors."""
 
     dead_groups: Callable[[], set[int]] = set
-    """Asks the ledger for the ids of dead groups. Called from other threads."""
+    """Asks the ledger for the replica ids of dead groups. It is called from threads other than the
+    training loop's."""
 
     any_replaced: Callable[[list[str]], bool] = lambda members: False
-    """Whether the supervisor has replaced one of these members. Called on torchft's thread."""
+    """Returns whether the supervisor has replaced the process of one of these members. Such a
+    quorum is skipped. It is called on torchft's thread."""
 
     is_complete: Callable[[str, list[int]], bool] = lambda key, replica_ids: True
-    """Whether a quorum has every group that is ready. Called on torchft's thread."""
+    """Returns whether a quorum includes every group that is ready to train. If not, the groups
+    request another quorum. It is called on torchft's thread."""
 
 
 class ReplicaGroup(TorchFTManager):
-    """TorchTitan's manager with our timeouts, transport and rendezvous.
+    """This replica group's handle for quorums, heals, all-reduces and votes.
 
-    The quorum is synchronous: when `start_quorum` returns, this group is healed and takes part.
-    So are all others: no state is sent or received while FSDP computes. That costs one round trip
-    to the lighthouse per step and avoids the races of torchft's asynchronous mode.
+    It is TorchTitan's manager with our timeouts, state transport and rendezvous. Call `join` once.
+    In each attempt, call `start_quorum`, then `all_reduce`, then `should_commit`. If fault
+    tolerance is off, the same calls behave as in a quorum of one group.
+
+    The quorum is synchronous: when `start_quorum` returns, this group and all others are healed and
+    take part. No state is thus sent or received while FSDP computes. That costs one round trip to
+    the lighthouse per step, and avoids the races of torchft's asynchronous mode.
     """
 
     @dataclass(kw_only=True, slots=True)
@@ -171,10 +211,10 @@ class ReplicaGroup(TorchFTManager):
         self._deadline = QuorumDeadline(self.peers, config.quorum_timeout_s)
         self.hooks = GroupHooks()
         self.quorum_id = 0
-        """The lighthouse's id of the last quorum."""
+        """The id that the lighthouse gave to the last quorum."""
 
         self.collective_failed = False
-        """Whether an error was reported in the last attempt, before its vote."""
+        """Whether an error, such as a failed all-reduce, was reported before the last vote."""
 
     @property
     @override
@@ -183,15 +223,21 @@ class ReplicaGroup(TorchFTManager):
 
     @override
     def get_dp_info(self, dp_degree: int, dp_rank: int) -> tuple[int, int]:
-        """Replica groups split the batch anew in each step, so they are no mesh dimension."""
+        """Return the data-parallel degree and rank unchanged.
+
+        TorchTitan would include the replica groups in them. Our groups divide the batch anew in
+        each step, so they are no fixed dimension of data parallelism.
+        """
         return dp_degree, dp_rank
 
     @override
     def maybe_set_all_reduce_hook(self, model_parts: list[torch.nn.Module]) -> None:
-        """Gradients are summed once, after the last micro-batch (gradients.py)."""
+        """Install no hook on FSDP's backward pass, unlike TorchTitan. `gradients.py` sums the
+        gradients over the groups once, after the last micro-batch."""
 
     def set_replica_id(self, replica_id: int) -> None:
-        """For a promoted standby. Call it before `join`."""
+        """Give a standby trainer the replica id of the group that it replaces. Call this before
+        `join`."""
         self.replica_id = self.config.replica_id = replica_id
 
     def join(
@@ -203,8 +249,19 @@ class ReplicaGroup(TorchFTManager):
         batches_committed: int,
         hooks: GroupHooks,
     ) -> None:
-        """Build torchft's manager. Call it only when the group is ready to train: a manager that
-        sends heartbeats without asking for a quorum counts against the majority."""
+        """Build torchft's manager, so that this group can take part in quorums.
+
+        Call this only when the group is ready to train. A manager that sends heartbeats, but asks
+        for no quorum, counts against the majority that the other groups need.
+
+        Args:
+            state: The training state, which heals send and receive.
+            device: The device of the tensors that the groups all-reduce.
+            secret: The run's secret, which protects the transfer of the state.
+            step: The last step in `state`.
+            batches_committed: torchft's counter of committed batches, as stored in `state`.
+            hooks: The callbacks into the trainer.
+        """
         self.hooks = hooks
         if not self.enabled:
             return
@@ -217,7 +274,8 @@ class ReplicaGroup(TorchFTManager):
             assert self._manager is not None, "this group has left"
             self._manager.begin_overwrite()
             self.hooks.before_overwrite()
-            return {"user": {STATE_KEY: state.state_dict()}}  # as torchft nests it
+            # torchft nests a registered state under "user" and its key, in what a donor sends.
+            return {"user": {STATE_KEY: state.state_dict()}}
 
         self._heal_barrier = HealBarrier(
             self._process_group, device, config.process_group_timeout_ms / 1000, progress.advance
@@ -231,7 +289,8 @@ class ReplicaGroup(TorchFTManager):
             port_offset=config.replica_id * config.ranks_per_group + rank,
             own_state=own_state,
             on_progress=self._heal_barrier.report_progress,
-            # By then the other groups have stopped waiting for this one.
+            # A transfer that stalls this long is given up, because the other groups have stopped
+            # waiting for this group by then.
             stall_s=2 * config.process_group_timeout_ms / 1000,
         )
         self.idle_heal = IdleHeal(self._transport, state, timeout)
@@ -260,7 +319,11 @@ class ReplicaGroup(TorchFTManager):
             )
 
     def _build_manager(self, host: str, timeout: timedelta) -> Manager:
-        """TORCHFT_* variables override these limits; a supervised job has none set."""
+        """Create torchft's manager with the configured time limits.
+
+        The TORCHFT_* environment variables would override those limits, but none is set in a job
+        that the supervisor starts.
+        """
         config = self.config
         quorum_retries = 0
         if config.quorum_retries:
@@ -273,7 +336,7 @@ class ReplicaGroup(TorchFTManager):
             load_state_dict=None,
             state_dict=None,
             use_async_quorum=False,
-            # Replica ids sort as strings.
+            # torchft sorts replica ids as strings, so the number in the name is padded with zeros.
             replica_id=_member_prefix(config.replica_id),
             timeout=timeout,
             quorum_timeout=timedelta(seconds=config.quorum_timeout_s * QUORUM_STRETCH),
@@ -282,40 +345,54 @@ class ReplicaGroup(TorchFTManager):
             quorum_retries=quorum_retries,
             hostname=host,
             checkpoint_transport=self._transport,
-            # All groups load the same initial weights from file.
+            # All groups load the same initial weights from a file, so step 0 needs no transfer.
             init_sync=False,
-            # Retries are counted by the trainer, while the members are unchanged.
+            # `step/recovery.py` limits the retries instead, and restarts its count when the members
+            # change.
             max_retries=None,
         )
 
     def _while_waiting(self) -> None:
+        """Raise to end the wait for a quorum, if the job has failed or is preempted, or the
+        deadline has passed. The manager calls this periodically during that wait."""
         self.hooks.while_waiting()
         if self._client is not None and self._client.latest is None:
             preemption.raise_if_noticed()
             try:
                 self._deadline.check()
             except TimeoutError:
-                if self._client.latest is None:  # a quorum may form while the ledger is asked
+                # The deadline asks the ledger before it expires, and the quorum may have formed in
+                # the meantime. Then the timeout is ignored.
+                if self._client.latest is None:
                     raise
 
     def _is_complete(self, key: str, members: list[str]) -> bool:
         return self.hooks.is_complete(key, list(_replica_ids(members).values()))
 
     def _on_quorum(self) -> None:
+        """Run the hook for a new quorum, and enter the `around_heal` context if any member is
+        behind. `start_quorum` leaves that context."""
         self.hooks.on_quorum()
         latest = self._client.latest if self._client else None
         if latest is not None and latest.max_world_size < latest.replica_world_size:
             self._healing.enter_context(self.hooks.around_heal())
 
     def _take_lease(self, leases: Leases, manager: torchft.Manager) -> LeaseRenewal:
+        """Start renewing this group's lease, by which the lighthouse and the other groups tell
+        whether its process has died."""
         member = manager._store.get(REPLICA_ID_KEY).decode()
         connect_timeout = timedelta(seconds=self.config.connect_timeout_s)
         lighthouse = LighthouseClient(os.environ[LIGHTHOUSE_ENV], connect_timeout)
         return LeaseRenewal(leases, member, lighthouse, self.config.heartbeat_interval_ms / 1000)
 
     def _lost_members(self, waited_s: float) -> list[str]:
-        """Names of the groups in the latest quorum that have died or left."""
-        if preemption.noticed():  # the save waits for no peer
+        """Return the names of the groups in the latest quorum that have died or left.
+
+        The process group calls this while it waits in a collective, and gives up if the result is
+        not empty.
+        """
+        # A preempted job must save at once, so end the wait as if a peer were lost.
+        if preemption.noticed():
             return ["the job"]
         client = self._client
         latest = None if client is None else client.latest
@@ -325,18 +402,26 @@ class ReplicaGroup(TorchFTManager):
         return [f"trainer-{i}" for i in self._lost.among(members, self.replica_id, waited_s)]
 
     def _check_donor(self) -> None:
-        """A donor whose host is lost closes no connection. Raises HealFailed."""
+        """Raise HealFailed if the group from which this one is healing has ended.
+
+        The transfer itself would not notice, because a donor whose host is lost closes no
+        connection.
+        """
         latest = None if self._client is None else self._client.latest
         if latest is None or not latest.heal:
             return
         donor = latest.replica_ids[latest.recover_src_replica_rank]
-        # Not `_lost`, which has just asked the ledger.
+        # Use a new `LostMembers`, because `self._lost` limits how often it asks the ledger, and may
+        # have just done so.
         lost = LostMembers(self._leases, self.hooks.dead_groups)
         if lost.among(_replica_ids([donor]), self.replica_id, math.inf):
             raise HealFailed(f"{trainer_name(donor)} ended while this group fetched its state")
 
     def set_step(self, step: int, batches_committed: int | None = None) -> None:
-        """Tell torchft how many commits this state holds. Step 0 makes the next quorum heal it."""
+        """Tell torchft which step this group's state holds.
+
+        With step 0, the next quorum heals this group from any peer that has trained weights.
+        """
         if self._manager is not None:
             if batches_committed is None:
                 batches_committed = self._manager.batches_committed()
@@ -344,17 +429,25 @@ class ReplicaGroup(TorchFTManager):
             self._manager.load_state_dict(state)
 
     def offering_state(self) -> contextlib.AbstractContextManager[None]:
-        """Joiners may read this group's state meanwhile, so it must not change."""
+        """Return a context in which new groups may fetch this group's state, outside of a quorum.
+
+        They read the live tensors, so the state must not change inside the context.
+        """
         if self._manager is None or self.idle_heal is None or not self._manager.current_step():
             return contextlib.nullcontext()
         return self.idle_heal.offering(self._manager.current_step())
 
     def start_quorum(self) -> Quorum:
-        """Wait for a quorum, and until the members that are behind have healed. A failure of the
-        process group goes to `errored` and refuses this attempt. After a failed heal, this group's
-        state is undefined.
+        """Wait until a quorum has formed, and its members that are behind have healed.
 
-        Raises NoQuorum, MinimumMismatch, HealFailed, or the error from loading a peer's state.
+        Call this at the start of each attempt. A failure of the process group does not raise: it
+        shows in `errored`, and the attempt is refused. After a failed heal, this group's state is
+        undefined. An error from loading a peer's state is passed on.
+
+        Raises:
+            NoQuorum: If too few groups ask for a quorum in time.
+            MinimumMismatch: If the lighthouse accepts smaller quorums than this job does.
+            HealFailed: If the group from which this one heals has ended.
         """
         if self._manager is None:
             alone = [replica_name(self.config.replica_id)]
@@ -392,15 +485,22 @@ class ReplicaGroup(TorchFTManager):
         )
 
     def _wait_for_joiners(self) -> None:
-        """Joiners read this group's live tensors, which may change once this returns."""
+        """Wait until the groups that are healing have fetched their state, and then stop serving
+        it.
+
+        They read this group's live tensors, which may change once this method returns.
+        """
         assert self._transport is not None and self._heal_barrier is not None
         self._heal_barrier.wait()
-        # If the barrier failed because another member was lost, a joiner can still finish.
+        # The barrier also ends when some other member is lost. A transfer from this group can then
+        # still be running, so give it time to finish.
         if not preemption.noticed():
             self._transport.finish_transfers(self.config.process_group_timeout_ms / 1000)
         self._transport.disallow_checkpoint()
 
     def _request_quorum(self) -> None:
+        """Ask the lighthouse for a quorum, and wait for it. Raises NoQuorum if none forms in
+        time."""
         assert self._manager is not None and self._client is not None
         self._client.latest = None
         self._deadline = QuorumDeadline(self.peers, self.config.quorum_timeout_s)
@@ -408,7 +508,8 @@ class ReplicaGroup(TorchFTManager):
         try:
             self._manager.start_quorum(allow_heal=True)
         except (RuntimeError, TimeoutError) as e:
-            if self._client.latest is not None:  # the quorum formed, and something else failed
+            if self._client.latest is not None:
+                # The quorum did form, so this error has another cause than a missing quorum.
                 raise
             config = self.config
             waited_s = time.monotonic() - started_s
@@ -433,18 +534,29 @@ class ReplicaGroup(TorchFTManager):
     def around_sum(
         self, quorum: Quorum, last: bool = True
     ) -> contextlib.AbstractContextManager[None]:
+        """Return the context in which to all-reduce gradients.
+
+        If an earlier all-reduce timed out because a peer was still computing, entering the context
+        waits until that peer is ready. `last` marks the last all-reduce of a step.
+        """
         timeout_s = self.config.process_group_timeout_ms / 1000
         return self.peers.around_sum(_replica_ids(quorum.members), timeout_s, last)
 
     def find_slow(self, quorum: Quorum, since_s: float) -> None:
-        """For a failed sum that ran in the background, and so outside of `around_sum`."""
+        """Remember the peers that are still computing, if an all-reduce that began at `since_s` may
+        have timed out on them.
+
+        `around_sum` does this by itself. Call it after a failed all-reduce that ran in the
+        background.
+        """
         timeout_s = self.config.process_group_timeout_ms / 1000
         self.peers.find_slow(_replica_ids(quorum.members), timeout_s, since_s)
 
     def all_reduce(self, tensor: torch.Tensor) -> Callable[[], None]:
-        """Start the sum of `tensor` over the groups, in place; returns its wait.
+        """Start summing `tensor` over the groups in place, and return a function that waits for the
+        sum.
 
-        A failure does not raise; it goes to `errored` and refuses the commit.
+        A failure does not raise. It shows in `errored`, and makes `should_commit` return False.
         """
         if self._manager is None or self.errored() is not None:
             return lambda: None
@@ -452,8 +564,11 @@ class ReplicaGroup(TorchFTManager):
         return self._process_group.start_all_reduce(tensor)
 
     def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> Callable[[], None]:
-        """Start sending row i of `sent` to the group of rank i and receiving row i of `received`
-        from it; returns the wait. Failures are handled as in `all_reduce`."""
+        """Start an all-to-all exchange between the groups, and return a function that waits for it.
+
+        Row i of `sent` goes to the group of rank i, and row i of `received` comes from that group.
+        Failures are handled as in `all_reduce`.
+        """
         if self._manager is None or self.errored() is not None:
             received.copy_(sent)
             return lambda: None
@@ -461,18 +576,25 @@ class ReplicaGroup(TorchFTManager):
         return self._process_group.start_all_to_all(received, sent)
 
     def report_error(self, error: Exception) -> None:
+        """Mark the current attempt as failed, so that `should_commit` refuses it."""
         if self._manager is not None:
             self._manager.report_error(error)
 
     def errored(self) -> Exception | None:
-        """The first failure of this step."""
+        """Return the first error of the current attempt, or None if there was none."""
         if self._manager is None:
             return None
         wrapped = self._manager.errored()
         return wrapped.original_exception if wrapped else self._process_group.errored()
 
     def should_commit(self, local: bool) -> bool:
-        """True only if `local` is true on every rank and enough groups take part."""
+        """Vote with the other ranks of this group on whether to apply the step.
+
+        Every rank calls this once per attempt, after the all-reduce and before the optimizer step.
+        The result is True only if `local` is true on every rank, no rank has had an error, and
+        enough groups take part. torchft has then advanced its step, so the caller must step the
+        optimizer.
+        """
         if self._manager is None:
             return local
         self.collective_failed = self.errored() is not None
@@ -481,12 +603,14 @@ class ReplicaGroup(TorchFTManager):
         return self._manager.should_commit()
 
     def leave(self) -> None:
-        """Release the lease and stop the heartbeat, so that other groups do not wait for it."""
+        """Leave the quorum: release this group's lease and stop its heartbeat, so that the other
+        groups do not wait for it."""
         if self._renewal is not None:
             self._renewal.release()
             self._renewal = None
         if self._manager is not None:
             self._manager.shutdown(wait=False)
-            # Free its sockets and threads, because the trainer may restart in this process.
+            # Free the process group's sockets and threads, because the trainer may restart in this
+            # process.
             self._process_group.shutdown()
             self._manager = self._client = None

@@ -1,4 +1,16 @@
-"""One attempt at a step, from this rank's samples to the group's vote."""
+"""Runs one attempt at a step, from this rank's samples to the group's vote.
+
+`loop.py` calls `Attempt.plan` and then `Attempt.run`, which has four stages:
+
+1. `forward_backward` computes the gradients of this group's *share*, its part of the batch.
+2. `all_reduce` sums the gradients, and the vectors of the coverage proof, over all groups.
+3. `check` clips the gradients, and checks the coverage proof and the numeric guards.
+4. `vote` decides with all ranks of the group whether the step commits.
+
+An attempt does not step the optimizer, so a refused attempt can simply be repeated. `updates.py`
+and semi-sync training build their attempts from the same stages. In shapes, T is the number of
+tokens in the batch.
+"""
 
 from __future__ import annotations
 
@@ -48,19 +60,32 @@ RECALLED = "another group is ready to take its share, so the step starts over"
 
 @dataclass(frozen=True)
 class Update:
-    """One of the optimizer updates of a batch (updates.py)."""
+    """Describes one optimizer update, when `updates.py` trains a batch in several of them.
+
+    The defaults describe a batch that has only one update.
+
+    Attributes:
+        index: The update's position in the batch, from 0.
+        last: Whether it is the batch's last update.
+        weight: The fraction of the batch's loss weight that this update's samples have.
+        old_logprobs: Each token's log-prob before the batch's first update, [T]. It is None in the
+            first update, where the current log-probs are the old ones.
+        routes: With routing replay, the experts that were chosen for those old log-probs.
+    """
 
     index: int = 0
     last: bool = True
-    weight: float = 1.0  # `SealedBatch.share_of` its samples
-    old_logprobs: np.ndarray | None = None  # [T]; the first update needs none
-    routes: Routes | None = None  # the experts behind those log-probs, with routing replay
+    weight: float = 1.0
+    old_logprobs: np.ndarray | None = None
+    routes: Routes | None = None
     reruns: list[int] | None = None
-    """The other groups' shares that have old log-probs here. What the guards learn in an earlier
-    update must not change them."""
+    """The quorum ranks of the other groups whose shares this group computes too, as a check. The
+    list is fixed when the old log-probs are computed, because only these shares have them, whatever
+    the guards decide after an earlier update. If it is None, the guards choose."""
 
     def relabel(self, rows: MicroBatch) -> None:
-        """Make the loss a mean over this update's samples, and add their old log-probs."""
+        """Adapt a micro-batch's labels to this update, in place: rescale the loss weights so that
+        the loss is a mean over this update's samples, and add their old log-probs."""
         rows.labels_BAC[..., WEIGHT] /= self.weight
         if self.old_logprobs is not None:
             rows.labels_BAC[0, :, OLD_LOGPROB] = torch.from_numpy(self.old_logprobs[rows.tokens_A])
@@ -71,13 +96,23 @@ WHOLE_BATCH = Update()
 
 @dataclass(frozen=True)
 class Work:
-    """The inputs of one attempt, or of one update in it."""
+    """The inputs of one attempt, or of one update in it.
+
+    Attributes:
+        claim: The weights and the batch that this group trains on.
+        batch: The whole batch, of which this group computes a share.
+        quorum: The groups that take part.
+        nonce: This group's random number for the commit's history id.
+        skipped: The samples whose gradient is known to be zero. They count as trained without a
+            forward pass.
+        update: Which of the batch's updates this is.
+    """
 
     claim: StepClaim
     batch: SealedBatch
     quorum: Quorum
     nonce: int
-    skipped: np.ndarray = field(default_factory=lambda: NO_SAMPLES)  # trained without a pass
+    skipped: np.ndarray = field(default_factory=lambda: NO_SAMPLES)
     update: Update = WHOLE_BATCH
 
     @property
@@ -92,35 +127,54 @@ class Work:
         return self.quorum.rank
 
     def views(self, samples: np.ndarray, shards: int) -> list[np.ndarray]:
-        """Split those of `samples` that are not skipped."""
+        """Divide `samples`, without the skipped ones, among `shards` data-parallel ranks."""
         return prefix_views(self.batch, samples[~np.isin(samples, self.skipped)], shards)
 
 
 @dataclass(frozen=True)
 class Local:
-    """What this rank computed, besides the gradients in its parameters."""
+    """What this rank has computed in an attempt, besides the gradients in its parameters.
+
+    Attributes:
+        samples: The samples that this rank accounts for in the coverage proof.
+        loss: This rank's part of the loss.
+        logprobs: The policy's log-probs, [T], if the loss records them.
+        reruns: A fingerprint of each share of another group that this group has computed too, by
+            that group's rank in the quorum.
+        shares: The shares that this group has trained.
+    """
 
     samples: np.ndarray
     loss: float
-    logprobs: np.ndarray | None  # [T], if the loss records them
-    reruns: dict[int, Fingerprint]  # of other groups' shares, by their rank in the quorum
+    logprobs: np.ndarray | None
+    reruns: dict[int, Fingerprint]
     shares: list[Views]
 
 
 class Refusal(enum.Enum):
-    """The kinds of cause that recovery.py treats differently."""
+    """The kinds of refusal that `recovery.py` treats differently.
+
+    Attributes:
+        FAILURE: A collective or a check has failed.
+        NOT_FINITE: A loss or a gradient is not finite.
+        RECALL: The ledger has interrupted the attempt, so that a new group can take a share.
+    """
 
     FAILURE = enum.auto()
-    NOT_FINITE = enum.auto()  # a loss or gradient
+    NOT_FINITE = enum.auto()
     RECALL = enum.auto()
 
 
 @dataclass(frozen=True)
 class Result:
-    """The result of an attempt. `outcome` and `grad_norm` are valid only if it was committed."""
+    """The result of an attempt.
+
+    `outcome` and `grad_norm` are valid only if the attempt was committed. Otherwise `cause` and
+    `kind` say why it was refused. `comparison` holds what the numeric guards found.
+    """
 
     committed: bool = False
-    cause: str = ""  # why it is refused
+    cause: str = ""
     kind: Refusal = Refusal.FAILURE
     outcome: StepTotals | None = None
     grad_norm: float = 0.0
@@ -133,12 +187,20 @@ class Result:
 
 @dataclass(frozen=True)
 class _RefusedAttempt:
+    """A refused attempt, remembered for the retry. `kept` holds this rank's gradients, if the retry
+    can reuse them."""
+
     work: Work
     kept: Computed | None
 
 
 @dataclass(kw_only=True)
 class Attempt:
+    """Computes, sums and checks the gradients of a step, and votes on it.
+
+    One instance serves all attempts of a rank. All ranks of a group make the same calls.
+    """
+
     model: Model
     parameters: list[torch.nn.Parameter]
     loss: PolicyLoss
@@ -153,23 +215,34 @@ class Attempt:
     skip_zero_gradient: bool
     keeps_gradients: bool
     one_of_two: bool
-    """When alone, compute the shares of two groups and add them, as their all-reduce would. The
-    loss of the other group then changes no bit, at the cost of a second copy of the gradients."""
+    """If set, a group that is alone computes the shares of two groups separately and adds them, as
+    their all-reduce would. Losing one of two groups then leaves the result bitwise the same, at the
+    cost of a second copy of the gradients."""
 
     max_norm: float | None
-    """Set it if this rank has the whole gradients. The guards' norms then serve clipping too."""
+    """The norm to which gradients are clipped, if this rank holds the whole gradients. Clipping
+    then reuses the norms that the guards have computed. If it is None, the model clips the
+    gradients."""
 
     is_recalled: Callable[[], bool]
-    """Whether to give up the pass (journal/late_shares.py). Collective over the group."""
+    """Returns whether the ledger wants this attempt abandoned, so that a new group can take a share
+    (journal/late_shares.py). It is a collective over the group."""
 
     _recalled: bool = False
-    _norms: torch.Tensor | None = None  # of the summed gradients, from `all_reduce` until `check`
-    _unsummed: Computed | None = None  # of this attempt, if its sum failed before any result
-    _refused: _RefusedAttempt | None = None  # the previous attempt (shares.py)
+    # `all_reduce` leaves the norm of each summed gradient here, and `check` clips with them.
+    _norms: torch.Tensor | None = None
+    # This holds this attempt's own results if the all-reduce failed before it changed a gradient.
+    _unsummed: Computed | None = None
+    # The retry of a refused attempt keeps the survivors' shares, and may reuse their gradients.
+    _refused: _RefusedAttempt | None = None
 
     def plan(
         self, version: Version, batch: SealedBatch, digest: str, quorum: Quorum, nonce: int
     ) -> Work:
+        """Prepare an attempt at `batch` in `quorum`, and return its inputs.
+
+        This also decides whether the attempt can build on the refused attempt before it.
+        """
         self.guards.rerun.begin((version, batch.batch_id, digest), quorum)
         table = self.guards.table_shape(quorum)
         claim = StepClaim(version, digest, batch.n_samples, self._n_logprobs(batch), table)
@@ -177,13 +250,19 @@ class Attempt:
         if self._refused is not None:
             previous = self._refused.work
             same_inputs = (previous.claim.version, previous.claim.digest) == (version, digest)
-            # Beside a newcomer, kept gradients save no time, and the sum could time out on it.
+            # If a group has joined, kept gradients save no time, because the newcomer needs a whole
+            # pass. The survivors' all-reduce could even time out while they wait for it.
             has_newcomer = not set(quorum.members) <= set(previous.quorum.members)
             if not same_inputs or quorum.must_heal or has_newcomer:
                 self._refused = None
         return Work(claim, batch, quorum, nonce, skipped)
 
     def _may_skip_samples(self) -> bool:
+        """Return whether samples whose advantage is 0 may be left out of the forward pass.
+
+        They are needed if a term of the loss does not vanish with the advantage, if the loss is a
+        user's function, or if their log-probs are recorded.
+        """
         config = self.loss.config
         has_term_without_advantage = config.kl_coef or config.teacher_coef or config.entropy_coef
         if has_term_without_advantage or config.function or config.record:
@@ -191,7 +270,11 @@ class Attempt:
         return self.skip_zero_gradient
 
     def run(self, work: Work) -> Result:
-        """Train a batch of one update. After a commit, the parameters hold its gradients."""
+        """Run an attempt at a batch that has one update, up to and including the vote.
+
+        After a commit, the parameters hold the summed and clipped gradients, and the caller steps
+        the optimizer.
+        """
         totals = self.all_reduce(work, self.forward_backward(work))
         result = self.vote(self.check(work, totals))
         if not result.committed and self.can_keep:
@@ -199,7 +282,11 @@ class Attempt:
         return result
 
     def forward_backward(self, work: Work) -> Local:
-        """Compute the gradients of this rank's samples."""
+        """Compute the gradients of this rank's samples.
+
+        If the guards want another group's share checked, this computes that share first, and keeps
+        only a fingerprint of its gradients.
+        """
         self.phases.enter("forward_backward")
         reruns = {}
         self._recalled = False
@@ -212,27 +299,34 @@ class Attempt:
             self.model.seed_step(work.update.index)
         shares = self._shares(work, work.rank)
         samples, loss, logprobs = self._compute(work, shares, self._check_recall)
+        # Another update follows, so this is a chance to notice a recall.
         if not work.update.last:
             self._check_recall()
-        # The coverage proof needs an owner for the skipped samples too.
+        # The coverage proof must count the skipped samples once too, so each rank claims some.
         shard = work.rank * self.dp.degree + self.dp.rank
         skipped = work.skipped[shard :: work.quorum.participants * self.dp.degree]
         return Local(np.concatenate([samples, skipped]), loss, logprobs, reruns, shares)
 
     def reruns(self, work: Work) -> list[int]:
-        """The shares that this group computes besides its own, by their rank in the quorum."""
+        """Return the quorum ranks of the other groups whose shares this group computes too, in
+        order to check their results."""
         if work.update.reruns is not None:
             return work.update.reruns
         return self.guards.shares_to_rerun(work.step, work.quorum, work.update.index)
 
     def micro_batches(self, work: Work) -> Iterator[MicroBatch]:
-        """All rows that `forward_backward` runs on this rank."""
+        """Yield all micro-batches that `forward_backward` runs on this rank for `work`."""
         for rank in (*self.reruns(work), work.rank):
             for views in self._shares(work, rank):
                 yield from self.batcher.split(work.batch, views, self.dp.rank)
 
     def all_reduce(self, work: Work, local: Local) -> torch.Tensor:
-        """Sum the gradients over all groups, in place. Returns the sum of the coverage vectors."""
+        """Sum the gradients over all groups in place, and return the sum of all ranks' coverage
+        vectors.
+
+        A failed collective does not raise here; `check` then refuses the attempt. Raises
+        StateCorrupt before anything is sent, if this group's weights have changed in memory.
+        """
         self.state_check.verify()
         gradients = local_gradients(self.parameters)
         self._norms = norms_of(gradients)
@@ -245,6 +339,7 @@ class Attempt:
                 overwritten = sum_gradients(gradients, self.group.all_reduce, self.group.errored)
             self._norms = norms_of(gradients)
         self._unsummed = None
+        # If the all-reduce failed before it changed a gradient, the retry can reuse this share.
         has_one_whole_share = len(local.shares) == 1 and not self._recalled
         if not overwritten and own.finite and has_one_whole_share:
             self._unsummed = Computed(local.shares[0], local.loss, local.logprobs, stats, [])
@@ -267,7 +362,10 @@ class Attempt:
     def table_row(
         self, work: Work, own: Fingerprint, reruns: dict[int, Fingerprint]
     ) -> tuple[int, np.ndarray]:
-        """This rank's row of the guards' table, once the gradients hold the sum over groups."""
+        """Return the index and the values of this rank's row in the numeric guards' table.
+
+        Call this after the all-reduce, because the row includes the norm of the summed gradients.
+        """
         square = own.square
         if self._norms is not None:
             square = sum_of_squares(self._norms)
@@ -280,16 +378,25 @@ class Attempt:
     ) -> Result:
         """Clip the gradients, and check the coverage proof and the numeric guards.
 
-        `non_finite` describes non-finite values that the caller has already found.
+        Args:
+            work: The attempt's inputs.
+            totals: The sum of the coverage vectors, from `all_reduce`.
+            clip: If False, the gradients' norm is computed, but they are not clipped.
+            non_finite: Describes non-finite values that the caller has already found, if any.
+
+        Returns:
+            The result to pass to `vote`. Its `cause` is set if a check has failed.
         """
         self.phases.enter("commit")
-        # A collective inside the group: a rank whose all-reduce has failed must join it too.
+        # Clipping is a collective inside the group, so a rank whose all-reduce has failed must take
+        # part too. That rank passes an infinite limit.
         failed = self.group.errored() is not None
         max_norm = None if clip and not failed else math.inf
         norm = self._clip(max_norm)
         if self._recalled:
             return Result(cause=RECALLED, kind=Refusal.RECALL)
-        if not self.link.all_agree(not failed):  # all ranks judge, or none
+        # The checks below contain collectives, so either all ranks of the group run them, or none.
+        if not self.link.all_agree(not failed):
             return Result()
         if non_finite:
             return Result(cause=non_finite, kind=Refusal.NOT_FINITE)
@@ -309,7 +416,11 @@ class Attempt:
         return result
 
     def vote(self, result: Result) -> Result:
-        """The step commits if no rank of the group objects and enough groups took part."""
+        """Decide with all ranks of the group whether the step commits, and return `result` with
+        that decision.
+
+        The step commits if no rank of the group objects, and enough groups took part.
+        """
         if result.cause:
             self.group.report_error(RuntimeError(result.cause))
         if self.group.should_commit(not result.cause):
@@ -319,11 +430,19 @@ class Attempt:
 
     @property
     def can_keep(self) -> bool:
-        """Nothing is kept with `recovery.rerun_mode`, which compares the groups' even shares."""
+        """Whether the gradients of a refused attempt may be kept for its retry.
+
+        `recovery.rerun_mode` rules that out, because it compares shares between groups, and needs
+        the batch to be divided evenly.
+        """
         return self.keeps_gradients and self.guards.rerun.mode == "disabled"
 
     def _keep(self, work: Work) -> None:
-        """Remember a refused attempt before its gradients are dropped. Collective in the group."""
+        """Remember a refused attempt for the retry, before the loop drops its gradients.
+
+        The gradients are kept too, if they are still unsummed on every rank. This is a collective
+        over the group.
+        """
         kept = None
         if self.link.all_agree(self._unsummed is not None):
             assert self._unsummed is not None
@@ -331,8 +450,11 @@ class Attempt:
         self._refused = _RefusedAttempt(work, kept)
 
     def abstain(self, batch: SealedBatch, quorum: Quorum) -> None:
-        """Join the collectives with zeros, so that the other groups refuse the step at once
-        instead of waiting for this one until their timeout."""
+        """Join an attempt's collectives with zeros, without training.
+
+        The other groups then refuse the step at once, instead of waiting for this group until their
+        timeout.
+        """
         self._refused = None
         self.model.discard()
         sum_gradients(local_gradients(self.parameters), self.group.all_reduce, self.group.errored)
@@ -349,9 +471,21 @@ class Attempt:
         update: Update = WHOLE_BATCH,
         stop: Callable[[], bool] = lambda: False,
     ) -> tuple[float, np.ndarray | None]:
-        """Accumulate gradients over this rank's view; `views` has one for each data-parallel rank
-        of the group. Returns the loss and, if they are recorded, the policy's log-probs [T].
-        `stop` is asked between micro-batches. Raises Preempted."""
+        """Run the forward and backward passes of this rank's samples, and accumulate their
+        gradients.
+
+        Args:
+            batch: The sealed batch.
+            views: The sample indices of each data-parallel rank of this group.
+            update: The optimizer update that these samples belong to.
+            stop: Is called between micro-batches, and ends the work early if it returns True.
+
+        Returns:
+            This rank's part of the loss, and the policy's log-probs, [T], if the loss records them.
+
+        Raises:
+            Preempted: If the job is told to exit meanwhile.
+        """
         total = 0.0
         logprobs = np.zeros(batch.n_tokens) if self.loss.config.record else None
 
@@ -379,21 +513,28 @@ class Attempt:
         compute: Callable[[MicroBatch], list[torch.Tensor]],
         stop: Callable[[], bool] = lambda: False,
     ) -> Iterator[tuple[MicroBatch, list[torch.Tensor]]]:
-        """Yield each row with the results of `compute`, on the host. Raises Preempted.
+        """Call `compute` on each micro-batch, and yield the micro-batch with the results, copied to
+        the host.
 
-        A GPU gets the next row before the host waits for a result, so that it stays busy. It gets
-        no further row, so that reports of progress, `stop` and preemption keep pace with it.
+        The next micro-batch is queued on the GPU before the host waits for the previous results, so
+        that the GPU stays busy. The host gets no further ahead than that, so that reports of
+        progress, `stop` and preemption keep pace with the GPU.
+
+        Raises Preempted if the job is told to exit meanwhile.
         """
         queued: deque[tuple[MicroBatch, Download]] = deque()
 
         def finish(leave: int) -> Iterator[tuple[MicroBatch, list[torch.Tensor]]]:
+            """Yield the results that have reached the host, and wait for more until at most `leave`
+            micro-batches are queued."""
             while queued:
                 row, download = queued[0]
                 if len(queued) <= leave and not download.ready():
                     break
                 queued.popleft()
                 yield row, download.result()
-            self.phases.enter("forward_backward")  # reports progress
+            # Entering the same phase again tells the hang detector of the progress.
+            self.phases.enter("forward_backward")
 
         for index, row in enumerate(rows):
             if index > 0 and stop():
@@ -405,9 +546,10 @@ class Attempt:
             yield from finish(leave=0)
 
     def sum_over_ranks(self, vector: torch.Tensor) -> torch.Tensor:
-        """The sum of a host vector over the data-parallel ranks of all groups, on the host.
+        """Sum a host vector over the data-parallel ranks of all groups, and return the sum on the
+        host.
 
-        It travels on the device of the gradients, because NCCL accepts no host tensors.
+        The vector travels on the device of the gradients, because NCCL accepts no host tensors.
         """
         total = vector.to(self.parameters[0].device)
         self.dp.sum(total)
@@ -415,19 +557,25 @@ class Attempt:
         return total.cpu()
 
     def failure(self) -> str:
-        """The first error of this attempt on this rank, or an empty string."""
+        """Describe the first error of this attempt on this rank. Return an empty string if there
+        was none."""
         error = self.group.errored()
         return "" if error is None else f"{type(error).__name__}: {error}"
 
     def _check_recall(self) -> bool:
+        """Return whether the ledger has recalled this attempt, and remember a recall for
+        `all_reduce` and `check`."""
         self._recalled = self._recalled or self.is_recalled()
         return self._recalled
 
     def _compute(
         self, work: Work, shares: list[Views], stop: Callable[[], bool] = lambda: False
     ) -> tuple[np.ndarray, float, np.ndarray | None]:
-        """Compute the gradients of `shares`. Returns this data-parallel rank's samples, and the
-        result of `accumulate` for them."""
+        """Compute the gradients of `shares`, and start over if a pass runs out of memory but can be
+        repeated.
+
+        Returns this rank's samples, its part of the loss, and the log-probs if they are recorded.
+        """
         return until_it_fits(
             lambda: self._compute_once(work, shares, stop),
             lambda: self.model.seed_step(work.update.index),
@@ -436,6 +584,8 @@ class Attempt:
     def _compute_once(
         self, work: Work, shares: list[Views], stop: Callable[[], bool]
     ) -> tuple[np.ndarray, float, np.ndarray | None]:
+        """Accumulate the gradients of all `shares`. The first share may reuse the gradients of a
+        refused attempt."""
         first, *others = shares
         computed = self._reuse(first)
         if computed is None:
@@ -445,6 +595,8 @@ class Attempt:
             if stop():
                 break
             set_aside = []
+            # Compute this share from zero gradients and add the earlier ones afterwards, so that
+            # the sum is rounded as in an all-reduce of two groups.
             if self.one_of_two:
                 set_aside = local_gradients(self.parameters)
                 self.model.discard()
@@ -458,6 +610,8 @@ class Attempt:
         return np.concatenate([share[self.dp.rank] for share in shares]), loss, logprobs
 
     def _clip(self, max_norm: float | None) -> float:
+        """Clip the gradients to `max_norm`, or to the configured limit if that is None. Return
+        their norm before clipping."""
         norms, self._norms = self._norms, None
         if norms is None or self.max_norm is None:
             return float(self.model.clip_grad_norm(max_norm))
@@ -466,6 +620,8 @@ class Attempt:
     def _fingerprint(
         self, loss: float, shares: list[Views], norms: torch.Tensor | None = None
     ) -> Fingerprint:
+        """Summarize the current loss and gradients, for the guards to check and to compare between
+        groups."""
         return fingerprint(
             loss,
             local_gradients(self.parameters),
@@ -475,7 +631,11 @@ class Attempt:
         )
 
     def _reuse(self, share: Views) -> tuple[float, np.ndarray | None] | None:
-        """Stands in for `accumulate` if the refused attempt has computed this share."""
+        """Put back the gradients that the refused attempt has computed for `share`, and return what
+        `accumulate` would.
+
+        Returns None if no such gradients were kept. Either way, the refused attempt is forgotten.
+        """
         kept = None if self._refused is None else self._refused.kept
         self._refused = None
         if kept is None or not kept.covers(share):
@@ -487,7 +647,11 @@ class Attempt:
         return kept.loss, kept.logprobs
 
     def _shares(self, work: Work, rank: int) -> list[Views]:
-        """What the group with this rank in the quorum computes."""
+        """Return the shares that the group with this rank in the quorum computes.
+
+        That is normally one of the even shares of the batch. After a group was lost, each survivor
+        keeps its earlier share, and gets a part of the lost share as a second one.
+        """
 
         def even(groups: int) -> list[Views]:
             return even_shares(work.claim.samples, groups, self.dp.degree, work.views)

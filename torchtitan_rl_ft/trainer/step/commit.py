@@ -1,4 +1,5 @@
-"""What a group reports about a committed step: the commit record and the metrics."""
+"""Builds what a group reports to the ledger about a committed step: the commit record and the
+metrics."""
 
 from __future__ import annotations
 
@@ -13,7 +14,10 @@ from torchtitan_rl_ft.trainer.step.coverage import StepTotals
 
 
 def commit_record(work: Work, outcome: StepTotals) -> CommitRecord:
-    """Every group that commits the step computes the same record."""
+    """Build the record of a committed step, with its new history id.
+
+    Every group that commits the step computes the same record.
+    """
     parent = work.claim.version.history_id
     digest = work.claim.digest
     return CommitRecord(
@@ -29,9 +33,9 @@ def commit_record(work: Work, outcome: StepTotals) -> CommitRecord:
 
 
 def shares(quorum: Quorum, owners: np.ndarray, lengths: np.ndarray) -> tuple[Share, ...]:
-    """How many samples and tokens each group trained, in the order of the quorum.
+    """Return how many samples and tokens each group has trained, in the order of the quorum.
 
-    For each sample, `owners` has the quorum rank of its group and `lengths` its number of tokens.
+    For each sample, `owners` has the quorum rank of its group, and `lengths` its number of tokens.
     """
     n = quorum.participants
     samples = np.bincount(owners, minlength=n)
@@ -49,10 +53,11 @@ def step_metrics(
     rates: dict[str, float],
     seconds: dict[str, float],
 ) -> dict[str, float]:
-    """The trainer's keys of `metrics.jsonl`; the ledger adds those of the batch.
+    """Return the trainer's metrics of a step for `metrics.jsonl`. The ledger adds the metrics of
+    the batch.
 
-    Means are over the trained tokens of the whole batch, except those of skipped samples. Times are
-    those of this group.
+    Means are taken over the trained tokens of the whole batch, except those of skipped samples. The
+    times, from `seconds` per phase, are this group's own.
     """
     tokens = outcome.stats[Stat.TOKENS]
     mean = outcome.stats / tokens if tokens else outcome.stats * 0.0

@@ -1,11 +1,12 @@
-"""The proof that a step trained each sample of its batch exactly once.
+"""Proves that a step has trained each sample of its batch exactly once.
 
-Every rank fills a float64 vector, the vectors are summed over all ranks of all groups, and every
-rank checks the sum. A wrong split, a group on another batch, step or history, or a group that
-abstains makes the sum wrong for everyone, so all groups refuse the commit. The vector also carries
-the loss and the metrics, so that all groups see the same numbers:
+Every rank fills a float64 *coverage vector* with the samples that it has trained. The vectors are
+summed over all ranks of all groups, and every rank checks the sum. A wrong split, a group on
+another batch, step or history, or a group that abstains makes the sum wrong for everyone, so all
+groups refuse the commit. The vector also carries the loss and the metrics, so that all groups see
+the same numbers. Its sections are:
 
-    | Slot | Stat | one count per sample | log-probs, for train dumps | the guards' table |
+    | Entry | Stat | one count per sample | log-probs, for train dumps | the guards' table |
 """
 
 from __future__ import annotations
@@ -20,19 +21,35 @@ import torch
 from torchtitan_rl_ft.trainer.losses.policy_loss import Stat
 from torchtitan_rl_ft.version import Version
 
-HASH_BITS = 40  # 40-bit hashes of up to 8192 groups sum exactly in float64
+# Hashes are cut to 40 bits, so that their sum over up to 8192 groups is exact in float64.
+HASH_BITS = 40
 NONCE_BITS = 32
-OWNER = 1 << 20  # a group adds 1 + OWNER * its rank to the count of each sample that it trains
+# A group adds 1 + OWNER * (its quorum rank) to the count of each sample that it trains. The sum
+# modulo OWNER then says how often the sample was trained, and the quotient says by which group.
+OWNER = 1 << 20
 
 
 class Entry(IntEnum):
-    GROUPS = 0  # 1 for each group that takes part
-    ABSTAINED = 1  # 1 for each group that only joins the collective
+    """The indices of the first values of the coverage vector.
+
+    Attributes:
+        GROUPS: Each group that trains adds 1.
+        ABSTAINED: Each group that joins the all-reduce without training adds 1.
+        STEP: Each group adds the step of its weights.
+        HISTORY_HASH: Each group adds a hash of its weights' history id.
+        BATCH_HASH: Each group adds a hash of its batch.
+        NONCE: Each group adds a random number. The sum goes into the commit's history id.
+        NONFINITE: Each rank whose own loss or gradients are not finite adds 1.
+        LOSS: Each rank adds its part of the loss.
+    """
+
+    GROUPS = 0
+    ABSTAINED = 1
     STEP = 2
     HISTORY_HASH = 3
     BATCH_HASH = 4
     NONCE = 5
-    NONFINITE = 6  # 1 for each rank whose own loss or gradients are not finite
+    NONFINITE = 6
     LOSS = 7
 
 
@@ -40,36 +57,57 @@ HEAD = len(Entry) + len(Stat)
 
 
 class CoverageError(Exception):
-    """The summed vector does not prove the step."""
+    """The summed vector does not show that all groups trained the same batch on the same weights,
+    with each sample exactly once."""
 
 
 @dataclass(frozen=True)
 class StepClaim:
-    """The weights and the batch that a group trains on, and the size of its vector."""
+    """What a group claims to train, which also fixes the layout of its coverage vector.
+
+    Attributes:
+        version: The weights that the step starts from.
+        digest: The digest of the batch.
+        n_samples: The number of samples in the batch.
+        n_logprobs: The number of log-probs that the vector carries, which is 0 without dumps.
+        table_shape: The shape of the numeric guards' table.
+        span: The samples of one update, if the batch has several updates.
+    """
 
     version: Version
-    digest: str  # of the batch
+    digest: str
     n_samples: int
     n_logprobs: int = 0
     table_shape: tuple[int, int] = (0, 0)
-    span: range | None = None  # the samples of one update, if the batch has several
+    span: range | None = None
 
     @property
     def samples(self) -> np.ndarray:
-        """Indices of the samples to train."""
+        """The indices of the samples that must be trained exactly once."""
         return np.array(self.span or range(self.n_samples), np.int64)
 
 
 @dataclass(frozen=True)
 class StepTotals:
-    """What all groups read from the sum."""
+    """The values that all groups read from the summed coverage vector.
+
+    Attributes:
+        groups: The number of groups that trained.
+        nonce: The sum of the groups' random numbers.
+        nonfinite: The number of ranks whose loss or gradients were not finite.
+        loss: The loss, summed over all ranks.
+        stats: The loss's statistics, summed over all trained tokens and indexed by `Stat`.
+        owners: For each sample, the quorum rank of the group that trained it.
+        logprobs: The policy's log-prob of each token, if the loss records them.
+        table: The numeric guards' table, with a row for each data-parallel rank of each group.
+    """
 
     groups: int
     nonce: int
     nonfinite: int
     loss: float
-    stats: np.ndarray  # [len(Stat)] sums over all trained tokens
-    owners: np.ndarray  # [n_samples] quorum rank of the group that trained each sample
+    stats: np.ndarray
+    owners: np.ndarray
     logprobs: np.ndarray = field(default_factory=lambda: np.zeros(0))
     table: np.ndarray = field(default_factory=lambda: np.zeros((0, 0)))
 
@@ -87,10 +125,19 @@ def fill(
     logprobs: np.ndarray | None = None,
     row: tuple[int, np.ndarray] | None = None,
 ) -> torch.Tensor:
-    """This rank's vector.
+    """Build this rank's coverage vector.
 
-    `rank` is the group's rank in the quorum. Only the group's `leader` fills the slots that count
-    once per group. `row` is the index and the values of this rank's row of the table.
+    Args:
+        claim: What this group trains.
+        samples: The samples that this rank accounts for.
+        rank: The group's rank in the quorum.
+        nonce: The group's random number.
+        leader: Whether this rank fills the entries that count once per group.
+        nonfinite: Whether this rank's loss or gradients are not finite.
+        loss: This rank's part of the loss.
+        stats: This rank's sums of the loss's statistics.
+        logprobs: The log-probs of the batch's tokens, which are 0 for other ranks' samples.
+        row: The index and the values of this rank's row of the guards' table.
     """
     vector = np.zeros(HEAD + claim.n_samples + claim.n_logprobs + math.prod(claim.table_shape))
     if leader:
@@ -112,15 +159,19 @@ def fill(
 
 
 def abstain(size: int, *, leader: bool) -> torch.Tensor:
-    """The vector of a group that may not train. It makes the check fail in every group."""
+    """Build the coverage vector of a group that does not train. It makes `check` fail in every
+    group."""
     vector = torch.zeros(size, dtype=torch.float64)
     vector[Entry.ABSTAINED] = float(leader)
     return vector
 
 
 def check(total: torch.Tensor, claim: StepClaim, participants: int) -> StepTotals:
-    """Raises CoverageError unless `participants` groups made the same claim and trained every
-    sample of it exactly once, and no other."""
+    """Verify the summed coverage vector `total`, and return the values that it carries.
+
+    Raises CoverageError unless `participants` groups made the same claim, and trained each of its
+    samples exactly once, and no other sample.
+    """
     vector = total.cpu().numpy().copy()
     require_same_claim(vector, claim, participants)
     counts_and_owners, logprobs, table = _sections(vector, claim)
@@ -145,6 +196,8 @@ def check(total: torch.Tensor, claim: StepClaim, participants: int) -> StepTotal
 
 
 def write_claim(vector: np.ndarray, claim: StepClaim) -> None:
+    """Write the step, history and batch of `claim` into `vector`. Only one rank of each group does
+    this."""
     vector[Entry.GROUPS] = 1
     vector[Entry.STEP] = claim.version.step
     vector[Entry.HISTORY_HASH] = _short_hash(claim.version.history_id)
@@ -152,7 +205,12 @@ def write_claim(vector: np.ndarray, claim: StepClaim) -> None:
 
 
 def require_same_claim(total: np.ndarray, claim: StepClaim, participants: int) -> None:
-    """Raises CoverageError unless `total` is the sum of `participants` copies of this claim."""
+    """Check that all `participants` groups trained the same batch on the same weights as this
+    group.
+
+    `total` is the summed vector. Raises CoverageError if a group abstained, is missing or
+    disagrees.
+    """
     if total[Entry.ABSTAINED]:
         raise CoverageError(f"{int(total[Entry.ABSTAINED])} group(s) abstained")
     if total[Entry.GROUPS] != participants:
@@ -166,16 +224,18 @@ def require_same_claim(total: np.ndarray, claim: StepClaim, participants: int) -
 
 
 def _sections(vector: np.ndarray, claim: StepClaim) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Views of the sample counts, the log-probs and the table."""
+    """Return views of the three sections at the end of `vector`: the sample counts, the log-probs
+    and the guards' table."""
     ends = [claim.n_samples, claim.n_samples + claim.n_logprobs]
     counts, logprobs, table = np.split(vector[HEAD:], ends)
     return counts, logprobs, table.reshape(claim.table_shape)
 
 
 def _short_hash(text: str) -> int:
-    """The first HASH_BITS of a batch digest or a history id."""
+    """Return the first HASH_BITS bits of a batch digest or a history id, as an integer."""
     try:
         raw = bytes.fromhex(text)
-    except ValueError:  # the history id of the initial weights is a word
+    except ValueError:
+        # The history id of the initial weights is "genesis", which is not hexadecimal.
         raw = text.encode()
     return int.from_bytes(raw[: HASH_BITS // 8], "little")

@@ -1,4 +1,7 @@
-"""What a group does with an order to export. trainer/publishing/export_writer.py writes it."""
+"""Carries out rollout's order to export the current weights, and reports the result.
+
+`trainer/publishing/export_writer.py` writes the files.
+"""
 
 from __future__ import annotations
 
@@ -18,16 +21,23 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, kw_only=True)
 class Exporter:
+    """Writes an export, and checks the weights before and after it."""
+
     write: Callable[[ExportOrder], None]
-    """Raises ExportError and Preempted, on all ranks."""
+    """Writes the files of an order. If it fails with ExportError or Preempted, it raises on all
+    ranks."""
 
     engine_dtype: Callable[[], str | None]
     state_check: StateCheck
     ledger: GroupLedger
 
     def export(self, order: ExportOrder) -> None:
-        """Collective. Rollout uses only what is reported, and orders anything else again. So the
-        report follows the last check of the weights. Raises StateCorrupt."""
+        """Write the export that `order` asks for, and report it to the ledger.
+
+        All ranks of the group call this together. Rollout uses only an export that is reported, and
+        orders any other again. The report therefore comes after the last check of the weights, so
+        that corrupt weights are never exported. Raises StateCorrupt if that check fails.
+        """
         self.ledger.phases.enter("export")
         if not self.state_check.compare():
             return

@@ -1,4 +1,8 @@
-"""A replica group's requests to the ledger. Rank 0 sends them, and every rank gets the answer."""
+"""Sends a replica group's requests to the ledger.
+
+Rank 0 makes each request with `journal/client.py`, and broadcasts the answer, so that all ranks of
+the group take the same decision.
+"""
 
 from __future__ import annotations
 
@@ -40,12 +44,16 @@ logger = logging.getLogger(__name__)
 POLL_S = 20.0
 SAVING_POLL_S = 1.0
 RETRY_DELAY_S = 0.2
-QUORUM_DEADLINE_S = 5.0  # the other members may be connecting already
-DEAD_GROUPS_DEADLINE_S = 0.5  # the answer only goes into a log line, and it delays recovery
+# A group waits only this long to hear whether its quorum is complete, because the other members may
+# have their answer, and be connecting to it already.
+QUORUM_DEADLINE_S = 5.0
+# Recovery waits for the list of dead groups, but can do without it, so the deadline is short.
+DEAD_GROUPS_DEADLINE_S = 0.5
 
 
 class Saves(Protocol):
-    """The asynchronous saves of `RLCheckpointManager`."""
+    """The part of `RLCheckpointManager` that tracks a checkpoint that is saved in the
+    background."""
 
     @property
     def is_saving(self) -> bool: ...
@@ -54,7 +62,11 @@ class Saves(Protocol):
 
 @dataclass(frozen=True, kw_only=True)
 class GroupLedger:
-    """All ranks of the group must make the same calls in the same order."""
+    """The ledger's client for a whole replica group.
+
+    The methods are collectives, except for `dead_groups`: all ranks of the group must make the same
+    calls in the same order.
+    """
 
     client: LedgerClient
     link: GroupLink
@@ -64,26 +76,37 @@ class GroupLedger:
     batch_wait_timeout_s: float
     saves: Saves | None = None
     poll_s: float = POLL_S
-    """The length of one long poll. The other ranks wait for rank 0 in a collective meanwhile, so
-    it must be shorter than that collective's timeout."""
+    """How long rank 0 waits for the ledger in one request. The other ranks wait for rank 0 in a
+    collective meanwhile, so this must be shorter than that collective's timeout."""
 
     def attach(self) -> AttachAnswer:
-        """Ask which checkpoint a new process should load."""
+        """Register this group with the ledger, and return what it should load."""
         answer, _tip = self.link.ask(self.client.attach)
         return answer
 
     def report_damaged(self, path: str, reason: str) -> None:
+        """Tell the ledger that a checkpoint cannot be loaded, so that it names an earlier one."""
         self.link.ask(lambda: self.client.unusable(path, reason))
 
     def wait_for_batch(
         self, on_publish: Callable[[], None], on_save: Callable[[], None] = lambda: None
     ) -> Ready | Donor | Question | ExportOrder:
-        """Wait for the next batch, a group to heal from, specimens to score, or an export to write.
-        Raises RunStopped, BatchWaitTimeout.
+        """Wait until the ledger has work for this group, and return that work.
 
         Rollout may be waiting for weights that nobody has published, for example because a group
-        died after its commit. `on_publish` is called when the ledger gives this group that duty,
-        and `on_save` when it must replace a checkpoint whose writer has died.
+        died after its commit. The ledger can therefore assign duties during the wait, which the
+        callbacks carry out.
+
+        Args:
+            on_publish: Is called when this group must publish its weights.
+            on_save: Is called when this group must replace a checkpoint whose writer has died.
+
+        Returns:
+            The next batch, a group to heal from, tokens to score, or an export to write.
+
+        Raises:
+            RunStopped: If the ledger has ended the run, or this group's part in it.
+            BatchWaitTimeout: If nothing has advanced for `batch_wait_timeout_s`.
         """
         deadline = Deadline(self.batch_wait_timeout_s)
         published = False
@@ -103,7 +126,8 @@ class GroupLedger:
                     return order
                 case Offer(progressed=True):
                     deadline.restart()
-                    self.phases.enter("waiting_for_batch")  # progress, for the hang detector
+                    # Entering the same phase again tells the hang detector of the progress.
+                    self.phases.enter("waiting_for_batch")
                 case Offer(duties=duties) if SAVE in duties:
                     on_save()
                     deadline.restart()
@@ -111,7 +135,9 @@ class GroupLedger:
                 case Offer(duties=duties) if PUBLISH in duties:
                     if self.claim_duty(PUBLISH):
                         on_publish()
-                        if not published:  # a slow publish is progress, but its repetition is not
+                        # The first publish restarts the time limit, because it may be slow. Later
+                        # ones do not, or a publish that keeps failing would wait forever.
+                        if not published:
                             deadline.restart()
                         published = True
                     else:
@@ -124,7 +150,8 @@ class GroupLedger:
                 )
 
     def _report_finished_save(self) -> None:
-        """Report an asynchronous save that has ended. If the ledger is down, that can wait."""
+        """Tell the ledger about a background save that has ended. If the ledger is unreachable,
+        leave that to a later call."""
         if self.saves and self.saves.is_saving and self.link.ask(self._is_reachable):
             self.saves.finish(wait=False)
 
@@ -136,6 +163,10 @@ class GroupLedger:
         return True
 
     def _poll(self) -> Ready | Offer | Stop | None:
+        """Ask the ledger for work with one long poll, and return None if it times out.
+
+        The poll is short during a background save, so that the end of the save is reported soon.
+        """
         version = self.state.version
         saving = self.saves is not None and self.saves.is_saving
         poll_s = min(self.poll_s, SAVING_POLL_S) if saving else self.poll_s
@@ -146,20 +177,29 @@ class GroupLedger:
             return None
 
     def is_complete(self, key: str, replica_ids: list[int]) -> bool:
-        """Ask whether a new quorum has every group that is ready. Without an answer, it has."""
+        """Ask whether a new quorum includes every group that is ready to train.
+
+        If the ledger does not answer, the quorum counts as complete.
+        """
 
         def request() -> bool:
             try:
                 return self.client.quorum_formed(key, replica_ids, QUORUM_DEADLINE_S)
-            except (RoleUnreachable, RoleRefused, JobFailed):  # `begin` meets the same error
+            except (RoleUnreachable, RoleRefused, JobFailed):
+                # Go on with this quorum. If the error lasts, the call of `begin` raises it.
                 return True
 
         return self.link.ask(request)
 
     def begin(self, quorum: Quorum, keeps_gradients: bool) -> tuple[BeginAnswer, int]:
-        """Ask whether this group may train, and on which batch. Raises RunStopped.
+        """Ask whether this group may train, and on which batch.
 
-        Also returns the group's nonce, which makes the history id of the commit unique.
+        Returns:
+            The ledger's answer, and this group's nonce. The nonce is a random number that goes into
+            the commit's history id, and makes that id unique.
+
+        Raises:
+            RunStopped: If the ledger has ended the run.
         """
 
         def request() -> tuple[BeginAnswer, int]:
@@ -184,7 +224,10 @@ class GroupLedger:
         self.link.ask(lambda: self.client.give_up(reason))
 
     def batch(self, ref: BatchRef) -> SealedBatch | None:
-        """Download a batch. Returns None if the run has gone on, and the journal has freed it."""
+        """Download a batch on rank 0, and broadcast it to all ranks.
+
+        Returns None if the run has gone on without this group, and the journal has freed the batch.
+        """
 
         def request() -> SealedBatch | None:
             try:
@@ -197,7 +240,7 @@ class GroupLedger:
         return self.link.ask_large(request)
 
     def report(self, record: CommitRecord, metrics: dict[str, float]) -> CommitAnswer | None:
-        """Report a commit. Returns None if the ledger is unreachable."""
+        """Report a commit, and return the ledger's answer, or None if the ledger is unreachable."""
 
         def request() -> CommitAnswer | None:
             try:
@@ -213,11 +256,17 @@ class GroupLedger:
         return reply
 
     def report_non_finite(self, step: int, batch_id: int, cause: str) -> str:
-        """Returns the ledger's decision: "retry", "drop" (the batch) or "stop" (the run)."""
+        """Report that a batch gave a non-finite loss or gradient.
+
+        Returns the ledger's decision: "retry", "drop" (the batch) or "stop" (the run).
+        """
         return self.link.ask(lambda: self.client.refused(step, batch_id, cause, numeric=True))
 
     def dead_groups(self) -> set[int]:
-        """Replica ids of the groups that are known to be dead. Empty on ranks other than 0."""
+        """Return the replica ids of the groups that are known to be dead.
+
+        Only rank 0 asks the ledger, and nothing is broadcast, so the other ranks get an empty set.
+        """
         if not self.link.is_leader:
             return set()
         try:
@@ -226,18 +275,24 @@ class GroupLedger:
             return set()
 
     def claim_duty(self, duty: str) -> bool:
-        """Ask to be the one group that publishes, or saves, the current version."""
+        """Ask to be the one group that publishes, or saves, the current version. Return whether the
+        ledger agrees."""
         granted, reason = self.link.ask(lambda: self.client.duty(duty, self.state.version))
         if not granted:
             logger.info("this group does not %s step %d: %s", duty, self.state.step, reason)
         return granted
 
     def finish_duty(self, duty: str, version: Version, result: dict[str, Any]) -> list[str]:
-        """Returns the paths of the checkpoints that may be removed."""
+        """Report a finished publish or save, and return the paths of the checkpoints that may now
+        be removed."""
         return self.link.ask(lambda: self.client.duty_done(duty, version, result))
 
     def report_export(self, order: ExportOrder, result: ExportResult) -> None:
-        """If the ledger is down, its successor orders the export again."""
+        """Report the result of an export.
+
+        If the ledger is unreachable, the report is left out: the restarted rollout role orders the
+        export again.
+        """
 
         def request() -> None:
             try:
@@ -248,5 +303,6 @@ class GroupLedger:
         self.link.ask(request)
 
     def policy_version(self) -> int | None:
-        """The number of the newest published policy."""
+        """Return the version number of the newest published weights, or None before the first
+        publish."""
         return self.link.ask(self.client.policy_version)

@@ -1,4 +1,7 @@
-"""When a group publishes its weights. trainer/publishing/ sends them."""
+"""Publishes a group's weights when the ledger gives it that duty, and reports the result.
+
+The code in `trainer/publishing/` does the actual sending.
+"""
 
 from __future__ import annotations
 
@@ -28,17 +31,23 @@ from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
 
 @dataclass(frozen=True)
 class WeightPublisher:
+    """Carries out the ledger's duties to publish or to copy the current weights. All ranks of the
+    group make the same calls."""
+
     transport: PolicyPublisher
     ledger: GroupLedger
 
     def after_commit(self, reply: CommitAnswer) -> None:
-        """Publish if the ledger chose this group."""
+        """Publish or copy the new weights, if the ledger's answer to the commit gives this group
+        that duty."""
         if PUBLISH in reply.duties:
             self.publish()
         elif COPY in reply.duties:
             self._copy()
 
     def _copy(self) -> None:
+        """Write the weights that another group publishes for the engines on this group's node,
+        which saves them a transfer between nodes."""
         version = self.ledger.state.version
         self.ledger.phases.enter("publish")
         try:
@@ -50,12 +59,17 @@ class WeightPublisher:
             ev.emit(self.ledger.events, ev.Warn, cause=cause, step=version.step)
 
     def publish(self) -> None:
-        """If serving is unreachable, the duty expires and the ledger offers it again."""
+        """Send the current weights to serving, and report the finished duty to the ledger.
+
+        If serving is unreachable, this only emits a fault event. The duty stays unfinished, so the
+        ledger offers it again.
+        """
         version = self.ledger.state.version
         self.ledger.phases.enter("publish")
         try:
             number = self.transport.publish(version, heartbeat.report_progress)
-        except preemption.Preempted:  # the next job publishes it
+        except preemption.Preempted:
+            # The job is exiting. The job that resumes the run publishes these weights.
             return
         except RoleUnreachable as e:
             cause = f"publish failed: {e}"
@@ -79,7 +93,11 @@ def build_transport(
     sync: bool,
     lora: Adapter | None,
 ) -> PolicyPublisher:
-    """`sync`: whether the next batch needs the new policy."""
+    """Build the `PolicyPublisher` that sends this rank's weights to serving.
+
+    Set `sync` if the next batch must be sampled from the new weights. `after_write` is called once
+    the weights are written, and raises to keep them from being served.
+    """
     job = Resolved.read(run.path)
     settings = PublishSettings(
         transport=rollout.weight_transport,

@@ -1,4 +1,8 @@
-"""How a group gets into step with the others: restore, quorum and heal, and refused attempts."""
+"""Brings a replica group into step with the others, and handles its refused attempts.
+
+`loop.py` calls this to load a state when the process starts, to join each quorum, and to catch up
+by a heal or a restore when the group is behind.
+"""
 
 from __future__ import annotations
 
@@ -28,25 +32,42 @@ from torchtitan_rl_ft.trainer.step.ledger import DEAD_GROUPS_DEADLINE_S, RETRY_D
 
 logger = logging.getLogger(__name__)
 
-SLOW_HEAL_S = 1.0  # a shorter transfer gets no warning, whatever its share of the heal
-FREE_REFUSALS = 16  # of one batch, for second computations; more than any verdict needs
+# A heal whose transfer is shorter than this never gets a warning about its speed.
+SLOW_HEAL_S = 1.0
+# The guards refuse an attempt in order to compute a suspicious result again. This many such
+# refusals of one batch do not count as retries, which is more than any verdict needs.
+FREE_REFUSALS = 16
 
 
 @dataclass(kw_only=True)
 class Recovery:
+    """Restores, heals and retries on behalf of one replica group.
+
+    All ranks of the group make the same calls, except for `dead_groups`.
+    """
+
     restore: Callable[[CheckpointRef | None], None]
-    """Loads a checkpoint, or the initial weights. Raises CheckpointDamaged."""
+    """Loads a checkpoint, or the initial weights if it is given None. It raises CheckpointDamaged
+    if the checkpoint's files are damaged."""
 
     group: ReplicaGroup
     ledger: GroupLedger
     guards: NumericGuards
     flight: FlightRecord | None
-    _last_refusal: tuple[int, int, list[str]] | None = None  # its step, batch and members
-    _refusals: int = 0  # in a row, with those three
-    _free_refusals: int = 0  # likewise
-    _refused_members: list[str] = field(default_factory=list)  # until the next quorum
-    _joined: bool = False  # this process has been in a quorum
-    _loaded: bool = True  # False if `attach` has left that to a heal
+    # The last refused attempt is identified by its step, its batch id and its quorum's members.
+    _last_refusal: tuple[int, int, list[str]] | None = None
+    # This counts the consecutive refusals of one batch by the same members, for the limit
+    # `max_commit_retries`.
+    _refusals: int = 0
+    # This counts the refusals that the guards asked for, which that limit leaves out.
+    _free_refusals: int = 0
+    # The members of a refused attempt are kept until the next quorum, whose event names the groups
+    # that have left.
+    _refused_members: list[str] = field(default_factory=list)
+    # This becomes True once this process has been in a quorum.
+    _joined: bool = False
+    # This is False if `attach` has skipped loading the weights, because it expects a heal.
+    _loaded: bool = True
 
     def __post_init__(self) -> None:
         self.state = self.ledger.state
@@ -55,8 +76,11 @@ class Recovery:
         self.events = self.ledger.events
 
     def attach(self, *, may_skip: bool = False) -> None:
-        """Load the state that the ledger names for a new process, skipping damaged checkpoints.
-        With `may_skip`, load nothing that a heal is expected to overwrite."""
+        """Register with the ledger, and load the checkpoint or the initial weights that it names.
+
+        If a checkpoint turns out to be damaged, the ledger names an earlier one. With `may_skip`,
+        nothing is loaded if a heal from a live group is expected to overwrite the state anyway.
+        """
         self.phases.enter("attach")
         warned = Once()
         while True:
@@ -72,13 +96,19 @@ class Recovery:
                 return
 
     def load_if_skipped(self) -> None:
-        """Call it before the state is used. If no heal came, the run has gone back to step 0."""
+        """Load the initial weights now, if `attach` skipped that for a heal that never came.
+
+        Call this before the state is used. No heal comes if the run has gone back to step 0.
+        """
         if not self._loaded and self.state.step == 0:
             self._try_restore(None)
 
     def heal_while_idle(self, donor: Donor) -> None:
-        """Fetch the state of a group that waits for its batch. After a failure, this group starts
-        over, and heals in the quorum. Raises HealFailed."""
+        """Fetch the state of a group that is waiting for its batch, outside of any quorum.
+
+        A failed transfer leaves the tensors undefined. This group then attaches again, and heals in
+        the next quorum. Raises HealFailed if the donor is lost without closing its connection.
+        """
         assert self.group.idle_heal is not None
         self.phases.enter("quorum")
 
@@ -98,8 +128,15 @@ class Recovery:
         self.group.set_step(self.state.step, self.state.batches_committed)
 
     def form_quorum(self, *, force_heal: bool) -> Quorum:
-        """Join the next quorum, and heal from a peer if this group is behind. Raises HealFailed,
-        Preempted."""
+        """Join the next quorum, and heal from a peer if this group is behind.
+
+        `force_heal` makes the group heal whatever its step, because its weights belong to another
+        history.
+
+        Raises:
+            HealFailed: If the peer's state could not be fetched.
+            Preempted: If the job is told to exit meanwhile.
+        """
         if force_heal:
             self.request_heal()
         self.phases.enter("quorum")
@@ -107,7 +144,9 @@ class Recovery:
         try:
             quorum = self.group.start_quorum()
         except preemption.Preempted:
-            preemption.check(self.link)  # meets the call below on ranks that have their quorum
+            # `check` is a collective. The ranks that did get their quorum call it below, so this
+            # rank must call it too.
+            preemption.check(self.link)
             raise
         if quorum.must_heal and quorum.heal is None:
             error = self.group.errored()
@@ -134,11 +173,15 @@ class Recovery:
         return quorum
 
     def request_heal(self) -> None:
-        """Make the next quorum heal this group, and keep peers from healing from it."""
+        """Tell torchft that this group is at step 0, so that the next quorum heals it, and no peer
+        heals from it."""
         self.group.set_step(0)
 
     def catch_up(self, answer: BeginAnswer) -> None:
-        """Follow the ledger's answer to a group that may not train: heal, restore or wait."""
+        """Act on the ledger's answer when it has not let this group train.
+
+        The group requests a heal, restores a checkpoint or just waits, and then tries again.
+        """
         if answer.decision is Decision.HEAL:
             self.request_heal()
         elif answer.decision is Decision.RESTORE and self._try_restore(answer.checkpoint):
@@ -146,19 +189,28 @@ class Recovery:
         time.sleep(RETRY_DELAY_S)
 
     def handle_refusal(self, work: Work, result: Result) -> None:
-        """Report a refused attempt. Raises WrongResult, NumericStop or TooManyRefusals if the step
-        must not be tried again."""
+        """Report a refused attempt. The loop then tries the step again, unless this method raises.
+
+        Raises:
+            WrongResult: If the guards have found that this group computes wrong results.
+            SecondOpinionNeeded: If a new process must compute this step again.
+            NumericStop: If the ledger stops the run, because the batch stays non-finite.
+            TooManyRefusals: If the same groups have refused this batch too often.
+        """
         self._report_refusal(work, result)
         if self.flight is not None and self.group.collective_failed:
             self.flight.write_in_background()
         self.guards.on_refusal(work.step, work.quorum, result.comparison)
-        if result.kind is Refusal.RECALL:  # at most once for each batch
+        if result.kind is Refusal.RECALL:
+            # The ledger recalls the groups at most once per batch, so a recall needs no limit.
             return
         if pause_s := result.comparison.ruling.pause_s:
+            # The guards wait for a peer or the ledger to check a suspicious gradient. That wait
+            # does not count as a retry.
             time.sleep(pause_s)
             return
-        # The counts start over when the members change, so that a flapping joiner cannot end
-        # healthy groups. torchft's own counter ignores the members.
+        # The counts start over when the members change, so that a group that keeps joining and
+        # failing cannot end the healthy groups. torchft's own counter ignores the members.
         refusal = (work.step, work.batch.batch_id, work.quorum.members)
         if refusal != self._last_refusal:
             self._last_refusal = refusal
@@ -171,17 +223,24 @@ class Recovery:
             action = self.ledger.report_non_finite(work.step, work.batch.batch_id, result.cause)
             if action == "stop":
                 raise NumericStop(f"step {work.step}: {result.cause}")
-            return  # the ledger counts these
+            # The ledger limits the refusals for non-finite values, so they are not counted here.
+            return
         self._count_refusal(work.step, work.quorum.members, result.cause)
 
     def dead_groups(self) -> set[int]:
-        """Every rank asks for itself, because each waits in a process group of its own."""
+        """Ask the ledger for the replica ids of dead groups. Return an empty set if it does not
+        answer.
+
+        This is no collective: each rank waits for the other groups in a process group of its own,
+        and so must ask for itself.
+        """
         try:
             return self.ledger.client.dead_groups(DEAD_GROUPS_DEADLINE_S)
         except (RoleUnreachable, RoleRefused, JobFailed):
             return set()
 
     def _count_refusal(self, step: int, members: list[str], cause: str) -> None:
+        """Count a refusal, and raise TooManyRefusals once the retries are used up."""
         self._refusals += 1
         limit = self.group.config.max_commit_retries
         if self._refusals > limit:
@@ -192,6 +251,8 @@ class Recovery:
             )
 
     def _try_restore(self, checkpoint: CheckpointRef | None) -> bool:
+        """Load a checkpoint, or the initial weights if it is None. If the checkpoint is damaged,
+        tell the ledger and return False."""
         self.phases.enter("attach")
         try:
             self.restore(checkpoint)
@@ -203,6 +264,8 @@ class Recovery:
         return True
 
     def _report_refusal(self, work: Work, result: Result) -> None:
+        """Emit the event of a refused attempt, which names the members that are known to be
+        dead."""
         members = work.quorum.members
         self._refused_members = members
         dead = {f"trainer-{replica_id}" for replica_id in self.ledger.dead_groups()}
@@ -220,6 +283,7 @@ class Recovery:
         logger.warning("step %d refused: %s: %s", work.step, who, result.cause)
 
     def _report_heal(self, heal: Heal, from_step: int) -> None:
+        """Emit the event of a heal, and warn if this group fell behind without a restart."""
         ev.emit(
             self.events,
             ev.Heal,
@@ -242,6 +306,8 @@ class Recovery:
             ev.emit(self.events, ev.Warn, step=self.state.step, cause=cause)
 
     def _warn_if_slow(self, heal: Heal) -> None:
+        """Warn if the transfer took more of a heal's time than `fault_tolerance.heal_warn_share`
+        allows."""
         limit = self.group.config.heal_warn_share
         if heal.transfer_s > SLOW_HEAL_S and heal.transfer_share > limit:
             size_mb = heal.n_bytes / 1e6
