@@ -28,7 +28,7 @@ from torchtitan_rl_ft.roles import inspector
 from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.run_folder import SECRET_ENV, START_NUMBER_ENV, RunFolder
 from torchtitan_rl_ft.supervisor import stall_watch
-from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, Learned, allowed_pause_s
+from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, Learned, allowed_stall_s
 from torchtitan_rl_ft.supervisor.lifecycle import Action, after_exit
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 
@@ -184,7 +184,7 @@ async def test_a_hang_is_told_from_work_without_a_fixed_limit(
     run, monkeypatch, hang, line, healthy
 ):
     monkeypatch.setattr(stalls, "SHORTEST_S", 5.0)
-    monkeypatch.setattr(stalls.PauseLimits, "killed", lambda *_: None)  # it would shield the others
+    monkeypatch.setattr(stalls.StallLimits, "killed", lambda *_: None)  # it would shield the others
     monkeypatch.setattr(stall_watch, "RELIEF_S", 0.0)
     folder, (hung, *others) = run(hang, *healthy, apart=True)
     remember(folder, reduce=0.0)
@@ -262,8 +262,8 @@ def test_what_was_learned_is_read_only_under_the_same_layout(tmp_path):
 def test_a_limit_that_the_user_has_set_is_not_undercut(keys, blocked_s, silent_s):
     job = resolve(["--fault_tolerance.enable", *keys.split()])
     record = PhaseRecord(name="t", pid=1, start_time=1.0, host="h", phase="commit")
-    assert allowed_pause_s(job, record, silent=False) == blocked_s
-    assert allowed_pause_s(job, record, silent=True) == silent_s
+    assert allowed_stall_s(job, record, silent=False) == blocked_s
+    assert allowed_stall_s(job, record, silent=True) == silent_s
 
 
 @pytest.mark.parametrize(("settled", "allowed_s"), [(False, 900), (True, 0)])
@@ -272,7 +272,7 @@ def test_the_users_limit_on_first_collectives_holds_for_a_replacement(settled, a
     job = resolve(["--fault_tolerance.enable", *keys])
     fields = {"name": "t", "rank": "0", "pid": 1, "start_time": 1.0, "host": "h"}
     record = PhaseRecord(**fields, phase="attach", settled=settled)
-    assert allowed_pause_s(job, record, silent=False) == allowed_s
+    assert allowed_stall_s(job, record, silent=False) == allowed_s
 
 
 def test_a_wait_does_not_excuse_the_next_phase(tmp_path):

@@ -10,7 +10,7 @@ from torchtitan_rl_ft.liveness.activity import Activity, activity_of
 from torchtitan_rl_ft.liveness.phase_file import PhaseRecord
 from torchtitan_rl_ft.liveness.phase_limits import Observed
 from torchtitan_rl_ft.liveness.pulse import FOR_ALL, FOR_OTHERS, position_in
-from torchtitan_rl_ft.liveness.stalls import Part, PauseLimits
+from torchtitan_rl_ft.liveness.stalls import Part, StallLimits
 from torchtitan_rl_ft.supervisor.stall_watch import StallWatch
 
 PASS = "forward_backward"
@@ -22,7 +22,7 @@ PIDS = itertools.count(1)
 class Group:
     def __init__(self, ranks=1):
         self.events, self.step, self.now_s, self.others = EventList(), 1, 0, {}
-        self.watch = StallWatch(self.events, self.call, PauseLimits())
+        self.watch = StallWatch(self.events, self.call, StallLimits())
         self.activity = lambda now_s: Activity()
         self.start(ranks)
 
@@ -36,7 +36,7 @@ class Group:
     def set(self, **fields):
         self.records = [replace(r, **fields) for r in self.records]
 
-    async def pause(self, seconds, beats=1, marks=0):
+    async def stall(self, seconds, beats=1, marks=0):
         """Returns the seconds until the kill, if there is one."""
         for second in range(1, seconds + 1):
             self.now_s += 1
@@ -45,29 +45,29 @@ class Group:
             if late := self.watch.overdue(part := self.watch.parts[0]):
                 self.cause = await self.watch.report(part, part.suspects(), late)
                 self.start(len(self.records))
-                await self.pause(1)
+                await self.stall(1)
                 return second
 
     async def train(self, steps=1, step_s=2):
         for _ in range(steps):
-            await self.pause(step_s - 1, marks=1)
+            await self.stall(step_s - 1, marks=1)
             self.step += 1
             self.set(counts={PASS: 1})
-            await self.pause(1, marks=1)
+            await self.stall(1, marks=1)
         return self
 
 
 @pytest.mark.parametrize(("step_s", "kill_s"), [(2, 16), (300, 151)])
 async def test_the_limit_grows_with_the_step(step_s, kill_s):
     group = await Group().train(3, step_s)
-    assert await group.pause(999) == kill_s
+    assert await group.stall(999) == kill_s
 
 
 async def test_a_long_kernel_of_the_first_step_is_survived_and_sets_the_limit():
     group = Group()
-    assert await group.pause(101) is None
+    assert await group.stall(101) is None
     await group.train(3)
-    assert await group.pause(999) == 301
+    assert await group.stall(999) == 301
 
 
 async def test_a_first_save_has_no_limit_although_another_group_has_left_that_phase():
@@ -75,30 +75,30 @@ async def test_a_first_save_has_no_limit_although_another_group_has_left_that_ph
     group.others = {1: [replace(group.records[0], pid=0, counts={PASS: 1, "checkpoint": 1})]}
     group.set(phase="checkpoint")
     group.step += 1
-    assert await group.pause(500) is None
+    assert await group.stall(500) is None
 
 
 async def test_work_that_was_killed_wrongly_survives_from_then_on():
     group = await Group().train()
-    assert await group.pause(50) == 16
+    assert await group.stall(50) == 16
     group.step += 1  # other groups go on
     for _ in range(5):
-        assert await group.pause(50) is None
+        assert await group.stall(50) is None
         await group.train()
 
 
 async def test_the_limit_rises_while_a_hang_returns_and_falls_after_it():
     group = await Group().train(3)
-    assert [await group.pause(999) for _ in range(3)] == [16, 61, 121]
+    assert [await group.stall(999) for _ in range(3)] == [16, 61, 121]
     await group.train()
-    assert await group.pause(999) == 16
+    assert await group.stall(999) == 16
 
 
 async def test_a_stopped_process_needs_no_history_and_has_no_excuse():
     group = Group()
     group.set(waits=FOR_OTHERS, phase="starting")
     group.activity = lambda _: Activity(stopped=True)
-    assert await group.pause(99, beats=0) == 17
+    assert await group.stall(99, beats=0) == 17
     assert "is stopped" in group.cause
 
 
@@ -121,7 +121,7 @@ async def test_a_stopped_process_needs_no_history_and_has_no_excuse():
 async def test_what_the_kernel_counts_as_work(activity, killed):
     group = await Group().train()
     group.activity = activity
-    assert bool(await group.pause(100)) == killed
+    assert bool(await group.stall(100)) == killed
 
 
 @pytest.mark.parametrize(
@@ -135,7 +135,7 @@ async def test_what_the_kernel_counts_as_work(activity, killed):
 async def test_regular_writes_to_a_slow_volume_hide_no_hang_and_raise_no_limit(activity, kill_s):
     group = await Group().train()
     group.activity = activity
-    assert await group.pause(100) == kill_s
+    assert await group.stall(100) == kill_s
     assert group.watch.limits.longest_s[PASS] <= 1
 
 
@@ -156,13 +156,13 @@ async def test_regular_writes_to_a_slow_volume_hide_no_hang_and_raise_no_limit(a
 async def test_the_rank_that_the_others_wait_for_is_blamed(ranks, blamed):
     group = await Group(len(ranks)).train()
     group.records = [replace(r, **fields) for r, fields in zip(group.records, ranks, strict=True)]
-    assert (await group.pause(100) and group.cause.partition(": ")[0]) == blamed
+    assert (await group.stall(100) and group.cause.partition(": ")[0]) == blamed
 
 
 async def test_a_stall_is_reported_while_it_lasts_and_is_no_fault():
     group = await Group().train()
-    for _ in range(2):  # the second pause is a usual one
-        await group.pause(10)
+    for _ in range(2):  # the second stall is a usual one
+        await group.stall(10)
         await group.train()
     told = [(e["kind"], e["phase"]) for e in group.events.events]
     assert told == [(Kind.STALL, "begin"), (Kind.STALL, "end")]
@@ -172,7 +172,7 @@ async def test_an_engine_may_take_long_to_end_a_profile_that_began_quickly():
     group = await Group().train()
     group.set(phase="Profile", counts={"Profile": 1})
     group.step += 1
-    assert await group.pause(120) is None
+    assert await group.stall(120) is None
 
 
 def test_a_rank_in_a_functional_collective_waits_for_one_in_another_operator():

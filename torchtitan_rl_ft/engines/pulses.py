@@ -17,7 +17,7 @@ from torchtitan_rl_ft.engines.verdict import PROBED, Readings
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.liveness.activity import activity_of
 from torchtitan_rl_ft.liveness.phase_file import PhaseRecord
-from torchtitan_rl_ft.liveness.stalls import PauseLimits
+from torchtitan_rl_ft.liveness.stalls import StallLimits
 from torchtitan_rl_ft.platform.sglang_pulse import FILE_PREFIX, GENERATE
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.storage.polling import read_small
@@ -31,7 +31,7 @@ class EnginePulses:
     """Watches the engines of one group, which share their limits."""
 
     def __init__(self, events: EventSink) -> None:
-        self._watch = StallWatch(events, self._call, PauseLimits())
+        self._watch = StallWatch(events, self._call, StallLimits())
         self._engines: dict[str, Engine] = {}
         self._titles: dict[Engine, list[dict[ProcessId, str]]] = {}
 

@@ -71,7 +71,8 @@ def activity_of(target: ProcessId) -> Activity | None:
         for child in process.descendants(target):
             with contextlib.suppress(psutil.Error):
                 children_s += sum(psutil.Process(child.pid).cpu_times()[:4])
-        running_ns, queued_ns = process.proc_file(target.pid, "schedstat").split()[:2] or (0, 0)
+        schedstat = process.proc_file(target.pid, "schedstat").split()
+        running_ns, queued_ns = schedstat[:2] if schedstat else (0, 0)
         waiting = {thread.id for thread in found.threads() if _in_storage(target.pid, thread.id)}
         keepers = {thread for thread in waiting if _keeps_house(target.pid, thread)}
         return Activity(
@@ -91,10 +92,12 @@ def activity_of(target: ProcessId) -> Activity | None:
 
 def _in_storage(pid: int, thread: int) -> bool:
     """Most such waits are uninterruptible: state D, or I on Lustre."""
-    stat, wait = (process.proc_file(pid, f"task/{thread}/{name}") for name in ("stat", "wchan"))
-    if stat.rpartition(b") ")[2].startswith((b"D", b"I")):
+    stat = process.proc_file(pid, f"task/{thread}/stat")
+    kernel_function = process.proc_file(pid, f"task/{thread}/wchan")
+    state = stat.rpartition(b") ")[2][:1]
+    if state in (b"D", b"I"):
         return not _in_gpu_driver(pid, thread)
-    return bool(_INTERRUPTIBLE_IN_STORAGE.match(wait))
+    return bool(_INTERRUPTIBLE_IN_STORAGE.match(kernel_function))
 
 
 def _in_gpu_driver(pid: int, thread: int) -> bool:

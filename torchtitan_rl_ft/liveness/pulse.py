@@ -43,7 +43,8 @@ HOUSEKEEPER = b"rl_ft-keeper"
 """The kernel's name for a thread that has called `keep_house`."""
 
 STDERR_FD = 2
-_prctl, _PR_SET_NAME = ctypes.CDLL(None).prctl, 15
+_PR_SET_NAME = 15
+_prctl = ctypes.CDLL(None).prctl
 
 Stack = tuple[tuple[str, int, str], ...]
 """Files, lines and functions, innermost first."""
@@ -65,14 +66,17 @@ def waiting(kind: str = FOR_OTHERS) -> Generator[None]:
 def current_wait() -> str:
     """The kind of the declared wait, or "" if there is none."""
     waits = list(_waits)
-    return FOR_OTHERS if FOR_OTHERS in waits else "".join(waits[:1])
+    if FOR_OTHERS in waits:
+        return FOR_OTHERS
+    return waits[0] if waits else ""
 
 
 def keep_house() -> None:
     """Declare that this side thread runs whether or not its process advances, as a heartbeat does.
     Neither its code nor its use of storage then counts as work. The kernel keeps the mark, so
     activity.py sees it even while the GIL is held."""
-    if (thread := threading.current_thread()) is not threading.main_thread():
+    thread = threading.current_thread()
+    if thread is not threading.main_thread():
         _housekeepers.add(thread)
         _prctl(_PR_SET_NAME, HOUSEKEEPER, 0, 0, 0)
 
@@ -91,7 +95,9 @@ def position_in(stack: Stack) -> str:
     like any other operator, so it gets its own line."""
     callers = (f for f in stack if "/torch/_ops.py" not in f[0] and "/torch/_library/" not in f[0])
     caller = next(callers, stack[0])
-    return position(*(caller if caller[0].endswith("/_functional_collectives.py") else stack[0]))
+    if caller[0].endswith("/_functional_collectives.py"):
+        return position(*caller)
+    return position(*stack[0])
 
 
 def beats(progress: Callable[[], int]) -> Iterator[dict[str, Any]]:
@@ -101,26 +107,46 @@ def beats(progress: Callable[[], int]) -> Iterator[dict[str, Any]]:
         progress: Returns a count that grows while the process makes progress.
     """
     keep_house()
-    main, works, count, quiet = threading.main_thread().ident or 0, 0, None, False
+    main = threading.main_thread().ident or 0
+    works = 0
+    last_count = None
+    was_quiet = False
     known: set[Stack] = set()  # of the main thread, since the last progress
     while True:
-        found: dict[int, set[Stack]] = defaultdict(set)
-        latest: dict[int, Stack] = {}
-        samples = SAMPLES if quiet else 1
-        for _ in range(samples):
-            time.sleep(BEAT_S / samples)
-            latest = _stacks()
-            for thread, stack in latest.items():
-                found[thread].add(stack)
-        before, count, waits = count, progress(), current_wait()
-        is_new = bool(known and found[main] - known)
-        idle = {thread.ident for thread in threading.enumerate() if thread in _housekeepers}
-        is_varied = any(len(found[thread]) >= VARIED for thread in found.keys() - idle)
-        works += count != before or is_new or is_varied
-        was_quiet, quiet = quiet, count == before and not waits
-        known = known | found[main] if was_quiet and quiet else set()
+        sampled, latest = _sample_for_a_beat(SAMPLES if was_quiet else 1)
+        count = progress()
+        waits = current_wait()
+        progressed = count != last_count
+        ran_new_code = bool(known and sampled[main] - known)
+        if progressed or ran_new_code or _any_thread_varies(sampled):
+            works += 1
+
+        is_quiet = not progressed and not waits
+        if was_quiet and is_quiet:
+            known |= sampled[main]
+        else:
+            known = set()
+        last_count = count
+        was_quiet = is_quiet
+
         where = position_in(latest[main]) if main in latest else ""
         yield {"works": works, "waits": waits, "where": where}
+
+
+def _sample_for_a_beat(samples: int) -> tuple[dict[int, set[Stack]], dict[int, Stack]]:
+    sampled: dict[int, set[Stack]] = defaultdict(set)
+    latest: dict[int, Stack] = {}
+    for _ in range(samples):
+        time.sleep(BEAT_S / samples)
+        latest = _stacks()
+        for thread, stack in latest.items():
+            sampled[thread].add(stack)
+    return sampled, latest
+
+
+def _any_thread_varies(sampled: dict[int, set[Stack]]) -> bool:
+    housekeepers = {thread.ident for thread in threading.enumerate() if thread in _housekeepers}
+    return any(len(sampled[thread]) >= VARIED for thread in sampled.keys() - housekeepers)
 
 
 def _stacks() -> dict[int, Stack]:

@@ -11,28 +11,47 @@ TICKS = 8
 
 @contextlib.asynccontextmanager
 async def stall_limit(
-    limit_s: float, progress: Callable[[], object], paused: Callable[[], bool] = bool
+    limit_s: float, progress: Callable[[], object], paused: Callable[[], bool] = lambda: False
 ) -> AsyncGenerator[None]:
     """Raise TimeoutError once `progress()` has kept its value for `limit_s`.
 
     It polls on the timers of the event loop, which `clock.run` puts on the clock of time limits.
     The time before a poll does not count if `paused()` is true.
     """
-    loop = asyncio.get_running_loop()
     async with asyncio.timeout(None) as timeout:
-
-        def tick(before: object, left: int) -> None:
-            nonlocal timer
-            now = progress()
-            if left := left - (not paused()) if now == before else TICKS:
-                timer = loop.call_later(limit_s / TICKS, tick, now, left)
-            else:
-                timeout.reschedule(0)
-
-        timer = loop.call_later(limit_s / TICKS, tick, progress(), TICKS)
+        countdown = _Countdown(timeout, limit_s / TICKS, progress, paused)
         try:
             yield
         finally:
-            timer.cancel()
-            # `tick` is in a cycle, which must not keep the caller's data alive.
-            progress, paused = object, bool
+            countdown.cancel()
+
+
+class _Countdown:
+    def __init__(
+        self,
+        timeout: asyncio.Timeout,
+        tick_s: float,
+        progress: Callable[[], object],
+        paused: Callable[[], bool],
+    ) -> None:
+        self._timeout, self._tick_s = timeout, tick_s
+        self._progress, self._paused = progress, paused
+        self._loop = asyncio.get_running_loop()
+        self._last_value = progress()
+        self._ticks_left = TICKS
+        self._timer = self._loop.call_later(tick_s, self._tick)
+
+    def cancel(self) -> None:
+        self._timer.cancel()
+
+    def _tick(self) -> None:
+        value = self._progress()
+        if value != self._last_value:
+            self._ticks_left = TICKS
+        elif not self._paused():
+            self._ticks_left -= 1
+        self._last_value = value
+        if self._ticks_left:
+            self._timer = self._loop.call_later(self._tick_s, self._tick)
+        else:
+            self._timeout.reschedule(0)

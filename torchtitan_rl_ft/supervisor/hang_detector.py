@@ -37,7 +37,7 @@ from torchtitan_rl_ft.liveness.phase_limits import (
     limits_of,
 )
 from torchtitan_rl_ft.liveness.pulse import FOR_OTHERS
-from torchtitan_rl_ft.liveness.stalls import IDLE_PHASES, Part, PauseLimits
+from torchtitan_rl_ft.liveness.stalls import IDLE_PHASES, Part, StallLimits
 from torchtitan_rl_ft.plugins.call_log import died_in_call
 from torchtitan_rl_ft.storage.errors import unless_storage_fails
 from torchtitan_rl_ft.supervisor.launchers.base import Place, PlaceLost
@@ -64,7 +64,7 @@ def job_limits(resolved: Resolved) -> PhaseLimits:
     return limits
 
 
-def allowed_pause_s(resolved: Resolved, record: PhaseRecord, *, silent: bool) -> float:
+def allowed_stall_s(resolved: Resolved, record: PhaseRecord, *, silent: bool) -> float:
     """The pause that the user's own limits allow. It is infinite if one of them ends the pause."""
 
     def is_set(key: str) -> bool:
@@ -126,7 +126,7 @@ class HangDetector:
         self._events, self._only, self._places = events, only, places
         self._stored = Learned.read(resolved)
         earlier = self._stored if resolved.sections.recovery.calc_ft_timeouts else Learned({})
-        self._watch = StallWatch(events, self._call, PauseLimits(earlier.longest_s, earlier.step_s))
+        self._watch = StallWatch(events, self._call, StallLimits(earlier.longest_s, earlier.step_s))
 
     async def run(self) -> None:
         """Poll until cancelled."""
@@ -145,7 +145,7 @@ class HangDetector:
                 parts[record.name, *own].append(record)
                 step = max(step, record.step or 0) if record.settled else step
         await self._watch.look({k: self._with_excuse(v) for k, v in parts.items()}, step, passed_s)
-        for part in sorted(self._watch.parts.values(), key=lambda p: -p.pause_s):
+        for part in sorted(self._watch.parts.values(), key=lambda p: -p.stall_s):
             guilty, late = self._verdict(part)
             if late is not None:
                 logger.warning("killing %s", await self._watch.report(part, guilty, late))
@@ -166,7 +166,7 @@ class HangDetector:
         if self._watch.overdue(part) is None:
             return [], None
         silent = guilty[0] in part.silent
-        allowed_s = max(allowed_pause_s(self._job, r, silent=silent) for r in part.records)
+        allowed_s = max(allowed_stall_s(self._job, r, silent=silent) for r in part.records)
         return guilty, self._watch.overdue(part, allowed_s)
 
     def _may_hold_up(self, record: PhaseRecord, late: PhaseRecord) -> bool:

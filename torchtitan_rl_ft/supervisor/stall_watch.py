@@ -18,7 +18,7 @@ from torchtitan_rl_ft.liveness.activity import activity_of
 from torchtitan_rl_ft.liveness.phase_file import PhaseRecord
 from torchtitan_rl_ft.liveness.phase_limits import LEARNED, Observed, Overdue
 from torchtitan_rl_ft.liveness.rank_stacks import last_position
-from torchtitan_rl_ft.liveness.stalls import Part, PauseLimits
+from torchtitan_rl_ft.liveness.stalls import Part, StallLimits
 from torchtitan_rl_ft.storage import pause
 
 logger = logging.getLogger(__name__)
@@ -39,10 +39,12 @@ async def keep_looking(look: Callable[[float], Awaitable[None]], interval_s: flo
     last_s = clock.now()
     while True:
         await asyncio.sleep(interval_s)
-        before_s, last_s = last_s, clock.now()
+        now_s = clock.now()
+        passed_s = min(now_s - last_s, 2 * interval_s)  # a kill takes longer
+        last_s = now_s
         try:
             if not pause.cause():
-                await look(min(last_s - before_s, 2 * interval_s))  # a kill takes longer
+                await look(passed_s)
         except Exception:  # such as a full disk, which must end neither the watch nor its role
             logger.exception("cannot check for hangs")
 
@@ -50,11 +52,11 @@ async def keep_looking(look: Callable[[float], Awaitable[None]], interval_s: flo
 class StallWatch:
     """Call `look` about once a second, then `overdue`, and `report` before a kill."""
 
-    def __init__(self, events: EventSink, call: Call, limits: PauseLimits) -> None:
+    def __init__(self, events: EventSink, call: Call, limits: StallLimits) -> None:
         self.limits = limits
         self.parts: dict[Hashable, Part] = {}
         self._events, self._call = events, call
-        self._shown: set[str] = set()
+        self._stalled_names: set[str] = set()
 
     async def look(
         self, found: Mapping[Any, Sequence[PhaseRecord]], step: int, passed_s: float
@@ -64,14 +66,9 @@ class StallWatch:
         await asyncio.gather(*(self._update(same[key], found[key], passed_s) for key in same))
         self.parts = {key: same.get(key) or Part([*map(Observed, found[key])]) for key in found}
         self.limits.advance(step, (r for records in found.values() for r in records), passed_s)
-        building = {r.host for part in same.values() if part.builds for r in part.records}
-        for part in self.parts.values():
-            # It may be waiting for the lock of a kernel that another part compiles.
-            if any(r.host in building for r in part.records):
-                part.pause_s = 0.0
-            limit_s = max(self.limits.of(r.phase) for r in part.records)
-            part.limit_s = max(limit_s, part.limit_s if part.pause_s else 0.0)
-        self._show()
+        self._excuse_hosts_that_compile()
+        self._assign_limits()
+        self._emit_stall_events()
 
     def overdue(self, part: Part, least_s: float = 0.0) -> Overdue | None:
         """`least_s` is a pause that the user's settings allow."""
@@ -80,8 +77,8 @@ class StallWatch:
         if part.stopped_s > limit_s:
             reason = f"no sign of life for {part.stopped_s:.1f} s in phase {phase}"
             reason += f" (limit {limit_s:.0f} s): the process is stopped"
-        elif part.pause_s > limit_s and not part.stopped:
-            reason = f"no work for {part.pause_s:.1f} s in phase {phase} (limit {limit_s:.0f} s)"
+        elif part.stall_s > limit_s and not part.stopped:
+            reason = f"no work for {part.stall_s:.1f} s in phase {phase} (limit {limit_s:.0f} s)"
         else:
             return None
         return Overdue(limit_s, LEARNED, reason)
@@ -111,41 +108,55 @@ class StallWatch:
                 limit_s=late.limit_s,
                 limit_of=late.origin,
             )
-        self._shown.discard(first.name)
+        self._stalled_names.discard(first.name)
         self.parts = {key: other for key, other in self.parts.items() if other is not part}
         for other in self.parts.values():
-            other.pause_s = max(0.0, other.pause_s - RELIEF_S)
+            other.stall_s = max(0.0, other.stall_s - RELIEF_S)
         return cause
 
     async def _update(self, part: Part, records: Sequence[PhaseRecord], passed_s: float) -> None:
-        activities, phases = {}, {r.phase for r in part.records}
+        phases = {record.phase for record in part.records}
+        activities = {}
         if part.needs_activities:
             found = await asyncio.gather(*(self._ask(r, activity_of, r.id) for r in records))
             if None in found:  # it has ended, or its node's own limit applies
                 part.seen = [o.seen(r, passed_s) for o, r in zip(part.seen, records, strict=True)]
-                part.pause_s = part.stopped_s = 0.0
+                part.stall_s = part.stopped_s = 0.0
                 return
             activities = dict(zip((r.rank for r in records), found, strict=True))
-        pause_s = part.update(records, activities, passed_s)
+        survived_s = part.update(records, activities, passed_s)
         for phase in phases:
-            self.limits.survived(phase, pause_s)
+            self.limits.survived(phase, survived_s)
 
     async def _ask(self, record: PhaseRecord, *call: Any) -> Any:
         with contextlib.suppress(TimeoutError):
             return await asyncio.wait_for(self._call(record, *call), ANSWER_S)
 
-    def _show(self) -> None:
-        """A pause is a stall from half of its limit on."""
-        stalled = set()
+    def _excuse_hosts_that_compile(self) -> None:
+        hosts = {r.host for part in self.parts.values() if part.builds for r in part.records}
         for part in self.parts.values():
-            after_s = part.limit_s / 2 if part.limit_s < math.inf else 2 * self.limits.least_s
-            if part.pause_s > after_s or part.stopped_s > stalls.SHORTEST_S / 2:
-                record = part.suspects()[0]
-                if record.name not in self._shown | stalled:
-                    how = "is stopped" if part.stopped else f"does no work at {record.where}"
-                    cause = f"{record.who} {how}, in phase {record.phase}"
-                    ev.emit(self._events, ev.Stall, phase="begin", cause=cause, subject=record.name)
-                stalled.add(record.name)
-        for name in self._shown - stalled:
+            # It may be waiting for the lock of a kernel that another part compiles.
+            if any(record.host in hosts for record in part.records):
+                part.stall_s = 0.0
+
+    def _assign_limits(self) -> None:
+        for part in self.parts.values():
+            learned_s = max(self.limits.of(record.phase) for record in part.records)
+            part.limit_s = max(learned_s, part.limit_s) if part.stall_s else learned_s
+
+    def _emit_stall_events(self) -> None:
+        stalled_names = set()
+        for part in filter(self._deserves_warning, self.parts.values()):
+            record = part.suspects()[0]
+            if record.name not in self._stalled_names | stalled_names:
+                how = "is stopped" if part.stopped else f"does no work at {record.where}"
+                cause = f"{record.who} {how}, in phase {record.phase}"
+                ev.emit(self._events, ev.Stall, phase="begin", cause=cause, subject=record.name)
+            stalled_names.add(record.name)
+        for name in self._stalled_names - stalled_names:
             ev.emit(self._events, ev.Stall, phase="end", subject=name)
-        self._shown = stalled
+        self._stalled_names = stalled_names
+
+    def _deserves_warning(self, part: Part) -> bool:
+        after_s = part.limit_s / 2 if part.limit_s < math.inf else 2 * self.limits.least_s
+        return part.stall_s > after_s or part.stopped_s > stalls.SHORTEST_S / 2
