@@ -11,7 +11,7 @@ from torchtitan_rl_ft.config.loading.limit_order import PHASE, PHASES, SILENCE, 
 from torchtitan_rl_ft.config.markers import Case
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.preflight.rules.replica_groups import timeouts
-from torchtitan_rl_ft.supervisor.hang_detector import job_limits
+from torchtitan_rl_ft.supervisor.hang_limits import job_limits
 
 ROOT = Path(__file__).parents[2]
 RECIPES = [*ROOT.glob("configs/*.toml"), *ROOT.glob("tests/compat/release*/configs/*.toml")]

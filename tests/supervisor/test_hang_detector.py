@@ -17,6 +17,7 @@ import pytest
 import pytest_asyncio
 
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.engines.health_times import HealthTimes
 from torchtitan_rl_ft.events.log import EventList, EventLog, Kind
 from torchtitan_rl_ft.job.setup import role_specs
 from torchtitan_rl_ft.liveness import clock, pulse, stalls
@@ -28,7 +29,12 @@ from torchtitan_rl_ft.roles import inspector
 from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.run_folder import SECRET_ENV, START_NUMBER_ENV, RunFolder
 from torchtitan_rl_ft.supervisor import stall_watch
-from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, Learned, allowed_stall_s
+from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, Learned
+from torchtitan_rl_ft.supervisor.hang_limits import (
+    EngineTask,
+    allowed_for_engine_s,
+    allowed_for_role_s,
+)
 from torchtitan_rl_ft.supervisor.lifecycle import Action, after_exit
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 
@@ -262,8 +268,8 @@ def test_what_was_learned_is_read_only_under_the_same_layout(tmp_path):
 def test_a_limit_that_the_user_has_set_is_not_undercut(keys, blocked_s, silent_s):
     job = resolve(["--fault_tolerance.enable", *keys.split()])
     record = PhaseRecord(name="t", pid=1, start_time=1.0, host="h", phase="commit")
-    assert allowed_stall_s(job, record, silent=False) == blocked_s
-    assert allowed_stall_s(job, record, silent=True) == silent_s
+    assert allowed_for_role_s(job, record, silent=False) == blocked_s
+    assert allowed_for_role_s(job, record, silent=True) == silent_s
 
 
 @pytest.mark.parametrize(("settled", "allowed_s"), [(False, 900), (True, 0)])
@@ -272,7 +278,22 @@ def test_the_users_limit_on_first_collectives_holds_for_a_replacement(settled, a
     job = resolve(["--fault_tolerance.enable", *keys])
     fields = {"name": "t", "rank": "0", "pid": 1, "start_time": 1.0, "host": "h"}
     record = PhaseRecord(**fields, phase="attach", settled=settled)
-    assert allowed_stall_s(job, record, silent=False) == allowed_s
+    assert allowed_for_role_s(job, record, silent=False) == allowed_s
+
+
+@pytest.mark.parametrize(
+    ("key", "task"),
+    [
+        ("engine_start_timeout_s", EngineTask.START),
+        ("install_timeout_s", EngineTask.CHANGE_WEIGHTS),
+        ("health_check_interval", EngineTask.SERVE),
+        ("health_check_failure_threshold", None),
+    ],
+)
+def test_an_engines_limit_replaces_the_learned_one_for_its_task_only(key, task):
+    set_keys = HealthTimes.of(resolve([f"--rollout.{key}=900"])).set_keys
+    for each in EngineTask:
+        assert allowed_for_engine_s(each, set_keys) == (math.inf if each is task else 0)
 
 
 def test_a_wait_does_not_excuse_the_next_phase(tmp_path):

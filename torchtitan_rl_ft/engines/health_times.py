@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.engines.verdict import LONGEST_GPU_PASS_S, LONGEST_PASS_S, HealthLimits
+from torchtitan_rl_ft.supervisor.hang_limits import EngineTask
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
 
-_TIMES = ("health_check_first_wait", "health_check_interval", "health_check_timeout")
-KEYS = (*_TIMES, "health_check_failure_threshold")
-LIMITS = (*_TIMES, "engine_start_timeout_s", "install_timeout_s")
+KEYS = (*EngineTask.SERVE.value, "health_check_failure_threshold")
+LIMITS = (*EngineTask.SERVE.value, *EngineTask.START.value, *EngineTask.CHANGE_WEIGHTS.value)
 
 
 @dataclass(frozen=True)

@@ -21,6 +21,7 @@ from torchtitan_rl_ft.liveness.stalls import StallLimits
 from torchtitan_rl_ft.platform.sglang_pulse import FILE_PREFIX, GENERATE
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.storage.polling import read_small
+from torchtitan_rl_ft.supervisor.hang_limits import EngineTask, allowed_for_engine_s
 from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost
 from torchtitan_rl_ft.supervisor.stall_watch import ANSWER_S, StallWatch
 
@@ -47,8 +48,9 @@ class EnginePulses:
                 parts[record.name, record.rank.partition("_")[0]].append(record)
         await self._watch.look(parts, version, passed_s)
         for part in self._watch.parts.values():
-            engine, late = self._engines[part.records[0].name], self._watch.overdue(part)
-            if late and not engine.dead_reason and not _has_own_limit(engine, set_keys):
+            engine = self._engines[part.records[0].name]
+            late = self._watch.overdue(part, allowed_for_engine_s(_task_of(engine), set_keys))
+            if late and not engine.dead_reason:
                 engine.mark_dead(await self._watch.report(part, part.suspects(), late))
                 return
 
@@ -98,10 +100,11 @@ async def _call(engine: Engine, record: PhaseRecord, *call: Any) -> Any:
         return await next(p for p in engine.process.places if p.node == record.host).call(*call)
 
 
-def _has_own_limit(engine: Engine, set_keys: Collection[str]) -> bool:
-    if engine.state in PROBED or engine.in_flight and engine.loading is None:
-        return any(key.startswith("health_check") for key in set_keys)
-    return ("install_timeout_s" if engine.up.is_set() else "engine_start_timeout_s") in set_keys
+def _task_of(engine: Engine) -> EngineTask:
+    finishes_requests = engine.in_flight and engine.loading is None
+    if engine.state in PROBED or finishes_requests:
+        return EngineTask.SERVE
+    return EngineTask.CHANGE_WEIGHTS if engine.up.is_set() else EngineTask.START
 
 
 def read_pulses(name: str, node: str, titles: Mapping[ProcessId, str]) -> list[PhaseRecord]:

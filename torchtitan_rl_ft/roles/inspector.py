@@ -33,7 +33,8 @@ from torchtitan_rl_ft.liveness.rank_stacks import (
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.rpc.server import RequestError, make_app, start
 from torchtitan_rl_ft.run_folder import RunFolder, start_count
-from torchtitan_rl_ft.supervisor.hang_detector import Learned, allowed_stall_s, job_limits
+from torchtitan_rl_ft.supervisor.hang_detector import Learned
+from torchtitan_rl_ft.supervisor.hang_limits import allowed_for_role_s, hang_limit_s, job_limits
 from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost
 from torchtitan_rl_ft.supervisor.launchers.node_calls import NodeCalls
 
@@ -132,8 +133,8 @@ def phases_of(resolved: Resolved) -> list[dict[str, Any]]:
     found = []
     for record, node in _watched(resolved.run_folder):
         limit_s, origin = limits.of(record.key)
-        allowed_s = allowed_stall_s(resolved, record, silent=not record.rank.isdigit())
-        stall_s = max(learned_s.get(record.phase, limit_s), allowed_s)
+        allowed_s = allowed_for_role_s(resolved, record, silent=not record.rank.isdigit())
+        stall_s = hang_limit_s(learned_s.get(record.phase, limit_s), allowed_s)
         if stall_s < limit_s and not record.waits:
             limit_s, origin = stall_s, LEARNED
         found.append(

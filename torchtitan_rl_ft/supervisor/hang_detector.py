@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import dataclasses
 import logging
-import math
 import signal
 import socket
 from collections import defaultdict
@@ -21,7 +20,6 @@ from typing import Any
 
 import msgspec
 
-from torchtitan_rl_ft.config.loading import limit_order
 from torchtitan_rl_ft.config.markers import SETS_PACE
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
@@ -30,60 +28,18 @@ from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.liveness.phase_file import PhaseRecord, all_records
-from torchtitan_rl_ft.liveness.phase_limits import (
-    Overdue,
-    PhaseLimits,
-    judge,
-    limits_of,
-)
+from torchtitan_rl_ft.liveness.phase_limits import Overdue, judge
 from torchtitan_rl_ft.liveness.pulse import FOR_OTHERS
 from torchtitan_rl_ft.liveness.stalls import IDLE_PHASES, Part, StallLimits
 from torchtitan_rl_ft.plugins.call_log import died_in_call
 from torchtitan_rl_ft.storage.errors import unless_storage_fails
+from torchtitan_rl_ft.supervisor.hang_limits import allowed_for_role_s, job_limits
 from torchtitan_rl_ft.supervisor.launchers.base import Place, PlaceLost
 from torchtitan_rl_ft.supervisor.stall_watch import StallWatch, keep_looking
 
 logger = logging.getLogger(__name__)
 
 INTERVAL_S = 0.5
-
-STEP_PHASES = ("quorum", "forward_backward", "reduce", "commit", "optimizer")
-
-MIN_SILENCE_S = 30.0
-"""A derived limit on silence is at least this long."""
-
-
-def job_limits(resolved: Resolved) -> PhaseLimits:
-    """The job's fixed limits."""
-    recovery = resolved.sections.recovery
-    limits = limits_of(recovery, resolved.sections.fault_tolerance)
-    if not resolved.is_set("recovery.rank_silence_timeout_s"):  # before others stop waiting
-        waits_s = recovery.batch_wait_timeout_s, resolved.sections.fault_tolerance.quorum_timeout_s
-        silence_s = min(limits.silence_s, max(MIN_SILENCE_S, limit_order.SHARE * min(waits_s)))
-        limits = dataclasses.replace(limits, silence_s=silence_s)
-    return limits
-
-
-def allowed_stall_s(resolved: Resolved, record: PhaseRecord, *, silent: bool) -> float:
-    """The pause that the user's own limits allow. It is infinite if one of them ends the pause."""
-
-    def is_set(key: str) -> bool:
-        return resolved.origins[key].is_users
-
-    learns, keys = resolved.sections.recovery.calc_ft_timeouts, []
-    if (
-        {record.key, record.phase} & job_limits(resolved).configured_s.keys()
-        or (is_set(limit_order.PHASE) and not learns)
-        or (is_set(limit_order.SILENCE) and silent)
-    ):
-        return math.inf
-    groups = resolved.sections.fault_tolerance
-    if record.rank.isdigit() and not (record.settled or silent or learns):
-        keys += [limit_order.INIT] * (groups.ranks_per_group > 1)
-    if record.phase in STEP_PHASES and not (silent or learns):  # the others may wait this long
-        keys += [limit_order.SUM] * (groups.replica_groups > 1)
-        keys += [limit_order.TRAIN] * (groups.ranks_per_group > 1)
-    return max((limit_order.seconds(resolved.get, key) for key in keys if is_set(key)), default=0.0)
 
 
 class Learned(msgspec.Struct):
@@ -166,7 +122,7 @@ class HangDetector:
         if self._watch.overdue(part) is None:
             return [], None
         silent = guilty[0] in part.silent
-        allowed_s = max(allowed_stall_s(self._job, r, silent=silent) for r in part.records)
+        allowed_s = max(allowed_for_role_s(self._job, r, silent=silent) for r in part.records)
         return guilty, self._watch.overdue(part, allowed_s)
 
     def _may_hold_up(self, record: PhaseRecord, late: PhaseRecord) -> bool:

@@ -20,6 +20,7 @@ from torchtitan_rl_ft.liveness.phase_limits import LEARNED, Observed, Overdue
 from torchtitan_rl_ft.liveness.rank_stacks import last_position
 from torchtitan_rl_ft.liveness.stalls import Part, StallLimits
 from torchtitan_rl_ft.storage import pause
+from torchtitan_rl_ft.supervisor.hang_limits import hang_limit_s
 
 logger = logging.getLogger(__name__)
 
@@ -70,10 +71,10 @@ class StallWatch:
         self._assign_limits()
         self._emit_stall_events()
 
-    def overdue(self, part: Part, least_s: float = 0.0) -> Overdue | None:
-        """`least_s` is a pause that the user's settings allow."""
+    def overdue(self, part: Part, allowed_s: float = 0.0) -> Overdue | None:
+        """`allowed_s` is a pause that the user's settings allow."""
         phase = part.suspects()[0].phase
-        limit_s = max(least_s, stalls.SHORTEST_S if part.stopped else part.limit_s)
+        limit_s = hang_limit_s(part.limit_s, allowed_s, stopped=bool(part.stopped))
         if part.stopped_s > limit_s:
             reason = f"no sign of life for {part.stopped_s:.1f} s in phase {phase}"
             reason += f" (limit {limit_s:.0f} s): the process is stopped"
