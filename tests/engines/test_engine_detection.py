@@ -20,6 +20,7 @@ from torchtitan_rl_ft.engines import health_times
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.engines.updates import Retire, exclusive
+from torchtitan_rl_ft.engines.verdict import Health, schedulers_in_batch
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.rollout.engine_check import EngineCheck
 from torchtitan_rl_ft.rollout.serving_client import ServingClient
@@ -349,6 +350,23 @@ async def test_a_scheduler_that_spins_on_a_hung_gpu_is_retired(tmp_path, model, 
         assert len(sample.output_ids) == 8
         [fault] = pool.seen("fault")
         assert float(fault["cause"].removeprefix("no token progress for ").split()[0]) >= 2.0
+
+
+async def test_a_prefill_is_no_excuse_once_its_scheduler_has_stopped(tmp_path, model):
+    async with open_pool(tmp_path, model, engines=1, **health(NEVER, NEVER, 0.5)) as pool:
+        await pool.publish(0)
+        await pool.fault(0, prefill_s=NEVER)
+        answer = asyncio.create_task(pool.generate(n=1, timeout_s=30.0))
+        first, prober = engine(pool), pool.service.pool._shared.prober
+        pulses = prober._pulses[first.group.name]
+        async with asyncio.timeout(15):
+            while not schedulers_in_batch(await pulses.read(first)):  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+        assert (await prober.check(first)).health is Health.BUSY
+        await pool.fault(0, freeze=True)
+        assert len(await answer) == 1  # from the replacement
+        cause = await causes(pool)
+        assert "2 probes failed" in cause and "stopped: sglang::scheduler" in cause
 
 
 async def test_an_engine_gets_no_version_during_its_warm_up(tmp_path, model):

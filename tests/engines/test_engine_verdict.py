@@ -18,8 +18,11 @@ from torchtitan_rl_ft.engines.verdict import (
     conclude,
     judge,
 )
+from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.liveness.activity import Activity
 from torchtitan_rl_ft.liveness.phase_file import PhaseRecord
+from torchtitan_rl_ft.liveness.stalls import StallLimits
+from torchtitan_rl_ft.supervisor.stall_watch import StallWatch
 
 LIMITS = HealthLimits(first_wait_s=10, interval_s=5, timeout_s=2, start_s=30, install_s=20)
 S = EngineState
@@ -104,39 +107,97 @@ def test_after_a_check(
     assert reason in verdict.reason
 
 
-def reading(phase, works=0, waits="", **activity):
-    fields = {"name": "engine-0", "pid": 1, "start_time": 1.0, "host": ""}
-    return PhaseRecord(**fields, phase=phase, works=works, waits=waits), Activity(**activity)
+def process(phase, works=0, waits="", where="", stopped=False, in_storage=False, **rates):
+    """A scripted process, as a function from its title and the time to a reading. `works` and the
+    `rates` of its kernel counters are per second."""
+
+    def reading(title, now_s):
+        name, _, rank = title.rpartition("/")
+        fields = {"name": name or "engine-0", "rank": rank, "pid": 1, "start_time": 1.0, "host": ""}
+        pulse = {"works": works * now_s, "beats": 0 if stopped else now_s, "where": where}
+        counters = {key: rate * now_s for key, rate in rates.items()}
+        activity = Activity(stopped=stopped, in_storage=in_storage, **counters)
+        return PhaseRecord(**fields, **pulse, phase=phase, waits=waits), activity
+
+    return reading
 
 
-BEFORE = {
-    "scheduler": reading("generate"),
-    "detokenizer": reading("detokenize", waits="others"),
-    "server": reading("serve"),
+async def shown_after(check_s, processes, overdue=False):
+    """Let the real stall watch look once a second during a check of engine-0, and conclude."""
+
+    async def activity_of(record, *_):
+        return next(activity for own, activity in readings.values() if own == record)
+
+    watch = StallWatch(EventList(), activity_of, StallLimits())
+    for now_s in range(check_s + 1):
+        readings = {title: read(title, now_s) for title, read in processes.items()}
+        parts = {}
+        for record, _ in readings.values():
+            parts.setdefault((record.name, record.rank.partition("_")[0]), []).append(record)
+        await watch.look(parts, 1, 1.0, suspected=["engine-0"] if now_s else [])
+    own = {title: reading for title, reading in readings.items() if "/" not in title}
+    return computes(own, watch.processes_of("engine-0"), check_s, pass_overdue=overdue)
+
+
+IN_A_PASS = {
+    "scheduler": process("generate", running_s=1),
+    "detokenizer": process("detokenize", waits="others"),
+    "server": process("serve", 1),
 }
-IN_A_PASS = BEFORE | {"scheduler": reading("generate", running_s=1), "server": reading("serve", 1)}
+ASLEEP = {"scheduler": process("generate")}
+COMPILES = process("generate", children_s=1)
+POLLS = process("idle", 1, running_s=1)
+LOCK = "filelock/_api.py:1 in acquire"
 
 
+@pytest.mark.parametrize("check_s", [5, 120])
 @pytest.mark.parametrize(
     ("changed", "overdue", "shown"),
     [
         ({}, False, "works on a batch"),
         ({}, True, ""),
-        ({"scheduler": reading("generate", 1, running_s=1)}, True, "works on a batch"),
-        ({"scheduler": reading("generate", queued_s=0.06)}, False, "works on a batch"),
-        ({"scheduler": reading("generate", children_s=1)}, True, "compiles"),
-        ({"scheduler": reading("generate", 1, running_s=0.01)}, False, ""),  # only our probes
-        ({"scheduler": reading("idle", 1, running_s=1)}, False, ""),  # it polls
-        ({"detokenizer": reading("detokenize", 1)}, False, "works on a batch"),
-        ({"detokenizer": reading("detokenize")}, False, ""),
-        ({"detokenizer": reading("detokenize", waits="others", stopped=True)}, False, ""),
-        ({"server": reading("serve")}, False, ""),
+        ({"scheduler": process("generate", 1, running_s=1)}, True, "works on a batch"),
+        ({"scheduler": process("generate", queued_s=0.06)}, False, "works on a batch"),
+        ({"scheduler": COMPILES}, True, "compiles"),
+        ({"scheduler": process("generate", 1, running_s=0.01)}, False, ""),  # only our probes
+        ({"scheduler": POLLS}, False, ""),
+        ({"detokenizer": process("detokenize", 1)}, False, "works on a batch"),
+        ({"detokenizer": process("detokenize")}, False, ""),
+        ({"detokenizer": process("detokenize", waits="others", stopped=True)}, False, ""),
+        ({"server": process("serve")}, False, ""),
+        (ASLEEP, False, ""),
+        # The prober accepts every excuse that the stall watch accepts.
+        ({"scheduler": process("generate", in_storage=True)}, True, "works on a batch"),
+        ({"scheduler": process("generate", main_bytes=10**6)}, True, "works on a batch"),
+        ({"scheduler": process("generate", where=LOCK)}, True, "works on a batch"),
+        (ASLEEP | {"engine-1/scheduler": COMPILES}, True, "works on a batch"),
+        ({"scheduler": process("generate", stopped=True), "e/scheduler": COMPILES}, False, ""),
+        # An idle data-parallel peer hides no hang.
+        ({"scheduler_DP1": POLLS}, True, ""),
+        (ASLEEP | {"scheduler_DP1": POLLS}, False, ""),
+        # This scheduler has no pulse.
+        ({"scheduler": process("starting", running_s=1)}, False, "works on a batch"),
+        ({"scheduler": process("starting", running_s=1)}, True, ""),
+        ({"scheduler": process("starting")}, False, ""),
     ],
 )
-def test_what_shows_that_an_engine_computes(changed, overdue, shown):
-    found = computes(BEFORE, IN_A_PASS | changed, 1.0, pass_overdue=overdue)
+async def test_what_shows_that_an_engine_computes(changed, overdue, shown, check_s):
+    found = await shown_after(check_s, IN_A_PASS | changed, overdue)
     assert shown in found and bool(found) == bool(shown)
 
 
-def test_without_a_first_reading_nothing_is_shown():
-    assert computes({}, IN_A_PASS, 1.0, pass_overdue=False) == ""
+async def test_a_short_check_tells_a_prefill_from_a_deadlock():
+    assert await shown_after(2, IN_A_PASS)
+    assert not await shown_after(2, IN_A_PASS | ASLEEP)
+
+
+async def test_a_server_whose_pulse_is_one_beat_late_does_not_end_a_prefill():
+    assert await shown_after(2, IN_A_PASS | {"server": process("serve")})
+
+
+async def test_without_a_first_reading_nothing_is_shown():
+    assert await shown_after(1, IN_A_PASS) == ""
+
+
+async def test_an_external_engine_shows_nothing():
+    assert await shown_after(5, {}) == ""

@@ -175,6 +175,20 @@ async def test_an_engine_may_take_long_to_end_a_profile_that_began_quickly():
     assert await group.stall(120) is None
 
 
+async def test_a_suspect_is_measured_afresh_after_it_was_cleared():
+    group = Group()
+
+    async def asleep_after(looks):
+        for _ in range(looks):
+            await group.watch.look({0: group.records}, 1, 1.0, suspected=["trainer-0"])
+        return [part.asleep_s for part in group.watch.processes_of("trainer-0").values()]
+
+    assert await asleep_after(5) == [3]
+    group.watch.clear_suspicion("trainer-0")
+    assert await asleep_after(1) == []
+    assert await asleep_after(1) == [1]
+
+
 def test_a_rank_in_a_functional_collective_waits_for_one_in_another_operator():
     def operator_called_by(file):
         files = "_ops.py", "_library/autograd.py", "_ops.py", f"distributed/{file}"

@@ -17,7 +17,6 @@ from torchtitan_rl_ft.engines.verdict import (
     HealthLimits,
     HealthObservation,
     HealthVerdict,
-    Readings,
     computes,
     conclude,
     judge,
@@ -33,10 +32,6 @@ REFUSED_DELAY_S = 5.0
 
 QUEUE_FULL = "queue is full"
 """In the refusal of a request for which SGLang has no room. Only a running scheduler sends it."""
-
-FIRST_READING_S = 2.0
-"""The delay between the first probe and the first reading of the pulse, capped at a quarter of the
-timeout. A healthy engine answers before then, and a slow one has time to show a change."""
 
 
 class Prober:
@@ -96,10 +91,12 @@ class Prober:
         async with engine.lock:
             if engine.state not in PROBED or engine.dead_reason:
                 return HealthVerdict(Health.UNWATCHED, f"{engine.state} engines are not probed")
-            verdict = await _Check(engine, self._limits, self._pulses[engine.group.name]).run()
+            pulses = self._pulses[engine.group.name]
+            verdict = await _Check(engine, self._limits, pulses).run()
             engine.history.checked_mono_s = clock.now()
             if verdict.health is Health.ALIVE:
                 engine.clear_suspicion(verdict.reason)
+                pulses.clear_suspicion(engine)
             elif verdict.health is Health.DEAD:
                 self._mark_dead(engine, verdict.reason)
             return verdict
@@ -127,13 +124,10 @@ class _Check:
         self._engine, self._limits, self._pulses = engine, limits, pulses
         self._began = clock.now()
         self._probes: list[asyncio.Task[str]] = []
-        self._before: Readings = {}
-        self._before_mono_s = self._began
 
     async def run(self) -> HealthVerdict:
         self._engine.progressed.clear()
         progress = asyncio.create_task(self._engine.progressed.wait())
-        reading = asyncio.create_task(self._first_reading())
         try:
             for number in range(1, self._limits.failures + 1):
                 until = self._began + number * self._limits.share_s
@@ -142,9 +136,9 @@ class _Check:
                 if (sign := await self._probe(progress, until)) is not None:
                     return HealthVerdict(Health.ALIVE, sign)
                 self._engine.suspect(self._failures()[-1])
-            return await self._conclude()
+            return await self._conclude(progress)
         finally:
-            for task in (progress, reading, *self._probes):
+            for task in (progress, *self._probes):
                 task.cancel()
 
     async def _probe(self, progress: asyncio.Task[Any], until: float) -> str | None:
@@ -154,12 +148,8 @@ class _Check:
         self._probes.append(asyncio.create_task(self._ask(max(0.001, left_s))))
         refused_until = float("inf")
         while True:
-            for probe in self._probes:
-                if probe.done() and not probe.result():
-                    self._engine.answered_probe()
-                    return "probe answered"
-            if progress.done():
-                return "tokens came while it was probed"
+            if sign := self._sign_of_life(progress):
+                return sign
             waiting = {p for p in self._probes if not p.done()}
             now = clock.now()
             if not waiting and refused_until == float("inf"):
@@ -189,15 +179,20 @@ class _Check:
     def _silent(self) -> str:
         return f"no answer in {clock.now() - self._began:.3g} s"
 
-    async def _first_reading(self) -> None:
-        await asyncio.sleep(min(FIRST_READING_S, self._limits.timeout_s / 4))
-        self._before = await self._pulses.read(self._engine)
-        self._before_mono_s = clock.now()
+    def _sign_of_life(self, progress: asyncio.Task[Any]) -> str:
+        if any(probe.done() and not probe.result() for probe in self._probes):
+            self._engine.answered_probe()
+            return "probe answered"
+        return "tokens came while it was probed" if progress.done() else ""
 
-    async def _conclude(self) -> HealthVerdict:
-        after, now = await self._pulses.read(self._engine), clock.now()
-        silent_s = now - self._engine.history.progress_mono_s
+    async def _conclude(self, progress: asyncio.Task[Any]) -> HealthVerdict:
+        check_s = clock.now() - self._began
+        readings = await self._pulses.read(self._engine)
+        watched = await self._pulses.watched(self._engine, readings)
+        if sign := self._sign_of_life(progress):
+            return HealthVerdict(Health.ALIVE, sign)
+        silent_s = clock.now() - self._engine.history.progress_mono_s
         overdue = silent_s >= self._limits.pass_s
-        computing = computes(self._before, after, now - self._before_mono_s, pass_overdue=overdue)
+        computing = computes(readings, watched, check_s, pass_overdue=overdue)
         verdict = conclude(self._failures(), silent_s, computing, self._limits)
-        return replace(verdict, reason="; ".join([verdict.reason, *positions(after)]))
+        return replace(verdict, reason="; ".join([verdict.reason, *positions(readings)]))

@@ -11,13 +11,15 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
+from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.engines import workers
 from torchtitan_rl_ft.engines.engine import Engine
-from torchtitan_rl_ft.engines.verdict import PROBED, Readings
+from torchtitan_rl_ft.engines.states import EngineState
+from torchtitan_rl_ft.engines.verdict import PROBED, Readings, schedulers_in_batch
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.liveness.activity import activity_of
 from torchtitan_rl_ft.liveness.phase_file import PhaseRecord
-from torchtitan_rl_ft.liveness.stalls import StallLimits
+from torchtitan_rl_ft.liveness.stalls import Part, StallLimits
 from torchtitan_rl_ft.platform.sglang_pulse import FILE_PREFIX, GENERATE
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.storage.polling import read_small
@@ -27,12 +29,17 @@ from torchtitan_rl_ft.supervisor.stall_watch import ANSWER_S, StallWatch
 
 SERVER = "server"
 
+MEASURE_S = 10.0
+"""How long a health check waits for the stall watch to read a scheduler twice. That takes two
+beats, or longer while another engine's node is slow to answer."""
+
 
 class EnginePulses:
     """Watches the engines of one group, which share their limits."""
 
     def __init__(self, events: EventSink) -> None:
         self._watch = StallWatch(events, self._call, StallLimits())
+        self._looked = Changes()
         self._engines: dict[str, Engine] = {}
         self._titles: dict[Engine, list[dict[ProcessId, str]]] = {}
 
@@ -46,7 +53,9 @@ class EnginePulses:
         for records in await asyncio.gather(*map(self._records, engines)):
             for record in records:  # only the schedulers wait for each other
                 parts[record.name, record.rank.partition("_")[0]].append(record)
-        await self._watch.look(parts, version, passed_s)
+        suspected = [engine.name for engine in engines if _is_suspected(engine)]
+        await self._watch.look(parts, version, passed_s, suspected)
+        self._looked.notify()
         for part in self._watch.parts.values():
             engine = self._engines[part.records[0].name]
             late = self._watch.overdue(part, allowed_for_engine_s(_task_of(engine), set_keys))
@@ -63,6 +72,21 @@ class EnginePulses:
                     if activity := await _call(engine, record, activity_of, record.id):
                         found[record.rank] = record, activity
         return found
+
+    async def watched(self, engine: Engine, readings: Readings) -> dict[str, Part]:
+        """Return what the stall watch has measured of each process of an engine under a check.
+
+        A check can be shorter than two looks of the watch. If the `readings` show a scheduler in a
+        batch, this waits for its measurement, so that a long prefill is not taken for a hang.
+        """
+        needed = set(schedulers_in_batch(readings))
+        await self._looked.wait_until(
+            lambda: needed <= self._watch.processes_of(engine.name).keys(), MEASURE_S
+        )
+        return self._watch.processes_of(engine.name)
+
+    def clear_suspicion(self, engine: Engine) -> None:
+        self._watch.clear_suspicion(engine.name)
 
     async def _records(self, engine: Engine) -> list[PhaseRecord]:
         """Empty if a node is silent. Workers are looked up until the engine is up."""
@@ -98,6 +122,11 @@ def positions(readings: Readings) -> Iterator[str]:
 async def _call(engine: Engine, record: PhaseRecord, *call: Any) -> Any:
     with contextlib.suppress(PlaceLost):
         return await next(p for p in engine.process.places if p.node == record.host).call(*call)
+
+
+def _is_suspected(engine: Engine) -> bool:
+    is_checked = engine.checking is not None and not engine.checking.done()
+    return is_checked or engine.state is EngineState.SUSPECT
 
 
 def _task_of(engine: Engine) -> EngineTask:

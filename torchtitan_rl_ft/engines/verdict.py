@@ -28,6 +28,8 @@ from enum import StrEnum
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.liveness.activity import Activity
 from torchtitan_rl_ft.liveness.phase_file import PhaseRecord
+from torchtitan_rl_ft.liveness.pulse import BEAT_S
+from torchtitan_rl_ft.liveness.stalls import QUIET_S, Part
 from torchtitan_rl_ft.platform.sglang_pulse import DETOKENIZE, GENERATE, SERVE
 
 PROBED = frozenset({EngineState.SERVING, EngineState.STANDBY, EngineState.SUSPECT})
@@ -151,18 +153,55 @@ def conclude(
     return HealthVerdict(Health.DEAD, f"no token progress for {silent_s:.3g} s, {counted}")
 
 
-def computes(before: Readings, after: Readings, elapsed_s: float, *, pass_overdue: bool) -> str:
-    """Describe how two readings, `elapsed_s` apart, show that the engine computes, or return ""."""
-    found = ""
-    for title in before.keys() & after.keys():
-        (old, was), (new, now) = before[title], after[title]
-        works = new.works != old.works
-        # A scheduler that an earlier release has started has no pulse.
-        if new.phase in (GENERATE, "starting") and title.startswith("scheduler"):
-            if now.children_worked(was, elapsed_s):
-                found = "it compiles a kernel"
-            elif now.was_runnable(was, elapsed_s) and (works or not pass_overdue):
-                found = "its scheduler works on a batch"
-        elif new.phase in (DETOKENIZE, SERVE) and not works and (now.stopped or not new.waits):
+def schedulers_in_batch(readings: Readings) -> list[str]:
+    """Return the titles of the schedulers that may be running a batch."""
+    # A scheduler that an earlier release has started has no pulse, so its phase stays "starting".
+    return [
+        title
+        for title, (record, _) in readings.items()
+        if title.startswith("scheduler") and record.phase in (GENERATE, "starting")
+    ]
+
+
+def computes(
+    readings: Readings, watched: Mapping[str, Part], check_s: float, *, pass_overdue: bool
+) -> str:
+    """Describe the work that explains why an engine has answered no probe, or return "".
+
+    The stall watch decides what counts as work. This function only asks whether that work can lead
+    to a token: a scheduler must run a batch, and the processes that deliver tokens must not stall.
+
+    Args:
+        readings: The engine's processes at the end of the check.
+        watched: What the stall watch has measured of each process (`StallWatch.processes_of`).
+        check_s: How long the check has lasted.
+        pass_overdue: The engine has been silent for longer than one forward pass may take. A
+            scheduler that only keeps a core busy then no longer counts as computing.
+    """
+    # The watch notices a check up to one beat late, and its last look is up to one beat old. It
+    # also leaves out waits for a free core. So a little less than `check_s` counts as all of it.
+    whole_check_s = max(0.0, 0.9 * check_s - 2 * BEAT_S)
+
+    def stayed_stopped(title: str) -> bool:
+        _, activity = readings[title]
+        return activity.stopped and watched[title].seen[0].silent_s > whole_check_s
+
+    def stalled(title: str) -> bool:
+        return watched[title].stall_s > max(QUIET_S, whole_check_s)
+
+    for title in readings.keys() & watched.keys():
+        record, _ = readings[title]
+        if record.phase in (DETOKENIZE, SERVE) and (stayed_stopped(title) or stalled(title)):
             return ""  # the scheduler's tokens never arrive
-    return found
+
+    for title in schedulers_in_batch(readings):
+        if title not in watched or stayed_stopped(title):
+            continue
+        record, _ = readings[title]
+        if watched[title].builds:
+            return "it compiles a kernel"
+        slept = (watched[title].asleep_s or 0.0) > whole_check_s
+        works = record.phase == GENERATE and not stalled(title)
+        if not slept and (works or not pass_overdue):
+            return "its scheduler works on a batch"
+    return ""

@@ -55,8 +55,13 @@ _COLLECTIVES = ("torch/distributed/", "torchft/", "sglang/srt/distributed/")
 class _Usage:
     moved_data: bool = False
     compiled: bool = False
+    was_runnable: bool = False
     awaits_storage: bool = False
     queued_s: float = 0.0
+
+    @property
+    def is_active(self) -> bool:
+        return self.was_runnable or self.moved_data or self.compiled or self.awaits_storage
 
 
 @dataclass(eq=False)
@@ -67,6 +72,7 @@ class Part:
     stall_s: float = 0.0
     excused_s: float = 0.0  # what waits for storage have earned in this pause
     stopped_s: float = 0.0
+    asleep_s: float | None = None
     limit_s: float = 0.0  # it never falls during a pause
     builds: bool = False  # a child is at work
     activities: dict[str, Activity] = field(default_factory=dict)  # by rank
@@ -112,8 +118,16 @@ class Part:
         """Add readings of the same processes, `passed_s` after the last ones. `activities` may be
         empty while the part works. Returns the length of the pause that has ended, or 0."""
         reported_work = self._take_records(records, passed_s)
+        has_two_readings = bool(self.activities and activities)
         usage = self._take_activities(activities, passed_s)
         self.builds = usage.compiled
+
+        if not has_two_readings:
+            self.asleep_s = None
+        elif usage.is_active or self._waits_for_compiler:
+            self.asleep_s = 0.0
+        else:
+            self.asleep_s = (self.asleep_s or 0.0) + passed_s
 
         was_stopped = self.stopped_s > 0
         if self.stopped:
@@ -154,6 +168,7 @@ class Part:
         for rank, now in activities.items():
             before = earlier.get(rank, now)
             usage.moved_data |= now.moved_data(before, passed_s)
+            usage.was_runnable |= now.was_runnable(before, passed_s)
             usage.awaits_storage |= now.awaits_storage(earlier.get(rank, Activity()))
             if _children_are_compilers(rank):
                 usage.compiled |= now.children_worked(before, passed_s)

@@ -7,14 +7,14 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.liveness import clock, stalls
-from torchtitan_rl_ft.liveness.activity import activity_of
+from torchtitan_rl_ft.liveness.activity import Activity, activity_of
 from torchtitan_rl_ft.liveness.phase_file import PhaseRecord
 from torchtitan_rl_ft.liveness.phase_limits import LEARNED, Observed, Overdue
 from torchtitan_rl_ft.liveness.rank_stacks import last_position
@@ -57,12 +57,18 @@ class StallWatch:
         self.limits = limits
         self.parts: dict[Hashable, Part] = {}
         self._events, self._call = events, call
+        self._alone: dict[str, dict[str, Part]] = {}
         self._stalled_names: set[str] = set()
 
     async def look(
-        self, found: Mapping[Any, Sequence[PhaseRecord]], step: int, passed_s: float
+        self,
+        found: Mapping[Any, Sequence[PhaseRecord]],
+        step: int,
+        passed_s: float,
+        suspected: Collection[str] = (),
     ) -> None:
         """Add the records of all living parts, `passed_s` after the last ones."""
+        self._alone = {name: self._alone.get(name, {}) for name in suspected}
         same = {key: part for key, part in self.parts.items() if part.has(found.get(key, ()))}
         await asyncio.gather(*(self._update(same[key], found[key], passed_s) for key in same))
         self.parts = {key: same.get(key) or Part([*map(Observed, found[key])]) for key in found}
@@ -70,6 +76,20 @@ class StallWatch:
         self._excuse_hosts_that_compile()
         self._assign_limits()
         self._emit_stall_events()
+
+    def processes_of(self, name: str) -> dict[str, Part]:
+        """Return each process of a `suspected` engine as a part of its own, by rank.
+
+        The schedulers of an engine form one part, so an idle scheduler that polls for requests
+        would hide a peer that hangs. The times of the returned parts count from the first look that
+        suspected the engine. A process is missing until the watch has read it twice.
+        """
+        alone = self._alone.get(name, {})
+        return {rank: part for rank, part in alone.items() if part.asleep_s is not None}
+
+    def clear_suspicion(self, name: str) -> None:
+        """Drop what `processes_of` has measured, so that it cannot count in a later check."""
+        self._alone.get(name, {}).clear()
 
     def overdue(self, part: Part, allowed_s: float = 0.0) -> Overdue | None:
         """`allowed_s` is a pause that the user's settings allow."""
@@ -118,7 +138,8 @@ class StallWatch:
     async def _update(self, part: Part, records: Sequence[PhaseRecord], passed_s: float) -> None:
         phases = {record.phase for record in part.records}
         activities = {}
-        if part.needs_activities:
+        is_suspected = records[0].name in self._alone
+        if part.needs_activities or is_suspected:
             found = await asyncio.gather(*(self._ask(r, activity_of, r.id) for r in records))
             if None in found:  # it has ended, or its node's own limit applies
                 part.seen = [o.seen(r, passed_s) for o, r in zip(part.seen, records, strict=True)]
@@ -128,6 +149,16 @@ class StallWatch:
         survived_s = part.update(records, activities, passed_s)
         for phase in phases:
             self.limits.survived(phase, survived_s)
+        if is_suspected:
+            for record in records:
+                self._update_alone(record, activities[record.rank], passed_s)
+
+    def _update_alone(self, record: PhaseRecord, activity: Activity, passed_s: float) -> None:
+        alone = self._alone[record.name]
+        if record.rank in alone and alone[record.rank].has([record]):
+            alone[record.rank].update([record], {record.rank: activity}, passed_s)
+        else:
+            alone[record.rank] = Part([Observed(record)], activities={record.rank: activity})
 
     async def _ask(self, record: PhaseRecord, *call: Any) -> Any:
         with contextlib.suppress(TimeoutError):
@@ -135,10 +166,13 @@ class StallWatch:
 
     def _excuse_hosts_that_compile(self) -> None:
         hosts = {r.host for part in self.parts.values() if part.builds for r in part.records}
-        for part in self.parts.values():
+        alone = [part for by_rank in self._alone.values() for part in by_rank.values()]
+        for part in [*self.parts.values(), *alone]:
             # It may be waiting for the lock of a kernel that another part compiles.
             if any(record.host in hosts for record in part.records):
                 part.stall_s = 0.0
+                if part.asleep_s is not None:
+                    part.asleep_s = 0.0
 
     def _assign_limits(self) -> None:
         for part in self.parts.values():
