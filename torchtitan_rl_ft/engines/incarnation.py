@@ -46,7 +46,8 @@ class Incarnation:
             asyncio.get_running_loop().create_future()
         )
         self._worker: WorkerGone | None = None
-        self._observed_s, self._once = -math.inf, Once()
+        self._observed_s = -math.inf
+        self._address_warning = Once()
         self._unit = shared.unit(engine.plan)
 
     async def run(self) -> str:
@@ -59,10 +60,11 @@ class Incarnation:
             asyncio.create_task(_reason(self._shared.prober.watch(engine))),
             asyncio.create_task(self._leave()),
             *(asyncio.create_task(self._evict(place)) for place in engine.process.places),
-            asyncio.create_task(self._join_when_up())
-            if self._on_trial
-            else self._unit.join(engine),
         ]
+        if self._on_trial:
+            tasks.append(asyncio.create_task(self._join_when_up()))
+        else:
+            tasks.append(self._unit.join(engine))
         reason = "serving ends"
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -75,10 +77,8 @@ class Incarnation:
             for task in tasks:
                 task.cancel()
             if engine.incident.fatal is None:  # or its unit has decided
-                lost = any(place.lost for place in engine.process.places)
-                engine.incident.fatal = not (
-                    self.ending or engine.evicted or lost or self._remedied
-                )
+                planned = self.ending or engine.evicted
+                engine.incident.fatal = not (planned or self._node_is_lost or self._remedied)
             await _uninterrupted(self._retire(reason))
             await asyncio.gather(*tasks, return_exceptions=True)
         return reason
@@ -86,22 +86,28 @@ class Incarnation:
     async def _adapt_to_memory(self) -> str:
         """Return the reason for the engine's end if that was a lack of memory. If no other setting
         is left, the end counts like a crash, so that serving finds a prompt that causes it."""
-        engine, since = self.engine, self._slot.policy.standstill
-        if any(place.lost for place in engine.process.places):
+        engine, standstill = self.engine, self._slot.policy.standstill
+        if self._node_is_lost:
             return ""
         if await self._slot.killed_by_kernel(self._returncode):
             return KERNEL_KILL
-        if (shortage := shortage_in(p.log for p in engine.process.processes)) is None:
+        shortage = shortage_in(p.log for p in engine.process.processes)
+        if shortage is None:
             return ""
         shortage = replace(shortage, at_work=engine.has_served)
-        changed, how = self._shared.commands.adapt(engine.slot, shortage, since.changes)
-        since.changes += changed
+        changed, how = self._shared.commands.adapt(engine.slot, shortage, standstill.changes)
         self._remedied = changed
-        engine.incident.excused |= changed
+        if changed:
+            standstill.changes += 1
+            engine.incident.excused = True
         reason = f"ran out of GPU memory ({shortage.error})"
         cause = f"{reason}: {how}"
         ev.emit(self._shared.events, ev.Warn, cause=cause, subject=engine.name)
         return reason if changed else cause
+
+    @property
+    def _node_is_lost(self) -> bool:
+        return any(place.lost for place in self.engine.process.places)
 
     @property
     def _returncode(self) -> int | None:
@@ -125,7 +131,8 @@ class Incarnation:
 
     async def _evict(self, place: Place) -> str:
         await place.draining.wait()
-        self.engine.evicted, reason = True, f"node {place.node} is being drained"
+        self.engine.evicted = True
+        reason = f"node {place.node} is being drained"
         await preempt(self.engine, EVICTION_LIMIT_S, reason)
         return reason
 
@@ -152,7 +159,8 @@ class Incarnation:
         engine.move(EngineState.STALE, "up, holds no published version")
         while True:
             await changes.wait_until(self._behind, math.inf)
-            if (target := self._target) is not None and self._behind():
+            target = self._target
+            if target is not None and self._behind():
                 engine.loading = target.numbered.number
                 try:
                     await update(engine, target, self._shared)
@@ -210,7 +218,7 @@ class Incarnation:
             return False
         if await engine.process.listens():
             return True
-        if self._once.first():
+        if self._address_warning.first():
             cause = f"another process listens at its address, {engine.client.url}"
             ev.emit(self._shared.events, ev.Warn, cause=cause, subject=engine.name)
         await asyncio.sleep(OBSERVE_S)
@@ -261,7 +269,8 @@ async def _reason(work: Coroutine[Any, Any, str]) -> str:
 
 async def _uninterrupted(work: Coroutine[Any, Any, None]) -> None:
     """Finish `work`, which must have its own time limit, before passing on a cancellation."""
-    task, cancelled = asyncio.create_task(work), False
+    task = asyncio.create_task(work)
+    cancelled = False
     while not task.done():
         try:
             await asyncio.wait({task})

@@ -130,10 +130,12 @@ class _Check:
         progress = asyncio.create_task(self._engine.progressed.wait())
         try:
             for number in range(1, self._limits.failures + 1):
-                until = self._began + number * self._limits.share_s
                 if number == self._limits.failures:
                     until = self._began + self._limits.timeout_s
-                if (sign := await self._probe(progress, until)) is not None:
+                else:
+                    until = self._began + number * self._limits.share_s
+                sign = await self._probe(progress, until)
+                if sign is not None:
                     return HealthVerdict(Health.ALIVE, sign)
                 self._engine.suspect(self._failures()[-1])
             return await self._conclude(progress)

@@ -147,10 +147,11 @@ def conclude(
     """Judge an engine after all probes failed and no token arrived. `silent_s` is the time since
     its last sign of life, and `computing` is the result of `computes`."""
     plural = "s" if len(failures) != 1 else ""
-    counted = f"{len(failures)} probe{plural} failed: {'; '.join(dict.fromkeys(failures))}"
+    distinct_errors = "; ".join(dict.fromkeys(failures))
+    failed = f"{len(failures)} probe{plural} failed: {distinct_errors}"
     if computing and silent_s < limits.busy_s:
-        return HealthVerdict(Health.BUSY, f"{counted}; {computing}")
-    return HealthVerdict(Health.DEAD, f"no token progress for {silent_s:.3g} s, {counted}")
+        return HealthVerdict(Health.BUSY, f"{failed}; {computing}")
+    return HealthVerdict(Health.DEAD, f"no token progress for {silent_s:.3g} s, {failed}")
 
 
 def schedulers_in_batch(readings: Readings) -> list[str]:
