@@ -38,7 +38,8 @@ class GroupPace:
             return
         for group, effort in self._reports.items():
             self._pace.add(_name(group), group.uuid, effort)
-        if judged := self._pace.judge([_name(g) for g in self._reports if g.uuid in self._saving]):
+        saving = [_name(group) for group in self._reports if group.uuid in self._saving]
+        if judged := self._pace.judge(excused=saving):
             for finding in judged.findings:
                 slow_parts.report(self._events, finding, record.step)
 

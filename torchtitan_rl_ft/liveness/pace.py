@@ -52,24 +52,28 @@ class Slowdown(NamedTuple):
     @classmethod
     def of(cls, own: Effort, peers: Collection[Effort]) -> Slowdown:
         """Relative to the median peer, so that one fast device does not make the others slow."""
-        by_peer = [
-            [
-                own.seconds / peer.seconds * max(theirs, 1) / max(ours, 1)
-                for ours, theirs in zip(own.work, peer.work, strict=True)
-            ]
-            for peer in peers
-        ]
+        by_peer = [_ratios_by_unit(own, peer) for peer in peers]
         return cls(median_low(map(min, by_peer)), median_low(map(max, by_peer)))
 
     @property
+    def _is_narrow(self) -> bool:
+        return self.most <= COMPARABLE * self.least
+
+    @property
     def likely(self) -> float:
-        comparable = self.most <= COMPARABLE * self.least
-        return math.sqrt(self.least * self.most) if comparable else self.least
+        return math.sqrt(self.least * self.most) if self._is_narrow else self.least
 
     @property
     def normal(self) -> bool:
-        comparable = self.most <= COMPARABLE * self.least
-        return (self.likely if comparable else self.most) < NORMAL
+        slowdown = self.likely if self._is_narrow else self.most
+        return slowdown < NORMAL
+
+
+def _ratios_by_unit(own: Effort, peer: Effort) -> list[float]:
+    return [
+        own.seconds / peer.seconds * max(peer_work, 1) / max(own_work, 1)
+        for own_work, peer_work in zip(own.work, peer.work, strict=True)
+    ]
 
 
 class Finding(NamedTuple):
@@ -98,15 +102,19 @@ class _Part:
     lost_s: float = 0.0
 
     def weigh(self, seconds: float, slowdown: Slowdown) -> None:
-        slow = slowdown.least >= (NORMAL if self.named else SLOW) and seconds >= ROUND_S / 2
+        threshold = NORMAL if self.named else SLOW
+        slow = slowdown.least >= threshold and seconds >= ROUND_S / 2
         self.evidence.append(slowdown.likely if slow else 0.0)
         if slow:
-            self.normal_rounds, self.factor = 0, median_low(filter(None, self.evidence))
-            self.named |= sum(map(bool, self.evidence)) >= SLOW_ROUNDS
+            slow_rounds = [factor for factor in self.evidence if factor]
+            self.normal_rounds = 0
+            self.factor = median_low(slow_rounds)
+            if len(slow_rounds) >= SLOW_ROUNDS:
+                self.named = True
         elif slowdown.normal:
             self.normal_rounds += 1
             self.evidence.clear()
-        if not (self.named or any(self.evidence)):
+        if not self.named and not any(self.evidence):
             self.lost_s = 0.0
 
 
@@ -133,8 +141,10 @@ class Pace:
         """End the round, unless it is too short. It changes no verdict on the `excused`."""
         if all(effort.seconds < ROUND_S for effort in self._pooled.values()):
             return None
-        efforts, self._pooled, slowdowns = self._pooled, {}, {}
-        compared = list(efforts)[:: math.ceil(len(efforts) / MAX_PEERS)]
+        efforts, self._pooled = self._pooled, {}
+        stride = math.ceil(len(efforts) / MAX_PEERS)
+        compared = list(efforts)[::stride]
+        slowdowns = {}
         for name, own in efforts.items():
             if peers := [efforts[peer] for peer in compared if peer != name]:
                 slowdowns[name] = Slowdown.of(own, peers)
@@ -147,7 +157,8 @@ class Pace:
             cleared = part.normal_rounds >= NORMAL_ROUNDS
             if part.named and (cleared or part.factor):
                 findings.append(Finding(name, part.factor, part.lost_s, cleared))
-                part.named, part.lost_s = not cleared, 0.0
+                part.named = not cleared
+                part.lost_s = 0.0
         return Round(efforts, slowdowns, findings)
 
     def _charge(

@@ -52,7 +52,10 @@ class _Sparing:
             if slow:
                 self.rounds_left = self.rest = min(2 * self.rest, LONGEST_REST)
             return
-        self.rounds_left = 0 if slowdown is not None and slowdown.normal else self.rounds_left - 1
+        if slowdown is not None and slowdown.normal:
+            self.rounds_left = 0
+        else:
+            self.rounds_left -= 1
         if slow:  # A smaller batch has not helped if it still finishes last, or has longer passes.
             own = judged.efforts[name]
             peers = [effort for peer, effort in judged.efforts.items() if peer != name]
@@ -88,7 +91,8 @@ class _Meter:
         decode = tokens, self.passes - self.earlier_passes, self.attended, tokens + starts
         both = tokens + self.prefilled, self.attended + self.prefill_attended
         effort = Effort(self.busy_s, (*decode, *both))
-        self.busy_s, self.earlier_passes = 0.0, self.passes
+        self.busy_s = 0.0
+        self.earlier_passes = self.passes
         self.tokens = self.samples = self.attended = self.prefilled = self.prefill_attended = 0
         return effort
 
@@ -101,7 +105,9 @@ class EnginePace:
         self._numbers = itertools.count()
         named = slow_parts.still_named(events)
         self._paces: dict[str, Pace] = defaultdict(lambda: Pace(named))  # by engine group
-        self._version, self._step_s, self._was_idle = 0, clock(), False
+        self._version = 0
+        self._step_began_s = clock()
+        self._was_idle = False
 
     def weight(self, server: Server) -> float:
         """How many samples on a healthy engine each of its samples counts as."""
@@ -111,8 +117,11 @@ class EnginePace:
     def listen(self, attempt: LaneRequest, prompt_tokens: int) -> Callable[[Leg, int], None]:
         """Call this before a request is sent. Call the result for each message with new tokens,
         with their number, once `attempt.heard_s` is its time."""
-        destination, first_pass, steps = attempt.destination, dict[Leg, int](), dict[Leg, float]()
-        if (version := destination.version or 0) > self._version:
+        destination = attempt.destination
+        first_pass: dict[Leg, int] = {}
+        last_heard_in_step: dict[Leg, float] = {}
+        version = destination.version or 0
+        if version > self._version:
             self._end_step()
             self._version, self._was_idle = version, False
         meters = [self._meter(e) for e in destination.engines] or self._meters.values()
@@ -132,21 +141,24 @@ class EnginePace:
                 meter.samples += 1
                 meter.prefilled += prefilled
                 meter.prefill_attended += prefilled * (context - prefilled // 2)
-            if steps.get(leg) != self._step_s:  # a full cache may have sent it back to the queue
-                steps[leg] = self._step_s
+            # a full cache may have sent it back to the queue
+            if last_heard_in_step.get(leg) != self._step_began_s:
+                last_heard_in_step[leg] = self._step_began_s
                 first_pass[leg] = max(first_pass[leg], meter.passes - tokens)
-            if (passes := first_pass[leg] + tokens) > meter.passes:
+            passes = first_pass[leg] + tokens
+            if passes > meter.passes:
                 meter.passes = passes
             meter.tokens += new
             meter.attended += new * (context + new // 2)
-            if attempt.heard_s - self._step_s >= SLICE_S and self._peers_work(meter):
+            if attempt.heard_s - self._step_began_s >= SLICE_S and self._peers_work(meter):
                 self._end_step()
 
         return heard
 
     def request_ended(self, idle: bool) -> None:
         """A step ends with a new version, and before that when the engines first become `idle`."""
-        if (idle and not self._was_idle) or self._clock() - self._step_s >= LONGEST_STEP_S:
+        first_idle = idle and not self._was_idle
+        if first_idle or self._clock() - self._step_began_s >= LONGEST_STEP_S:
             self._was_idle |= idle
             self._end_step()
 
@@ -162,7 +174,7 @@ class EnginePace:
         return meter
 
     def _end_step(self) -> None:
-        self._step_s = self._clock()
+        self._step_began_s = self._clock()
         self._meters = {n: m for n, m in self._meters.items() if not m.engine.gone.is_set()}
         before_s, self._paused_s = self._paused_s, pause.paused_s()
         for name, meter in self._meters.items():
