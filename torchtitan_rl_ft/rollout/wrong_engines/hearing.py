@@ -69,7 +69,8 @@ def decide(
     Naming an engine needs every trainer group, except one that alone agrees with no engine.
     """
     findings = [_finding(accused, continued, scores) for scores in answers]
-    first, *others = [each for each in findings if each.agrees] or findings
+    agreeing = [finding for finding in findings if finding.agrees]
+    first, *others = agreeing or findings
     return replace(
         first,
         wrong={s: gap for s, gap in first.wrong.items() if all(s in f.wrong for f in others)},
@@ -78,31 +79,39 @@ def decide(
 
 
 def _finding(accused: Sequence[Specimen], continued: Sequence[Specimen], scores: Scores) -> Finding:
-    now = _by_source(zip(continued, scores.gaps[len(accused) :], strict=True))
-    agrees = any(fmean(gaps) <= scores.limit for gaps in now.values())
+    tested = _by_source(zip(continued, scores.gaps[len(accused) :], strict=True))
+    agrees = any(fmean(gaps) <= scores.limit for gaps in tested.values())
     limit = scores.limit if agrees else max(scores.limit, thresholds.GROSS_GAP)
-    passed = {s for s, gaps in now.items() if _trimmed(gaps) <= allowed_gap(limit, len(gaps))}
+    passed = {s for s, gaps in tested.items() if _trimmed(gaps) <= allowed_gap(limit, len(gaps))}
     if not passed:
         return Finding()
-    peer_gap = fmean(gap for source in passed for gap in now[source])
+    peer_gap = fmean(gap for source in passed for gap in tested[source])
 
     def bar(gaps: list[float], contrast: float = thresholds.CONTRAST) -> float:
         return max(allowed_gap(limit, len(gaps)), contrast * peer_gap)
 
-    wrong = {source: fmean(gaps) for source, gaps in now.items() if _trimmed(gaps) > bar(gaps)}
+    wrong = {source: fmean(gaps) for source, gaps in tested.items() if _trimmed(gaps) > bar(gaps)}
+
     earlier = list(zip(accused, scores.gaps, strict=False))
     fresh = [(specimen, gaps) for specimen, gaps in earlier if specimen.fresh]
     # Neither outliers nor a gap that grows along an answer move the median of its first tokens.
+    first_tokens = [(specimen, gaps[: thresholds.TEST_TOKENS]) for specimen, gaps in fresh]
     erred = {}
-    for source, gaps in _by_source((s, its[: thresholds.TEST_TOKENS]) for s, its in fresh).items():
+    for source, gaps in _by_source(first_tokens).items():
         contrast = thresholds.CERTAIN_CONTRAST * max(1, thresholds.ENOUGH_TOKENS / len(gaps))
         if median_low(gaps) > bar(gaps, contrast):
             erred[source] = fmean(gaps)
-    doubtful = bool(wrong or erred) or any(fmean(g) > bar(g) for g in _by_source(fresh).values())
+
+    fresh_stand_out = any(fmean(gaps) > bar(gaps) for gaps in _by_source(fresh).values())
+    doubtful = bool(wrong or erred) or fresh_stand_out
     for source, gaps in _by_source(earlier).items():
-        if source not in (*now, UNKNOWN):  # it has ended, so nothing shows that age is the cause
-            doubtful |= fmean(gaps) > max(thresholds.GROSS_GAP, bar(gaps))
-    erred = erred if passed - erred.keys() else {}
+        # it has ended, so nothing shows that age is the cause
+        has_ended = source not in tested and source != UNKNOWN
+        if has_ended and fmean(gaps) > max(thresholds.GROSS_GAP, bar(gaps)):
+            doubtful = True
+
+    if passed <= erred.keys():
+        erred = {}
     return Finding(wrong, erred, doubtful, peer_gap, agrees)
 
 
@@ -125,11 +134,13 @@ async def hear(
 ) -> Finding | None:
     """Test the engines. One is wrong only if it fails every round. Returns None if the trainers
     or serving could not take part."""
-    rollout, each = context.config.rollout, thresholds.ENOUGH_TOKENS // thresholds.TEST_TOKENS
+    rollout = context.config.rollout
+    n_prompts = thresholds.ENOUGH_TOKENS // thresholds.TEST_TOKENS
+    distinct_prompts = [list(prompt) for prompt in dict.fromkeys(map(tuple, prompts))]
     longest = max(len(specimen.tokens) for specimen in accused)  # an evaluation's can be longer
     request = Examine(
         history_id=tip.history_id,
-        prompts=(list(map(list, dict.fromkeys(map(tuple, prompts)))) * each)[:each],
+        prompts=(distinct_prompts * n_prompts)[:n_prompts],
         samples=MAX_SAMPLES,
         tokens=thresholds.TEST_TOKENS,
         max_length=max(longest, rollout.max_prompt_tokens + rollout.max_response_tokens),
@@ -151,7 +162,8 @@ async def _round(
 ) -> Finding | None:
     """If no engine agrees with the trainers and another one is starting, this waits for it."""
     scoring, temperature = context.ledger.scoring, request.temperature
-    finding, heard = None, set()
+    finding = None
+    heard = set()
     deadline = Deadline(context.config.rollout.engine_start_timeout_s)
     while context.journal.tip == tip and scoring.holders(tip) and not deadline.expired():
         context.ledger.note_progress()
@@ -166,9 +178,11 @@ async def _round(
             Specimen(c.source, request.prompts[c.prompt] + c.output_ids, c.logprobs, temperature)
             for c in examined.continuations
         ]
-        if (sources := {specimen.source for specimen in continued}) - heard:
+        sources = {specimen.source for specimen in continued}
+        if sources - heard:
             heard |= sources
-            if not (answers := await scoring.ask(accused + continued, tip, everyone=True)):
+            answers = await scoring.ask(accused + continued, tip, everyone=True)
+            if not answers:
                 return None
             finding = decide(accused, continued, answers)
         if not examined.starting or (finding is not None and finding.agrees):

@@ -21,8 +21,10 @@ WORST_ANSWERS = 2
 
 class BatchProbes:
     def __init__(self, optional: bool, mono_s: Callable[[], float] = clock.real) -> None:
-        self._optional, self._mono_s, self._began_s = optional, mono_s, mono_s()
-        self._spent_s, self._each_s = 0.0, FIRST_ALLOWANCE_S
+        self._optional, self._mono_s = optional, mono_s
+        self._began_s = mono_s()
+        self._spent_s = 0.0
+        self._each_s = FIRST_ALLOWANCE_S
         self._lowest, self._highest = math.inf, -math.inf
 
     def choose(self, groups: Sequence[GroupOrigin]) -> list[Specimen]:
@@ -30,13 +32,16 @@ class BatchProbes:
         have the best reward so far. Then as many more as time allows, the worst and newest first.
         """
         rewards = [reward for group in groups for reward in group.rewards]
-        self._lowest, self._highest = min([self._lowest, *rewards]), max([self._highest, *rewards])
+        self._lowest = min([self._lowest, *rewards])
+        self._highest = max([self._highest, *rewards])
         covered = {source for group in groups for source in group.seen}
         needed, others = [], []
         for group in sorted(groups, key=lambda g: (self._solved(g), -g.finished_wall_s)):
             for specimen in group.specimens:
-                optional = specimen.source in covered or self._solved(group)
-                (others if optional else needed).append(specimen)
+                if specimen.source in covered or self._solved(group):
+                    others.append(specimen)
+                else:
+                    needed.append(specimen)
                 covered.add(specimen.source)
         left_s = FIRST_ALLOWANCE_S + TIME_SHARE * (self._mono_s() - self._began_s) - self._spent_s
         room = min(MAX_OPTIONAL, int(left_s / self._each_s) - len(needed)) if self._optional else 0
@@ -47,7 +52,10 @@ class BatchProbes:
         self._each_s = max(took_s / specimens, 1e-6)
 
     def _solved(self, group: GroupOrigin) -> bool:
-        return bool(group.rewards) and self._lowest < self._highest == group.rewards[0]
+        if not group.rewards:
+            return False
+        rewards_vary = self._lowest < self._highest
+        return rewards_vary and group.rewards[0] == self._highest
 
 
 class EvaluationProbes:
@@ -70,7 +78,8 @@ class EvaluationProbes:
             if row.sample.sources
             for span in spans_of(row.sample, len(row.prompt_ids))
         ]
-        for source, (span, row) in {s.source: (s, row) for s, row in reversed(spans)}.items():
+        first_spans = {span.source: (span, row) for span, row in reversed(spans)}
+        for source, (span, row) in first_spans.items():
             specimen = self._last[source] = specimen_of(span, row, temperature)
             ranked = sorted([*self._worst.get(source, ()), (rank, specimen)], key=lambda x: x[0])
             self._worst[source] = ranked[:WORST_ANSWERS]

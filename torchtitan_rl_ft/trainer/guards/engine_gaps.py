@@ -16,7 +16,7 @@ import numpy as np
 import torch
 
 from torchtitan_rl_ft.journal.records import SealedBatch
-from torchtitan_rl_ft.journal.specimens import Origins, Specimen, allowed_gap, engine_names
+from torchtitan_rl_ft.journal.specimens import Origins, Span, Specimen, allowed_gap, engine_names
 from torchtitan_rl_ft.liveness.thresholds import CONTRAST, LONE_STALE_GAP, STALE_GAP, STALE_ODDS
 from torchtitan_rl_ft.trainer.losses.rows import BEHAVIOUR_LOGPROB, OLD_LOGPROB, WEIGHT, MicroBatch
 
@@ -50,25 +50,33 @@ class EngineGaps:
         self._origins, self.suspects = origins, []
         if key == self._key:
             return
-        self._key, spans = key, origins.spans
-        ids, firsts = np.unique(batch.arrays["group_ids"], return_index=True)
-        first_of, offsets = dict(zip(ids, firsts, strict=True)), batch.arrays["sample_offsets"]
-        starts = [offsets[first_of[span.group_id] + span.sample] + span.start for span in spans]
-        self._starts, self._own = np.array(starts, np.int64), np.zeros((2, len(spans)))
+        self._key = key
+        self._own = np.zeros((2, len(origins.spans)))
+        self._locate_spans(batch, origins.spans)
+        self._assign_cells(origins.spans)
+
+    def _locate_spans(self, batch: SealedBatch, spans: list[Span]) -> None:
+        group_ids, first_samples = np.unique(batch.arrays["group_ids"], return_index=True)
+        first_sample_of = dict(zip(group_ids, first_samples, strict=True))
+        offsets = batch.arrays["sample_offsets"]
+        starts = [offsets[first_sample_of[s.group_id] + s.sample] + s.start for s in spans]
+        self._starts = np.array(starts, np.int64)
         self._ends = self._starts + np.array([span.end - span.start for span in spans], np.int64)
         self._order = np.argsort(self._starts)
-        groups: dict[tuple[str, int], dict[int, int]] = defaultdict(dict)
+
+    def _assign_cells(self, spans: list[Span]) -> None:
+        group_numbers: dict[tuple[str, int], dict[int, int]] = defaultdict(dict)
         for span in spans:
-            numbers = groups[span.source, span.version]
+            numbers = group_numbers[span.source, span.version]
             numbers.setdefault(span.group_id, len(numbers))
-        each = max(1, CELLS // max(1, len(groups)))  # further groups share these cells
-        self._cells = {
-            key: list(range(i * each, (i + 1) * each)) for i, key in enumerate([*groups][:CELLS])
-        }
+        each = max(1, CELLS // max(1, len(group_numbers)))  # further groups share these cells
+        keys = list(group_numbers)[:CELLS]
+        self._cells = {key: list(range(i * each, (i + 1) * each)) for i, key in enumerate(keys)}
         self._cell_of = np.full(len(spans), CELLS)
         for i, span in enumerate(spans):
-            if cells := self._cells.get(key := (span.source, span.version)):
-                self._cell_of[i] = cells[groups[key][span.group_id] % each]
+            key = (span.source, span.version)
+            if cells := self._cells.get(key):
+                self._cell_of[i] = cells[group_numbers[key][span.group_id] % each]
 
     def forget(self) -> None:
         """Reuse no earlier pass, because its weights were corrupt."""
@@ -79,7 +87,8 @@ class EngineGaps:
         if not len(self._starts):
             return
         labels, tokens = rows.labels_BAC[0].numpy(), rows.tokens_A
-        own, old = logprobs.flatten()[: len(tokens)].float().numpy(), labels[:, OLD_LOGPROB]
+        own = logprobs.flatten()[: len(tokens)].float().numpy()
+        old = labels[:, OLD_LOGPROB]
         gaps = np.abs(np.where(np.isnan(old), own, old) - labels[:, BEHAVIOUR_LOGPROB])
         spans = self._order[np.searchsorted(self._starts, tokens, "right", self._order) - 1]
         known = (self._starts[spans] <= tokens) & (tokens < self._ends[spans])
@@ -105,11 +114,11 @@ class EngineGaps:
 
     def metrics(self) -> dict[str, float]:
         """The mean gap of each engine that had tokens in the pass."""
-        cells = defaultdict(list)
-        for (source, _), its in self._filled().items():
+        by_engine = defaultdict(list)
+        for (source, _), cells in self._filled().items():
             for name in engine_names(source):
-                cells[name] += its
-        return {f"logprob_diff/engine/{name}": self._gap(its) for name, its in cells.items()}
+                by_engine[name] += cells
+        return {f"logprob_diff/engine/{name}": self._gap(c) for name, c in by_engine.items()}
 
     def specimens(self, batch: SealedBatch) -> list[Specimen]:
         """The trained tokens in the suspects' worst cells."""
@@ -117,11 +126,14 @@ class EngineGaps:
         for source, cells, fresh in self.suspects:
             own = []
             for i in (i for cell in cells for i in np.flatnonzero(self._cell_of == cell)):
+                if len(own) == SPECIMENS:
+                    break
                 span, start, end = self._origins.spans[i], self._starts[i], self._ends[i]
                 # A mask hides the whole span, or its older part.
-                if len(own) < SPECIMENS and (n := int(arrays["loss_mask"][start:end].sum())):
+                trained = int(arrays["loss_mask"][start:end].sum())
+                if trained:
                     tokens = arrays["tokens"][start - span.start : end].tolist()
-                    logprobs = arrays["logprobs"][end - n : end].tolist()
+                    logprobs = arrays["logprobs"][end - trained : end].tolist()
                     own.append(Specimen(source, tokens, logprobs, self._temperature, fresh=fresh))
             found += own
         return found
@@ -129,21 +141,26 @@ class EngineGaps:
     def _find(self, limit: float) -> Iterator[Suspect]:
         filled = self._filled()
         for (source, version), cells in filled.items():
-            peers = [its for (s, v), its in filled.items() if v == version and s != source]
-            least = CONTRAST * min(map(self._gap, peers), default=0.0)
+            peers = [c for (s, v), c in filled.items() if v == version and s != source]
+            peer_bar = CONTRAST * min(map(self._gap, peers), default=0.0)
             cells = sorted(cells, key=lambda cell: self._gap([cell]), reverse=True)
             if version in self._origins.fresh_versions:
-                worst = [cell for cell in cells if self._exceeds([cell], limit, least)]
-                if worst or self._exceeds(cells, limit, least):
+                worst = [cell for cell in cells if self._exceeds([cell], limit, peer_bar)]
+                if worst or self._exceeds(cells, limit, peer_bar):
                     yield Suspect(source, worst or cells, fresh=True)
-            elif self._exceeds(cells, max(limit, STALE_GAP if peers else LONE_STALE_GAP), least):
-                others = [self._gap([cell]) for its in peers for cell in its]
-                apart = self._gap(cells[-1:]) > max(LONE_STALE_GAP, CONTRAST * max([0, *others]))
-                unlikely = math.comb(len(cells) + len(others), len(cells)) >= STALE_ODDS
-                yield Suspect(source, cells, fresh=apart and unlikely)
+            else:
+                stale_limit = max(limit, STALE_GAP if peers else LONE_STALE_GAP)
+                if self._exceeds(cells, stale_limit, peer_bar):
+                    yield Suspect(source, cells, fresh=self._age_is_no_excuse(cells, peers))
 
-    def _exceeds(self, cells: list[int], limit: float, least: float) -> bool:
-        return self._gap(cells) > max(least, allowed_gap(limit, self._tokens[cells].sum()))
+    def _age_is_no_excuse(self, cells: list[int], peers: list[list[int]]) -> bool:
+        peer_gaps = [self._gap([cell]) for peer_cells in peers for cell in peer_cells]
+        apart = self._gap(cells[-1:]) > max(LONE_STALE_GAP, CONTRAST * max([0, *peer_gaps]))
+        unlikely = math.comb(len(cells) + len(peer_gaps), len(cells)) >= STALE_ODDS
+        return apart and unlikely
+
+    def _exceeds(self, cells: list[int], limit: float, peer_bar: float) -> bool:
+        return self._gap(cells) > max(peer_bar, allowed_gap(limit, self._tokens[cells].sum()))
 
     def _filled(self) -> dict[tuple[str, int], list[int]]:
         found = {key: [c for c in cells if self._tokens[c]] for key, cells in self._cells.items()}

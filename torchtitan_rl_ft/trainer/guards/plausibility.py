@@ -42,25 +42,30 @@ class Scale:
         if not NOISE_NORM < largest < math.inf:
             return
         if largest >= self.limit(norms):
-            self.usual, self._outlier = min(largest, self._outlier) or self.usual, largest
+            if self._outlier:
+                self.usual = min(largest, self._outlier)
+            self._outlier = largest
+            return
+        if self.usual:
+            self.usual = max(largest, NORM_DECAY * reference)
         else:
-            self.usual = (
-                max(largest, NORM_DECAY * reference) if self.usual else min(largest, reference)
-            )
-            self._outlier = 0.0
+            self.usual = min(largest, reference)
+        self._outlier = 0.0
 
     def _reference(self, norms: Sequence[float]) -> float:
         low, high = ORDINARY_NORMS
         peers = median_low([n for n in norms if n > NOISE_NORM] or [math.inf])
+        if not self.usual:
+            return min(high, max(low, peers))
         # The peers also overrule a history that outliers have raised.
-        return min(self.usual, max(high, peers)) if self.usual else min(high, max(low, peers))
+        return min(self.usual, max(high, peers))
 
 
 def sum_is_plausible(norm: float, shares: Sequence[float]) -> bool:
     """The triangle inequality for the norm of a sum, with a factor of two for rounding."""
-    largest, bound = max(shares), sum(shares)
-    may_overflow = bound > OVERFLOW_NORM
-    return (
-        may_overflow
-        or largest / 2 - (bound - largest) - NOISE_NORM <= norm <= 2 * bound + NOISE_NORM
-    )
+    largest, total = max(shares), sum(shares)
+    if total > OVERFLOW_NORM:
+        return True
+    lowest = largest / 2 - (total - largest) - NOISE_NORM
+    highest = 2 * total + NOISE_NORM
+    return lowest <= norm <= highest

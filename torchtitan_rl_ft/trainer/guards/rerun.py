@@ -124,7 +124,9 @@ class Case:
 
 
 def names(quorum: Quorum, groups: Sequence[int]) -> list[str]:
-    return [trainer_name(quorum.members[g]) if quorum.members else f"trainer-{g}" for g in groups]
+    if not quorum.members:
+        return [f"trainer-{group}" for group in groups]
+    return [trainer_name(quorum.members[group]) for group in groups]
 
 
 def in_words(norm: float) -> str:
@@ -155,8 +157,8 @@ def disputed(results: Results) -> list[int]:
 def judge(first: Results, again: Results, limit: float = math.inf) -> list[RerunFinding]:
     """Decide who was wrong in `first`, from the second computation. Norms below `limit` are
     plausible. A group that is wrong only in `again` gets no verdict yet."""
-    before: dict[int, str] = {}
-    now: set[int] = set()
+    wrong_first: dict[int, str] = {}
+    wrong_again: set[int] = set()
     # A result on which several groups have agreed stands, however large it is.
     doubtful = {s for s, by in first.items() if len(by) == 1 and by[s].norm >= limit}
     for share in sorted(doubtful.union(disputed(first))):
@@ -166,37 +168,52 @@ def judge(first: Results, again: Results, limit: float = math.inf) -> list[Rerun
             if share in disputed(first):
                 return [RerunFinding(Verdict.UNDECIDED, tuple(sorted(votes)), SPLIT)]
             continue  # their first disagreement
-        now |= {g for g, result in votes.items() if not result.same(right)}
+        wrong_again |= {g for g, result in votes.items() if not result.same(right)}
         for g, result in first[share].items():
             # The first attempt after the loss of a group has other shares.
             if result.samples == right.samples and not result.same(right):
-                before[g] = f"{in_words(result.norm)} (recomputed norm: {right.norm:.3g})"
-    return [
-        RerunFinding(Verdict.PERSISTENT, (g,), f"{what}, and was wrong again")
-        if g in now
-        else RerunFinding(Verdict.TRANSIENT, (g,), f"{what}, which was discarded", lasts=False)
-        for g, what in sorted(before.items())
-    ]
+                wrong_first[g] = f"{in_words(result.norm)} (recomputed norm: {right.norm:.3g})"
+    findings = []
+    for group, what in sorted(wrong_first.items()):
+        if group in wrong_again:
+            findings.append(_persistent(group, f"{what}, and was wrong again"))
+        else:
+            findings.append(_transient(group, f"{what}, which was discarded"))
+    return findings
+
+
+def _persistent(group: int, what: str) -> RerunFinding:
+    return RerunFinding(Verdict.PERSISTENT, (group,), what)
+
+
+def _transient(group: int, what: str) -> RerunFinding:
+    return RerunFinding(Verdict.TRANSIENT, (group,), what, lasts=False)
 
 
 def right_result(votes: Mapping[int, Fingerprint], limit: float) -> Fingerprint | None:
     """The majority's result, or else an ordinary one among implausible ones. None if nothing shows
     which is right: a fault can also shrink a gradient that is really large."""
-    least = min(votes.values(), key=lambda vote: vote.norm)
-    others = min((vote.norm for vote in votes.values() if not vote.same(least)), default=math.inf)
-    if math.isinf(others):
-        return least
-    largest_loss = max(limit, ORDINARY_NORMS[1]) if least.norm else NOISE_NORM
-    if least.norm >= limit or abs(least.loss) >= largest_loss:
+    smallest = min(votes.values(), key=lambda vote: vote.norm)
+    differing_norms = (vote.norm for vote in votes.values() if not vote.same(smallest))
+    next_norm = min(differing_norms, default=math.inf)
+    if math.isinf(next_norm):
+        return smallest
+    largest_loss = max(limit, ORDINARY_NORMS[1]) if smallest.norm else NOISE_NORM
+    if smallest.norm >= limit or abs(smallest.loss) >= largest_loss:
         return _majority({g: vote for g, vote in votes.items() if vote.finite})
-    if least.norm:  # two grossly wrong groups do not outvote it
+    if smallest.norm:  # two grossly wrong groups do not outvote it
         votes = {g: vote for g, vote in votes.items() if vote.norm < FAR_RATIO * limit}
-    return _majority(votes) or (least if others >= max(limit, CLEAR_RATIO * least.norm) else None)
+    if majority := _majority(votes):
+        return majority
+    if next_norm >= max(limit, CLEAR_RATIO * smallest.norm):
+        return smallest
+    return None
 
 
 def _majority(votes: Mapping[int, Fingerprint]) -> Fingerprint | None:
     for candidate in votes.values():
-        if sum(candidate.same(s) for s in votes.values()) * 2 > len(votes):
+        agreeing = [vote for vote in votes.values() if candidate.same(vote)]
+        if 2 * len(agreeing) > len(votes):
             return candidate
     return None
 
@@ -208,12 +225,13 @@ def _judge_sums(before: frozenset[int], now: frozenset[int], groups: int) -> lis
         lasts = now == before
         what += ", twice" if lasts else ", which was discarded"
         return [RerunFinding(Verdict.UNDECIDED, tuple(range(groups)), what, lasts)]
-    return [
-        RerunFinding(Verdict.PERSISTENT, (g,), f"{what}, twice")
-        if g in now
-        else RerunFinding(Verdict.TRANSIENT, (g,), f"{what}, which was discarded", lasts=False)
-        for g in sorted(before)
-    ]
+    findings = []
+    for group in sorted(before):
+        if group in now:
+            findings.append(_persistent(group, f"{what}, twice"))
+        else:
+            findings.append(_transient(group, f"{what}, which was discarded"))
+    return findings
 
 
 class Rerun:
@@ -235,18 +253,22 @@ class Rerun:
         self.validates = self.mode == "validate_results"
         self.scale, self.case = Scale(config.suspect_gradient_factor), Case()
         self.inner: InnerSteps | None = None  # set before each sum of a semi-sync window
-        self.link, self._check_finite = link, config.check_for_nan_in_loss_and_grad
+        self.link = link
+        self._check_finite = config.check_for_nan_in_loss_and_grad
         tolerance = EXACT_TOLERANCE if exact else ROUNDED_TOLERANCE
         self._tolerance = tolerance if self.validates else GROSS_TOLERANCE
-        self._has_peers, self._patience_s = groups > 1, config.below_minimum_timeout_s
+        self._has_peers = groups > 1
+        self._patience_s = config.below_minimum_timeout_s
         self._waiting_since_s = math.inf
         self._can_restart = supervised and config.role_max_restarts > 0 and config.save_optimizer
-        self._client, self._digest = client, ""
+        self._client = client
+        self._digest = ""
         self._errors: Counter[int] = Counter()  # by step, to tell them from a repeated request
 
     def begin(self, batch: tuple[Version, int, str], quorum: Quorum) -> None:
         """Call it before each attempt, with the weights' version and the batch's id and digest."""
-        key, self._digest = (batch, quorum.members), batch[-1]
+        _, _, self._digest = batch
+        key = (batch, quorum.members)
         if key != self.case.key:
             self.case = Case(key, suspicions=self.case.suspicions)
         if quorum.participants > 1:
@@ -268,7 +290,8 @@ class Rerun:
         self, groups: int, computed: Mapping[int, Fingerprint], sum_square: float
     ) -> np.ndarray:
         """This rank's part of the table."""
-        cells, inner = np.zeros((groups, COLUMNS)), self.inner or InnerSteps()
+        inner = self.inner or InnerSteps()
+        cells = np.zeros((groups, COLUMNS))
         for share, result in computed.items():
             cells[share] = result.row()
         head = [self.case.tables, self.scale.usual, sum_square, inner.norm, inner.erred]
@@ -282,7 +305,8 @@ class Rerun:
         """Judge `table` [groups, ranks, columns]. Collective over the group, because each of its
         tensor-parallel ranks has a table of its own."""
         cells = np.sum(self.link.gather(table.sum(axis=1)), axis=0) / table.shape[1]
-        head, results = table[:, 0], read(cells[:, len(Column) :], self._tolerance)
+        head = table[:, 0]
+        results = read(cells[:, len(Column) :], self._tolerance)
         self._take_in(head, results)
         norms = [results[g][g].norm for g in range(quorum.participants)]
         first = self.case.disputes.pop(update, _Dispute({}))
@@ -343,7 +367,8 @@ class Rerun:
         findings = judge(first.results, results, self.limit(norms))
         shares = disputed(results) if self.validates or first.shares else []
         # A group that is alone has only its first result to agree with.
-        agreed = [s for s in first.shares if s not in shares and (len(norms) > 1 or not findings)]
+        contradicts_itself = len(norms) == 1 and bool(findings)
+        agreed = [] if contradicts_itself else [s for s in first.shares if s not in shares]
         largest = max((norms[s] for s in agreed), default=0.0)
         if largest >= self.limit(norms):
             ruling = self.second_opinion(quorum, largest)
@@ -368,7 +393,7 @@ class Rerun:
         self.case.norms[0] = head[:, Column.INNER_NORM].tolist()
         what = "implausible numbers in an inner step, which were discarded"
         erred = np.flatnonzero(head[:, Column.INNER_ERROR]).tolist()
-        return Ruling([RerunFinding(Verdict.TRANSIENT, (g,), what, lasts=False) for g in erred])
+        return Ruling([_transient(group, what) for group in erred])
 
     def _compare_sums(
         self, quorum: Quorum, first: _Dispute, sums: np.ndarray, norms: list[float], update: int

@@ -118,9 +118,13 @@ class ChecksumCheck(StateCheck):
         self._current: Checksums = {}  # differs from `_committed` between the updates of a step
         self._parent = ""  # a digest of the weights before the last commit
         self._changed: list[str] = []  # found on this rank, and not yet known to the others
-        self._doubted = self._inherited = self._uncompared = self._with_optimizer = False
+        self._doubted = False
+        self._inherited = False
+        self._uncompared = False
+        self._with_optimizer = False
         self._bad_heals = 0  # since the last commit
-        self._update_s, self._rehearsed = 0.0, False
+        self._update_s = 0.0
+        self._rehearsed = False
         self._ruling = Ruling()
 
     def loaded(self) -> None:
@@ -146,20 +150,26 @@ class ChecksumCheck(StateCheck):
 
     @contextlib.contextmanager
     def around_update(self, *, last: bool) -> Generator[None]:
-        started_s, step = time.monotonic(), self._ledger.state.step + 1
-        if thorough := self._careful or self._cheap:
+        started_s = time.monotonic()
+        step = self._ledger.state.step + 1
+        thorough = self._careful or self._cheap
+        if thorough:
             self._find_changes(with_optimizer=True)
         expected = self._state.rehearse() if self._careful else []
         self._rehearsed = bool(expected)
         yield
         whole = thorough or self._cheap_optimizer or self._optimizer_due(step)
         self._current = self._measure(with_optimizer=whole) if last or thorough else {}
-        self._doubted |= hash_each(t for t, _ in expected) != [value for _, value in expected]
+        if hash_each(tensor for tensor, _ in expected) != [value for _, value in expected]:
+            self._doubted = True
         if last:
             before = [self._committed[name] for name in self._state.weights()]
             self._parent = _digest([before, self._frozen])
-            self._committed, self._uncompared, self._with_optimizer = self._current, True, whole
-            self._bad_heals, self._update_s = 0, time.monotonic() - started_s
+            self._committed = self._current
+            self._uncompared = True
+            self._with_optimizer = whole
+            self._bad_heals = 0
+            self._update_s = time.monotonic() - started_s
 
     def refused(self) -> None:
         self._current, self._doubted = self._committed, False
@@ -207,14 +217,21 @@ class ChecksumCheck(StateCheck):
 
     def _ask_for_ruling(self, *, at_exit: bool) -> bool:
         ledger, state = self._ledger, self._ledger.state
-        own = self._committed | self._frozen, self._parent, self._doubted or bool(self._changed)
+        doubted = self._doubted or bool(self._changed)
+        own = (self._committed | self._frozen, self._parent, doubted)
         checksums, parents, doubts = zip(*self._link.gather(own), strict=True)
+        if at_exit:
+            parent = "exit"
+        elif self._state.one_update:
+            parent = _digest(parents)
+        else:
+            parent = ""
         request = CompareRequest(
             ledger.client.member,
             state.step,
             state.version.history_id,
             checksums=_combined(checksums),
-            parent="exit" if at_exit else _digest(parents) if self._state.one_update else "",
+            parent=parent,
             doubted=any(doubts),
             platform=self._platform,
             participants=state.tail.participants if state.tail else 1,
@@ -244,7 +261,8 @@ class ChecksumCheck(StateCheck):
         cause = f"{tensor} on rank {rank} differs from its checksum of step {step}"
         cause += ", as it came from a peer" if inherited else ", so it has changed in memory"
         logger.error("%s", cause)
-        self._bad_heals += inherited
+        if inherited:
+            self._bad_heals += 1
         excused = inherited and self._bad_heals == 1
         request = CorruptRequest(self._ledger.client.member, step, tensor, rank, cause, excused)
         self._ruling = self._link.ask(functools.partial(self._tell_ledger, request))

@@ -47,7 +47,8 @@ class InnerScreen:
         if limit <= norm < math.inf and not self.doubted_norm:
             self._rerun.case.suspect()
             first, norm = norm, compute()
-            self._erred |= not Fingerprint.of_norm(first).same(Fingerprint.of_norm(norm))
+            if not Fingerprint.of_norm(first).same(Fingerprint.of_norm(norm)):
+                self._erred = True
         if norm < limit:
             self._applied = max(self._applied, norm)
             return True
@@ -69,12 +70,14 @@ class InnerScreen:
     def judge(self, quorum: Quorum, suspect: int, seen: float, norms: Sequence[float]) -> Ruling:
         """`suspect` has `seen` a norm in an inner step, for whose samples the groups have now
         computed `norms` from the base."""
-        rerun, votes = self._rerun, dict(enumerate(map(Fingerprint.of_norm, norms)))
+        rerun = self._rerun
+        votes = dict(enumerate(map(Fingerprint.of_norm, norms)))
         limit = rerun.limit()
         right = right_result(votes, limit)
         if right is None and norms[suspect] >= limit:
             finding = RerunFinding(Verdict.UNDECIDED, tuple(votes), SPLIT)
-            findings, rerun.case.split = [finding] if rerun.case.split else [], True
+            findings = [finding] if rerun.case.split else []
+            rerun.case.split = True
             return Ruling(findings, "the groups disagree on the result of an inner step")
         right = right or votes[suspect]
         if norms[suspect] >= rerun.scale.limit() and not votes[suspect].same(right):
@@ -84,7 +87,8 @@ class InnerScreen:
         # The inner steps before it can explain a spike that the base does not show. An absurd one
         # must come back once more, after those steps were discarded.
         absurd = rerun.scale.is_absurd(seen) and seen >= FAR_RATIO * right.norm
-        genuine = seen if math.isfinite(seen) and (not absurd or self._absurd_before) else 0.0
+        must_return = absurd and not self._absurd_before
+        genuine = seen if math.isfinite(seen) and not must_return else 0.0
         ruling = rerun.second_opinion(quorum, genuine if right.finite else math.inf)
         if ruling.dispute:
             return ruling
@@ -92,7 +96,8 @@ class InnerScreen:
         self._absurd_before |= absurd
         if suspect == quorum.rank:
             self.doubted, self.doubted_norm = NO_SAMPLES, 0.0
-            self._unexplained &= right.norm < limit
+            if right.norm >= limit:
+                self._unexplained = False
         return Ruling()
 
     def account(self) -> InnerSteps:
