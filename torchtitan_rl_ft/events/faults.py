@@ -52,14 +52,15 @@ class FaultRecord:
         if self.role == "node":
             return f"{self.cause} ({', '.join(self.parts)})"
         who = ev.name_parts(self.parts, self.verdict) + on_nodes(self.nodes)
-        return f"{who}: {self.cause}" + (
-            f"; cost {duration(self.lost_s)}" if self.lost_s >= 1 else ""
-        )
+        cost = f"; cost {duration(self.lost_s)}" if self.lost_s >= 1 else ""
+        return f"{who}: {self.cause}{cost}"
 
     def to_json(self) -> dict[str, Any]:
         keys = ("role", "parts", "cause", "wall_s", "step", "symptom", "verdict", "lost_s")
         found = {key: getattr(self, key) for key in keys} | {"recovered": not self.down}
-        return found | ({"nodes": self.nodes} if self.nodes else {})
+        if self.nodes:
+            found["nodes"] = self.nodes
+        return found
 
 
 class Faults:
@@ -71,13 +72,16 @@ class Faults:
         self._outages = outages
         self._records: deque[FaultRecord] = deque(maxlen=limit)
         self._evicted: Counter[str] = Counter()  # by role
-        self._last_number = self._earlier = self._step = 0
+        self._last_number = 0
+        self._earlier = 0
+        self._step = 0
         self._joins: dict[str, FaultRecord] = {}  # by part: where further evidence belongs
         self._lasting: dict[tuple[str, tuple[str, ...]], FaultRecord] = {}  # by symptom and parts
         self._nodes: dict[str, tuple[str, ...]] = {}  # by process, as of its last start
         self._lost_nodes: dict[str, FaultRecord] = {}
         self._awaited: dict[str, Outage] = {}  # by process
-        self._stop_s, self._trained = math.inf, False
+        self._stop_s = math.inf
+        self._trained = False
         self._saved_step = 0
         self._snapshot_step: int | None = None  # restored since the last commit
 
@@ -104,7 +108,8 @@ class Faults:
         return [record for record in self._records if record.number > self._earlier]
 
     def add(self, event: ev.TypedEvent) -> None:
-        self.new, name = None, event.subject
+        self.new = None
+        name = event.subject
         outage = self._outages.open.get(name)
         match event:
             case ev.Run():
@@ -180,11 +185,13 @@ class Faults:
     def _evidence(self, event: ev.TypedEvent) -> FaultRecord:
         name = event.subject
         record = self._joins.get(name) or self._shared_cause(event) or self._under_way(name)
-        if record is None and not (isinstance(event, ev.Exit) and event.signal == signal.SIGKILL):
+        was_killed = isinstance(event, ev.Exit) and event.signal == signal.SIGKILL
+        if record is None and not was_killed:
             record = self._lasting.get(_STORAGE)  # it explains any error
         record = record or self._open(event, [name])
         if not record.noticed:
-            record.noticed, record.cause, record.nodes = True, first_line(event.cause), event.nodes
+            record.noticed = True
+            record.cause, record.nodes = first_line(event.cause), event.nodes
         return self._blame(name, record)
 
     def _shared_cause(self, event: ev.TypedEvent) -> FaultRecord | None:
@@ -200,13 +207,15 @@ class Faults:
 
     def _under_way(self, name: str) -> FaultRecord | None:
         """The fault that explains why a replacement does not answer yet."""
-        if (outage := self._outages.open.get(name)) and outage is self._awaited.get(name):
+        outage = self._outages.open.get(name)
+        if outage and outage is self._awaited.get(name):
             return next((r for r in reversed(self._records) if name in r.down), None)
         return None
 
     def _crash(self, event: ev.Exit) -> None:
         name = event.subject
-        if name in (record := self._evidence(event)).ended and record.role != "storage":
+        record = self._evidence(event)
+        if name in record.ended and record.role != "storage":
             record = self._blame(name, self._open(event, [name]))
         record.ended.add(name)
         self._excuse_if_signalled(record)
@@ -216,7 +225,8 @@ class Faults:
         own = self._joins.get(name)  # such as a failed probe
         if own is not None and (own.ended or own.symptom):
             own = None
-        if (loss := self._lost_nodes.get(node)) is None:
+        loss = self._lost_nodes.get(node)
+        if loss is None:
             loss = self._lost_nodes[node] = own or self._open(event, [name])
             loss.role, loss.parts, loss.nodes = "node", [], (node,)
             loss.cause, loss.noticed = first_line(event.lost_why), True
@@ -239,12 +249,13 @@ class Faults:
 
     def _replaced(self, name: str) -> None:
         self._joins.pop(name, None)
-        # A new rollout role reports an outage anew, if it meets one.
-        ended = ev.Symptom.SERVICE if name == "rollout" else None
-        for key in [key for key in self._lasting if key[1] == (name,) or key[0] == ended]:
-            record = self._lasting.pop(key)
-            if name not in self._awaited:
-                record.down.clear()
+        for symptom, parts in list(self._lasting):
+            # A new rollout role reports an outage anew, if it meets one.
+            reported_anew = name == "rollout" and symptom == ev.Symptom.SERVICE
+            if parts == (name,) or reported_anew:
+                record = self._lasting.pop((symptom, parts))
+                if name not in self._awaited:
+                    record.down.clear()
 
     def _works_again(self, name: str, event: ev.TypedEvent) -> None:
         del self._awaited[name]
@@ -254,22 +265,27 @@ class Faults:
         for record in self._records:
             if name in record.down and record not in self._lasting.values():
                 record.down.remove(name)
-                record.excused &= record.number <= self._earlier
+                if record.number > self._earlier:
+                    record.excused = False
 
     # Parts that keep running ------------------------------------------------------------
 
     def _verdict(self, event: ev.Fault) -> None:
         symptom = str(event.phase)
-        parts = [symptom] if symptom == ev.Symptom.STORAGE else event.parts or [event.subject]
+        parts = event.parts or [event.subject]
+        if symptom == ev.Symptom.STORAGE:
+            parts = [symptom]
         record = self._continued(symptom, parts)
         if event.verdict == ev.Verdict.CLEARED:
             if record is not None:
                 record.lost_s += event.lost_s
                 record.down &= self._awaited.keys()
             return
-        if record is None and (known := self._joins.get(parts[0])) is not None:
+        known = self._joins.get(parts[0])
+        if record is None and known is not None:
             repeats = known.symptom == symptom and event.convicted
-            record = known if repeats or not known.noticed else None
+            if repeats or not known.noticed:
+                record = known
         record = record or self._open(event, parts)
         record.parts, record.cause, record.noticed = list(parts), first_line(event.cause), True
         nodes = (node for part in parts for node in self._nodes.get(part, ()))
@@ -307,7 +323,9 @@ class Faults:
             self._unreported(outage, event)
         elif outage is not None and (injected := self._joins.get("supervisor")):
             injected.ended.add("supervisor")
-        self._earlier, self._stop_s, self._trained = self._last_number, math.inf, False
+        self._earlier = self._last_number
+        self._stop_s = math.inf
+        self._trained = False
         self._joins, self._lasting, self._lost_nodes, self._awaited = {}, {}, {}, {}
 
     def _rewind(self, event: ev.Supersede) -> None:
@@ -325,6 +343,8 @@ class Faults:
             for record in self._records:
                 if record.number <= self._earlier:
                     record.down.clear()
-        self._trained, self._step, self._snapshot_step = True, event.step, None
+        self._trained = True
+        self._step = event.step
+        self._snapshot_step = None
         self._joins = {n: r for n, r in self._joins.items() if r.down or r.role == "engine"}
         self._lasting = {k: r for k, r in self._lasting.items() if r.down or r.step >= event.step}
