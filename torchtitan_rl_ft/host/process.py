@@ -41,6 +41,9 @@ _EXIT_POLL_S = 1.0
 _PF_EXITING = 0x4  # linux/sched.h
 _SIGKILL_BIT = 1 << (signal.SIGKILL - 1)
 
+_STATE, _PARENT, _SESSION, _FLAGS = 0, 1, 3, 6
+_START_TICKS, _PENDING_SIGNALS, _EXIT_STATUS = 19, 28, 49
+
 _adopted_before: list[int] = []
 """The subreaper flag at the start of each open `adopting_orphans`."""
 
@@ -223,11 +226,17 @@ async def wait_exit(target: ProcessId, poll_s: float | None = None) -> int | Non
         return None
     loop = asyncio.get_running_loop()
     gone = loop.create_future()
-    loop.add_reader(fd, lambda: gone.done() or gone.set_result(None))
+
+    def on_gone() -> None:
+        if not gone.done():
+            gone.set_result(None)
+
+    loop.add_reader(fd, on_gone)
     try:
         if not target.alive():  # the pid may already belong to another process
             return None
-        exiting_s, poll_s = 0.0, poll_s or _EXIT_POLL_S
+        poll_s = poll_s or _EXIT_POLL_S
+        exiting_s = 0.0
         while exiting_s < EXIT_WAIT_S and not gone.done():
             await asyncio.wait([gone], timeout=poll_s)
             exiting_s = 0.0 if can_run(target) else exiting_s + poll_s
@@ -242,7 +251,8 @@ async def until_gone(targets: Iterable[ProcessId], timeout_s: float = math.inf) 
     """Wait for processes that are exiting. Returns those that still exist after `timeout_s`."""
     began_s, left = time.monotonic(), list(targets)
     while left := [p for p in left if p.alive()]:
-        if (waited_s := time.monotonic() - began_s) >= timeout_s:
+        waited_s = time.monotonic() - began_s
+        if waited_s >= timeout_s:
             break
         await asyncio.sleep(min(0.01 + waited_s / 20, _EXIT_POLL_S))
     return left
@@ -288,7 +298,8 @@ _shared_table = ContextVar[list[_Entry]]("process table")
 def one_process_table() -> Generator[None]:
     """Read /proc once for the whole block, including the tasks and threads that it awaits. The
     block misses processes that start later, so it may observe, but must not kill a tree."""
-    token = _shared_table.set(table := _process_table())
+    table = _process_table()
+    token = _shared_table.set(table)
     try:
         yield
     finally:
@@ -297,11 +308,14 @@ def one_process_table() -> Generator[None]:
 
 
 def _process_table() -> list[_Entry]:
-    return [*_shared_table.get([])] or [
-        _Entry(pid, int(fields[1]), int(fields[3]), is_gone(fields), int(fields[19]))
-        for pid in map(int, filter(str.isdigit, os.listdir("/proc")))
-        if (fields := _stat(pid))
-    ]
+    table = list(_shared_table.get([]))
+    if table:
+        return table
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        if stat := _stat(pid):
+            parent, session = int(stat[_PARENT]), int(stat[_SESSION])
+            table.append(_Entry(pid, parent, session, is_gone(stat), int(stat[_START_TICKS])))
+    return table
 
 
 def _stat(pid: int) -> list[bytes]:
@@ -326,12 +340,14 @@ def _returncode(stat: list[bytes]) -> int | None:
     """The return code of a process that is exiting or a zombie, and None for any other."""
     if not stat:
         return None
-    killed = int(stat[28]) & _SIGKILL_BIT  # pending, because the main thread cannot wake up
-    if not (killed or stat[0] in b"ZX" or int(stat[6]) & _PF_EXITING):
+    # pending, because the main thread cannot wake up
+    killed = int(stat[_PENDING_SIGNALS]) & _SIGKILL_BIT
+    is_zombie = stat[_STATE] in b"ZX"
+    if not (killed or is_zombie or int(stat[_FLAGS]) & _PF_EXITING):
         return None
-    if status := int(stat[49]):
+    if status := int(stat[_EXIT_STATUS]):
         return os.waitstatus_to_exitcode(status)
-    return -signal.SIGKILL if killed and stat[0] not in b"ZX" else 0
+    return -signal.SIGKILL if killed and not is_zombie else 0
 
 
 def _identify(pid: int) -> ProcessId | None:

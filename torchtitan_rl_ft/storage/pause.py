@@ -36,13 +36,16 @@ class _View:
         self._paused_s: dict[int, float] = {}  # by supervisor, because serving outlives them
 
     def state(self) -> State | None:
-        if self.board is not None and (now_s := time.monotonic()) - self._read_s >= STATE_AGE_S:
-            self._state, self._read_s = self.board.state(), now_s
+        if self.board is not None:
+            now_s = time.monotonic()
+            if now_s - self._read_s >= STATE_AGE_S:
+                self._state, self._read_s = self.board.state(), now_s
         return self._state
 
     def paused_s(self, now_s: float) -> float:
         state = self.state()
-        if not (self._paused_s or (state and (state.cause or state.earlier_s))):
+        job_has_paused = state is not None and (state.cause or state.earlier_s)
+        if not job_has_paused and not self._paused_s:
             return 0.0  # most jobs never pause, and every reading of the clock comes here
         if state is not None:
             self._paused_s[state.pid] = state.paused_s(now_s)
@@ -55,7 +58,8 @@ _thread = threading.local()
 
 def follow(board: Board | None, *, waits: bool = True) -> None:
     """Use another board than that of the environment. Without `waits`, no call here blocks."""
-    _view.board, _view.waits, _view._state, _view._read_s = board, waits, None, -math.inf
+    _view.board, _view.waits = board, waits
+    _view._state, _view._read_s = None, -math.inf
 
 
 def board_for(run_folder: Path) -> Board | None:
@@ -113,7 +117,8 @@ def patiently(where: Path | str, operation: Callable[[], T]) -> T:
             if not gc.isenabled():  # as in a trainer
                 gc.collect()  # on Python 3.12, the error's reference cycle can hold tensors
             # A large write that keeps failing gets a fifth of the time.
-            for _ in range(1 + int(min(4 * (time.monotonic() - began_s), MAX_RETRY_S) / POLL_S)):
+            delay_s = min(4 * (time.monotonic() - began_s), MAX_RETRY_S)
+            for _ in range(1 + int(delay_s / POLL_S)):
                 _sleep()
 
 
@@ -134,7 +139,9 @@ class _Attempts(contextlib.ExitStack):
 
     def __init__(self, where: Path | str) -> None:
         super().__init__()
-        self._where, self._outer, self._complained = where, sys.exception(), False
+        self._where = where
+        self._outer = sys.exception()
+        self._complained = False
 
     def excused(self, error: Exception) -> bool:
         why = storage_failure(error, self._outer)

@@ -116,21 +116,24 @@ class SupervisedProcess(ABC):
         self._blame_nodes(self.last_failure)
 
     def _blame_nodes(self, cause: str) -> None:
-        for place in [place for place in self.places if place.lost] or self.places:
+        lost = [place for place in self.places if place.lost]
+        for place in lost or self.places:
             place.blame(self.name, cause)
 
     async def run(self) -> None:
         """Keep the process running until `wait_for_start` declines or the task is cancelled."""
         try:
             while self.process is not None or await self.wait_for_start():
-                if (process := self.process or await self.start()) is not None:
+                process = self.process or await self.start()
+                if process is not None:
                     self.last_failure = await self.watch(process)
                     self.process = None
         finally:
             self.process = None
             if self._held_places:  # a task that is cancelled before it starts releases nothing
                 await asyncio.sleep(0)
-            for holding in (held := list(self._held_places)):
+            held = list(self._held_places)
+            for holding in held:
                 holding.cancel()
             await self.release_places()
             await asyncio.gather(*held, return_exceptions=True)
@@ -222,7 +225,8 @@ class SupervisedProcess(ABC):
 
     async def killed_by_kernel(self, returncode: int | None) -> bool:
         """Whether that has just happened to the current incarnation, or to one of its workers."""
-        if self.process is None or (delay_s := _KILL_DELAYS_S.get(returncode or 0)) is None:
+        delay_s = _KILL_DELAYS_S.get(returncode or 0)
+        if self.process is None or delay_s is None:
             return False
         remote = [place for place in self.places if place.node]
         ages_s = [] if remote else [oom_kills.seconds_since_last()]
@@ -267,7 +271,8 @@ class SupervisedProcess(ABC):
     async def fence(self, survivors: Sequence[ProcessId]) -> None:
         """Report the `survivors` of `Process.end`, and keep the next start off what they hold."""
         if not any(place.node for place in self.places):
-            record(self._folder(), stuck := self.left_here(survivors))
+            stuck = self.left_here(survivors)
+            record(self._folder(), stuck)
             ev.emit(self, ev.Warn, cause=str(stuck))
             return
         for place in self.places:
@@ -309,7 +314,8 @@ class SupervisedProcess(ABC):
 
         ev.emit(self, ev.Warn, cause=str(stuck))
         self.places = [other for other in self.places if other is not place]
-        self._held_places[holding := asyncio.create_task(hold())] = stuck
+        holding = asyncio.create_task(hold())
+        self._held_places[holding] = stuck
         holding.add_done_callback(self._held_places.pop)
 
     def _holders(self) -> list[str]:
@@ -319,7 +325,8 @@ class SupervisedProcess(ABC):
 
     async def count_conviction(self, cause: str) -> None:
         """Enter in the run's record that an incarnation has ended for wrong results."""
-        folder, entry = self._folder().path, Entry("", "replaced", time.time(), self.name, cause)
+        folder = self._folder().path
+        entry = Entry("", "replaced", time.time(), self.name, cause)
         errors = self._records.setdefault(folder, ErrorRecord(folder))
         errors.add(entry)
         with contextlib.suppress(OSError):  # it counts all the same
@@ -329,7 +336,8 @@ class SupervisedProcess(ABC):
     def next_retry(self) -> Retry:
         """Charge one start to the restart budget, and decide when it is due."""
         self.policy.limits = self._limits()
-        self.policy.blameless |= not self.last_failure
+        if not self.last_failure:
+            self.policy.blameless = True
         retry = self.policy.failed(time.monotonic())
         return replace(retry, reason=f"{retry.reason}; last: {self.last_failure}")
 
@@ -356,7 +364,8 @@ class SupervisedProcess(ABC):
     def on_gpus(self) -> str:
         """The end of a message about repeated failures, which may be a GPU's. Empty on a CPU."""
         where = [f"{named(p.gpus)} of node {p.node}" for p in self.places if p.gpus]
-        where += [named(self.gpus)] if self.gpus else []
+        if self.gpus:
+            where.append(named(self.gpus))
         return f"; it ran on {' and '.join(where)}" if where else ""
 
     def with_log(self, problem: str, n_lines: int = 8) -> str:

@@ -66,14 +66,18 @@ class StorageWatch:
                     probe(self._folder.path)
                 return start()
             except Exception as e:
-                if self._started or not self._limit_s or not (why := self._start_failure(e)):
+                if self._started or not self._limit_s:
+                    raise
+                why = self._start_failure(e)
+                if not why:
                     raise
                 self._failure = why
             if self._start_failed_s is None:
                 self._start_failed_s = time.monotonic()
                 _say(f"warning: {self._waits()}")
                 notifier.send(storage_fault(self._waits()))
-            if (waited_s := time.monotonic() - self._start_failed_s) >= self._limit_s:
+            waited_s = time.monotonic() - self._start_failed_s
+            if waited_s >= self._limit_s:
                 _say(f"error: {self._gives_up()}")
                 notifier.set_outcome(ExitCode.REQUEUE, self._gives_up())
                 return ExitCode.REQUEUE
@@ -82,7 +86,8 @@ class StorageWatch:
     def _start_failure(self, error: Exception) -> str:
         """Empty unless waiting can help."""
         folder = self._folder.path
-        if not (why := storage_failure(error)):
+        why = storage_failure(error)
+        if not why:
             return ""
         if not isinstance(error, OSError):  # a refusal, which may be about another file system
             return self._probe()
@@ -155,7 +160,9 @@ class StorageWatch:
         if (self._polls - probed_at) * POLL_S > STALL_S:
             failure = f"{self._folder.path}: no answer for {STALL_S:g} s"
         now_s, began_s = time.monotonic(), self._state.changed_mono_s
-        if failure := failure or min(self._board.complaints(), default=""):
+        if not failure:
+            failure = min(self._board.complaints(), default="")
+        if failure:
             self._failure, self._failed_s = failure, now_s
         if not self._state.cause:
             if failure:

@@ -26,7 +26,8 @@ FOLDER_NAME = "stuck"
 
 def named(gpus: Sequence[str]) -> str:
     """For example "GPU 3" or "GPUs 0, 1"."""
-    return f"GPU{'s' * (len(gpus) > 1)} {', '.join(gpus)}"
+    noun = "GPUs" if len(gpus) > 1 else "GPU"
+    return f"{noun} {', '.join(gpus)}"
 
 
 @dataclass(frozen=True)
@@ -40,7 +41,9 @@ class Stuck:
 
     def __str__(self) -> str:
         pids = ", ".join(str(target.pid) for target in self.processes)
-        text = f"SIGKILL does not end process {pids}" + f" on node {self.node}" * bool(self.node)
+        text = f"SIGKILL does not end process {pids}"
+        if self.node:
+            text += f" on node {self.node}"
         if not self.gpus:
             return f"{text}, which waits in a driver or a file system: see `dmesg`"
         return f"{text}, which holds {named(self.gpus)}: look for a failed GPU in `dmesg`"
