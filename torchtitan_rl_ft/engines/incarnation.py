@@ -1,4 +1,9 @@
-"""Runs one incarnation of an engine: wait until it is up, install versions, watch it, retire it."""
+"""Runs one engine from its launch to its end: waits until it is up, installs versions, and retires
+it.
+
+A slot (slot.py) runs one *incarnation* after another. prober.py describes how an engine is found
+dead.
+"""
 
 from __future__ import annotations
 
@@ -27,21 +32,29 @@ from torchtitan_rl_ft.supervisor.process import KERNEL_KILL, SupervisedProcess
 
 READY_POLL_S = 0.1
 OBSERVE_S = 1.0
+"""How often a starting engine's processes and shared memory are recorded, so that they can be
+cleaned up if it dies."""
+
 EVICTION_LIMIT_S = 5.0
-"""How long an engine on a draining node gets to abort its requests."""
+"""How long an engine gets to abort its requests when the cluster drains its node."""
 
 
 class Incarnation:
-    """`run` lasts until the engine is retired, whatever the reason."""
+    """The life of one engine in a slot. `run` lasts until the engine is retired, whatever the
+    reason."""
 
     def __init__(self, engine: Engine, shared: Shared, slot: SupervisedProcess) -> None:
         self.engine, self._shared, self._slot = engine, shared, slot
         self.ending = False
-        """The retirement was requested, so it is not a fault."""
-        self._remedied = False  # it lacked memory, and the next engine gets another setting
+        """Whether the engine's retirement was requested, and so is not a fault."""
+        self._remedied = False
+        """Whether the engine ran out of GPU memory, and its replacement starts with different
+        settings."""
         self._on_trial = slot.policy.parked
+        """Whether this engine is the retry of a slot that is parked after repeated failures."""
         self.lost: RefillGate | None = None
-        """Set at retirement: what the replacement must wait for."""
+        """The condition that the replacement must wait for before it takes a version. It is set at
+        retirement."""
         self._preempted: asyncio.Future[tuple[str, float]] = (
             asyncio.get_running_loop().create_future()
         )
@@ -51,7 +64,14 @@ class Incarnation:
         self._unit = shared.unit(engine.plan)
 
     async def run(self) -> str:
-        """Return why the engine was retired. A process exit is noticed at once."""
+        """Keep the engine up to date until something ends it. Then retire it, and return the
+        reason.
+
+        One task waits for each possible end: an exit of the server or of a worker, a failed
+        install, the prober's verdict, a requested stop, a drained node, and the end of another
+        engine of its prefill/decode unit. The first task to finish gives the reason. The engine is
+        retired even if this call is cancelled.
+        """
         engine = self.engine
         tasks: list[asyncio.Future[str]] = [
             asyncio.create_task(engine.process.wait()),
@@ -69,14 +89,18 @@ class Incarnation:
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             reason = next(t for t in tasks if t.done()).result()
-            if (ended := engine.process.ended) is not None:  # its workers end with it
+            # If the server has exited, report that. The exits of its workers are only a
+            # consequence.
+            if (ended := engine.process.ended) is not None:
                 reason = f"{ended} while {engine.state}"
             if engine.incident.fatal is None and not (self.ending or engine.evicted):
                 reason = await self._adapt_to_memory() or reason
         finally:
             for task in tasks:
                 task.cancel()
-            if engine.incident.fatal is None:  # or its unit has decided
+            # Decide whether a request may be to blame for this end, unless another engine of the
+            # unit has ended first and decided it.
+            if engine.incident.fatal is None:
                 planned = self.ending or engine.evicted
                 engine.incident.fatal = not (planned or self._node_is_lost or self._remedied)
             await _uninterrupted(self._retire(reason))
@@ -84,8 +108,15 @@ class Incarnation:
         return reason
 
     async def _adapt_to_memory(self) -> str:
-        """Return the reason for the engine's end if that was a lack of memory. If no other setting
-        is left, the end counts like a crash, so that serving finds a prompt that causes it."""
+        """Find out whether the engine ended for lack of memory, and if so, adjust its replacement's
+        settings.
+
+        If no other setting is left to try, the end counts like a crash, so that serving can find a
+        prompt that causes it.
+
+        Returns:
+            The lack of memory in words, or "" if the engine ended for another reason.
+        """
         engine, standstill = self.engine, self._slot.policy.standstill
         if self._node_is_lost:
             return ""
@@ -111,25 +142,35 @@ class Incarnation:
 
     @property
     def _returncode(self) -> int | None:
+        """The return code of the worker whose exit ended the engine, or else that of the server."""
         return self._worker.returncode if self._worker else self.engine.process.returncode
 
     async def _join_when_up(self) -> str:
-        """A retry that fails to start must not end the other engines of its unit."""
+        """Join the prefill/decode unit only once the engine is up, and then wait for another member
+        to end.
+
+        The retry of a parked slot joins this late, so that a failed start does not end the unit's
+        other engines.
+        """
         await self.engine.up.wait()
         return await self._unit.join(self.engine)
 
     def preempt(self, reason: str, limit_s: float) -> None:
-        """Drain the engine within `limit_s` and retire it, because its slot is lent or removed."""
+        """Ask `run` to drain the engine within `limit_s` and retire it, because its slot is lent or
+        removed."""
         if not self._preempted.done():
             self.ending = True
             self._preempted.set_result((reason, limit_s))
 
     async def _leave(self) -> str:
+        """Wait for a call of `preempt`, then drain the engine and return the reason."""
         reason, limit_s = await self._preempted
         await preempt(self.engine, limit_s, reason)
         return reason
 
     async def _evict(self, place: Place) -> str:
+        """Wait until the cluster drains the node of `place`, then drain the engine and return the
+        reason."""
         await place.draining.wait()
         self.engine.evicted = True
         reason = f"node {place.node} is being drained"
@@ -137,7 +178,8 @@ class Incarnation:
         return reason
 
     async def _watch_workers(self) -> str:
-        """Return a reason when a worker process exits while the server process is up."""
+        """Wait until a worker process exits while the server process lives on. Report that, and
+        return the reason."""
         await self.engine.up.wait()
         gone = self._worker = await self.engine.process.worker_gone()
         await wait_if_terminated(gone.returncode)
@@ -147,9 +189,10 @@ class Incarnation:
     # Up and current -------------------------------------------------------------------------
 
     async def _keep_current(self) -> str:
-        """Bring the engine up and give it every version that becomes the target.
+        """Wait until the engine is up, and then install each version that becomes its target.
 
-        Raises Retire.
+        A standby engine first waits for its promotion. This never returns: it raises `Retire` if an
+        install shows that the engine must be replaced.
         """
         engine, changes = self.engine, self.engine.changes
         await self._wait_until_up()
@@ -169,7 +212,8 @@ class Incarnation:
 
     @property
     def _promoted(self) -> bool:
-        """A suspect engine must be cleared first."""
+        """Whether a standby engine has been made active and may start serving. A suspect one must
+        first pass its health check."""
         return self.engine.role is EngineRole.ACTIVE and self.engine.state is EngineState.STANDBY
 
     @property
@@ -177,8 +221,10 @@ class Incarnation:
         return self._shared.target_for(self.engine.plan)
 
     def _behind(self) -> bool:
-        """Whether the engine needs the target version, and may take it. A suspect is cleared
-        first."""
+        """Return whether the engine lacks its target version, and may install it now.
+
+        A suspect engine may not, until it has passed its health check.
+        """
         engine, target = self.engine, self._target
         return (
             target is not None
@@ -188,7 +234,11 @@ class Incarnation:
         )
 
     async def _wait_until_up(self) -> None:
-        """The prober enforces the start timeout, and `run` notices an exit."""
+        """Record the engine, let its processes run, and wait until it is ready for requests.
+
+        This wait has no time limit of its own: the prober enforces the start timeout, and `run`
+        notices an exit.
+        """
         engine = self.engine
         await self._record()
         engine.process.resume()
@@ -204,6 +254,8 @@ class Incarnation:
         self._slot.ready(engine.client.url, adopted=adopted, start_s=start_s)
 
     async def _poll(self, condition: Callable[[], Awaitable[bool]]) -> None:
+        """Wait until `condition` holds, and keep recording the engine's processes and shared memory
+        meanwhile."""
         while True:
             if clock.now() - self._observed_s >= OBSERVE_S:
                 self._observed_s = clock.now()
@@ -213,6 +265,8 @@ class Incarnation:
             await asyncio.sleep(READY_POLL_S)
 
     async def _owns_address(self) -> bool:
+        """Return whether this engine answers at its address. Warn once if another process answers
+        there instead."""
         engine = self.engine
         if not await engine.client.answers(timeout_s=2.0):
             return False
@@ -225,8 +279,12 @@ class Incarnation:
         return False
 
     async def _has_started(self) -> bool:
-        """SGLang answers before its warm-up request has ended. That request may compile kernels
-        for longer than an install may take, and freeing memory under it ends the engine."""
+        """Return whether the engine answers and has finished SGLang's warm-up request.
+
+        SGLang answers before that request has ended. But the request may compile kernels for longer
+        than an install may take, and freeing the engine's memory while it runs would crash the
+        engine.
+        """
         engine = self.engine
         try:
             await engine.client.model_info(timeout_s=2.0)
@@ -235,12 +293,18 @@ class Incarnation:
             return False
 
     async def _record(self) -> None:
+        """Store the engine's record in the session, so that a later serving role can adopt or kill
+        it."""
         await asyncio.to_thread(self._shared.records.put, self.engine.record())
 
     # End ------------------------------------------------------------------------------------
 
     async def _retire(self, reason: str) -> None:
-        """Remove the engine from routing and fence it before killing it."""
+        """Take the engine out of routing, kill its processes, and report its exit.
+
+        Its client is fenced before the kill, so that no request can reach another process that
+        takes over the address.
+        """
         engine, shared = self.engine, self._shared
         self.lost = shared.refill_gate(engine.plan)
         engine.move(EngineState.RETIRED, reason)
@@ -261,6 +325,8 @@ class Incarnation:
 
 
 async def _reason(work: Coroutine[Any, Any, str]) -> str:
+    """Await a task of `Incarnation.run`. If it raises to have the engine retired, return the
+    message as the reason."""
     try:
         return await work
     except (Retire, PlaceLost) as e:
@@ -268,7 +334,11 @@ async def _reason(work: Coroutine[Any, Any, str]) -> str:
 
 
 async def _uninterrupted(work: Coroutine[Any, Any, None]) -> None:
-    """Finish `work`, which must have its own time limit, before passing on a cancellation."""
+    """Run `work` to its end even if the caller is cancelled, and only then pass the cancellation
+    on.
+
+    `work` must have a time limit of its own.
+    """
     task = asyncio.create_task(work)
     cancelled = False
     while not task.done():

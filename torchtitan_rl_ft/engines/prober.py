@@ -1,4 +1,27 @@
-"""Checks the health of engines, by token progress first and by probes second (see verdict.py)."""
+"""Probes the engines that have gone silent, and marks those that fail as dead.
+
+An engine's life cycle, from probe to kill:
+
+1. Watch. `Incarnation.run` (incarnation.py) runs `Prober.watch` for as long as the engine lives.
+   `verdict.judge` says when a check is due: after `health_check_interval` without a token. A lost
+   connection, and rollout before it seals a batch (pool.py), ask for a check at once.
+2. Probe. `_Check` sends requests for one token (client.py). Any answer, or a token of any other
+   request, ends the check. The first failed probe makes the engine SUSPECT (engine.py), so that
+   it gets no new requests.
+3. Decide. If all probes fail, the check asks the stall watch what the engine's processes are
+   doing (pulses.py). `verdict.computes` and `verdict.conclude` spare an engine that is still
+   computing, and it is checked again. An external engine shows no processes, and is not spared.
+4. Mark. `Engine.mark_dead` stores the reason, and `Prober.watch` returns it.
+5. Kill. `Incarnation._retire` takes the engine out of routing and kills its processes
+   (process.py). An external engine is only taken out of routing (external.py).
+6. Replace. The engine's slot (slot.py) starts another one, under the restart policy of
+   supervisor/process.py.
+
+Three kinds of failure need no probe. `Incarnation.run` sees at once when a process exits.
+`verdict.judge` ends a start or an install that exceeds its time limit. And `Prober.run` drives the
+stall watch, which marks a hung engine as dead at a learned limit. That usually comes long before a
+probe, unless the user has set a limit (supervisor/hang_limits.py).
+"""
 
 from __future__ import annotations
 
@@ -28,36 +51,51 @@ from torchtitan_rl_ft.liveness.pulse import BEAT_S
 from torchtitan_rl_ft.supervisor.stall_watch import keep_looking
 
 REFUSED_DELAY_S = 5.0
-"""The longest wait after a refused probe. Tokens may still arrive in this time."""
+"""How long a check goes on waiting after every probe so far has failed with an error. A token of
+another request may still arrive in this time, and prove that the engine is alive."""
 
 QUEUE_FULL = "queue is full"
-"""In the refusal of a request for which SGLang has no room. Only a running scheduler sends it."""
+"""The text with which SGLang refuses a request for lack of room. Only a running scheduler sends it,
+so this refusal is a sign of life."""
 
 
 class Prober:
-    """Runs at most one check per engine at a time, and marks failed engines as dead."""
+    """Watches the health of all engines of a serving role, and marks those that fail as dead.
+
+    It runs at most one check per engine at a time.
+    """
 
     def __init__(self, limits: HealthLimits, events: EventSink) -> None:
         self._limits, self._events = limits, events
         self._watched: list[Engine] = []
         self._pulses: dict[str, EnginePulses] = defaultdict(lambda: EnginePulses(events))
+        """One stall watch for each engine group, because only engines of one group have comparable
+        stalls."""
 
     async def run(self) -> None:
-        """Follow the pulses of the watched engines, until cancelled."""
+        """Let the stall watch look at all watched engines once per beat, until cancelled."""
         await keep_looking(self._look, BEAT_S)
 
     async def _look(self, passed_s: float) -> None:
+        """Update the stall watch of each engine group. The newest version number stands in for the
+        job's step."""
         version = max((engine.version or -1 for engine in self._watched), default=-1)
         for group in {*self._pulses, *(engine.group.name for engine in self._watched)}:
             engines = [engine for engine in self._watched if engine.group.name == group]
             await self._pulses[group].look(engines, version, self._limits.set_keys, passed_s)
 
     def judge_by(self, limits: HealthLimits) -> None:
-        """Use `limits` for all later checks."""
+        """Use `limits` for all later checks. Serving calls this when a job attaches with its own
+        settings."""
         self._limits = limits
 
     async def watch(self, engine: Engine) -> str:
-        """Return the reason once the engine is found dead, by this task or by another check."""
+        """Check the engine whenever a check is due, and return the reason once it is marked as
+        dead.
+
+        It does not matter who marks it: this task, a check that someone else has requested, or the
+        stall watch. The caller then retires the engine.
+        """
         self._watched.append(engine)
         try:
             while not engine.dead_reason:
@@ -76,7 +114,10 @@ class Prober:
                 engine.checking.cancel()
 
     async def check(self, engine: Engine) -> HealthVerdict:
-        """Check the engine now. Concurrent callers share one check."""
+        """Probe the engine now, and return the verdict.
+
+        Concurrent callers share one check, which continues even if they are cancelled.
+        """
         if engine.checking is None or engine.checking.done():
             engine.checking = asyncio.create_task(self._check(engine))
         checking = engine.checking
@@ -86,8 +127,11 @@ class Prober:
         return checking.result()
 
     async def _check(self, engine: Engine) -> HealthVerdict:
-        """The lock keeps installs and checks apart. Nothing can pause the engine during the check,
-        so the verdict holds even if the engine became STALE meanwhile."""
+        """Run one check under the engine's lock, and apply its verdict to the engine.
+
+        The lock keeps weight installs out, so nothing can suspend generation during the check. The
+        verdict therefore holds even if the engine has become STALE meanwhile.
+        """
         async with engine.lock:
             if engine.state not in PROBED or engine.dead_reason:
                 return HealthVerdict(Health.UNWATCHED, f"{engine.state} engines are not probed")
@@ -106,6 +150,8 @@ class Prober:
             ev.emit(self._events, ev.Fault, cause=reason, subject=engine.name)
 
     def _observe(self, engine: Engine) -> HealthObservation:
+        """Return the engine's state and the ages of its last signs of life, as `judge`
+        needs them."""
         now, history = clock.now(), engine.history
         return HealthObservation(
             state=engine.state,
@@ -118,7 +164,11 @@ class Prober:
 
 
 class _Check:
-    """Probes that start one after the other and share one deadline."""
+    """One health check of one engine.
+
+    Its probes start at even intervals and share one deadline. An earlier probe stays open when the
+    next one starts, so a slow answer still counts.
+    """
 
     def __init__(self, engine: Engine, limits: HealthLimits, pulses: EnginePulses) -> None:
         self._engine, self._limits, self._pulses = engine, limits, pulses
@@ -126,6 +176,8 @@ class _Check:
         self._probes: list[asyncio.Task[str]] = []
 
     async def run(self) -> HealthVerdict:
+        """Send probes until the engine shows a sign of life or all have failed, and return the
+        verdict."""
         self._engine.progressed.clear()
         progress = asyncio.create_task(self._engine.progressed.wait())
         try:
@@ -144,8 +196,12 @@ class _Check:
                 task.cancel()
 
     async def _probe(self, progress: asyncio.Task[Any], until: float) -> str | None:
-        """Send another probe, and return the first sign of life. Returns None at `until`, or sooner
-        if all probes were refused."""
+        """Send one more probe, and wait for a sign of life from any probe or from `progress`.
+
+        Returns:
+            The sign of life in words. None if there is none by the time `until`, or within
+            `REFUSED_DELAY_S` after all probes have failed.
+        """
         left_s = self._began + self._limits.timeout_s - clock.now()
         self._probes.append(asyncio.create_task(self._ask(max(0.001, left_s))))
         refused_until = float("inf")
@@ -164,33 +220,42 @@ class _Check:
             )
 
     async def _ask(self, limit_s: float) -> str:
-        """Send a probe and return its error, or "" for a sign of life."""
+        """Send one probe. Return its error in words, or "" if the answer shows that the engine is
+        alive."""
         try:
             await self._engine.client.probe(limit_s)
         except EngineTimeout:
             return self._silent()
         except EngineRefused as e:
             return "" if e.status == 429 or QUEUE_FULL in e.message else str(e)
-        except Exception as e:  # no malformed answer counts as a sign of life
+        # Any other error, such as a malformed answer, counts as a failed probe.
+        except Exception as e:
             return str(e) or type(e).__name__
         return ""
 
     def _failures(self) -> list[str]:
+        """Return the error of each probe so far. A probe that is still open counts
+        as unanswered."""
         return [p.result() if p.done() else self._silent() for p in self._probes]
 
     def _silent(self) -> str:
         return f"no answer in {clock.now() - self._began:.3g} s"
 
     def _sign_of_life(self, progress: asyncio.Task[Any]) -> str:
+        """Describe the sign of life that has arrived during this check, or return "" if
+        none has."""
         if any(probe.done() and not probe.result() for probe in self._probes):
             self._engine.answered_probe()
             return "probe answered"
         return "tokens came while it was probed" if progress.done() else ""
 
     async def _conclude(self, progress: asyncio.Task[Any]) -> HealthVerdict:
+        """Decide whether an engine that has failed all probes is busy or dead, with the stall
+        watch's help."""
         check_s = clock.now() - self._began
         readings = await self._pulses.read(self._engine)
         watched = await self._pulses.watched(self._engine, readings)
+        # A long prefill may have ended during those two waits.
         if sign := self._sign_of_life(progress):
             return HealthVerdict(Health.ALIVE, sign)
         silent_s = clock.now() - self._engine.history.progress_mono_s

@@ -1,4 +1,8 @@
-"""Retires the engines that hang, by the pulses of their processes (platform/sglang_pulse.py)."""
+"""Connects the engines to the stall watch (supervisor/stall_watch.py).
+
+It reads the pulses that an engine's processes write (platform/sglang_pulse.py), marks an engine
+that hangs as dead, and tells the prober what the processes of a silent engine are doing.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,8 @@ beats, or longer while another engine's node is slow to answer."""
 
 
 class EnginePulses:
-    """Watches the engines of one group, which share their limits."""
+    """Runs the stall watch for the engines of one engine group, which share their
+    learned limits."""
 
     def __init__(self, events: EventSink) -> None:
         self._watch = StallWatch(events, self._call, StallLimits())
@@ -46,12 +51,18 @@ class EnginePulses:
     async def look(
         self, engines: list[Engine], version: int, set_keys: Collection[str], passed_s: float
     ) -> None:
-        """`set_keys` are the limits of `[rollout]` that the user has set. They apply instead."""
+        """Give the watch the engines' current pulses, and mark at most one hung engine as dead.
+
+        `set_keys` are the limits of `[rollout]` that the user has set. Where one of them applies,
+        the engine is left to the prober, which enforces it.
+        """
         self._engines = {engine.name: engine for engine in engines}
         self._titles = {e: titles for e, titles in self._titles.items() if e in engines}
         parts: dict[tuple[str, str], list[PhaseRecord]] = defaultdict(list)
         for records in await asyncio.gather(*map(self._records, engines)):
-            for record in records:  # only the schedulers wait for each other
+            # The schedulers of an engine wait for each other, so they form one part. The server and
+            # the detokenizer are parts of their own.
+            for record in records:
                 parts[record.name, record.rank.partition("_")[0]].append(record)
         suspected = [engine.name for engine in engines if _is_suspected(engine)]
         await self._watch.look(parts, version, passed_s, suspected)
@@ -64,7 +75,8 @@ class EnginePulses:
                 return
 
     async def read(self, engine: Engine) -> Readings:
-        """The pulse and the kernel's counters of each process that answers."""
+        """Read the pulse and the kernel's counters of the engine's processes now. Omit those that
+        cannot be read in time."""
         found = {}
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(ANSWER_S):
@@ -89,7 +101,11 @@ class EnginePulses:
         self._watch.clear_suspicion(engine.name)
 
     async def _records(self, engine: Engine) -> list[PhaseRecord]:
-        """Empty if a node is silent. Workers are looked up until the engine is up."""
+        """Return the pulse of each process of the engine, or an empty list if a node does not
+        answer.
+
+        The list of worker processes is cached once the engine is up. Until then, it can still grow.
+        """
         found, servers, is_up = [], engine.process.processes, engine.up.is_set()
         with contextlib.suppress(PlaceLost, TimeoutError):
             async with asyncio.timeout(ANSWER_S):
@@ -130,6 +146,7 @@ def _is_suspected(engine: Engine) -> bool:
 
 
 def _task_of(engine: Engine) -> EngineTask:
+    """Say what the engine is doing, which decides which of the user's limits applies to it."""
     finishes_requests = engine.in_flight and engine.loading is None
     if engine.state in PROBED or finishes_requests:
         return EngineTask.SERVE

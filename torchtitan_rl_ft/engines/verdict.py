@@ -1,22 +1,27 @@
-"""Whether an engine is alive: decided from what was observed, by pure functions.
+"""Decides from observations whether an engine is alive. prober.py calls these pure functions.
 
-Each engine state has its own time limit:
+Each state of an engine has its own time limit:
 
-| phase | limit | why |
+| state | limit | why |
 |---|---|---|
-| STARTING | `start_s` | imports and loading are slow; an exit is noticed separately |
-| STARTING, was up before | `install_s` | an adopted engine only has to answer |
-| STALE | none | waits for a version that nobody has published yet |
-| INSTALLING | `install_s` each try | a backstop for the installer's own limit |
-| PAUSED, DRAINING | none | is not meant to generate |
-| SERVING, STANDBY | `first_wait_s`, `interval_s`, `timeout_s` | two stages, below |
-| SUSPECT | `timeout_s` | checked again soon, until it is cleared or dead |
+| STARTING | `start_s` | Imports and loading are slow. An exit is noticed separately. |
+| STARTING, was up before | `install_s` | An adopted engine only has to answer. |
+| STALE | none | It waits for a version that nobody has published yet. |
+| INSTALLING | `install_s` each try | This is a backstop for the installer's own limit. |
+| PAUSED, DRAINING | none | It is not meant to generate. |
+| SERVING, STANDBY | `first_wait_s`, `interval_s`, `timeout_s` | See the stages below. |
+| SUSPECT | `timeout_s` | It is checked again and again, until it is cleared or dead. |
 
-First stage: a token within the last interval proves life. Second stage: a check, `failures` probes
-that start one after the other and share one deadline, `timeout_s` after the first. One answer, or
-one token of any request, proves life. When all have failed, the engine is dead, unless its
-pulse shows that it computes (`computes`): then it has `busy_s` without a token. Its scheduler's
-CPU time counts for `pass_s` only. With the default limits, pulses.py finds a hang first.
+An engine that should be generating is judged in three stages:
+
+1. Tokens (`judge`). A token within the last `interval_s` proves that the engine is alive.
+2. Probes. Otherwise the prober runs a *check*: it sends `failures` probes one after the other,
+   which share the deadline `timeout_s`. One answer, or one token of any request, proves life.
+3. Computation (`computes`, `conclude`). If all probes fail, the engine is dead, unless the stall
+   watch shows that it is still computing. It may then go `busy_s` without a token, or only
+   `pass_s` if its scheduler does nothing but keep a core busy.
+
+With the default limits, the stall watch (pulses.py) finds a hang before these stages do.
 """
 
 from __future__ import annotations
@@ -33,76 +38,104 @@ from torchtitan_rl_ft.liveness.stalls import QUIET_S, Part
 from torchtitan_rl_ft.platform.sglang_pulse import DETOKENIZE, GENERATE, SERVE
 
 PROBED = frozenset({EngineState.SERVING, EngineState.STANDBY, EngineState.SUSPECT})
-"""A paused or installing engine cannot answer a probe; a starting one has its own limit."""
+"""The states in which an engine is probed. An engine that is suspended or installs weights cannot
+answer a probe, and one that starts has its own time limit."""
 
 BACKSTOP_S = 2.0
-"""How far the installer may overrun its own limit before the engine counts as stuck."""
+"""How long an install may overrun its own time limit before the prober declares the engine dead."""
 
 SUSPECT_DELAY_S = 1.0
-"""The pause between two checks of a suspect engine."""
+"""The time between the end of one check of a suspect engine and the start of the next."""
 
 LONGEST_PASS_S = 300.0
-"""SGLang's own limit for one forward pass (--watchdog-timeout)."""
+"""The longest time that one forward pass may take. It equals SGLang's own limit
+(--watchdog-timeout)."""
 
 LONGEST_GPU_PASS_S = 30.0
-"""A scheduler spins while it waits for a GPU, even a hung one, so its CPU time counts only this
-long. SGLang prefills in chunks, which keeps a pass to seconds."""
+"""The longest time that one forward pass may take on a GPU. A scheduler spins while it waits for a
+GPU, even a hung one, so CPU time can excuse only a short silence. SGLang prefills in chunks, which
+keeps a healthy pass to seconds."""
 
 Readings = Mapping[str, tuple[PhaseRecord, Activity]]
-"""The pulse and the kernel's counters of an engine's processes, by title."""
+"""The pulse and the kernel's counters of each of an engine's processes, by process title."""
 
 
 @dataclass(frozen=True)
 class HealthLimits:
-    """All limits are in seconds, except `failures`, the number of probes that must fail."""
+    """The limits by which engines are judged. health_times.py fills them from `[rollout]`."""
 
     first_wait_s: float
+    """No check is due for this long after an engine has begun or resumed serving."""
     interval_s: float
+    """A check is due after this long without a token or another check."""
     timeout_s: float
+    """The deadline that all probes of one check share."""
     failures: int = 2
+    """The number of probes in a check, all of which must fail."""
     start_s: float = 300.0
     install_s: float = 120.0
     busy_s: float = LONGEST_PASS_S
+    """An engine that is still computing is spared for at most this long after its last sign of
+    life."""
     pass_s: float = LONGEST_PASS_S
-    set_keys: tuple[str, ...] = ()  # see `HealthTimes`
+    """The same limit for an engine whose scheduler keeps a core busy, but shows no other work."""
+    set_keys: tuple[str, ...] = ()
+    """The time limits of `[rollout]` that the user has set. They replace the stall watch's learned
+    limits."""
 
     @property
     def share_s(self) -> float:
-        """The time between two probes of a check."""
+        """The time from the start of one probe of a check to the start of the next."""
         return self.timeout_s / self.failures
 
 
 @dataclass(frozen=True)
 class HealthObservation:
-    """An engine between checks."""
+    """What the prober knows about an engine between two checks."""
 
     state: EngineState
-    in_state_s: float  # since its last move
-    watched_s: float  # since it came up, or was resumed
-    progress_s: float  # since the last token, or answered probe
-    checked_s: float  # since the last check ended
-    was_up: bool = False  # adopted, and had come up before
+    in_state_s: float
+    """The time since the engine entered its current state."""
+    watched_s: float
+    """The time since the engine came up, or last resumed generation."""
+    progress_s: float
+    """The time since the engine last sent a token or answered a probe."""
+    checked_s: float
+    """The time since the last check ended."""
+    was_up: bool = False
+    """Whether the engine was adopted from an earlier serving role, under which it had finished
+    starting."""
 
 
 class Health(StrEnum):
-    UNWATCHED = "unwatched"  # not judged in this state, or not yet
-    CHECK = "check"  # nothing proves life: probe it
+    """What a verdict says about an engine."""
+
+    UNWATCHED = "unwatched"
+    """The engine is not judged in its current state, or not yet."""
+    CHECK = "check"
+    """Nothing recent proves that the engine is alive, so it must be probed."""
     ALIVE = "alive"
-    BUSY = "busy"  # silent, but computing
+    BUSY = "busy"
+    """The engine has answered no probe, but it is still computing."""
     DEAD = "dead"
 
 
 @dataclass(frozen=True)
 class HealthVerdict:
-    """`again_s` is the time until the next verdict is due, if nothing changes before."""
+    """The result of judging an engine, with the reason in words."""
 
     health: Health
     reason: str
     again_s: float = float("inf")
+    """The time after which the engine must be judged again, if nothing changes before then."""
 
 
 def judge(seen: HealthObservation, limits: HealthLimits) -> HealthVerdict:
-    """Apply the first stage, or the time limit of a state that is not probed."""
+    """Decide, without a probe, whether an engine is alive, dead, or due for a check.
+
+    `Prober.watch` calls this whenever the engine changes state or the last verdict expires. The
+    verdict is DEAD only if a start or an install has exceeded its time limit.
+    """
     match seen.state:
         case EngineState.STARTING if seen.was_up:
             limit_s = min(limits.start_s, limits.install_s)
@@ -126,12 +159,15 @@ def judge(seen: HealthObservation, limits: HealthLimits) -> HealthVerdict:
 
 
 def _within(spent_s: float, limit_s: float, why: str) -> HealthVerdict:
+    """Return DEAD, for the reason `why`, if the limit is used up. Otherwise say how much time is
+    left."""
     if spent_s >= limit_s:
         return HealthVerdict(Health.DEAD, why)
     return HealthVerdict(Health.UNWATCHED, "within its limit", limit_s - spent_s)
 
 
 def _first_stage(seen: HealthObservation, limits: HealthLimits) -> HealthVerdict:
+    """Judge an engine that should be generating by how recently it sent a token or was checked."""
     first_s = limits.first_wait_s - seen.watched_s
     if first_s > 0:
         return HealthVerdict(Health.UNWATCHED, f"up for {seen.watched_s:.3g} s only", first_s)
@@ -144,8 +180,15 @@ def _first_stage(seen: HealthObservation, limits: HealthLimits) -> HealthVerdict
 def conclude(
     failures: Sequence[str], silent_s: float, computing: str, limits: HealthLimits
 ) -> HealthVerdict:
-    """Judge an engine after all probes failed and no token arrived. `silent_s` is the time since
-    its last sign of life, and `computing` is the result of `computes`."""
+    """Decide whether an engine is BUSY or DEAD, after all probes have failed and no token has
+    arrived.
+
+    Args:
+        failures: The error of each probe.
+        silent_s: The time since the engine's last sign of life.
+        computing: The result of `computes`, which is empty if the engine does not compute.
+        limits: Its `busy_s` bounds how long computing excuses the silence.
+    """
     plural = "s" if len(failures) != 1 else ""
     distinct_errors = "; ".join(dict.fromkeys(failures))
     failed = f"{len(failures)} probe{plural} failed: {distinct_errors}"
@@ -193,7 +236,9 @@ def computes(
     for title in readings.keys() & watched.keys():
         record, _ = readings[title]
         if record.phase in (DETOKENIZE, SERVE) and (stayed_stopped(title) or stalled(title)):
-            return ""  # the scheduler's tokens never arrive
+            # Tokens pass through this process, so they would not arrive even if the scheduler
+            # computed them.
+            return ""
 
     for title in schedulers_in_batch(readings):
         if title not in watched or stayed_stopped(title):

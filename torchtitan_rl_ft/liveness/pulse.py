@@ -1,8 +1,11 @@
-"""What a process can tell about itself while it reports no progress: whether it runs new code or
-waits for others, and at which line. stalls.py judges by it.
+"""Lets a process report once a second whether it works or waits, and at which source line.
 
-CPU time proves nothing, because a wait for a hung GPU spins. So a thread samples the stacks. A
-compiler reaches new code all the time, and a loop that spins does not.
+This report is the process's *pulse*. It covers the time in which the process reports no progress of
+its own, and stalls.py uses it to tell long work from a hang.
+
+CPU time proves nothing here, because a process that waits for a hung GPU spins. So a thread samples
+the Python stacks instead: `torch.compile` reaches new code all the time, while a spinning loop does
+not.
 
 An engine's interpreter may lack this package, so this file imports only the standard library.
 """
@@ -24,30 +27,37 @@ from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
 STACKS_SIGNAL = signal.SIGUSR1
-"""Makes a process write the stacks of all threads to its log, even while the GIL is held."""
+"""The signal that makes a process write the stacks of all its threads to its log. It works even
+while the GIL is held."""
 
 BEAT_S = 1.0
+"""The time between two pulses."""
+
 SAMPLES = 20
-"""Samples per beat. A process that reports progress is not sampled."""
+"""How often the stacks are sampled per beat while the process reports neither progress nor a wait.
+At other times they are sampled once per beat."""
 
 VARIED = 10
-"""A thread with this many different stacks in one beat works, even if none of them is new."""
+"""A thread that shows this many different stacks within one beat counts as working, even if all of
+them were seen before."""
 
 FOR_OTHERS = "others"
-"""A wait for another part of the job. It also excuses the ranks that wait for this one."""
+"""The kind of wait in which a process waits for another part of the job. It excuses the process's
+whole group, because the other ranks wait for this one."""
 
 FOR_ALL = "all"
-"""A wait that ends only if every rank of the group joins it."""
+"""The kind of wait that ends only when every rank of the group has joined it. It excuses the group
+only if all ranks are waiting."""
 
 HOUSEKEEPER = b"rl_ft-keeper"
-"""The kernel's name for a thread that has called `keep_house`."""
+"""The name that `keep_house` gives a thread in the kernel, by which activity.py recognizes it."""
 
 STDERR_FD = 2
 _PR_SET_NAME = 15
 _prctl = ctypes.CDLL(None).prctl
 
 Stack = tuple[tuple[str, int, str], ...]
-"""Files, lines and functions, innermost first."""
+"""A thread's call stack: the file, line and function of each frame, innermost first."""
 
 _waits: list[str] = []
 _housekeepers: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
@@ -55,7 +65,11 @@ _housekeepers: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
 
 @contextlib.contextmanager
 def waiting(kind: str = FOR_OTHERS) -> Generator[None]:
-    """Declare a wait, or rare work of unknown length. Only the fixed limits apply to it."""
+    """Declare that the block waits, or does rare work of unknown length.
+
+    The learned limits on a stall do not apply meanwhile. The fixed limits (phase_limits.py) still
+    do.
+    """
     _waits.append(kind)
     try:
         yield
@@ -64,7 +78,10 @@ def waiting(kind: str = FOR_OTHERS) -> Generator[None]:
 
 
 def current_wait() -> str:
-    """The kind of the declared wait, or "" if there is none."""
+    """Return the kind of wait that this process has declared, or "" if it has declared none.
+
+    If several waits are open, `FOR_OTHERS` takes precedence.
+    """
     waits = list(_waits)
     if FOR_OTHERS in waits:
         return FOR_OTHERS
@@ -72,9 +89,13 @@ def current_wait() -> str:
 
 
 def keep_house() -> None:
-    """Declare that this side thread runs whether or not its process advances, as a heartbeat does.
-    Neither its code nor its use of storage then counts as work. The kernel keeps the mark, so
-    activity.py sees it even while the GIL is held."""
+    """Mark the calling thread as one that runs whether or not its process advances, like a
+    heartbeat.
+
+    Neither the code that such a thread runs nor its use of storage counts as work. The mark is also
+    stored as the thread's name in the kernel, so that activity.py sees it even while the GIL is
+    held. A call from the main thread does nothing.
+    """
     thread = threading.current_thread()
     if thread is not threading.main_thread():
         _housekeepers.add(thread)
@@ -82,17 +103,26 @@ def keep_house() -> None:
 
 
 def offer_stacks() -> None:
-    """Call this before anything announces the process: the signal kills by default."""
+    """Make this process write its stacks to stderr when it receives `STACKS_SIGNAL`.
+
+    Call this before the process becomes known to a watcher, because the signal kills by default.
+    """
     faulthandler.register(STACKS_SIGNAL, file=STDERR_FD, all_threads=True)
 
 
 def position(file: str, line: int | str, function: str) -> str:
+    """Format a source line for messages, as "file:line in function", with long names shortened."""
     return f"{file.rpartition('-packages/')[2][-120:]}:{line} in {function[:60]}"
 
 
 def position_in(stack: Stack) -> str:
-    """The innermost line. A functional collective waits in torch's dispatcher, where it would look
-    like any other operator, so it gets its own line."""
+    """Return the source line that best says where a thread is, which is usually its innermost
+    frame.
+
+    A functional collective waits inside torch's dispatcher, where it would look like any other
+    operator. In that case this returns the collective's own line, so that the rank is seen to be
+    waiting for its peers.
+    """
     callers = (f for f in stack if "/torch/_ops.py" not in f[0] and "/torch/_library/" not in f[0])
     caller = next(callers, stack[0])
     if caller[0].endswith("/_functional_collectives.py"):
@@ -101,17 +131,21 @@ def position_in(stack: Stack) -> str:
 
 
 def beats(progress: Callable[[], int]) -> Iterator[dict[str, Any]]:
-    """Yield the pulse's fields of a `PhaseRecord` once per beat. Iterate in a separate thread.
+    """Yield this process's pulse once per beat, forever. Iterate in a separate thread.
 
     Args:
         progress: Returns a count that grows while the process makes progress.
+
+    Yields: Three fields of a `PhaseRecord`. `works` counts the beats with any sign of work, `waits`
+    is the kind of the declared wait, and `where` is the main thread's source line.
     """
     keep_house()
     main = threading.main_thread().ident or 0
     works = 0
     last_count = None
     was_quiet = False
-    known: set[Stack] = set()  # of the main thread, since the last progress
+    # These are the stacks that the main thread has shown since the last progress or wait.
+    known: set[Stack] = set()
     while True:
         sampled, latest = _sample_for_a_beat(SAMPLES if was_quiet else 1)
         count = progress()
@@ -134,6 +168,7 @@ def beats(progress: Callable[[], int]) -> Iterator[dict[str, Any]]:
 
 
 def _sample_for_a_beat(samples: int) -> tuple[dict[int, set[Stack]], dict[int, Stack]]:
+    """Sample all threads for one beat. Return each thread's distinct stacks, and its last stack."""
     sampled: dict[int, set[Stack]] = defaultdict(set)
     latest: dict[int, Stack] = {}
     for _ in range(samples):
@@ -145,13 +180,17 @@ def _sample_for_a_beat(samples: int) -> tuple[dict[int, set[Stack]], dict[int, S
 
 
 def _any_thread_varies(sampled: dict[int, set[Stack]]) -> bool:
+    """Return whether a thread, other than a housekeeping one, has shown `VARIED`
+    different stacks."""
     housekeepers = {thread.ident for thread in threading.enumerate() if thread in _housekeepers}
     return any(len(sampled[thread]) >= VARIED for thread in sampled.keys() - housekeepers)
 
 
 def _stacks() -> dict[int, Stack]:
+    """Return the current stack of every thread, by thread id."""
     collects = gc.isenabled()
-    gc.disable()  # before Python 3.11.9, a collection inside `_current_frames` can deadlock
+    # Before Python 3.11.9, a garbage collection inside `_current_frames` can deadlock.
+    gc.disable()
     try:
         return {
             thread: tuple(

@@ -1,4 +1,4 @@
-"""A time limit on the lack of progress."""
+"""An asyncio timeout that expires when work stops advancing, however long the work takes in all."""
 
 from __future__ import annotations
 
@@ -7,16 +7,23 @@ import contextlib
 from collections.abc import AsyncGenerator, Callable
 
 TICKS = 8
+"""How often progress is polled within one limit. A timeout thus comes at most an eighth late."""
 
 
 @contextlib.asynccontextmanager
 async def stall_limit(
     limit_s: float, progress: Callable[[], object], paused: Callable[[], bool] = lambda: False
 ) -> AsyncGenerator[None]:
-    """Raise TimeoutError once `progress()` has kept its value for `limit_s`.
+    """Cancel the block and raise TimeoutError once it has made no progress for `limit_s`.
 
-    It polls on the timers of the event loop, which `clock.run` puts on the clock of time limits.
-    The time before a poll does not count if `paused()` is true.
+    Progress is polled on the event loop's timers. Under `clock.run`, these stand still during a
+    storage pause. A blocked event loop uses up only one poll, however long it was blocked.
+
+    Args:
+        limit_s: The longest time without progress.
+        progress: Returns a value that changes with any progress, such as a count of bytes.
+        paused: Returns True while the wait is excused. The time since the previous poll then does
+            not count toward the limit.
     """
     async with asyncio.timeout(None) as timeout:
         countdown = _Countdown(timeout, limit_s / TICKS, progress, paused)
@@ -27,6 +34,9 @@ async def stall_limit(
 
 
 class _Countdown:
+    """Counts down the polls that see no progress, and makes `timeout` expire after `TICKS`
+    of them."""
+
     def __init__(
         self,
         timeout: asyncio.Timeout,
@@ -42,6 +52,8 @@ class _Countdown:
         self._timer = self._loop.call_later(tick_s, self._tick)
 
     def cancel(self) -> None:
+        """Stop polling. This also breaks the reference cycle through the timer, which would keep
+        the data of the caller's callbacks alive."""
         self._timer.cancel()
 
     def _tick(self) -> None:

@@ -1,5 +1,10 @@
-"""Applies liveness/stalls.py: reports a stall while it lasts, and finds the process that hangs. The
-supervisor watches the roles with it, and serving the engines."""
+"""Follows the parts of a job over time, warns of their stalls, and reports those that hang.
+
+liveness/stalls.py has the rules, and this file applies them: it fetches the kernel's counters from
+each process's host, and emits the events. It has two users, which do the killing. The supervisor
+watches the roles (supervisor/hang_detector.py), and serving watches the engines
+(engines/pulses.py).
+"""
 
 from __future__ import annotations
 
@@ -25,40 +30,55 @@ from torchtitan_rl_ft.supervisor.hang_limits import hang_limit_s
 logger = logging.getLogger(__name__)
 
 ANSWER_S = 2.0
-"""How long to wait for a node's /proc. The node may be silent, but not lost yet."""
+"""How long to wait for a reading from another node. A node may stop answering some time before the
+job declares it lost."""
 
 RELIEF_S = 3.0
-"""Other parts get this much more time after a kill, in case they have waited for its victim."""
+"""After a kill, the stalls of all other parts are shortened by this much, because they may only
+have been waiting for the killed part."""
 
 Call = Callable[..., Awaitable[Any]]
-"""`call(record, function, *args)` runs the function on the record's host. It returns None if that
-cannot be reached."""
+"""`call(record, function, *args)` runs the function on the host of the record's process. It returns
+the function's result, or None if that host cannot be reached."""
 
 
 async def keep_looking(look: Callable[[float], Awaitable[None]], interval_s: float) -> None:
-    """Call `look` with the seconds since its last call, until cancelled."""
+    """Call `look(passed_s)` every `interval_s` until cancelled, except during a storage pause.
+
+    `passed_s` is the time since the previous turn. Errors are logged, and the loop continues.
+    """
     last_s = clock.now()
     while True:
         await asyncio.sleep(interval_s)
         now_s = clock.now()
-        passed_s = min(now_s - last_s, 2 * interval_s)  # a kill takes longer
+        # A look that kills a process takes long. The cap keeps that delay from counting as a stall
+        # of the others.
+        passed_s = min(now_s - last_s, 2 * interval_s)
         last_s = now_s
         try:
             if not pause.cause():
                 await look(passed_s)
-        except Exception:  # such as a full disk, which must end neither the watch nor its role
+        # An error, such as a full disk, must end neither the watch nor the role that runs it.
+        except Exception:
             logger.exception("cannot check for hangs")
 
 
 class StallWatch:
-    """Call `look` about once a second, then `overdue`, and `report` before a kill."""
+    """Measures the stalls of a set of parts, and learns their limits.
+
+    Call `look` about once a second. Then ask `overdue` for each of `parts`, and call `report`
+    before killing a part that is overdue.
+    """
 
     def __init__(self, events: EventSink, call: Call, limits: StallLimits) -> None:
         self.limits = limits
         self.parts: dict[Hashable, Part] = {}
         self._events, self._call = events, call
         self._alone: dict[str, dict[str, Part]] = {}
+        """For each suspected engine, its processes as separate parts (see `processes_of`)."""
         self._stalled_names: set[str] = set()
+        """The roles or engines whose stall has been announced by an event, and has not ended yet.
+        """
 
     async def look(
         self,
@@ -67,7 +87,16 @@ class StallWatch:
         passed_s: float,
         suspected: Collection[str] = (),
     ) -> None:
-        """Add the records of all living parts, `passed_s` after the last ones."""
+        """Update all parts from new records, and emit an event for each stall that begins or ends.
+
+        Args:
+            found: The records of each living part, under any key that identifies the part. A part
+                whose processes have changed is measured from zero again.
+            step: The job's current step. The limits are learned when it rises.
+            passed_s: The time since the previous look.
+            suspected: The names of the engines whose health is being checked. Their kernel counters
+                are read even while they work, for `processes_of`.
+        """
         self._alone = {name: self._alone.get(name, {}) for name in suspected}
         same = {key: part for key, part in self.parts.items() if part.has(found.get(key, ()))}
         await asyncio.gather(*(self._update(same[key], found[key], passed_s) for key in same))
@@ -92,7 +121,11 @@ class StallWatch:
         self._alone.get(name, {}).clear()
 
     def overdue(self, part: Part, allowed_s: float = 0.0) -> Overdue | None:
-        """`allowed_s` is a pause that the user's settings allow."""
+        """Return the limit that the part has exceeded, with a reason in words, or None if it does
+        not hang.
+
+        `allowed_s` is the stall that the user's keys allow (see hang_limits.py).
+        """
         phase = part.suspects()[0].phase
         limit_s = hang_limit_s(part.limit_s, allowed_s, stopped=bool(part.stopped))
         if part.stopped_s > limit_s:
@@ -105,11 +138,18 @@ class StallWatch:
         return Overdue(limit_s, LEARNED, reason)
 
     async def report(self, part: Part, guilty: Sequence[PhaseRecord], late: Overdue) -> str:
-        """Have the part log all its stacks, and emit the fault. Returns its cause."""
+        """Report a hang just before the caller kills the part, and return the cause in words.
+
+        Every process of the part writes its stacks to its log, and each `guilty` process gets a
+        `Fault` event. The watch then forgets the part. A kill at the learned limit also raises that
+        limit, unless a process was stopped.
+        """
         first, *others = guilty
         if late.origin == LEARNED and not part.stopped:
             self.limits.killed(first, late.limit_s)
-        where = await self._ask(first, last_position, first.id)  # alone, as they may share a log
+        # The first suspect writes its stacks before the others do. The processes may share one log,
+        # from which its position is read back.
+        where = await self._ask(first, last_position, first.id)
         rest = (self._ask(r, last_position, r.id) for r in part.records if r != first)
         await asyncio.gather(*rest)
         named = replace(first, where=where or first.where), *others
@@ -136,12 +176,16 @@ class StallWatch:
         return cause
 
     async def _update(self, part: Part, records: Sequence[PhaseRecord], passed_s: float) -> None:
+        """Give a part its new records, with the kernel's counters if needed, and learn from a stall
+        that has ended."""
         phases = {record.phase for record in part.records}
         activities = {}
         is_suspected = records[0].name in self._alone
         if part.needs_activities or is_suspected:
             found = await asyncio.gather(*(self._ask(r, activity_of, r.id) for r in records))
-            if None in found:  # it has ended, or its node's own limit applies
+            # A process has ended, or its node does not answer. Neither is a stall: an exit is
+            # noticed elsewhere, and a silent node has its own time limit.
+            if None in found:
                 part.seen = [o.seen(r, passed_s) for o, r in zip(part.seen, records, strict=True)]
                 part.stall_s = part.stopped_s = 0.0
                 return
@@ -154,6 +198,8 @@ class StallWatch:
                 self._update_alone(record, activities[record.rank], passed_s)
 
     def _update_alone(self, record: PhaseRecord, activity: Activity, passed_s: float) -> None:
+        """Give a reading to the single-process part of a suspected engine, or start that part with
+        it."""
         alone = self._alone[record.name]
         if record.rank in alone and alone[record.rank].has([record]):
             alone[record.rank].update([record], {record.rank: activity}, passed_s)
@@ -161,25 +207,31 @@ class StallWatch:
             alone[record.rank] = Part([Observed(record)], activities={record.rank: activity})
 
     async def _ask(self, record: PhaseRecord, *call: Any) -> Any:
+        """Run a function on the record's host. Return None if the host does not answer in time."""
         with contextlib.suppress(TimeoutError):
             return await asyncio.wait_for(self._call(record, *call), ANSWER_S)
 
     def _excuse_hosts_that_compile(self) -> None:
+        """End the stall of every part that shares a host with a part whose compiler is at work."""
         hosts = {r.host for part in self.parts.values() if part.builds for r in part.records}
         alone = [part for by_rank in self._alone.values() for part in by_rank.values()]
         for part in [*self.parts.values(), *alone]:
-            # It may be waiting for the lock of a kernel that another part compiles.
+            # This part may be waiting for the lock on the kernel that the other part compiles.
             if any(record.host in hosts for record in part.records):
                 part.stall_s = 0.0
                 if part.asleep_s is not None:
                     part.asleep_s = 0.0
 
     def _assign_limits(self) -> None:
+        """Give each part the largest limit among its processes' phases. A stalled part's limit
+        never falls."""
         for part in self.parts.values():
             learned_s = max(self.limits.of(record.phase) for record in part.records)
             part.limit_s = max(learned_s, part.limit_s) if part.stall_s else learned_s
 
     def _emit_stall_events(self) -> None:
+        """Emit a `Stall` event for each role or engine whose stall has just become notable, or has
+        ended."""
         stalled_names = set()
         for part in filter(self._deserves_warning, self.parts.values()):
             record = part.suspects()[0]
@@ -193,5 +245,10 @@ class StallWatch:
         self._stalled_names = stalled_names
 
     def _deserves_warning(self, part: Part) -> bool:
+        """Return whether the part's stall is long enough to be shown to the user.
+
+        That is the case from half of its limit on. In a phase without a learned limit, it takes
+        twice the lower bound on all limits.
+        """
         after_s = part.limit_s / 2 if part.limit_s < math.inf else 2 * self.limits.least_s
         return part.stall_s > after_s or part.stopped_s > stalls.SHORTEST_S / 2
